@@ -35,7 +35,7 @@ fn tokens_are_for_one_node_and_end() {
     wait_for("the token to expire", SOON, || {
         let listed = cluster.aws(1).flotilla("ListJoinTokens", &json!({}));
         let tokens = listed["joinTokens"].as_array().cloned().unwrap_or_default();
-        !tokens.iter().any(|token| token["usesLeft"] == 1 && token["expired"] == false)
+        tokens.iter().any(|token| token["usesLeft"] == 1 && token["expired"] == true)
     });
     let expired = refusals(&mut cluster, &short);
     assert!(expired.to_lowercase().contains("token"), "{expired}");

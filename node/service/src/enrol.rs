@@ -137,12 +137,13 @@ impl Enrolment {
         if !is_from(&token, from) || token.name.as_ref().is_some_and(|name| *name != ask.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
+        // The state looks, too, but its time stands still while the voters' clocks are unknown or disagree. An operator's word
+        // may come later than the end of the token that was shown for it.
+        if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
+            return Err(Refusal::JoinTokenExpired.into());
+        }
         // Its first answer was lost, or an operator has let it in meanwhile.
         if let Some(node) = self.view().cluster.by_spki(&spki).map(ClusterNode::id) {
-            // The operator's word may come later than the end of the token that was shown for it.
-            if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
-                return Err(Refusal::JoinTokenExpired.into());
-            }
             let papers = self.authorities.certify(node, &ask.certificate_request).await?;
             return self.admitted(node, papers);
         }

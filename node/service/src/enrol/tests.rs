@@ -233,6 +233,18 @@ async fn wrong_tokens_let_nobody_in() {
 }
 
 #[tokio::test]
+async fn a_token_ends_while_the_time_of_the_state_stands_still() {
+    let mut world = World::new().await;
+    world.token(b"secret", |token| token).await;
+    let later = AtomicU64::new(world.clock.load(Ordering::Relaxed) + 31 * 60 * 1000);
+    let host = Host { clock: Clock::Simulated(Arc::new(later)), ..world.authorities.host.clone() };
+    let authorities = Authorities::new(&host, &world.consensus, &world.keyring);
+    world.enrolment = Enrolment::new(authorities, &mut Registry::default());
+    let key = NodeKey::generate().unwrap();
+    assert_eq!(world.join(&key, b"secret").await, EnrolAnswer::Refused(Refusal::JoinTokenExpired));
+}
+
+#[tokio::test]
 async fn a_request_that_somebody_else_has_seen_is_worth_nothing_and_an_old_token_neither() {
     let world = World::new().await;
     world.token(b"secret", |token| token).await;
