@@ -9,7 +9,7 @@ use cluster_tests::{
 };
 
 use crate::{
-    cluster::{all_recorded, excused, in_front_of, sent_once, with_image},
+    cluster::{all_recorded, excused, in_front_of, sent_once, started, with_image},
     common::{APP, DOCKER_HUB, MIB, SOON, blob_path, create_rule, manifest_path, pull, whole},
 };
 
@@ -102,23 +102,41 @@ fn a_tag_that_is_due_is_validated_once_by_all_nodes() {
     let told = |node: usize| {
         cluster.node(node).metrics().sum("flotilla_lease_claims_total", &["result=\"held\""]).unwrap_or(0.0)
     };
-    let before: Vec<f64> = (0..3).map(told).collect();
     std::thread::scope(|scope| {
-        for node in 0..3 {
+        let ask = |node| {
             let (client, image) = (cluster.client(node), &image);
             scope.spawn(move || {
-                let answer = client.get(&format!("/v2/{APP}/manifests/latest"));
+                let answer = client.get(&manifest_path(APP, "latest"));
                 assert!(answer.status == 200 && answer.body == image.manifest.bytes(), "{}", answer.text());
             });
-        }
+        };
+        ask(0);
         wait_for("one node to ask upstream", SOON, || hub.count("HEAD", "/manifests/latest") > 0);
-        wait_for("the other two to hear of it", SOON, || {
-            (0..3).filter(|node| told(*node) > before[*node]).count() == 2
-        });
+        let others = [1, 2].map(|node| (node, told(node)));
+        others.iter().for_each(|(node, _)| ask(*node));
+        wait_for("the other two to hear of it", SOON, || others.iter().all(|(node, before)| told(*node) > *before));
         hub.heal();
     });
     let asked = hub.count("HEAD", "/manifests/latest");
     assert!((1..=1 + excused(&cluster)).contains(&asked), "{:?}", hub.requests());
+}
+
+/// They come when the check is over and its lease is free.
+#[test]
+fn a_tag_that_one_node_has_validated_is_fresh_on_the_others() {
+    let image = Image::oci(617, &[1000]);
+    let config = "[pull]\nrevalidate_after_seconds = 10\nrevalidate_wait_seconds = 60";
+    let (hub, cluster) = started(&image, |hub| in_front_of(hub, 3).config(config));
+    pull(&cluster.client(0), APP, "latest", &image);
+    hub.forget_requests();
+    let checks_after_asking = |node| {
+        assert_eq!(cluster.client(node).get(&manifest_path(APP, "latest")).status, 200);
+        hub.count("HEAD", "/manifests/latest")
+    };
+    wait_for("the tag to fall due", SOON, || checks_after_asking(0) > 0);
+    for node in [1, 2] {
+        assert!(checks_after_asking(node) <= 1 + excused(&cluster), "{:?}", hub.requests());
+    }
 }
 
 /// A limit is of an account, and all nodes have the same.

@@ -12,6 +12,7 @@ mod examine;
 mod failure;
 mod import;
 mod isolated;
+mod last_check;
 mod links;
 mod manifest;
 mod metrics;

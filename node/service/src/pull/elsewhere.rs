@@ -16,7 +16,9 @@ use flotilla_upstream::{Class, Turn, UpstreamError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{Freshness, Pull, ServedManifest, Source, Validation, failure::Failure, validate::Checked};
+use super::{
+    Freshness, Pull, ServedManifest, Source, Validation, failure::Failure, last_check::LastCheck, validate::Checked,
+};
 
 /// How often a node that finds another one in charge asks it, or claims again: for longer than a lease outlives its holder.
 /// Then it goes on without the lease: a tag moves from the version that was read, whoever moves it.
@@ -115,19 +117,28 @@ pub(super) enum Turned<T> {
 
 impl Pull {
     pub(crate) fn mount(self: &Arc<Self>, router: Router) -> Router {
-        router.mount::<Ask>(self)
+        router.mount::<Ask>(self).mount::<LastCheck>(self)
     }
 
-    /// Claims the lease of a tag, or has its holder's answer.
+    /// Claims the lease of a tag, or has its holder's answer; unless the check is `forced`, that of its last holder will do.
     pub(super) async fn lease_tag(
         self: &Arc<Self>,
         key: &LeaseKey,
         target: &Target,
         tag: &Tag,
+        forced: bool,
         turn: &Turn,
     ) -> Turned<Result<Checked, Failure>> {
-        let reference = Reference::Tag(tag.clone());
-        self.lease(key, target, &reference, turn).await
+        let asked_at = self.host.clock.now();
+        let turned = self.lease(key, target, &Reference::Tag(tag.clone()), turn).await;
+        if !forced
+            && let Turned::Here(Some(lease)) = &turned
+            && let Some(node) = lease.last_holder()
+            && let Some(checked) = self.checked_by(node, target, tag, asked_at).await
+        {
+            return Turned::Elsewhere(Ok(checked));
+        }
+        turned
     }
 
     /// Claims the lease of a manifest, or has its holder's answer.

@@ -145,7 +145,7 @@ impl Pull {
         let lead = |lead: Lead<LeaseKey, _>, standing: Arc<Standing<LeaseKey>>| {
             let (pull, target, tag) = (self.clone(), target.clone(), tag.clone());
             self.host.tasks.spawn("tag", async move {
-                let outcome = match pull.lease_tag(lead.key(), &target, &tag, &standing.turn()).await {
+                let outcome = match pull.lease_tag(lead.key(), &target, &tag, forced, &standing.turn()).await {
                     Turned::Elsewhere(outcome) => pull.or_despite(&target, &tag, outcome),
                     Turned::Here(lease) => {
                         let outcome = pull.check_now(&target, &tag, forced, &standing.turn()).await;

@@ -30,7 +30,7 @@ const RECHECK_MOST: Duration = Duration::from_secs(600);
 const RECHECK_GONE: Duration = Duration::from_secs(600);
 
 /// How far the state's time may be ahead of this node's clock (design, invariant 19).
-const CLOCK_SKEW: Duration = Duration::from_secs(5);
+pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// How long a check counts for who was told that this node makes it: a lease outlives its end by no more, and his own would
 /// have joined it, had he come a moment earlier.

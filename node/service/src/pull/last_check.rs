@@ -1,0 +1,65 @@
+//! That upstream has confirmed a tag is in the log only a minute later. Until then the lease remembers which node was told
+//! so, and its next holder asks that node before it asks upstream (1).
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{NodeId, Timestamp};
+use flotilla_oci::{Name, Tag};
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_registry::cache_rule::Target;
+use flotilla_runtime::ByteStream;
+
+use super::{
+    Freshness, Pull, Validation,
+    validate::{CLOCK_SKEW, Checked},
+};
+
+/// Which version of a tag upstream has confirmed last, and when. Waits for nothing: the asker holds the tag's lease.
+pub(super) struct LastCheck;
+
+impl Protocol for LastCheck {
+    const KIND: Kind = Kind(0x0311);
+    const CLASS: Class = Class::Control;
+    /// Without an answer upstream is asked, which costs one HEAD.
+    const DEADLINE: Duration = Duration::from_secs(1);
+    const AFTER_SEEN: bool = false;
+    type Request = (Name, Tag);
+    type Response = Option<(u64, Timestamp)>;
+}
+
+impl Serve<LastCheck> for Pull {
+    async fn serve(
+        self: Arc<Self>,
+        _: Peer,
+        (repository, tag): (Name, Tag),
+        _: ByteStream,
+    ) -> Result<Answer<Option<(u64, Timestamp)>>, Fault> {
+        Ok(Answer::head(self.confirmed_here(&self.view.load(), &repository, &tag)))
+    }
+}
+
+impl Pull {
+    /// The held image, if a check by `node` is fresh for a request that came at `asked_at`. Cancel safe.
+    pub(super) async fn checked_by(
+        &self,
+        node: NodeId,
+        target: &Target,
+        tag: &Tag,
+        asked_at: Timestamp,
+    ) -> Option<Checked> {
+        let (repository, origin) = (&target.repository, target.origin.as_ref()?);
+        if self.health.load().is_suspect(node) {
+            return None;
+        }
+        let (version, at) = self.peers.call::<LastCheck>(node, &(repository.clone(), tag.clone())).await.ok()?.head?;
+        let view = self.view.load();
+        let held = view.tables().tag(repository, tag).ok()??;
+        let is_past = at <= self.host.clock.now().plus(CLOCK_SKEW);
+        let is_fresh = is_past && asked_at < at.plus(self.ttl(&view, origin, repository, tag));
+        if held.version != version || !is_fresh {
+            return None;
+        }
+        self.confirmed_elsewhere(&view, origin, repository, tag, version, at);
+        self.as_held(target, held.digest, Freshness::Hit, Validation::Unchanged).ok()
+    }
+}
