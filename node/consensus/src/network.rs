@@ -1,5 +1,7 @@
 //! openraft's way to the other members, over [`Peers`].
 
+mod append;
+
 use std::{
     future::Future,
     pin::{Pin, pin},
@@ -24,11 +26,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::append::Appender;
 use crate::{
     contacts::Contacts,
     fence::Fence,
     greeting::Greetings,
-    protocol::{Announced, Append, Install, Vote as VoteProtocol},
+    protocol::{Announced, Install, Vote as VoteProtocol},
     types::{Snapshot, SnapshotFile, TypeConfig, Vote},
 };
 
@@ -55,6 +58,7 @@ pub(crate) struct Network {
 pub(crate) struct Link {
     network: Network,
     target: NodeId,
+    appender: Appender,
 }
 
 type RpcError = RPCError<NodeId, EmptyNode, RaftError<NodeId>>;
@@ -63,7 +67,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Link;
 
     async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> Link {
-        Link { network: self.clone(), target }
+        Link { network: self.clone(), target, appender: Appender::new(self.clone(), target) }
     }
 }
 
@@ -71,14 +75,9 @@ impl RaftNetwork<TypeConfig> for Link {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
-        let answer = self.network.peers.call::<Append>(self.target, &request).await;
-        match &answer {
-            Ok(_) => self.network.contacts.note(self.target),
-            Err(error) => self.network.fence.look_at(self.target, error),
-        }
-        answer.map(|answer| answer.head).map_err(rpc_error)
+        self.appender.append(request, option.hard_ttl()).await.map_err(rpc_error)
     }
 
     async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {

@@ -35,13 +35,15 @@ macro_rules! protocol {
 }
 
 /// openraft gives up earlier, by the profile.
-const RAFT: Duration = Duration::from_secs(3);
+const VOTE: Duration = Duration::from_secs(3);
+/// As long as the other side waits for the head of a request: a full append at 105 kbit/s.
+const APPEND: Duration = Duration::from_secs(10);
 
 protocol!(
     /// Entries of the log, at most 128 KiB of them, or a heartbeat.
-    Append = 0x0101, Raft, RAFT, AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<NodeId>, after_seen false
+    Append = 0x0101, Raft, APPEND, AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<NodeId>, after_seen false
 );
-protocol!(Vote = 0x0102, Raft, RAFT, VoteRequest<NodeId> => VoteResponse<NodeId>, after_seen false);
+protocol!(Vote = 0x0102, Raft, VOTE, VoteRequest<NodeId> => VoteResponse<NodeId>, after_seen false);
 protocol!(
     /// A snapshot's file as the body. What ends it is silence, see `network`; this bounds the whole.
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), Announced => RaftVote, after_seen false

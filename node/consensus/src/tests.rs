@@ -14,6 +14,7 @@ mod proposals;
 mod rebuild;
 mod refound;
 mod slow;
+mod slow_links;
 mod snapshots;
 mod storm;
 mod suite;

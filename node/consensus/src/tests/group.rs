@@ -33,6 +33,7 @@ pub struct Group {
     pub rtt: Option<Duration>,
     health: BTreeMap<NodeId, Arc<Publisher<Health>>>,
     snapshot_ms: Arc<AtomicU64>,
+    append_us_per_byte: Arc<AtomicU64>,
 }
 
 pub fn id(n: u64) -> NodeId {
@@ -53,6 +54,7 @@ impl Group {
             rtt: None,
             health: BTreeMap::new(),
             snapshot_ms: Arc::default(),
+            append_us_per_byte: Arc::default(),
         };
         for n in 1..=count {
             let mut machine = Machine::new(id(n));
@@ -111,7 +113,11 @@ impl Group {
         let machine = self.machines[&node].clone();
         let (publisher, health) = Publisher::new(Health::default());
         self.health.insert(node, Arc::new(publisher));
-        let port = Arc::new(Slow { port: self.hub.port(node), snapshot_ms: self.snapshot_ms.clone() });
+        let port = Arc::new(Slow {
+            port: self.hub.port(node),
+            snapshot_ms: self.snapshot_ms.clone(),
+            append_us_per_byte: self.append_us_per_byte.clone(),
+        });
         let connect = move |view: Published<View>| Peers::new(port, view);
         let parts = Parts {
             node,
@@ -176,6 +182,11 @@ impl Group {
     /// Each, from now on.
     pub fn snapshots_take(&self, time: Duration) {
         self.snapshot_ms.store(u64::try_from(time.as_millis()).unwrap(), Ordering::Relaxed);
+    }
+
+    /// Each has this rate for itself, from now on.
+    pub fn slow_appends(&self, bytes_per_second: u64) {
+        self.append_us_per_byte.store(1_000_000 / bytes_per_second, Ordering::Relaxed);
     }
 
     /// Moves every clock by a second, as often as there are seconds, and tells each node what the others' clocks show.

@@ -1,0 +1,56 @@
+//! Appends that take many heartbeats to arrive (17).
+
+use tokio::{task::JoinSet, time::Instant};
+
+use super::{
+    group::Group,
+    world::{create, has_rule, state_hash},
+};
+
+/// Heartbeats pass in time, and [`RULES`] take seconds.
+const BYTES_PER_SECOND: u64 = 1_000;
+const RULES: usize = 24;
+
+#[tokio::test(start_paused = true)]
+async fn a_member_catches_up_over_a_slow_link() {
+    let group = Group::voting(3).await;
+    let (leader, behind) = (group.leader().await, group.follower().await);
+    group.isolate(behind.node);
+    for n in 0..RULES {
+        create(&leader, &format!("r{n}")).await.unwrap();
+    }
+    group.slow_appends(BYTES_PER_SECOND);
+    group.hub.heal();
+    group.settled().await;
+    assert_eq!(state_hash(&behind), state_hash(&leader));
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_without_a_log_join_over_a_slow_link() {
+    let group = Group::of(3).await;
+    group.slow_appends(BYTES_PER_SECOND);
+    group.enlist().await;
+    group.settled().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_entry_deposes_nobody_and_counts_only_when_it_has_arrived() {
+    let mut group = Group::voting(3).await;
+    let leader = group.leader().await;
+    let (term, begun) = (leader.status().term, Instant::now());
+    group.slow_appends(BYTES_PER_SECOND);
+    let mut creations = JoinSet::new();
+    for n in 0..RULES {
+        let leader = leader.clone();
+        creations.spawn(async move { create(&leader, &format!("r{n}")).await.unwrap() });
+    }
+    creations.join_all().await;
+    assert!(begun.elapsed().as_secs() >= 2, "long enough for an election: {:?}", begun.elapsed());
+    assert!(group.nodes.values().all(|node| node.status().term == term), "nobody stood for election");
+
+    group.kill(leader.node).await;
+    group.settled().await;
+    for node in group.nodes.values() {
+        assert!((0..RULES).all(|n| has_rule(node, &format!("r{n}"))), "what was acknowledged was on a majority (3)");
+    }
+}
