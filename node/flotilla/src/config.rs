@@ -12,6 +12,7 @@ use flotilla_api::{AdminConfig, DoorsConfig, HttpConfig, MirrorConfig};
 use flotilla_base::ByteLen;
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
+use flotilla_peer::PeerConfig;
 use flotilla_service::{AccessConfig, AuditConfig, LimitsConfig, PullConfig, RulesConfig};
 use flotilla_storage::Watermarks;
 use flotilla_upstream::UpstreamConfig;
@@ -119,6 +120,14 @@ pub struct PeerSection {
     pub advertise: Vec<String>,
     /// Largest UDP payload that is sent, in bytes. Absent: found by probing, up to 1452; 6500 on loopback.
     pub mtu: Option<u16>,
+    /// As [`PeerConfig::loss_tolerance`].
+    pub loss_tolerance: f64,
+}
+
+impl PeerSection {
+    pub(crate) fn transport(&self) -> PeerConfig {
+        PeerConfig { listen: self.listen.clone(), mtu: self.mtu, loss_tolerance: self.loss_tolerance }
+    }
 }
 
 /// `[storage]`: what blobs may take.
@@ -366,6 +375,8 @@ mod tests {
             (&format!("{node}[peer]\nlisten = [\"0.0.0.0:5100\"]\n"), "advertise"),
             (&format!("{node}[peer]\nadvertise = [\"[::1:5100\"]\n"), "[::1:5100"),
             (&format!("{node}[peer]\nmtu = 100\n"), "mtu"),
+            (&format!("{node}[peer]\nloss_tolerance = 5\n"), "5 % are 0.05"),
+            (&format!("{node}[peer]\nloss_tolerance = nan\n"), "loss_tolerance"),
             (&format!("{node}[[access.oidc]]\nissuer = \"https://a.example\"\naudience = \"b\"\n"), "access.oidc"),
             (&format!("{node}[http]\nadvertise = [\"n1:5000\"]\n"), "http.advertise"),
             (&format!("{node}[http]\ntls = \"external\"\n"), "expected \"internal\""),

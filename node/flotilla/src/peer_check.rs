@@ -61,7 +61,7 @@ async fn as_member(host: &Host, config: &Config, identity: NodeIdentity, address
     let mtu = config.peer.mtu.or(loopback.then_some(LOOPBACK_MTU));
     let parts = QuicParts {
         host: host.clone(),
-        config: PeerConfig { listen, mtu },
+        config: PeerConfig { listen, mtu, ..PeerConfig::default() },
         identity,
         boot: BootId(host.entropy.u64()),
         level: CLUSTER_VERSION,

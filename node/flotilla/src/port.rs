@@ -13,8 +13,8 @@ use bytes::Bytes;
 use flotilla_base::{BootId, ByteLen, NodeId};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{
-    Detector, Greeting, Health, PAUSES_MOST, Peer, PeerConfig, PeerError, PeerMetrics, PeerNetwork, Peers, Quic,
-    QuicParts, Refusal, Request, Response, Router, Sample,
+    Detector, Greeting, Health, PAUSES_MOST, Peer, PeerError, PeerMetrics, PeerNetwork, Peers, Quic, QuicParts,
+    Refusal, Request, Response, Router, Sample,
 };
 use flotilla_runtime::{BoxFuture, Host, Published};
 use flotilla_state::View;
@@ -60,7 +60,7 @@ impl PeerPort {
         let metrics = PeerMetrics::register(registry);
         let quic = Quic::bind(QuicParts {
             host: host.clone(),
-            config: PeerConfig { listen: section.listen.clone(), mtu: section.mtu },
+            config: section.transport(),
             identity: papers.identity.clone(),
             boot: BootId(host.entropy.u64()),
             level: speaks,

@@ -12,6 +12,7 @@ mod admission;
 mod body;
 mod check;
 mod config;
+mod congestion;
 mod dial;
 mod exchange;
 mod frame;

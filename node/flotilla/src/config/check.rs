@@ -30,7 +30,7 @@ impl Config {
     }
 
     fn check_peer(&self) -> Result<(), String> {
-        let PeerSection { listen, advertise, mtu } = &self.peer;
+        let PeerSection { listen, advertise, .. } = &self.peer;
         for address in advertise {
             peer_address(address)?;
         }
@@ -39,10 +39,7 @@ impl Config {
         {
             return Err(format!("listen: others cannot dial {address}: say in advertise how they reach this node"));
         }
-        match mtu {
-            Some(mtu) if !(1200..=65000).contains(mtu) => Err("mtu: must be 1200 to 65000".to_owned()),
-            _ => Ok(()),
-        }
+        self.peer.transport().validate()
     }
 
     pub(super) fn check(&self) -> Result<(), ConfigError> {

@@ -11,6 +11,7 @@ use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, Va
 use serde::Deserialize;
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::congestion::TolerantConfig;
 use crate::Class;
 
 /// `[peer]`: how this node and the others reach each other (UDP).
@@ -24,12 +25,16 @@ pub struct PeerConfig {
     /// `listen` is loopback. On a network with jumbo frames, 6500 more than doubles what a core carries; above 6553 the
     /// kernel cannot segment any more, and it carries less.
     pub mtu: Option<u16>,
+    /// Share of its packets, 0 to 0.1, that a long path without a queue may lose before this node sends more slowly.
+    pub loss_tolerance: f64,
 }
 
 /// Ten segments in one send, which quinn hands to the kernel at once, must stay below 64 KiB.
 const LARGEST_SEGMENTED: u16 = 6553;
 const SMALLEST_MTU: u16 = 1200;
 const LARGEST_MTU: u16 = 65527;
+/// Beyond it a link is broken or full, and sending on only makes that worse.
+const LARGEST_LOSS_TOLERANCE: f64 = 0.1;
 const ETHERNET: u16 = 1452;
 const JUMBO: u16 = 6500;
 /// 10 Gbit/s for 100 ms are 125 MB: half of it for one connection. Clamped by `net.core.rmem_max` and `wmem_max`.
@@ -68,9 +73,12 @@ impl PeerConfig {
     /// # Errors
     /// A sentence that names what is wrong.
     pub fn validate(&self) -> Result<(), String> {
+        if !(0.0..=LARGEST_LOSS_TOLERANCE).contains(&self.loss_tolerance) {
+            return Err(format!("loss_tolerance: must be 0 to {LARGEST_LOSS_TOLERANCE}; 5 % are 0.05"));
+        }
         match self.mtu {
             Some(mtu) if !(SMALLEST_MTU..=LARGEST_MTU).contains(&mtu) => {
-                Err(format!("mtu {mtu} is outside of {SMALLEST_MTU} to {LARGEST_MTU} bytes"))
+                Err(format!("mtu: must be {SMALLEST_MTU} to {LARGEST_MTU} bytes"))
             }
             _ => Ok(()),
         }
@@ -100,7 +108,11 @@ impl PeerConfig {
         config.initial_rtt(FIRST_RTT);
         let mut congestion = CubicConfig::default();
         congestion.initial_window(FIRST_FLIGHT);
-        config.congestion_controller_factory(Arc::new(congestion));
+        let (cubic, tolerance) = (Arc::new(congestion), self.loss_tolerance);
+        match tolerance > 0.0 {
+            true => config.congestion_controller_factory(Arc::new(TolerantConfig { cubic, tolerance })),
+            false => config.congestion_controller_factory(cubic),
+        };
         // First come, first served would let one large blob silence all that are sent beside it.
         config.send_fairness(true);
         config.max_concurrent_uni_streams(VarInt::from_u32(0));
@@ -145,6 +157,7 @@ mod tests {
         let config = |listen: &[&str], mtu| PeerConfig {
             listen: listen.iter().map(|address| address.parse().unwrap()).collect(),
             mtu,
+            ..PeerConfig::default()
         };
         assert_eq!(config(&["127.0.0.1:1", "[::1]:1"], None).mtu(), JUMBO);
         assert_eq!(config(&["127.0.0.1:1", "10.0.0.1:1"], None).mtu(), ETHERNET);

@@ -30,7 +30,7 @@ async fn peers(mtu: u16) -> Vec<(Duration, Duration)> {
     let world = World::new();
     let listen = vec!["127.0.0.1:0".parse().unwrap()];
     let node = |id| {
-        let config = PeerConfig { listen: listen.clone(), mtu: Some(mtu) };
+        let config = PeerConfig { listen: listen.clone(), mtu: Some(mtu), ..PeerConfig::default() };
         world.node_with(id, With { config, ..world.plain() })
     };
     let (one, two) = (node(1), node(2));

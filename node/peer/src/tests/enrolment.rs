@@ -62,7 +62,7 @@ async fn a_stranger_with_the_right_fingerprint_is_answered() {
 async fn a_socket_for_both_families_sees_addresses_as_they_are() {
     let world = World::new();
     let desk = Arc::new(Desk::default());
-    let config = PeerConfig { listen: vec!["[::]:0".parse().unwrap()], mtu: None };
+    let config = PeerConfig { listen: vec!["[::]:0".parse().unwrap()], ..PeerConfig::default() };
     let one = world.node_with(1, With { enrol: Some(desk.clone()), config, ..world.plain() });
     let port = one.quic.addresses()[0].port();
     // The desk holds that who asks is on loopback, which a mapped address is not.

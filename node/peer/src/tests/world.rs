@@ -99,7 +99,7 @@ impl World {
             key: Arc::new(NodeKey::generate().unwrap()),
             greeting: Arc::new(NoMarks),
             enrol: None,
-            config: PeerConfig { listen: vec!["127.0.0.1:0".parse().unwrap()], mtu: None },
+            config: PeerConfig { listen: vec!["127.0.0.1:0".parse().unwrap()], ..PeerConfig::default() },
         }
     }
 

@@ -1,0 +1,147 @@
+//! Congestion control for a link that loses packets without being full (`peer.loss_tolerance`, `docs/design/009`).
+//!
+//! It is quinn's CUBIC, which is not told of a loss while nothing else points to congestion: round trips show no queue, and
+//! no more is lost than the operator said. ECN marks and persistent congestion (RFC 9002 §7.6) always reach it.
+
+use std::{
+    any::Any,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
+use quinn_proto::RttEstimator;
+
+/// Over shorter round trips CUBIC recovers quickly by itself, and a queue cannot be told from a busy processor.
+const FAR: Duration = Duration::from_millis(10);
+/// A round trip so many times the shortest has waited in a queue. CUBIC then keeps 0.7 of its window: nearly a full link.
+const QUEUED: f64 = 1.25;
+/// The share of losses is that of about so many recent packets: 2 % of them are 10 ± 2, which is far from 5 %.
+const HORIZON_PACKETS: f64 = 512.0;
+
+pub(super) struct TolerantConfig {
+    pub(super) cubic: Arc<CubicConfig>,
+    /// Share of the bytes sent, 0 to 1.
+    pub(super) tolerance: f64,
+}
+
+#[derive(Clone)]
+struct Tolerant {
+    cubic: Cubic,
+    tolerance: f64,
+    mtu: u16,
+    /// Moving average, 0 to 1.
+    lost_share: f64,
+    /// Until when the path counts as free of a queue: a single late acknowledgement is not one.
+    clear_until: Option<Instant>,
+}
+
+impl ControllerFactory for TolerantConfig {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(Tolerant::new(&self, now, mtu))
+    }
+}
+
+impl Tolerant {
+    fn new(config: &TolerantConfig, now: Instant, mtu: u16) -> Self {
+        let cubic = Cubic::new(config.cubic.clone(), now, mtu);
+        Self { cubic, tolerance: config.tolerance, mtu, lost_share: 0.0, clear_until: None }
+    }
+
+    fn delivered(&mut self, now: Instant, bytes: u64, round_trip: Duration, shortest: Duration) {
+        self.lost_share *= 1.0 - self.weight(bytes);
+        if shortest >= FAR && round_trip <= shortest.mul_f64(QUEUED) {
+            self.clear_until = Some(now + shortest / 2);
+        }
+    }
+
+    fn weight(&self, bytes: u64) -> f64 {
+        (bytes as f64 / (HORIZON_PACKETS * f64::from(self.mtu))).min(1.0)
+    }
+}
+
+impl Controller for Tolerant {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.delivered(now, bytes, now.saturating_duration_since(sent), rtt.min());
+        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+        self.lost_share += (1.0 - self.lost_share) * self.weight(lost_bytes);
+        let is_ecn = lost_bytes == 0;
+        let is_queued = self.clear_until.is_none_or(|until| now > until);
+        if is_persistent || is_ecn || is_queued || self.lost_share > self.tolerance {
+            self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        }
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.mtu = mtu;
+        self.cubic.on_mtu_update(mtu);
+    }
+
+    fn window(&self) -> u64 {
+        self.cubic.window()
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.cubic.initial_window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(self.clone())
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MTU: u16 = 1452;
+    const PACKET: u64 = MTU as u64;
+
+    /// After 5,000 packets, one each millisecond; and the time then.
+    fn driven(shortest_ms: u64, round_trip_ms: fn(u64) -> u64, loses_one_in: u64) -> (Tolerant, Instant) {
+        let mut now = Instant::now();
+        let mut path = Tolerant::new(&TolerantConfig { cubic: Arc::default(), tolerance: 0.05 }, now, MTU);
+        for packet in 1..=5_000 {
+            now += Duration::from_millis(1);
+            let [round_trip, shortest] = [round_trip_ms(packet), shortest_ms].map(Duration::from_millis);
+            match packet % loses_one_in {
+                0 => path.on_congestion_event(now, now, false, PACKET),
+                _ => path.delivered(now, PACKET, round_trip, shortest),
+            }
+        }
+        (path, now)
+    }
+
+    fn has_yielded(path: &Tolerant) -> bool {
+        path.window() < path.initial_window()
+    }
+
+    #[test]
+    fn few_losses_on_a_long_path_without_a_queue_are_no_congestion() {
+        assert!(!has_yielded(&driven(80, |_| 82, 50).0));
+        assert!(!has_yielded(&driven(80, |packet| if packet % 50 > 40 { 150 } else { 82 }, 50).0), "some are late");
+    }
+
+    #[test]
+    fn all_other_losses_are() {
+        assert!(has_yielded(&driven(80, |_| 82, 15).0), "too many");
+        assert!(has_yielded(&driven(80, |packet| 80 + packet / 100, 50).0), "a queue grows");
+        assert!(has_yielded(&driven(2, |_| 2, 50).0), "within a region");
+    }
+
+    #[test]
+    fn marks_and_persistent_congestion_are_always_obeyed() {
+        for (is_persistent, lost_bytes) in [(true, PACKET), (false, 0)] {
+            let (mut path, now) = driven(80, |_| 82, 50);
+            path.on_congestion_event(now, now, is_persistent, lost_bytes);
+            assert!(has_yielded(&path));
+        }
+    }
+}
