@@ -30,6 +30,9 @@ pub struct Builder {
     /// Nodes are at these in turn; `None`: all on loopback.
     ends: Option<[End; 2]>,
     upstreams: Vec<(String, String)>,
+    /// Between the regions, from the start.
+    link: Option<Link>,
+    peer: String,
     more: String,
     disks: Vec<(usize, PathBuf)>,
 }
@@ -48,7 +51,18 @@ impl Builder {
     /// Of `nodes` nodes, named `n1`, `n2`, …, in zones of their own.
     pub fn new(program: impl Into<PathBuf>, nodes: usize) -> Self {
         let (regions, upstreams, more, disks) = (Vec::new(), Vec::new(), String::new(), Vec::new());
-        Self { program: program.into(), nodes, regions, seed: None, ends: None, upstreams, more, disks }
+        Self {
+            program: program.into(),
+            nodes,
+            regions,
+            seed: None,
+            ends: None,
+            upstreams,
+            link: None,
+            peer: String::new(),
+            more,
+            disks,
+        }
     }
 
     /// Puts the nodes into these regions in turn, as `flotilla dev --regions` does: of two, `n1` and `n3` are in the first.
@@ -62,6 +76,12 @@ impl Builder {
     #[must_use]
     pub fn shaped(self, seed: u64) -> Self {
         Self { seed: Some(seed), ..self }
+    }
+
+    /// As [`Cluster::link_regions`], before the first node starts: no connection remembers a better path.
+    #[must_use]
+    pub fn link(self, link: Link) -> Self {
+        Self { link: Some(link), ..self }
     }
 
     /// Puts the nodes to its two ends in turn, as [`Builder::regions`] does with two regions. In the place of a [`Shaper`].
@@ -88,6 +108,12 @@ impl Builder {
         Self { more: self.more + more + "\n", ..self }
     }
 
+    /// Keys for every node's `[peer]` table.
+    #[must_use]
+    pub fn peer(self, keys: &str) -> Self {
+        Self { peer: self.peer + keys + "\n", ..self }
+    }
+
     /// Keeps the data of node `node` (0 is the first) in this folder.
     #[must_use]
     pub fn data(mut self, node: usize, folder: &std::path::Path) -> Self {
@@ -106,6 +132,9 @@ impl Builder {
         let mut cluster = Cluster { builder: self, places: Vec::new(), nodes: Vec::new(), shaper, folder };
         for _ in 0..cluster.builder.nodes {
             cluster.place();
+        }
+        if let Some(link) = cluster.builder.link {
+            cluster.link_regions(link);
         }
         let founder = cluster.process(0).arg_once("--init").start();
         cluster.nodes.push(founder);
@@ -141,7 +170,7 @@ impl Cluster {
 
     fn process(&self, index: usize) -> process::Builder {
         let place = &self.places[index];
-        let file = place.write(self.folder.path(), &self.builder.upstreams, &self.builder.more, None);
+        let file = place.write(self.folder.path(), &self.builder, None);
         process::Builder::new(&self.builder.program).through(&place.launcher).data(&place.data).serve(&file)
     }
 
@@ -149,7 +178,7 @@ impl Cluster {
         let place = &self.places[index];
         let seeds: Vec<_> = self.places.iter().filter(|other| other.name != place.name).collect();
         let join = config::Join { seeds: seeds.iter().map(|seed| seed.advertised.to_string()).collect(), token };
-        let file = place.write(self.folder.path(), &self.builder.upstreams, &self.builder.more, Some(&join));
+        let file = place.write(self.folder.path(), &self.builder, Some(&join));
         process::Builder::new(&self.builder.program).through(&place.launcher).data(&place.data).serve(&file)
     }
 

@@ -76,6 +76,14 @@ impl Image {
         Self::note(seed, Some(subject))
     }
 
+    /// The same with a manifest that is about so much longer.
+    #[must_use]
+    pub fn padded(self, len_bytes: usize) -> Self {
+        let mut manifest: Value = serde_json::from_slice(&self.manifest.bytes()).expect("a manifest is JSON");
+        manifest["annotations"]["example.padding"] = "x".repeat(len_bytes).into();
+        Self { manifest: encode(&manifest), ..self }
+    }
+
     fn note(seed: u64, subject: Option<&Self>) -> Self {
         let config = Content::held("{}");
         let mut manifest = json!({

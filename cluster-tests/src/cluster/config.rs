@@ -4,6 +4,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use super::Builder;
 use crate::{Shaper, ports, wire::End};
 
 /// Where a node lives and how it is reached; the same over all its restarts.
@@ -45,14 +46,9 @@ impl Place {
     }
 
     /// The node's file, and its token's beside it.
-    pub(super) fn write(
-        &self,
-        folder: &Path,
-        upstreams: &[(String, String)],
-        more: &str,
-        join: Option<&Join<'_>>,
-    ) -> PathBuf {
+    pub(super) fn write(&self, folder: &Path, builder: &Builder, join: Option<&Join<'_>>) -> PathBuf {
         let Self { name, launcher: _, region, zone, data, http, peer, advertised } = self;
+        let Builder { upstreams, peer: peer_keys, more, .. } = builder;
         let (data, is_open) = (data.display(), !http.ip().is_loopback());
         let place = region.as_ref().map_or_else(String::new, |region| {
             let dr = if region == "dr" { "dr = true\n" } else { "" };
@@ -62,7 +58,7 @@ impl Place {
             "[node]\nname = \"{name}\"\n{place}zone = \"{zone}\"\ndata_dir = \"{data}\"\n\
              [http]\nlisten = [\"{http}\"]\nadvertise = [\"http://{http}\"]\ndrain_delay_seconds = 0\n\
              allow_plaintext = {is_open}\n\
-             [peer]\nlisten = [\"{peer}\"]\nadvertise = [\"{advertised}\"]\n\
+             [peer]\nlisten = [\"{peer}\"]\nadvertise = [\"{advertised}\"]\n{peer_keys}\
              [access.anonymous]\npull = true\n\
              [storage]\nmax_bytes = \"20 GiB\"\nreserve = \"64 MiB\"\n\
              [log]\nlevel = \"info,flotilla::access=off\"\n"

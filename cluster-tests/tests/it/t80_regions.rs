@@ -207,6 +207,25 @@ fn six_nodes_bear_a_link_that_loses_and_is_cut_one_way() {
     }
 }
 
+/// Such a link carries some 40 KiB in a heartbeat, and an append has up to 128 (17).
+#[test]
+fn a_region_keeps_up_over_a_link_that_is_long_narrow_and_lossy() {
+    let cluster = in_two_regions(Builder::new(crate::FLOTILLA, 3), 840).peer("mtu = 1452").start();
+    let_all_push(&cluster);
+    replicate_all(&cluster);
+    wait_until_home_has_most_votes(&cluster);
+    cluster.link_regions(Link::delayed(Duration::from_millis(150)).bits_per_second(10_000_000).loss(0.02));
+
+    let image = Image::oci(840, &[MIB / 4]).padded(768 << 10);
+    push::image(&push::root(&cluster, 0), OWN, "v1", &image);
+    wait_until_known_everywhere(&cluster, "v1");
+    wait_until_replicated(&cluster.aws(0), "v1");
+
+    let there = cluster.in_region(THERE);
+    cluster.shaper().partition(&there);
+    served(&cluster.client(there[0]), OWN, "v1", &image);
+}
+
 /// Of a link through the kernel, whose queue drops what does not fit.
 #[test]
 fn a_link_that_is_full_holds_up_nobody_at_home() {

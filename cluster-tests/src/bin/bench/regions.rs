@@ -2,6 +2,7 @@
 //! machine, the network too: what is measured is how much of the link is used, not how fast the machine is.
 
 mod lag;
+mod lossy;
 mod promotion;
 mod pulls;
 mod replication;
@@ -24,6 +25,7 @@ pub const CASES: &[(&str, Case)] = &[
     ("pull", pulls::first),
     ("replication", replication::with_a_delay),
     ("kernel", replication::through_the_kernel),
+    ("lossy", lossy::replication),
     ("lag", lag::under_load),
     ("promotion", promotion::after_a_loss),
 ];
