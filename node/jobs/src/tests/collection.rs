@@ -244,6 +244,17 @@ async fn what_was_promised_leaves_a_node_when_all_its_owners_have_it() {
     assert_eq!(fleet.node(N1).blobs.usage().used.0, stays * LEN);
 }
 
+/// As all that are left after a promotion come back: the ring has one owner then, which has everything (7).
+#[tokio::test(start_paused = true)]
+async fn a_node_that_comes_back_with_its_blobs_keeps_them_until_it_has_its_share() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let blob = fleet.promised(N1, 1).await[0];
+    fleet.admit("r", N2).await;
+    assert_eq!(fleet.upload(N2, 1).await.unwrap(), blob);
+    fleet.node(N2).collection.run().await.unwrap();
+    assert_eq!(fleet.holders(&blob).await, [N1, N2]);
+}
+
 /// By how far each had come: one copy, a second one, the record of both without an answer.
 #[tokio::test(start_paused = true)]
 async fn what_pushes_left_whose_node_was_killed_goes_after_the_grace() {

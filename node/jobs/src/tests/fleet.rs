@@ -151,10 +151,15 @@ impl Fleet {
         self.join_in("r", id).await;
     }
 
-    pub(super) async fn join_in(&mut self, region: &str, id: NodeId) {
+    /// It runs, and has no share yet.
+    pub(super) async fn admit(&mut self, region: &str, id: NodeId) {
         let join = Join { token: Some([1; 32]), record: record(id, region), member: member(id) };
         self.world.run(Op::Join(Box::new(join))).unwrap();
         self.start(id, self.machine()).await;
+    }
+
+    pub(super) async fn join_in(&mut self, region: &str, id: NodeId) {
+        self.admit(region, id).await;
         self.set(id, NodeState::Active);
     }
 

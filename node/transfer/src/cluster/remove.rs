@@ -2,17 +2,18 @@
 //! new enough, decide from that state, unlink. Making room for a fill has its own way, which takes cached blobs only.
 //!
 //! Invariant: nothing goes that the cluster counts on here: what a repository refers to, unless it was promised and is kept
-//! elsewhere; what this node owns, or a record names as a copy; promised content of which not every owner has answered,
-//! since it is hidden here, that it has its own. A copy of what other regions keep is no surplus: it stays like a cached
-//! one, until room is needed.
+//! elsewhere; what this node owns, or a record names as a copy; promised content while this node is joining, or of which
+//! not every owner has answered, since it is hidden here, that it has its own. A copy of what other regions keep is no surplus:
+//! it stays like a cached one, until room is needed.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::{NodeId, Timestamp, store::StoreError};
 use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
+use flotilla_registry::NodeState;
 use flotilla_runtime::BoxFuture;
-use flotilla_state::{BlobRecord, Placement};
+use flotilla_state::{BlobRecord, Placement, View};
 use flotilla_storage::{Leaving, StorageError};
 
 use super::{
@@ -89,7 +90,7 @@ impl Transfer {
         let (held, next) = self.core.blobs.sealed_page(from, most);
         let mut blobs = Vec::new();
         for digest in held {
-            let place = Place { map: &view.cluster.map, node: cluster.node, digest: &digest };
+            let place = Place::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
             // It would be hidden for a moment, and stay.
             if self.is_guarded(&digest, record.as_ref()) {
@@ -154,7 +155,7 @@ impl Transfer {
             tracing::error!(digest = %leaving.digest(), %error, "replicated state cannot be read, nothing is removed");
             Removal::Unsure
         })?;
-        let place = Place { map: &view.cluster.map, node: cluster.node, digest: leaving.digest() };
+        let place = Place::of(&view, cluster.node, leaving.digest());
         let is_young = cluster.host.clock.now().since(leaving.used_at()) < grace
             || self.is_guarded(leaving.digest(), record.as_ref());
         let verdict = place.decide(record.as_ref(), is_young, governed);
@@ -193,17 +194,24 @@ async fn remove(leaving: Leaving) -> Removal {
 struct Place<'a> {
     map: &'a ClusterMap,
     node: NodeId,
+    /// It owns nothing yet, and may have come back with the only other copy of what it is about to own.
+    is_joining: bool,
     digest: &'a Digest,
 }
 
-impl Place<'_> {
+impl<'a> Place<'a> {
+    fn of(view: &'a View, node: NodeId, digest: &'a Digest) -> Self {
+        let is_joining = view.cluster.get(node).is_some_and(|known| known.record.state == NodeState::Joining);
+        Self { map: &view.cluster.map, node, is_joining, digest }
+    }
+
     /// Cached content that a repository refers to is none: it goes when room is needed.
     fn surplus(&self, record: Option<&BlobRecord>) -> Option<Surplus> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
         let here = self.map.region_of(self.node).unwrap_or_default();
         let is_kept = owed(self.map, here, record) == Owed::Kept;
-        let is_moved = is_kept && !is_named && !self.owns(PROMISED_COPIES);
+        let is_moved = is_kept && !is_named && !self.is_joining && !self.owns(PROMISED_COPIES);
         is_moved.then_some(Surplus::Moved)
     }
 
