@@ -54,6 +54,19 @@ async fn a_node_that_joins_fetches_what_it_owns_and_its_epoch_settles() {
     fleet.assert_no_upstream_was_asked();
 }
 
+/// As after a promotion, while the others come back (3: as many copies as there are active nodes, two at most).
+#[tokio::test(start_paused = true)]
+async fn a_push_needs_a_second_copy_once_a_second_node_is_active() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let blob = fleet.blobs(N1, 1).await[0];
+    fleet.admit("r", N2).await;
+    fleet.kill(N2);
+    let copies = async || fleet.node(N1).transfer.secure(&blob, ByteLen(LEN)).await.unwrap();
+    assert_eq!(copies().await, Some(vec![N1]));
+    fleet.set(N2, NodeState::Active);
+    assert_eq!(copies().await, None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn what_a_lost_node_held_gets_a_second_copy() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_registry::NodeState;
 use flotilla_runtime::ByteStream;
 use flotilla_storage::{Found, StorageError};
 use serde::{Deserialize, Serialize};
@@ -62,8 +63,8 @@ impl Protocol for Keep {
 }
 
 impl Transfer {
-    /// Sees to it that two nodes hold the blob sealed, this one among them; the one node of a cluster that has no more is
-    /// enough. `None`: no other node could take a copy now. Cancel safe: copies that are under way may go on.
+    /// Sees to it that two nodes hold the blob sealed, this one among them; one is enough while all others are only
+    /// joining, or there is none. `None`: no other node could take a copy now. Cancel safe: copies that are under way may go on.
     ///
     /// # Errors
     /// [`TransferError::Nowhere`] when nobody holds it; those of the disk.
@@ -98,7 +99,10 @@ impl Transfer {
                 return Ok(Some(copies));
             }
         }
-        Ok(None)
+        let nodes = cluster.nodes();
+        let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
+        let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
+        Ok(is_only_one.then_some(copies))
     }
 
     /// Has an owner, which may be this node, take a copy of a blob from the first of `holders` that gives it. From another region
