@@ -146,7 +146,7 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
-        self.mount_secure(router)
+        self.mount_secure(router.mount::<crate::census::Lengths>(self))
     }
 
     /// The lock of the cluster's fetches, for the keys that are not the data plane's own.

@@ -19,7 +19,7 @@ use crate::{Permit, ServiceError};
 
 /// Records that are read at once.
 const PAGE: usize = 1_000;
-/// Blobs whose holders are asked for, half a minute at most: with more it says so.
+/// Blobs whose holders are asked for, in a hundred round trips or more: with more it says so.
 const BLOBS_MOST: u64 = 100_000;
 /// Pages of links that are looked through for names.
 const LINK_PAGES: usize = 100;
@@ -121,10 +121,10 @@ impl Cluster {
     /// Asks the other nodes for what they have: seconds with many blobs.
     ///
     /// # Errors
-    /// When the state or this node's disk cannot be read.
+    /// When the state cannot be read.
     pub async fn recovery_status(&self, permit: Permit<'_>) -> Result<RecoveryStatus, ServiceError> {
-        // A leader that was left with too few is still heard by them.
-        let has_leader = self.consensus.read_barrier().await.is_ok();
+        // A leader that was left with too few is still heard by them. On an isolated node the barrier would only run out.
+        let has_leader = !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_ok();
         // Before the others say how far they are: what they have applied by then is not behind.
         let view = self.view.load();
         let nodes = self.list_nodes(permit, false).await;
@@ -187,7 +187,7 @@ impl Cluster {
         })
     }
 
-    async fn survey_promised(&self, view: &View, nodes: &[NodeView]) -> Result<Survey, ServiceError> {
+    async fn survey_promised(&self, view: &View, nodes: &[NodeView]) -> Result<Survey, StoreError> {
         let regions: BTreeMap<NodeId, &str> =
             nodes.iter().map(|node| (node.record.id, node.record.region.as_str())).collect();
         let mut wanted: BTreeMap<&str, usize> = BTreeMap::new();
@@ -195,6 +195,9 @@ impl Cluster {
             let copies = wanted.entry(*region).or_default();
             *copies = (*copies + 1).min(COPIES);
         }
+        // Who has just failed to answer is not waited for again.
+        let answering = nodes.iter().filter(|node| node.report.as_ref().is_some_and(Result::is_ok));
+        let mut answering: BTreeSet<NodeId> = answering.map(|node| node.record.id).collect();
         let mut survey = Survey::default();
         let mut after: Option<Digest> = None;
         while survey.blobs < BLOBS_MOST {
@@ -203,15 +206,10 @@ impl Cluster {
             // Of cached ones nobody is asked, and there may be a million.
             tokio::task::yield_now().await;
             let kept = page.iter().filter(|(_, record)| record.is_promised() && !record.condemned);
-            let (digests, lens): (Vec<Digest>, Vec<ByteLen>) =
-                kept.map(|(digest, record)| (*digest, record.size.unwrap_or_default())).unzip();
-            survey.blobs += digests.len() as u64;
-            let surveyed = self.transfer.survey_everybody(&digests).await;
-            for ((digest, len), surveyed) in digests.iter().zip(lens).zip(surveyed) {
-                let mut holders = surveyed.holders;
-                if self.transfer.holds(digest).await.map_err(ServiceError::Transfer)? {
-                    holders.push(self.node.node);
-                }
+            let kept: Vec<_> = kept.map(|(digest, record)| (*digest, record.size)).collect();
+            survey.blobs += kept.len() as u64;
+            let holders = self.transfer.census(&mut answering, &kept).await;
+            for ((digest, len), holders) in kept.iter().zip(holders) {
                 if holders.is_empty() {
                     survey.missing.insert(*digest);
                 }
@@ -220,7 +218,7 @@ impl Cluster {
                     if held < *copies {
                         let (blobs, bytes) = survey.short.entry((*region).to_owned()).or_default();
                         *blobs += 1;
-                        bytes.0 = bytes.0.saturating_add(len.0);
+                        bytes.0 = bytes.0.saturating_add(len.unwrap_or_default().0);
                     }
                 }
             }

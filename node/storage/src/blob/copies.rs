@@ -40,6 +40,18 @@ impl BlobStore {
         Ok(matches!(self.look(digest).await?, Found::Sealed(_)))
     }
 
+    /// The length of each one's file, where it lies here sealed and is neither about to go nor known to be damaged. Asks the file
+    /// system, but opens nothing and counts no use; a file that cannot be looked at is not there.
+    pub async fn sealed_lens(&self, digests: Vec<Digest>) -> Vec<Option<ByteLen>> {
+        let inner = self.0.clone();
+        let len_of = move |digest: &Digest| {
+            let stat = inner.host.disk.stat(&inner.layout.sealed(digest).data).ok()?;
+            let table = inner.table();
+            (!table.leaving.contains(digest) && !table.bad.contains_key(digest)).then_some(ByteLen(stat.len_bytes))
+        };
+        self.0.host.blocking.run(move || digests.iter().map(len_of).collect()).await
+    }
+
     /// Its length when the blob lies here whole; it is young from now on, so that it is not collected before somebody who
     /// counts on it has said so.
     ///

@@ -1,6 +1,7 @@
 //! Copies that owners take from each other (`protocols.md` §3.7).
 
 use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
 use flotilla_storage::Found;
 
 use super::{
@@ -98,4 +99,24 @@ async fn who_is_told_to_keep_a_blob_says_what_came_of_it() {
     let next = fleet.candidates(&digest)[1];
     assert!(fleet.node(next).transfer.leads_region(&digest), "somebody does it");
     assert_eq!(fleet.node(next).transfer.keep_at(first, &digest, len, &[holder]).await, Kept::Unreached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_census_counts_whole_copies_and_gives_up_who_does_not_answer() {
+    let fleet = Fleet::of(4).await;
+    let bytes = blob_of(1, LEN);
+    let (digest, len) = (wanted(&bytes, "a").digest, Some(ByteLen(LEN as u64)));
+    for node in [1, 2, 4].map(NodeId) {
+        seal(&fleet.node(node).blobs, &bytes).await;
+    }
+    fleet.kill(NodeId(4));
+    // More than one question holds.
+    let mut blobs = vec![(Digest::Sha256([0; 32]), None); 1_500];
+    blobs.extend([(digest, len), (digest, None), (digest, Some(ByteLen(1)))]);
+    let mut nodes = (1..=4).map(NodeId).collect();
+    let holders = fleet.node(NodeId(1)).transfer.census(&mut nodes, &blobs).await;
+    let both = vec![NodeId(1), NodeId(2)];
+    assert!(holders[..1_500].iter().all(Vec::is_empty));
+    assert_eq!(holders[1_500..], [both.clone(), both, vec![]]);
+    assert_eq!(nodes, (1..=3).map(NodeId).collect());
 }

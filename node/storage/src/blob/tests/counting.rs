@@ -54,3 +54,19 @@ async fn few_blobs_are_counted_when_the_store_is_there() {
     let store = BlobStore::open_soon(host(&disk), config(), Arc::new(Everything), registry).await.unwrap();
     assert_eq!(books(&store), (1, ByteLen(1_000), vec![sha256(&bytes)]));
 }
+
+#[tokio::test]
+async fn lengths_are_those_of_the_files_and_open_nothing() {
+    let disk = MemoryDisk::default();
+    let blobs = [1, 2, 3].map(|seed| content(1_000, seed));
+    let before = open(&disk).await;
+    for bytes in &blobs {
+        drop(fill(&before, bytes).await.unwrap());
+    }
+    let store = open(&disk).await;
+    let [whole, deleted, damaged] = blobs.map(|bytes| sha256(&bytes));
+    disk.remove(&store.0.layout.sealed(&deleted).data).unwrap();
+    store.0.table().bad.insert(damaged, 1_000);
+    assert_eq!(store.sealed_lens(vec![whole, deleted, damaged]).await, [Some(ByteLen(1_000)), None, None]);
+    assert!(store.0.table().get(&whole).is_none());
+}

@@ -1,0 +1,78 @@
+//! Where the copies of very many blobs are, for somebody who only counts them. Unlike `Have` it opens no blob, which would read
+//! the disk twice for each and close those that clients are pulling.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_runtime::ByteStream;
+use futures_util::future::join_all;
+
+use crate::Transfer;
+
+/// Digests in one question: 33 KiB.
+const ASKED_MOST: usize = 1_024;
+
+/// The length of each of these blobs that lies there sealed.
+pub(crate) struct Lengths;
+
+impl Protocol for Lengths {
+    const KIND: Kind = Kind(0x0207);
+    const CLASS: Class = Class::Control;
+    /// For a disk that has to read a thousand inodes.
+    const DEADLINE: Duration = Duration::from_secs(5);
+    const AFTER_SEEN: bool = false;
+    type Request = Vec<Digest>;
+    type Response = Vec<Option<ByteLen>>;
+}
+
+impl Serve<Lengths> for Transfer {
+    async fn serve(
+        self: Arc<Self>,
+        _: Peer,
+        digests: Vec<Digest>,
+        _: ByteStream,
+    ) -> Result<Answer<Vec<Option<ByteLen>>>, Fault> {
+        if digests.len() > ASKED_MOST {
+            return Err(Fault::new(FaultKind::Malformed, "too many digests at once"));
+        }
+        Ok(Answer::head(self.core.blobs.sealed_lens(digests).await))
+    }
+}
+
+impl Transfer {
+    /// Which of `nodes` have a file of each blob, of the right length where that is known; in the order of `blobs`. This node may
+    /// be among them. One that fails to answer within 5 s is taken out of `nodes`, so that it is waited for once. Cancel safe.
+    pub async fn census(&self, nodes: &mut BTreeSet<NodeId>, blobs: &[(Digest, Option<ByteLen>)]) -> Vec<Vec<NodeId>> {
+        let mut holders = vec![Vec::new(); blobs.len()];
+        for (blobs, holders) in blobs.chunks(ASKED_MOST).zip(holders.chunks_mut(ASKED_MOST)) {
+            let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+            let answers = join_all(nodes.iter().map(async |node| (*node, self.lengths_on(*node, &digests).await)));
+            for (node, lens) in answers.await {
+                let Some(lens) = lens else {
+                    nodes.remove(&node);
+                    continue;
+                };
+                for (((_, recorded), found), holders) in blobs.iter().zip(lens).zip(holders.iter_mut()) {
+                    if found.is_some_and(|found| recorded.is_none_or(|recorded| recorded == found)) {
+                        holders.push(node);
+                    }
+                }
+            }
+        }
+        holders
+    }
+
+    async fn lengths_on(&self, node: NodeId, digests: &[Digest]) -> Option<Vec<Option<ByteLen>>> {
+        let (cluster, digests) = (&self.core.cluster, digests.to_vec());
+        if node == cluster.node {
+            return Some(self.core.blobs.sealed_lens(digests).await);
+        }
+        let answer = cluster.peers.call::<Lengths>(node, &digests).await;
+        answer
+            .inspect_err(|error| tracing::warn!(%node, %error, "a node's blobs are not counted"))
+            .ok()
+            .map(|answer| answer.head)
+    }
+}
