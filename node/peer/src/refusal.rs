@@ -35,7 +35,7 @@ pub enum Refusal {
     Crowded,
     #[error("enrolment is not offered here")]
     NoEnrolment,
-    #[error("it was silent for so long that the cluster counts it as lost")]
+    #[error("the cluster counts it as lost: it was silent for too long, or another node was promoted")]
     Lost,
 }
 

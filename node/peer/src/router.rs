@@ -56,11 +56,16 @@ impl Router {
         let Some((mounted, after_seen)) = self.mounted.get(&request.kind) else {
             return Err(Fault::new(FaultKind::UnknownProtocol, format!("{:?}", request.kind)));
         };
-        let own = seen(&self.view);
-        // Epoch 0: a node that has no state yet, and therefore nothing of an older cluster.
-        if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch {
+        let view = self.view.load();
+        let own = view.seen();
+        // Epoch 0: a node that has no state yet, and therefore nothing of an older cluster. A promotion makes all others lost: one
+        // that is not has joined since, and is on its way through the log.
+        let has_joined = || view.cluster.get(from.node).is_some_and(|node| !node.record.state.is_gone());
+        if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch && !has_joined() {
             return Err(Fault::new(FaultKind::Fenced, format!("cluster epoch {}", own.epoch.0)));
         }
+        // Its store is not to be kept open for as long as the exchange takes.
+        drop(view);
         if *after_seen && own.index < request.seen.index {
             self.catch_up(request.seen.index).await?;
         }
