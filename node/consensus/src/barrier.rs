@@ -32,8 +32,12 @@ pub(crate) async fn run(
         while let Ok(next) = queue.try_recv() {
             waiting.push(next);
         }
-        let round = tokio::time::timeout(DEADLINE, round(&way, view.clone())).await;
-        let answer = round.ok().flatten().ok_or(Unavailable { retry_after: RETRY_AFTER });
+        let index = tokio::select! {
+            biased;
+            _ = way.fence.wait() => None,
+            round = tokio::time::timeout(DEADLINE, round(&way, view.clone())) => round.ok().flatten(),
+        };
+        let answer = index.ok_or(Unavailable { retry_after: RETRY_AFTER });
         for waiting in waiting {
             // Who gave up needs no answer.
             let _ = waiting.send(answer);

@@ -130,6 +130,7 @@ impl Collector {
         // Nobody waits for these any more, and nothing has happened yet.
         batch.retain(|pending| !pending.reply.is_closed());
         let Some(deadline) = batch.iter().map(|pending| pending.deadline).max() else { return };
+        let len_bytes = batch.iter().map(|pending| pending.len_bytes).sum();
         let (mut commands, mut replies) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         for Pending { command, reply, .. } in batch {
             commands.push(self.numbers.give(command));
@@ -137,7 +138,7 @@ impl Collector {
         }
         let (way, numbers) = (self.way.clone(), self.numbers.clone());
         self.in_flight.spawn(async move {
-            let answer = way.carry(&commands, deadline).await;
+            let answer = way.carry(&commands, len_bytes, deadline).await;
             numbers.settle(&commands);
             respond(replies, answer);
         });

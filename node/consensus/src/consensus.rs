@@ -243,7 +243,7 @@ impl Consensus {
     /// safe.
     ///
     /// # Errors
-    /// [`Unavailable`] after 2 s, or at once without a leader.
+    /// [`Unavailable`] after 2 s, or at once when the process has to begin anew.
     pub async fn read_barrier(&self) -> Result<LogIndex, Unavailable> {
         let (waiting, answer) = oneshot::channel();
         self.barriers.try_send(waiting).map_err(|_| unavailable())?;

@@ -91,21 +91,28 @@ impl Consensus {
         let epoch = Epoch(self.view.load().meta.cluster_epoch.0.saturating_add(1));
         let (others, own) = (self.others(), self.node);
         let has_word = || self.promised_to() == Some(own);
-        if let Err(error) = self.check_need(&others).await {
-            // All may be bound since an attempt before this one.
-            if has_word() {
-                self.give_back(epoch, &others).await?;
+        let answering = match self.check_need(&others).await {
+            Ok(answering) => answering,
+            Err(error) => {
+                // All may be bound since an attempt before this one.
+                if has_word() {
+                    self.give_back(epoch, &others).await?;
+                }
+                return Err(error);
             }
-            return Err(error);
-        }
+        };
         if !is_again {
             let promises = self.promises.clone();
             if let Some(to) = self.blocking.run(move || promises.give(epoch, own, by_force)).await? {
                 return Err(PromotionError::Promised { node: own, to });
             }
         }
+        // One answer that is missing is not enough to do without a node, which may have the longest log.
+        let health = self.peers_health.load();
+        let may_answer = |node: &NodeId| answering.contains(node) || !health.is_suspect(*node);
+        let left: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
         let consent = match has_word() {
-            true => self.gather(epoch, &others, among, by_force).await,
+            true => self.gather(epoch, &left, among, by_force).await,
             false => Err(PromotionError::NotAsked),
         };
         // Taken back meanwhile it counts no more, though others may have given theirs after that.
@@ -196,8 +203,8 @@ impl Consensus {
         }
     }
 
-    /// Nobody follows a leader that may have a majority, and those that answer are too few to elect one.
-    async fn check_need(&self, others: &[NodeId]) -> Result<(), PromotionError> {
+    /// Nobody follows a leader that may have a majority, and those that answer are too few to elect one. Who they are.
+    async fn check_need(&self, others: &[NodeId]) -> Result<BTreeSet<NodeId>, PromotionError> {
         let mut follows = BTreeMap::from([(self.node, self.follows())]);
         for (node, answer) in self.ask_all::<Follows>(others, ()).await {
             match answer {
@@ -221,7 +228,7 @@ impl Consensus {
                 let answering = newest.intersection(&answering).count();
                 Err(PromotionError::Majority { answering, voters: newest.len() })
             }
-            _ => Ok(()),
+            _ => Ok(answering),
         }
     }
 

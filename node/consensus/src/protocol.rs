@@ -50,8 +50,8 @@ protocol!(
 );
 protocol!(
     /// Operations on their way to the leader, under the ids they have: without an answer they are sent again. Not beside Raft's
-    /// own frames: on a slow link the answers to heartbeats would queue behind them.
-    Propose = 0x0104, Control, Duration::from_secs(2), Vec<Command> => Proposed, after_seen false
+    /// own frames: on a slow link the answers to heartbeats would queue behind them. `way` may send them again before this deadline.
+    Propose = 0x0104, Control, crate::consensus::DEADLINE, Vec<Command> => Proposed, after_seen false
 );
 protocol!(
     /// Up to where must be applied before a read shows all that was acknowledged.

@@ -69,6 +69,7 @@ pub(crate) async fn start(
         })?;
         let epoch = recovered.view.load().meta.cluster_epoch;
         let decided = promises.held().and_then(|promise| promise.decided).filter(|promotion| promotion.epoch > epoch);
+        let is_promoted = decided.is_some();
         if let Some(promotion) = decided {
             tracing::warn!(epoch = promotion.epoch.0, last = promotion.last.0, "this node goes on without the others");
             let applied = recovered.state.0.applied().record.applied;
@@ -76,9 +77,9 @@ pub(crate) async fn start(
             // The operations of this process are numbered from 0 on, too.
             boot = next_boot(&*own_host.disk, &dir)?;
         }
-        Ok::<_, StartError>((boot, greetings, recovered, promises))
+        Ok::<_, StartError>((boot, greetings, recovered, promises, is_promoted))
     });
-    let (boot, greetings, Recovered { log, state, view, halt }, promises) = opened.await?;
+    let (boot, greetings, Recovered { log, state, view, halt }, promises, is_promoted) = opened.await?;
 
     let raft_config = openraft_config(config.profile, kept_entries(config.compact_after))?;
     let inner = state.0.clone();
@@ -98,6 +99,11 @@ pub(crate) async fn start(
     let raft = Raft::new(node, raft_config, network, log.clone(), state).await;
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay(&raft, node, &halt).await?;
+    if is_promoted {
+        // All others are about to come without a log, and a snapshot is installed much faster than the log is applied. The purge
+        // up to it follows by itself. Fails only when Raft is gone.
+        let _ = raft.trigger().snapshot().await;
+    }
     let (begun, epoch) = (promises.clone(), view.load().meta.cluster_epoch);
     let begun = host.blocking.run(move || begun.begun(epoch)).await;
     begun.map_err(|source| StartError::Io { operation: "remove a promise from", path: "the state".into(), source })?;

@@ -1,6 +1,8 @@
 mod cluster;
 mod crash;
 mod damage;
+mod dice;
+mod disasters;
 mod divergence;
 mod elections;
 mod group;
@@ -13,6 +15,7 @@ mod promotion;
 mod proposals;
 mod rebuild;
 mod refound;
+mod regions;
 mod slow;
 mod slow_links;
 mod snapshots;

@@ -20,6 +20,10 @@ use crate::{
 
 /// Before the same is asked again where nothing has changed.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Before operations are sent again whose answer may be lost, beside the time that their bytes need.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
+/// Of the slowest link that is borne, as for appends. Sent anew any earlier, a long batch would never arrive over it.
+const BYTES_PER_SECOND: u64 = 13_000;
 
 /// Finds the leader and asks it. Cheap to clone.
 #[derive(Clone)]
@@ -42,8 +46,28 @@ enum Sent {
 
 impl Way {
     /// Answers after the operations are committed and applied here. They carry their ids, so that they happen once however
-    /// often they are sent: while no leader answers they are sent again.
-    pub(crate) async fn carry(&self, commands: &[Command], deadline: Instant) -> Result<Replies, ProposeError> {
+    /// often they are sent: while no leader answers they are sent again. Once the cluster is parted there is none to wait for.
+    /// `len_bytes` is what they take on the wire.
+    pub(crate) async fn carry(
+        &self,
+        commands: &[Command],
+        len_bytes: u64,
+        deadline: Instant,
+    ) -> Result<Replies, ProposeError> {
+        let patience = ANSWERED_WITHIN + Duration::from_millis(len_bytes.saturating_mul(1_000) / BYTES_PER_SECOND);
+        tokio::select! {
+            biased;
+            _ = self.fence.wait() => Err(ProposeError::Stopped),
+            carried = self.send_until(commands, patience, deadline) => carried,
+        }
+    }
+
+    async fn send_until(
+        &self,
+        commands: &[Command],
+        patience: Duration,
+        deadline: Instant,
+    ) -> Result<Replies, ProposeError> {
         let unavailable = || ProposeError::Unavailable(Unavailable { retry_after: RETRY_AFTER });
         let mut metrics = self.writer.raft.metrics();
         let mut redirected = None;
@@ -53,7 +77,9 @@ impl Way {
             }
             let leader = redirected.take().or(metrics.borrow_and_update().current_leader);
             let sent = match leader {
-                Some(leader) => timeout_at(deadline, self.send(leader, commands)).await.map_err(|_| unavailable())?,
+                Some(leader) => {
+                    timeout_at(deadline, self.send(leader, commands, patience)).await.map_err(|_| unavailable())?
+                }
                 None => Sent::Again,
             };
             match sent {
@@ -79,7 +105,7 @@ impl Way {
         }
     }
 
-    async fn send(&self, leader: NodeId, commands: &[Command]) -> Sent {
+    async fn send(&self, leader: NodeId, commands: &[Command], patience: Duration) -> Sent {
         if leader == self.writer.node {
             return match self.writer.write(commands.to_vec()).await {
                 Ok((index, replies)) => Sent::Committed(index, replies),
@@ -89,7 +115,7 @@ impl Way {
         }
         let mut metrics = self.writer.raft.metrics();
         tokio::select! {
-            sent = self.forward(leader, commands.to_vec()) => sent,
+            sent = timeout(patience, self.forward(leader, commands.to_vec())) => sent.unwrap_or(Sent::Again),
             // Whom nobody follows any more does not answer in time.
             _ = metrics.wait_for(|now| now.current_leader.is_some_and(|now| now != leader)) => Sent::Again,
         }

@@ -1,7 +1,7 @@
 //! Several nodes over a network in memory, with links that are cut and a time that is the test's.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -33,7 +33,7 @@ pub struct Group {
     pub rtt: Option<Duration>,
     health: BTreeMap<NodeId, Arc<Publisher<Health>>>,
     snapshot_ms: Arc<AtomicU64>,
-    append_us_per_byte: Arc<AtomicU64>,
+    entry_us_per_byte: Arc<AtomicU64>,
 }
 
 pub fn id(n: u64) -> NodeId {
@@ -54,7 +54,7 @@ impl Group {
             rtt: None,
             health: BTreeMap::new(),
             snapshot_ms: Arc::default(),
-            append_us_per_byte: Arc::default(),
+            entry_us_per_byte: Arc::default(),
         };
         for n in 1..=count {
             let mut machine = Machine::new(id(n));
@@ -116,7 +116,7 @@ impl Group {
         let port = Arc::new(Slow {
             port: self.hub.port(node),
             snapshot_ms: self.snapshot_ms.clone(),
-            append_us_per_byte: self.append_us_per_byte.clone(),
+            entry_us_per_byte: self.entry_us_per_byte.clone(),
         });
         let connect = move |view: Published<View>| Peers::new(port, view);
         let parts = Parts {
@@ -179,14 +179,20 @@ impl Group {
         }
     }
 
+    /// As the detector of `node` has it, until [`Group::tell_clocks`].
+    pub fn suspect(&self, node: NodeId, suspects: &BTreeSet<NodeId>) {
+        let peers = suspects.iter().map(|other| (*other, PeerHealth { suspect: true, ..PeerHealth::default() }));
+        self.health[&node].publish(Health::new(peers.collect()));
+    }
+
     /// Each, from now on.
     pub fn snapshots_take(&self, time: Duration) {
         self.snapshot_ms.store(u64::try_from(time.as_millis()).unwrap(), Ordering::Relaxed);
     }
 
-    /// Each has this rate for itself, from now on.
-    pub fn slow_appends(&self, bytes_per_second: u64) {
-        self.append_us_per_byte.store(1_000_000 / bytes_per_second, Ordering::Relaxed);
+    /// Each append, and each batch on its way to the leader, has this rate for itself, from now on.
+    pub fn slow_entries(&self, bytes_per_second: u64) {
+        self.entry_us_per_byte.store(1_000_000 / bytes_per_second, Ordering::Relaxed);
     }
 
     /// Moves every clock by a second, as often as there are seconds, and tells each node what the others' clocks show.

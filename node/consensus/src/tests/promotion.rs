@@ -4,15 +4,20 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ClusterId, Epoch, NodeId, Timestamp, store::Store};
+use flotilla_peer::{FaultKind, Peers, Protocol};
 use flotilla_registry::NodeState;
 use flotilla_runtime::Fault;
 use flotilla_state::{ClusterNode, Promotion, View};
+use tokio::time::Instant;
 
 use super::{
     group::{Group, LONG, id, joining, root},
     world::{Machine, NOON, create, has_rule, state_hash},
 };
-use crate::{Consensus, Consent, Health, PromotionError, Turn, protocol::NeedsWord};
+use crate::{
+    Consensus, Consent, Health, PromotionError, ProposeError, Turn,
+    protocol::{Follows, NeedsWord},
+};
 
 /// Longer than anybody follows a leader that is gone.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -39,7 +44,7 @@ async fn without_majority() -> Group {
     group
 }
 
-fn promotion(of: &Consensus, consent: &Consent) -> Promotion {
+pub fn promotion(of: &Consensus, consent: &Consent) -> Promotion {
     Promotion {
         cluster: ClusterId(9),
         epoch: consent.epoch,
@@ -98,6 +103,52 @@ async fn what_was_acknowledged_is_there_and_writes_go_on() {
     tokio::time::timeout(LONG, again.view().wait_until(is_active)).await.unwrap().unwrap();
     group.settled().await;
     assert_eq!(state_hash(&group.nodes[&id(6)]), state_hash(&again));
+
+    // A newcomer goes through the epoch of before while it applies the log; only who was left there is fenced (15).
+    let as_of_before = |node: u64| Peers::new(group.hub.port(id(node)), other.view());
+    assert!(as_of_before(6).call::<Follows>(id(4), &()).await.is_ok());
+    let refused = as_of_before(5).call::<Follows>(id(4), &()).await.err().unwrap();
+    assert_eq!(refused.fault(), Some(FaultKind::Fenced));
+}
+
+/// All others come without a log, at once, and serve nobody until they have the state.
+#[tokio::test(start_paused = true)]
+async fn who_goes_on_has_a_snapshot_for_the_others() {
+    let mut group = without_majority().await;
+    let again = go_on(&mut group, 4).await;
+    let begun = again.view().load().tables().promotion().unwrap().unwrap();
+    let mut metrics = again.raft.metrics();
+    let written = metrics.wait_for(|now| now.snapshot.is_some_and(|at| at.index > begun.last.0));
+    tokio::time::timeout(LONG, written).await.expect("a snapshot of the new epoch").unwrap();
+}
+
+/// Whatever waits for a majority would hold up the restart, until which nobody can change anything.
+#[tokio::test(start_paused = true)]
+async fn nothing_waits_for_the_lost_ones_once_it_is_decided() {
+    let group = without_majority().await;
+    let four = &group.nodes[&id(4)];
+    let begun = Instant::now();
+    let (written, read, ()) = tokio::join!(create(four, "late"), four.read_barrier(), decide(four, &[4, 5]));
+    assert_eq!(written, Err(ProposeError::Stopped));
+    assert!(read.is_err());
+    assert_eq!(create(four, "later").await, Err(ProposeError::Stopped));
+    four.stop().await;
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+}
+
+/// The lost ones are asked whom they follow, as they may be back. Their silence is waited for once.
+#[tokio::test(start_paused = true)]
+async fn who_is_suspect_and_silent_is_not_asked_for_its_word() {
+    let group = Group::voting(5).await;
+    for (lost, left) in [1, 2, 3].into_iter().flat_map(|lost| [4, 5].map(|left| (id(lost), id(left)))) {
+        group.hub.cut_one_way(lost, left);
+    }
+    tokio::time::sleep(SILENCE).await;
+    // The detector is late to hear that 5 is back.
+    group.suspect(id(4), &ids(&[1, 2, 3, 5]));
+    let begun = Instant::now();
+    let consent = group.nodes[&id(4)].stand(&ids(&[4, 5]), false).await.unwrap();
+    assert_eq!((consent.by, begun.elapsed()), (ids(&[4, 5]), Follows::DEADLINE));
 }
 
 /// Invariant 15: they are a majority of those that were, and nothing of theirs counts any more.

@@ -1,4 +1,4 @@
-//! A network on which snapshots and appends take their time.
+//! A network on which snapshots, appends and forwarded operations take their time.
 
 use std::{
     pin::Pin,
@@ -17,12 +17,12 @@ use flotilla_runtime::{BoxFuture, ByteStream, StreamError};
 use futures_core::Stream;
 use tokio::time::Sleep;
 
-use crate::protocol::{Append, Install};
+use crate::protocol::{Append, Install, Propose};
 
 pub struct Slow {
     pub port: Arc<dyn PeerNetwork>,
     pub snapshot_ms: Arc<AtomicU64>,
-    pub append_us_per_byte: Arc<AtomicU64>,
+    pub entry_us_per_byte: Arc<AtomicU64>,
 }
 
 struct Late {
@@ -50,9 +50,9 @@ impl PeerNetwork for Slow {
             let until = Box::pin(tokio::time::sleep(takes));
             request.body = ByteStream::new(Late { until, is_due: false, body: request.body });
         }
-        let takes = Duration::from_micros(self.append_us_per_byte.load(Ordering::Relaxed) * request.head.len() as u64);
+        let takes = Duration::from_micros(self.entry_us_per_byte.load(Ordering::Relaxed) * request.head.len() as u64);
         Box::pin(async move {
-            if request.kind == Append::KIND && !takes.is_zero() {
+            if [Append::KIND, Propose::KIND].contains(&request.kind) && !takes.is_zero() {
                 tokio::time::sleep(takes).await;
             }
             self.port.exchange(to, request).await

@@ -1,9 +1,11 @@
-//! Appends that take many heartbeats to arrive (17).
+//! Entries that take many heartbeats to arrive (17).
 
+use flotilla_oci::{Algorithm, Digest};
+use flotilla_state::Op;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    group::Group,
+    group::{Group, root},
     world::{create, has_rule, state_hash},
 };
 
@@ -19,7 +21,7 @@ async fn a_member_catches_up_over_a_slow_link() {
     for n in 0..RULES {
         create(&leader, &format!("r{n}")).await.unwrap();
     }
-    group.slow_appends(BYTES_PER_SECOND);
+    group.slow_entries(BYTES_PER_SECOND);
     group.hub.heal();
     group.settled().await;
     assert_eq!(state_hash(&behind), state_hash(&leader));
@@ -28,7 +30,7 @@ async fn a_member_catches_up_over_a_slow_link() {
 #[tokio::test(start_paused = true)]
 async fn members_without_a_log_join_over_a_slow_link() {
     let group = Group::of(3).await;
-    group.slow_appends(BYTES_PER_SECOND);
+    group.slow_entries(BYTES_PER_SECOND);
     group.enlist().await;
     group.settled().await;
 }
@@ -38,7 +40,7 @@ async fn a_slow_entry_deposes_nobody_and_counts_only_when_it_has_arrived() {
     let mut group = Group::voting(3).await;
     let leader = group.leader().await;
     let (term, begun) = (leader.status().term, Instant::now());
-    group.slow_appends(BYTES_PER_SECOND);
+    group.slow_entries(BYTES_PER_SECOND);
     let mut creations = JoinSet::new();
     for n in 0..RULES {
         let leader = leader.clone();
@@ -53,4 +55,15 @@ async fn a_slow_entry_deposes_nobody_and_counts_only_when_it_has_arrived() {
     for node in group.nodes.values() {
         assert!((0..RULES).all(|n| has_rule(node, &format!("r{n}"))), "what was acknowledged was on a majority (3)");
     }
+}
+
+/// It needs 2.1 s to the leader and as long to come back, as a part of a manifest does over a long link that loses packets.
+#[tokio::test(start_paused = true)]
+async fn an_operation_that_is_slow_on_its_way_to_the_leader_is_not_sent_anew() {
+    let group = Group::voting(3).await;
+    let follower = group.follower().await;
+    group.slow_entries(20 * BYTES_PER_SECOND);
+    let digest = Digest::from_hash(Algorithm::Sha256, &[1; 32]).unwrap();
+    let op = Op::PutManifestPart { digest, index: 0, bytes: vec![0; 42_000].into() };
+    follower.propose(&root(), None, op).await.unwrap();
 }

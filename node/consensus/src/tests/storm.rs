@@ -9,23 +9,11 @@ use flotilla_state::Op;
 use tokio::task::JoinSet;
 
 use super::{
+    dice::Dice,
     group::{Group, root, say},
     world::{NOON, state_hash},
 };
 use crate::{ProposeError, clocks::SKEW};
-
-/// SplitMix64: the same storm for the same seed.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % sides
-    }
-}
 
 /// Time goes on everywhere, and each detector hears of it. `right`: what all clocks but one show.
 async fn pass(group: &Group, right: &mut Timestamp, time: Duration) {
@@ -51,19 +39,18 @@ async fn storm(seed: u64, nodes: u64) {
     .await;
     group.enlist().await;
     let all: Vec<NodeId> = group.nodes.keys().copied().collect();
-    let pick = |dice: &mut Dice| all[usize::try_from(dice.roll(nodes)).unwrap()];
     let mut acknowledged = BTreeSet::new();
     let mut asked = JoinSet::new();
     let mut down: Option<NodeId> = None;
-    let (wrong, mut right) = (pick(&mut dice), Timestamp(NOON));
+    let (wrong, mut right) = (dice.pick(&all), Timestamp(NOON));
     for round in 0..60 {
         match dice.roll(9) {
-            0 => group.hub.cut(pick(&mut dice), pick(&mut dice)),
-            1 => group.hub.cut_one_way(pick(&mut dice), pick(&mut dice)),
+            0 => group.hub.cut(dice.pick(&all), dice.pick(&all)),
+            1 => group.hub.cut_one_way(dice.pick(&all), dice.pick(&all)),
             2 | 3 => group.hub.heal(),
             4 => group.hub.set_delay(Duration::from_millis(dice.roll(40))),
             5 if down.is_none() => {
-                let node = pick(&mut dice);
+                let node = dice.pick(&all);
                 group.kill(node).await;
                 down = Some(node);
             }
@@ -73,11 +60,11 @@ async fn storm(seed: u64, nodes: u64) {
                 }
             }
             // Hours, as after a reset of its battery, or seconds, as by a drift that nobody corrects.
-            7 => group.machines[&wrong].advance([30 * 3_600_000, 4_000][usize::try_from(dice.roll(2)).unwrap()]),
+            7 => group.machines[&wrong].advance(dice.pick(&[30 * 3_600_000, 4_000])),
             _ => {}
         }
         for n in 0..dice.roll(4) {
-            let Some(node) = group.nodes.get(&pick(&mut dice)).cloned() else { continue };
+            let Some(node) = group.nodes.get(&dice.pick(&all)).cloned() else { continue };
             let name = format!("s/r{round}-{n}");
             asked.spawn(async move {
                 let settings = Box::new(RepositorySettings::default());
