@@ -32,6 +32,7 @@ pub struct Builder {
     upstreams: Vec<(String, String)>,
     /// Between the regions, from the start.
     link: Option<Link>,
+    http: String,
     peer: String,
     more: String,
     disks: Vec<(usize, PathBuf)>,
@@ -59,6 +60,7 @@ impl Builder {
             ends: None,
             upstreams,
             link: None,
+            http: "drain_delay_seconds = 0".to_owned(),
             peer: String::new(),
             more,
             disks,
@@ -106,6 +108,12 @@ impl Builder {
     #[must_use]
     pub fn config(self, more: &str) -> Self {
         Self { more: self.more + more + "\n", ..self }
+    }
+
+    /// Keys for every node's `[http]` table, instead of the one that makes nodes stop without a delay.
+    #[must_use]
+    pub fn http(self, keys: &str) -> Self {
+        Self { http: keys.to_owned(), ..self }
     }
 
     /// Keys for every node's `[peer]` table.

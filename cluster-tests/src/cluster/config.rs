@@ -48,7 +48,7 @@ impl Place {
     /// The node's file, and its token's beside it.
     pub(super) fn write(&self, folder: &Path, builder: &Builder, join: Option<&Join<'_>>) -> PathBuf {
         let Self { name, launcher: _, region, zone, data, http, peer, advertised } = self;
-        let Builder { upstreams, peer: peer_keys, more, .. } = builder;
+        let Builder { upstreams, http: http_keys, peer: peer_keys, more, .. } = builder;
         let (data, is_open) = (data.display(), !http.ip().is_loopback());
         let place = region.as_ref().map_or_else(String::new, |region| {
             let dr = if region == "dr" { "dr = true\n" } else { "" };
@@ -56,7 +56,7 @@ impl Place {
         });
         let mut text = format!(
             "[node]\nname = \"{name}\"\n{place}zone = \"{zone}\"\ndata_dir = \"{data}\"\n\
-             [http]\nlisten = [\"{http}\"]\nadvertise = [\"http://{http}\"]\ndrain_delay_seconds = 0\n\
+             [http]\nlisten = [\"{http}\"]\nadvertise = [\"http://{http}\"]\n{http_keys}\n\
              allow_plaintext = {is_open}\n\
              [peer]\nlisten = [\"{peer}\"]\nadvertise = [\"{advertised}\"]\n{peer_keys}\
              [access.anonymous]\npull = true\n\

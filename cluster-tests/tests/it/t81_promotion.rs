@@ -2,6 +2,7 @@
 //! and whoever comes back joins it.
 
 use std::{
+    io,
     os::unix::net::UnixDatagram,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     path::Path,
@@ -110,6 +111,39 @@ fn a_region_goes_on_without_the_one_with_most_votes_and_all_others_join_it() {
     for node in [first_back, first] {
         served(&push::root(&cluster, node), APP, "void", &void);
     }
+}
+
+/// A node that stops gives load balancers and clients time, here an hour each. Nobody can change anything meanwhile.
+#[test]
+fn a_promoted_node_waits_for_no_client_and_refuses_no_connection() {
+    let patient = "drain_delay_seconds = 3600\ndrain_timeout_seconds = 3600";
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&[HOME, FAR]).http(patient).start();
+    cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": APP}));
+    // More than sockets hold.
+    let image = Image::oci(813, &[32 * MIB]);
+    push(&push::root(&cluster, 0), "early", &image);
+    let far = cluster.client(1);
+    served(&far, APP, "early", &image);
+    let mut stalled = far.connect().unwrap();
+    assert_eq!(stalled.send("GET", &blob_path(APP, &image.layers()[0]), &[], b"").unwrap().status, 200);
+    cluster.kill(0);
+
+    let promote = "flotilla dr promote --yes --data /var/lib/flotilla";
+    thread::scope(|scope| {
+        let promotion = scope.spawn(|| {
+            wait_for("the node to be promoted", SOON, || typed(&cluster, 1, promote).is_ok());
+        });
+        // Without a pause: the process is replaced within milliseconds.
+        while !promotion.is_finished() {
+            // One that was accepted may be closed before its request, as all that are idle are.
+            match far.try_request("GET", &manifest_path(APP, "early"), &[], b"") {
+                Ok(answer) => assert_eq!(answer.status, 200, "{}", answer.text()),
+                Err(error) => assert_ne!(error.kind(), io::ErrorKind::ConnectionRefused),
+            }
+        }
+    });
+    push(&push::root(&cluster, 1), "late", &Image::oci(814, &[1000]));
+    served(&far, APP, "early", &image);
 }
 
 /// One client pulls the image again and again, from before `work` until after it. It goes to the next node where one does not

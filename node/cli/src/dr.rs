@@ -29,8 +29,8 @@ use crate::{
 
 pub use configure::ConfigureOptions;
 
-/// Looks at a node that begins anew: it finishes what clients read from it first.
-const LOOKS_MOST: u32 = 240;
+/// Looks at a node that begins anew, for two minutes: it may have a long log to apply.
+const LOOKS_MOST: u32 = 1_200;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum DrCommand {
@@ -95,7 +95,7 @@ pub struct PromoteOptions {
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Milliseconds between two looks at the node that begins anew
-    #[arg(long, value_name = "N", default_value_t = 500, hide = true)]
+    #[arg(long, value_name = "N", default_value_t = 100, hide = true)]
     pub every_ms: u64,
 }
 

@@ -2,16 +2,15 @@
 
 mod alone;
 mod ending;
+mod restart;
 
 use std::{
-    net::{SocketAddr, UdpSocket},
-    os::unix::process::CommandExt,
+    net::{SocketAddr, TcpListener, UdpSocket},
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
-use flotilla_api::{BindError, Bound, Door, Server};
+use flotilla_api::{BindError, Bound, Door};
 use flotilla_base::ByteLen;
 use flotilla_cli::{DoctorOptions, Verdict};
 use flotilla_peer::Refusal;
@@ -21,7 +20,7 @@ use rustix::process::DumpableBehavior;
 use tokio::sync::watch;
 
 pub(crate) use self::alone::Alone;
-use self::ending::{End, after_turn, end, refused_for_good};
+use self::ending::{End, after_turn, close_doors, end, refused_for_good};
 use crate::{
     Addresses, Assembled, Beginning, Config, ConfigError, PeerPort, StartError, Surroundings, assemble, away,
     data_folder::{DataFolder, FolderError},
@@ -56,6 +55,8 @@ pub enum NodeError {
     Bind(#[from] BindError),
     #[error("cannot start the runtime")]
     Runtime(#[source] std::io::Error),
+    #[error("cannot start this program anew: start it again, and it continues where it was")]
+    Restart(#[source] std::io::Error),
     #[error("cannot listen for signals")]
     Signals(#[source] std::io::Error),
     #[error("cannot find a free port for peers")]
@@ -116,21 +117,19 @@ impl Ready<'_> {
 /// # Errors
 /// [`NodeError`], before it serves.
 pub fn run(plan: Plan, ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeError>) -> Result<(), NodeError> {
+    let sockets = restart::inherited_sockets();
     let level = telemetry::start(&plan.config.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })?;
     if !plan.config.node.core_dumps {
         forbid_dumps();
     }
     open_files::allow_all();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
-    let outcome = runtime.block_on(live(plan, level, ready));
+    let outcome = runtime.block_on(live(plan, sockets, level, ready));
     // What a second signal left behind must not hold the process.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome? {
         After::Nothing => Ok(()),
-        After::SameAgain => {
-            let program = std::env::current_exe().map_err(NodeError::Runtime)?;
-            Err(NodeError::Runtime(Command::new(program).args(std::env::args_os().skip(1)).exec()))
-        }
+        After::SameAgain(sockets) => Err(NodeError::Restart(restart::same_again(&sockets))),
     }
 }
 
@@ -144,6 +143,7 @@ fn forbid_dumps() {
 
 async fn live(
     plan: Plan,
+    sockets: Vec<TcpListener>,
     level: LogLevel,
     ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeError>,
 ) -> Result<After, NodeError> {
@@ -163,7 +163,7 @@ async fn live(
         false => None,
     };
     // First of all: a busy port is told before a folder is touched.
-    let bound = Server::bind(&plan.config.doors()).await?;
+    let bound = Bound::take_over(plan.config.doors(), sockets)?;
     fix_ports(&mut plan.config.peer.listen).map_err(NodeError::PeerPort)?;
     let host = Host::system();
     let mut folder = match early {
@@ -174,11 +174,11 @@ async fn live(
     let addresses = Addresses::of(&plan.config, &bound.addresses());
     match life(plan, &host, &mut folder, &addresses, bound, &mut signals, &level, ready).await? {
         End::Stopped => Ok(After::Nothing),
-        End::Again => Ok(After::SameAgain),
+        End::Again(sockets) => Ok(After::SameAgain(sockets)),
         End::Rejoin { others, is_lost, epoch } => tokio::select! {
             rejoined = member::rejoin(&host, &mut folder, &addresses, speaks, others, is_lost, Some(epoch)) => {
                 rejoined.map_err(StartError::from)?;
-                Ok(After::SameAgain)
+                Ok(After::SameAgain(Vec::new()))
             }
             () = notify::ask_for_time() => Ok(After::Nothing),
             signal = signals.next_stop() => {
@@ -192,8 +192,8 @@ async fn live(
 /// What the process does when its node has ended.
 enum After {
     Nothing,
-    /// It begins anew with the same command line: what a node was made of cannot be taken apart in a process that lives.
-    SameAgain,
+    /// It begins anew with the same command line, and the sockets that clients wait in.
+    SameAgain(Vec<TcpListener>),
 }
 
 /// Waits for a process that is about to leave the folder.
@@ -302,7 +302,7 @@ async fn life(
         look_at_machine(host, folder.path());
     }
 
-    let outcome = loop {
+    let mut outcome = loop {
         let asked = tokio::select! {
             asked = signals.next() => asked,
             refusal = not_let_in(&mut refused) => break refused_for_good(refusal, &consensus, folder.record.node),
@@ -323,7 +323,7 @@ async fn life(
         }
     };
     match &outcome {
-        Ok(End::Again | End::Rejoin { .. }) => notify::beginning_anew(),
+        Ok(End::Again(_) | End::Rejoin { .. }) => notify::beginning_anew(),
         Ok(End::Stopped) | Err(_) => notify::stopping(),
     }
     if let Some(port) = &port {
@@ -335,7 +335,7 @@ async fn life(
                 away::leave(host, &consensus, folder.record.node).await;
             }
         };
-        tokio::join!(server.drain(), told);
+        tokio::join!(close_doors(&server, &mut outcome), told);
         end(host, &services, &consensus, port.as_ref()).await
     };
     tokio::select! {

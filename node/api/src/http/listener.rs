@@ -1,6 +1,7 @@
 use std::{
+    collections::BTreeMap,
     io,
-    net::SocketAddr,
+    net::{self, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -73,6 +74,15 @@ impl Bound {
     /// # Errors
     /// [`BindError`].
     pub fn bind(config: DoorsConfig) -> Result<Self, BindError> {
+        Self::take_over(config, Vec::new())
+    }
+
+    /// As [`Bound::bind`], with the sockets of [`Server::hand_over`](super::Server::hand_over) and the connections that wait in
+    /// them. Those whose addresses are not configured any more are closed.
+    ///
+    /// # Errors
+    /// [`BindError`].
+    pub fn take_over(config: DoorsConfig, sockets: Vec<net::TcpListener>) -> Result<Self, BindError> {
         let live = Live::new(&config)?;
         let DoorsConfig { http: config, mirror, admin } = config;
         let (max, addresses) = (config.max_connections(), config.listen.len() + mirror.listen.len());
@@ -86,9 +96,15 @@ impl Bound {
         let wanted = config.listen.iter().map(|address| (address, Entrance::Registry));
         let wanted = wanted.chain(mirror.listen.iter().map(|address| (address, Entrance::Mirror)));
         let wanted = wanted.chain(admin.listen.iter().map(|address| (address, Entrance::Admin)));
+        let sockets = sockets.into_iter().filter_map(|socket| Some((socket.local_addr().ok()?, socket)));
+        // The others are closed first: one may have the port that is wanted under another address.
+        let mut sockets: BTreeMap<_, _> = sockets.filter(|(at, _)| wanted.clone().any(|(one, _)| one == at)).collect();
         let mut listeners = Vec::with_capacity(addresses + admin.listen.len());
         for (&address, entrance) in wanted {
-            let bound = listen(address).and_then(|listener| Ok((listener.local_addr()?, listener)));
+            let bound = sockets.remove(&address).map_or_else(|| listen(address), Ok).and_then(|socket| {
+                socket.set_nonblocking(true)?;
+                Ok((socket.local_addr()?, TcpListener::from_std(socket)?))
+            });
             let (address, listener) = bound.map_err(|source| {
                 if source.kind() == io::ErrorKind::AddrInUse {
                     BindError::Busy(address)
@@ -132,7 +148,7 @@ impl Bound {
     }
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+fn listen(address: SocketAddr) -> io::Result<net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         // Or `[::]` would take the port of `0.0.0.0` on some machines and not on others.
@@ -140,10 +156,9 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     }
     // A restart must not wait for connections of its predecessor to time out.
     socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket.into())
 }
 
 /// Settings of an accepted connection.
@@ -171,6 +186,15 @@ mod tests {
         let error = bind(vec![address]).err().unwrap();
         assert_eq!(error.to_string(), format!("{address} is in use by another process"));
         assert!(matches!(bind(Vec::new()), Err(BindError::NoAddress)));
+    }
+
+    #[tokio::test]
+    async fn a_socket_that_is_not_wanted_any_more_gives_way() {
+        let before = listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let wider = SocketAddr::from(([0, 0, 0, 0], before.local_addr().unwrap().port()));
+        let http = HttpConfig { listen: vec![wider], ..HttpConfig::default() };
+        let bound = Bound::take_over(DoorsConfig { http, ..DoorsConfig::default() }, vec![before]).unwrap();
+        assert_eq!(bound.addresses(), [wider]);
     }
 
     #[tokio::test]

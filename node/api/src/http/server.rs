@@ -1,6 +1,12 @@
 //! Listeners, and the end of all connections.
 
-use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    net::{SocketAddr, TcpListener},
+    os::fd::AsFd,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use flotilla_runtime::{Host, Published, Publisher};
 use http::{Request, Response};
@@ -47,6 +53,8 @@ pub struct Server {
     stage: watch::Sender<Stage>,
     ended: watch::Receiver<bool>,
     drain: Box<dyn Fn() + Send + Sync>,
+    /// Second descriptors of the listeners: while they are open, the kernel queues connections.
+    sockets: Mutex<Vec<TcpListener>>,
     addresses: Vec<SocketAddr>,
     mirror_addresses: Vec<SocketAddr>,
     admin_addresses: Vec<SocketAddr>,
@@ -79,20 +87,15 @@ pub(super) struct Shared<A> {
 }
 
 impl Server {
-    /// As [`Bound::bind`], beside which it stands so that a node's life reads in one word.
-    ///
-    /// # Errors
-    /// [`BindError`].
-    pub async fn bind(config: &DoorsConfig) -> Result<Bound, BindError> {
-        Bound::bind(config.clone())
-    }
-
     /// Begins to accept on everything that is bound.
     pub(crate) fn start<A: Answer>(bound: Bound, door: Arc<A>, host: Host, observer: Arc<Observer>) -> Self {
         let addresses = bound.addresses();
         let (mirror_addresses, admin_addresses) =
             (bound.addresses_of(Entrance::Mirror), bound.addresses_of(Entrance::Admin));
         let Bound { config, live, tls, issuer, listeners, socket } = bound;
+        // Without one the port is only closed for a moment when it is handed over.
+        let sockets = listeners.iter().filter_map(|one| one.listener.as_fd().try_clone_to_owned().ok());
+        let sockets = Mutex::new(sockets.map(TcpListener::from).collect());
         let (stage, watch_stage) = watch::channel(Stage::Open);
         let (publisher, live) = Publisher::new(live);
         let (certificates, tls) = tls.unzip();
@@ -134,6 +137,7 @@ impl Server {
             stage,
             ended,
             drain: Box::new(move || door.drain()),
+            sockets,
             addresses,
             mirror_addresses,
             admin_addresses,
@@ -180,12 +184,29 @@ impl Server {
     /// and cuts the rest. `false` when something was cut.
     pub async fn drain(&self) -> bool {
         (self.drain)();
-        let mut all = self.ended.clone();
         tokio::time::sleep(self.delay).await;
+        drop(self.take_sockets());
+        self.finish(self.timeout).await
+    }
+
+    /// For a process that is replaced at once, by one that gives these sockets to [`Bound::take_over`]. New connections wait in
+    /// them meanwhile, so nobody is told to turn away. What is under way has `within` to finish, `drain_timeout` at most.
+    pub async fn hand_over(&self, within: Duration) -> Vec<TcpListener> {
+        self.finish(within.min(self.timeout)).await;
+        self.take_sockets()
+    }
+
+    fn take_sockets(&self) -> Vec<TcpListener> {
+        std::mem::take(&mut self.sockets.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Accepts no more, and cuts what has not ended `within`. `false` when something was cut.
+    async fn finish(&self, within: Duration) -> bool {
+        let mut all = self.ended.clone();
         self.stage.send_replace(Stage::Finishing);
-        let finished = tokio::time::timeout(self.timeout, ended(&mut all)).await.is_ok();
+        let finished = tokio::time::timeout(within, ended(&mut all)).await.is_ok();
         if !finished {
-            tracing::warn!(timeout_seconds = self.timeout.as_secs(), "responses were cut: they did not end in time");
+            tracing::warn!(timeout_seconds = within.as_secs(), "responses were cut: they did not end in time");
             self.stage.send_replace(Stage::Cutting);
             ended(&mut all).await;
         }

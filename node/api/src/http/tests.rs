@@ -93,7 +93,10 @@ fn start(config: HttpConfig) -> (SocketAddr, Arc<Stub>, Server) {
 }
 
 fn start_on(config: HttpConfig, host: Host) -> (SocketAddr, Arc<Stub>, Server) {
-    let bound = Bound::bind(DoorsConfig { http: config, ..DoorsConfig::default() }).unwrap();
+    serve(Bound::bind(DoorsConfig { http: config, ..DoorsConfig::default() }).unwrap(), host)
+}
+
+fn serve(bound: Bound, host: Host) -> (SocketAddr, Arc<Stub>, Server) {
     let address = bound.addresses()[0];
     let door = Arc::new(Stub::default());
     let metrics = ApiMetrics::register(&mut Registry::default());
@@ -362,6 +365,25 @@ async fn a_drain_cuts_what_does_not_end() {
     stream.peek(&mut first).await.unwrap();
     assert!(!server.drain().await);
     assert_eq!(read(stream).await.body.len(), MIB);
+}
+
+#[tokio::test]
+async fn who_connects_during_a_hand_over_is_served_by_the_successor() {
+    let (to, door, server) = start(HttpConfig { drain_delay_seconds: 3_600, ..config() });
+    let sockets = server.hand_over(Duration::from_secs(60)).await;
+    assert!(!door.draining.load(Ordering::Relaxed), "load balancers need not turn away");
+    let mut stream = TcpStream::connect(to).await.unwrap();
+    stream
+        .write_all(format!("GET /origin HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
+
+    let http = HttpConfig { listen: vec![to], ..config() };
+    let bound = Bound::take_over(DoorsConfig { http, ..DoorsConfig::default() }, sockets).unwrap();
+    // As a start does it that has to look into its folder.
+    assert!(tokio::time::timeout(Duration::from_millis(50), bound.wait()).await.is_err());
+    let _successor = serve(bound, Host::system());
+    assert_eq!(read(stream).await.status, 200);
 }
 
 #[tokio::test]

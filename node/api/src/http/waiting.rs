@@ -19,12 +19,15 @@ use super::{Bound, server::ACCEPT_PAUSE};
 
 /// Connections of one address at a time; others wait in the kernel's queue.
 const CONNECTIONS: usize = 64;
+/// Most starts wait for nobody. Their first clients are better off in the kernel's queue than sent away.
+const QUIET: Duration = Duration::from_secs(2);
 /// For one connection with its one request.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 impl Bound {
-    /// Answers until it is dropped: yes at `/healthz`, and "not yet" to all else.
+    /// Answers after 2 s, and until it is dropped: yes at `/healthz`, and "not yet" to all else.
     pub async fn wait(&self) {
+        sleep(QUIET).await;
         let tls = self.tls.as_ref().map(|(_, tls)| tls);
         let listeners = self.listeners.iter().map(|one| async move {
             let mut connections = JoinSet::new();

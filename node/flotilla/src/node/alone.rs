@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use flotilla_api::{Door, Server};
+use flotilla_api::{Bound, Door, Server};
 use flotilla_consensus::Consensus;
 use flotilla_runtime::Host;
 use flotilla_service::Services;
@@ -31,7 +31,7 @@ impl Alone {
     /// # Errors
     /// [`NodeError`]: a port, the folder, or what is in it.
     pub(crate) async fn start(config: &Config, host: Host, folder: DataFolder, speaks: u16) -> Result<Self, NodeError> {
-        let bound = Server::bind(&config.doors()).await?;
+        let bound = Bound::bind(config.doors())?;
         let address = *bound.addresses().first().expect("nothing is bound without an address");
         let credentials = folder.join("credentials");
         let standing = Standing { papers: None, founded: false };

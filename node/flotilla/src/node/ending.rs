@@ -1,7 +1,8 @@
 //! How a node's life ends, and what it is afterwards.
 
-use std::time::Duration;
+use std::{net::TcpListener, time::Duration};
 
+use flotilla_api::Server;
 use flotilla_base::{Epoch, NodeId};
 use flotilla_consensus::{Consensus, Turn};
 use flotilla_peer::Refusal;
@@ -16,11 +17,14 @@ use crate::{
 
 /// What counters and links of the last moment may take; they are known again by the next pull.
 const SETTLE_WITHIN: Duration = Duration::from_secs(3);
+/// For each thing that a promoted node waits for before it restarts: nobody can change anything until it is back, and new clients
+/// wait. Downloads that take longer are cut, and resumed with a range.
+const HURRIED: Duration = Duration::from_secs(1);
 
 pub(super) enum End {
     Stopped,
-    /// What it is to be from now on its next start makes of it.
-    Again,
+    /// What it is to be from now on its next start makes of it, which comes at once and takes these sockets over.
+    Again(Vec<TcpListener>),
     /// The others refuse it under its id: its log is shorter than what it gave its word for, or they count it as lost.
     Rejoin {
         others: Vec<Told>,
@@ -34,7 +38,7 @@ pub(super) enum End {
 pub(super) fn refused_for_good(refusal: Refusal, consensus: &Consensus, node: NodeId) -> Result<End, NodeError> {
     match refusal {
         // It has been decided that those who refuse it count no more.
-        _ if consensus.turn() == Some(Turn::Alone) => Ok(End::Again),
+        _ if consensus.turn() == Some(Turn::Alone) => Ok(End::Again(Vec::new())),
         Refusal::RolledBack | Refusal::Lost => Ok(rejoin(consensus, node, refusal == Refusal::Lost)),
         refusal => Err(NodeError::NotLetIn(refusal)),
     }
@@ -45,7 +49,7 @@ pub(super) fn after_turn(turn: Turn, consensus: &Consensus, node: NodeId) -> End
     match turn {
         Turn::Alone => {
             tracing::warn!("restarting, to continue without the others");
-            End::Again
+            End::Again(Vec::new())
         }
         Turn::LeftBehind { by } => {
             tracing::warn!(%by, "the others continued without this node: it joins them again under a new id");
@@ -59,19 +63,29 @@ fn rejoin(consensus: &Consensus, node: NodeId, is_lost: bool) -> End {
     End::Rejoin { others: member::others(consensus, node), is_lost, epoch }
 }
 
+/// A node that is back at once keeps its ports open; any other gives its clients time to go elsewhere.
+pub(super) async fn close_doors(server: &Server, outcome: &mut Result<End, NodeError>) {
+    if let Ok(End::Again(sockets)) = outcome {
+        *sockets = server.hand_over(HURRIED).await;
+    } else {
+        server.drain().await;
+    }
+}
+
 /// What comes after the doors are closed. Whether all tasks ended in time.
 pub(super) async fn end(host: &Host, services: &Services, consensus: &Consensus, port: Option<&PeerPort>) -> bool {
+    let patience = if consensus.turn() == Some(Turn::Alone) { HURRIED } else { TASKS_DEADLINE };
     // Fills that nobody follows end now. Links and counters are changes: they go while changes are still taken.
     host.tasks.begin_drain();
     // Without a majority they are taken by nobody.
-    let _ = tokio::time::timeout(SETTLE_WITHIN, services.pull.settle()).await;
+    let _ = tokio::time::timeout(SETTLE_WITHIN.min(patience), services.pull.settle()).await;
     // Hands over, for which it needs the others.
     consensus.stop().await;
     services.audit.flush().await;
     if let Some(port) = port {
         // What others follow here goes on for a while; so does what they read.
-        let _ = tokio::time::timeout(TASKS_DEADLINE, services.pull.until_free()).await;
+        let _ = tokio::time::timeout(patience, services.pull.until_free()).await;
         port.close().await;
     }
-    host.tasks.finish(TASKS_DEADLINE).await
+    host.tasks.finish(patience).await
 }
