@@ -6,7 +6,7 @@ use cluster_tests::{Cluster, Image, Wire, aws::Aws, clients::wished, cluster::Bu
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{all_recorded, in_front_of, sent_once, served, started},
+    cluster::{all_recorded, holders, in_front_of, sent_once, served, started},
     common::{APP, MIB, SOON, blob_path, manifest_path, pull, whole},
     push,
 };
@@ -83,13 +83,13 @@ fn wait_until_known_everywhere(cluster: &Cluster, tag: &str) {
 /// One cluster for both: to start one takes longer than either.
 #[test]
 fn a_cold_pull_crosses_once_and_each_region_serves_alone() {
-    let image = Image::oci(800, &[48 * MIB]);
+    let image = Image::oci(800, &[256 * MIB]);
     let (mut hub, cluster) = started(&image, |hub| in_two_regions(in_front_of(hub, 4), 800));
     cluster.link_regions(Link::delayed(ONE_WAY));
     let layer = &image.layers()[0];
     let before = cluster.crossed_bytes();
     std::thread::scope(|scope| {
-        let fetches: Vec<_> = (0..16)
+        let fetches: Vec<_> = (0..40)
             .map(|number| {
                 let client = cluster.client(number % 4);
                 scope.spawn(move || client.fetch(&blob_path(APP, layer), &[]))
@@ -162,6 +162,59 @@ fn what_was_replicated_outlives_the_region_that_it_was_pushed_to() {
     cluster.in_region(HERE).into_iter().for_each(|node| cluster.kill(node));
     for node in cluster.in_region(THERE) {
         served(&cluster.client(node), OWN, "v1", &image);
+    }
+}
+
+/// Whoever sends and whoever receives: first the nodes of one region die and come back, then those of the other (17).
+#[test]
+fn a_copy_goes_on_where_it_was_when_its_nodes_were_killed() {
+    let mut cluster = in_two_regions(Builder::new(crate::FLOTILLA, 4), 850).start();
+    let_all_push(&cluster);
+    replicate_all(&cluster);
+    cluster.link_regions(Link::delayed(ONE_WAY).bits_per_second(40_000_000));
+
+    let image = Image::oci(850, &[48 * MIB]);
+    let len = image.layers()[0].len();
+    let before = cluster.crossed_bytes();
+    push::image(&push::root(&cluster, 0), OWN, "v1", &image);
+    for (region, thirds) in [(THERE, 1), (HERE, 2)] {
+        wait_for("another third to have crossed", SOON, || cluster.crossed_bytes() - before > thirds * len / 3);
+        let nodes = cluster.in_region(region);
+        nodes.iter().for_each(|node| cluster.kill(*node));
+        nodes.iter().for_each(|node| cluster.restart(*node));
+    }
+    wait_until_replicated(&cluster.aws(0), "v1");
+    let crossed = cluster.crossed_bytes() - before;
+    assert!(crossed < len + len / 3, "a copy began anew: {crossed} B crossed for {len}");
+
+    wait_until_known_everywhere(&cluster, "v1");
+    cluster.in_region(HERE).into_iter().for_each(|node| cluster.kill(node));
+    let there = cluster.in_region(THERE);
+    assert!(there.iter().all(|node| holders(&cluster, &image.layers()[0]).contains(node)), "COMPLETE is on disk");
+    there.into_iter().for_each(|node| served(&cluster.client(node), OWN, "v1", &image));
+}
+
+/// Nobody has to be promoted: any two of them have a majority.
+#[test]
+fn of_three_regions_two_go_on_by_themselves() {
+    let builder = Builder::new(crate::FLOTILLA, 6).regions(&[HERE, THERE, "ap-south-1"]);
+    let mut cluster = builder.config("[raft]\nprofile = \"wan\"").shaped(860).start();
+    let_all_push(&cluster);
+    replicate_all(&cluster);
+    cluster.link_regions(Link::delayed(ONE_WAY));
+    let [early, late] = [860, 861].map(|seed| Image::oci(seed, &[MIB]));
+    push::image(&push::root(&cluster, 0), OWN, "early", &early);
+    wait_until_replicated(&cluster.aws(0), "early");
+    wait_until_known_everywhere(&cluster, "early");
+
+    let lost = cluster.in_region(HERE);
+    lost.iter().for_each(|node| cluster.kill(*node));
+    let there = cluster.in_region(THERE);
+    there.iter().for_each(|node| pull(&cluster.client(*node), OWN, "early", &early));
+    push::image(&push::root(&cluster, there[0]), OWN, "late", &late);
+    for node in (0..cluster.len()).filter(|node| !lost.contains(node)) {
+        served(&cluster.client(node), OWN, "early", &early);
+        served(&cluster.client(node), OWN, "late", &late);
     }
 }
 
