@@ -44,8 +44,12 @@ const LAYER_BYTES: u64 = 256 << 20;
 
 /// With nothing between them yet.
 fn two_regions(flotilla: &Path) -> Builder {
+    two_regions_of(flotilla, 4)
+}
+
+fn two_regions_of(flotilla: &Path, nodes: usize) -> Builder {
     let config = "[raft]\nprofile = \"wan\"\n[repair]\nbytes_per_second = 1073741824";
-    Builder::new(flotilla, 4).regions(&[HOME, FAR]).config(config)
+    Builder::new(flotilla, nodes).regions(&[HOME, FAR]).config(config)
 }
 
 fn shaped(flotilla: &Path) -> Builder {

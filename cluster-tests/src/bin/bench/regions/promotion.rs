@@ -6,12 +6,13 @@ use std::{
 use cluster_tests::{Cluster, Image, wait_for, wait_for_some};
 use serde_json::json;
 
-use super::{AT_HOME, BITS_PER_SECOND, FAR, HOME, create_repository, link, sender, shaped};
+use super::{AT_HOME, BITS_PER_SECOND, FAR, HOME, create_repository, link, replicate_all, sender, two_regions_of};
 use crate::{
     Effort,
     table::{Row, Table},
 };
 
+const NODES: usize = 6;
 /// For each that `bench push` sends.
 const IMAGES: usize = 10;
 /// Of an image. Each has blobs of its own: before a promotion the nodes that are left are asked for all of them.
@@ -19,19 +20,17 @@ const LAYER_BYTES: u64 = 1_000;
 const CALLERS: usize = 32;
 const MOST_SECONDS: f64 = 10.0;
 /// For what ends by itself.
-const DEADLINE: Duration = Duration::from_secs(300);
+const DEADLINE: Duration = Duration::from_secs(1_200);
 
-/// From the operator's command, when home is lost, to the first change that the far region takes.
+/// From the operator's command, when home is lost, to the first change that the far region takes, and until all its nodes serve
+/// again. Nodes stop as they do in production, with time for load balancers.
 pub fn after_a_loss(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let mut cluster = shaped(flotilla).start();
+    let mut cluster = two_regions_of(flotilla, NODES).http("").shaped(9).start();
     let count = effort.images * IMAGES;
+    replicate_all(&cluster);
     fill(&cluster, count);
     link(&cluster, BITS_PER_SECOND);
-    wait_for("the far region to have all changes", DEADLINE, || {
-        let status = cluster.aws(AT_HOME).flotilla("GetRecoveryStatus", &json!({}));
-        let mut regions = status["regions"].as_array().into_iter().flatten();
-        regions.any(|region| region["region"] == FAR && region["changesBehind"] == 0)
-    });
+    wait_until_safe(&cluster);
     let left = cluster.in_region(FAR);
     cluster.in_region(HOME).into_iter().for_each(|node| cluster.kill(node));
     let lost = Instant::now();
@@ -54,6 +53,21 @@ pub fn after_a_loss(flotilla: &Path, effort: Effort, table: &mut Table) {
     row.figure("flotilla", took, 1, format!("{:.0} after the loss", lost.elapsed().as_secs_f64()));
     row.limit("flotilla", MOST_SECONDS);
     table.add(row);
+
+    let (mut pushes, mut refused) = (0, 0);
+    wait_for("all that are left to serve", DEADLINE, || {
+        pushes += 1;
+        let image = Image::oci((count + pushes) as u64, &[LAYER_BYTES]);
+        refused += usize::from(sender(&aws).image("after", &image).is_err());
+        left.iter().all(|node| {
+            let seen = cluster.nodes_seen_by(*node).unwrap_or_default();
+            seen.len() == left.len() && seen.iter().all(|node| node["state"] == "ACTIVE")
+        })
+    });
+    let mut row = Row::new(format!("from `dr promote` until all {} nodes there serve", left.len()), "s");
+    let meanwhile = format!("{refused} of {pushes} pushes failed meanwhile");
+    row.figure("flotilla", asked.elapsed().as_secs_f64(), 1, meanwhile);
+    table.add(row);
 }
 
 /// Pushes so many images, by many callers.
@@ -70,6 +84,16 @@ fn fill(cluster: &Cluster, count: usize) {
                 }
             });
         }
+    });
+}
+
+fn wait_until_safe(cluster: &Cluster) {
+    wait_for("the far region to have everything", DEADLINE, || {
+        // Each answer keeps all nodes busy for a second or two.
+        std::thread::sleep(Duration::from_secs(5));
+        let status = cluster.aws(AT_HOME).flotilla("GetRecoveryStatus", &json!({}));
+        let mut regions = status["regions"].as_array().into_iter().flatten();
+        regions.any(|region| region["region"] == FAR && region["safe"] == true)
     });
 }
 
