@@ -75,11 +75,12 @@ impl Way {
             if self.halt.reason().is_some() {
                 return Err(ProposeError::Stopped);
             }
-            let leader = redirected.take().or(metrics.borrow_and_update().current_leader);
+            let followed = metrics.borrow_and_update().current_leader;
+            let leader = redirected.take().or(followed);
             let sent = match leader {
-                Some(leader) => {
-                    timeout_at(deadline, self.send(leader, commands, patience)).await.map_err(|_| unavailable())?
-                }
+                Some(leader) => timeout_at(deadline, self.send(leader, followed, commands, patience))
+                    .await
+                    .map_err(|_| unavailable())?,
                 None => Sent::Again,
             };
             match sent {
@@ -96,7 +97,7 @@ impl Way {
                 // Once in a row: two that point at each other are waited for.
                 Sent::Redirected(to) if leader == metrics.borrow().current_leader => redirected = Some(to),
                 Sent::Redirected(_) | Sent::Again => {
-                    if timeout_at(deadline, pause(&mut metrics, leader)).await.is_err() {
+                    if timeout_at(deadline, pause(&mut metrics, followed)).await.is_err() {
                         return Err(unavailable());
                     }
                 }
@@ -105,7 +106,8 @@ impl Way {
         }
     }
 
-    async fn send(&self, leader: NodeId, commands: &[Command], patience: Duration) -> Sent {
+    /// `followed` is the leader as this node knows it: another than `leader` when that one has sent it on.
+    async fn send(&self, leader: NodeId, followed: Option<NodeId>, commands: &[Command], patience: Duration) -> Sent {
         if leader == self.writer.node {
             return match self.writer.write(commands.to_vec()).await {
                 Ok((index, replies)) => Sent::Committed(index, replies),
@@ -117,7 +119,7 @@ impl Way {
         tokio::select! {
             sent = timeout(patience, self.forward(leader, commands.to_vec())) => sent.unwrap_or(Sent::Again),
             // Whom nobody follows any more does not answer in time.
-            _ = metrics.wait_for(|now| now.current_leader.is_some_and(|now| now != leader)) => Sent::Again,
+            _ = metrics.wait_for(|now| now.current_leader.is_some_and(|now| now != leader && Some(now) != followed)) => Sent::Again,
         }
     }
 
@@ -148,7 +150,8 @@ impl Way {
         let mut metrics = self.writer.raft.metrics();
         let mut redirected = None;
         loop {
-            let leader = redirected.take().or(metrics.borrow_and_update().current_leader);
+            let followed = metrics.borrow_and_update().current_leader;
+            let leader = redirected.take().or(followed);
             let read = match leader {
                 Some(leader) if leader == self.writer.node => self.writer.read_from().await,
                 Some(leader) => match self.peers.call::<ReadIndex>(leader, &()).await {
@@ -166,16 +169,16 @@ impl Way {
                 ReadFrom::NotLeader(Some(to)) if leader == metrics.borrow().current_leader && Some(to) != leader => {
                     redirected = Some(to);
                 }
-                ReadFrom::NotLeader(_) | ReadFrom::NoQuorum => pause(&mut metrics, leader).await,
+                ReadFrom::NotLeader(_) | ReadFrom::NoQuorum => pause(&mut metrics, followed).await,
             }
         }
     }
 }
 
-/// Until another leads than `asked`, or a moment has passed.
-async fn pause(metrics: &mut tokio::sync::watch::Receiver<Metrics>, asked: Option<NodeId>) {
+/// Until another leads than `followed`, or a moment has passed.
+async fn pause(metrics: &mut tokio::sync::watch::Receiver<Metrics>, followed: Option<NodeId>) {
     // Whether it changed or not, it is looked at again.
-    let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != asked);
+    let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != followed);
     let is_over = timeout(PAUSE, changed).await.is_ok_and(|now| now.is_err());
     if is_over {
         // Raft has ended: nothing will change, and whoever asks must not be asked without a pause.

@@ -121,6 +121,26 @@ async fn an_operation_whose_answer_was_lost_happens_once() {
     group.settled().await;
 }
 
+/// It hears the leader of before, which sends it on, and not the one that it is sent to.
+#[tokio::test(start_paused = true)]
+async fn who_is_sent_to_another_leader_waits_for_its_answer() {
+    let group = Group::voting(4).await;
+    let first = group.leader().await;
+    let learner = first.status().members.iter().find(|member| !member.is_voter).unwrap().node;
+    for other in group.everyone_but(first.node).into_iter().filter(|other| *other != learner) {
+        group.hub.cut_one_way(other, learner);
+    }
+    assert!(first.hand_over().await);
+    let next = group.leader().await;
+    assert_ne!(next.node, first.node);
+    group.hub.set_delay(Duration::from_millis(5));
+    let before = next.status().last_log.unwrap().0;
+    assert!(create(&group.nodes[&learner], "once").await.is_err());
+    assert!(has_rule(&next, "once"), "it arrived");
+    let entries = next.status().last_log.unwrap().0 - before;
+    assert!(entries <= 3, "sent every two seconds, and written {entries} times");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_back_at_once_reads_all_that_it_acknowledged() {
     let mut group = Group::voting(3).await;

@@ -12,6 +12,7 @@ use flotilla_oci::Name;
 use flotilla_registry::{document::Recovery, repository::RepositorySettings};
 use flotilla_state::Op;
 use tokio::{
+    runtime,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -220,13 +221,15 @@ impl Disaster {
 }
 
 /// `SEEDS=100..900` tries others.
-#[tokio::test(start_paused = true)]
-async fn two_regions_weather_disasters_and_their_operators() {
-    let seeds = std::env::var("SEEDS").unwrap_or_else(|_| "0..16".to_owned());
+#[test]
+fn two_regions_weather_disasters_and_their_operators() {
+    let seeds = std::env::var("SEEDS").unwrap_or_else(|_| "0..48".to_owned());
     let (first, end) = seeds.split_once("..").expect("FIRST..END");
     let mut promoted = 0;
     for seed in first.parse().unwrap()..end.parse().unwrap() {
-        let is_promoted = Disaster::begin(seed).await.live().await;
+        // The nodes of one seed end with its runtime.
+        let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let is_promoted = runtime.block_on(async { Disaster::begin(seed).await.live().await });
         say(&format!("promoted: {is_promoted}"));
         promoted += u32::from(is_promoted);
     }
