@@ -6,6 +6,8 @@ use flotilla_base::NodeId;
 
 /// A newcomer is nearer than this to the end of the log, in entries (`protocols.md` §3.3).
 pub const VOTER_LAG_MAX: u64 = 100;
+/// The fewest voters of which one may be lost.
+const BEAR_A_LOSS: usize = 3;
 
 /// What becomes of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,12 +43,12 @@ impl VoterCandidate {
 /// The set to strive for; `current` when nothing should change. `wanted` is 1, 3 or 5; with fewer nodes it is the
 /// largest odd number of them. Voters that stay are kept, in an outage too; newcomers are alive and near the end of the
 /// log. The spread over regions and zones is mended by one exchange at a time. Nodes of a region for disaster recovery do
-/// not vote, unless there are only such. A voter that is no candidate leaves.
+/// not vote, unless there are only such, or they do and too few others could take it over. A voter that is no candidate leaves.
 pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wanted: usize) -> BTreeSet<NodeId> {
     let nodes: BTreeMap<NodeId, &VoterCandidate> = nodes.iter().map(|node| (node.node, node)).collect();
     let fate = |node: &NodeId| nodes.get(node).map_or(Fate::Leaves, |node| node.fate);
-    let has_home = nodes.values().any(|node| !node.dr && node.fate == Fate::Stays);
-    let may_vote = |node: &VoterCandidate| node.fate == Fate::Stays && !(has_home && node.dr);
+    let is_recovery_needed = is_recovery_needed(&nodes, current);
+    let may_vote = |node: &VoterCandidate| node.fate == Fate::Stays && (!node.dr || is_recovery_needed);
 
     let staying = nodes.values().filter(|node| current.contains(&node.node) && may_vote(node));
     let mut chosen: BTreeMap<NodeId, &VoterCandidate> = staying.map(|node| (node.node, *node)).collect();
@@ -81,6 +83,16 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     }
     // Nobody else can take it over: the last voter stays one until somebody can.
     if set.is_empty() { current.clone() } else { set }
+}
+
+/// Whether nodes for disaster recovery may vote. After a promotion they do, and the first other node that comes back must not
+/// take the place of three.
+fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
+    let staying = || nodes.values().filter(|node| node.fate == Fate::Stays);
+    let others = || staying().filter(|node| !node.dr);
+    let does_vote = staying().any(|node| node.dr && current.contains(&node.node));
+    let heirs = others().filter(|node| current.contains(&node.node) || node.is_ready()).count();
+    others().next().is_none() || (does_vote && heirs < odd(current.len()).min(BEAR_A_LOSS))
 }
 
 /// The largest odd number up to `n`; 0 for 0.

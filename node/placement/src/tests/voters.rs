@@ -90,6 +90,20 @@ fn a_region_for_disaster_recovery_does_not_vote() {
     assert_eq!(choose_voters(&alone, &set(&[2]), 3), set(&[2, 3, 4]));
 }
 
+/// After a promotion there. One voter, in the region that has just failed, would be worse than its three.
+#[test]
+fn a_region_for_disaster_recovery_votes_until_enough_others_are_back() {
+    let dr = |id| VoterCandidate { dr: true, home: false, region: "dr".into(), ..node(id, &format!("z{id}")) };
+    let mut nodes = vec![dr(4), dr(5), dr(6)];
+    let mut voters = set(&[4, 5, 6]);
+    for (back, of_recovery) in [(1, 2), (2, 3), (3, 0)] {
+        nodes.push(node(back, &format!("z{back}")));
+        voters = settled(&nodes, voters);
+        assert!(voters.len() >= 3, "{voters:?}");
+        assert_eq!(voters.intersection(&set(&[4, 5, 6])).count(), of_recovery, "{voters:?}");
+    }
+}
+
 /// The one to which the choices come.
 fn settled(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     for _ in 0..20 {
