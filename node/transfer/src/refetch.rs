@@ -2,7 +2,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::{Settings, cache_rule::CacheRules, document::Documents};
+use flotilla_registry::{NodeState, Settings, cache_rule::CacheRules, document::Documents};
 use flotilla_runtime::Published;
 use flotilla_state::View;
 use flotilla_storage::Evictable;
@@ -46,7 +46,7 @@ impl Refetch {
         Self { view, node: None, cut_off: Mutex::default() }
     }
 
-    /// On the disk of `node`: blobs that it does not own go first.
+    /// On the disk of `node`: blobs that it does not own go first, and none before it has joined.
     #[must_use]
     pub fn on(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }
@@ -102,6 +102,11 @@ fn has_upstream(view: &View, repository: &Name) -> bool {
 impl Evictable for Refetch {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
         let view = self.view.load();
+        // One that comes back with its blobs has no records of them at first, then old ones, and may have what the owners lack.
+        let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
+        if !self.node.is_none_or(has_joined) {
+            return vec![false; digests.len()];
+        }
         let answers = self.cut_off(&view).and_then(|cut_off| {
             digests.iter().map(|digest| self.is_evictable(&view, &cut_off, digest)).collect::<Result<_, _>>()
         });

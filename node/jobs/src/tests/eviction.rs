@@ -3,6 +3,8 @@
 use flotilla_oci::Digest;
 use flotilla_registry::document::{CacheRuleContent, Document, OnUpstreamMissing};
 use flotilla_state::Op;
+use flotilla_storage::Evictable;
+use flotilla_transfer::Refetch;
 
 use super::*;
 use crate::{keep_budgets, keep_watermarks};
@@ -47,6 +49,19 @@ async fn above_the_high_watermark_the_oldest_cached_blobs_go_and_promised_ones_s
     shrunk(&fleet, LEN * 8).await;
     assert_eq!(held(&fleet, &promised).await, [true; 2]);
     assert_eq!(held(&fleet, &cached).await, [false, false, true, true, true, true, true, true]);
+}
+
+/// Its disk is as full as it was, and its state knows nothing yet of what is on it (7).
+#[tokio::test(start_paused = true)]
+async fn a_node_that_comes_back_with_its_blobs_evicts_none_until_it_has_its_share() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let views = fleet.world().views.clone();
+    let may_go = || Refetch::new(views.clone()).on(N2).evictable(&[Digest::Sha256([1; 32])]);
+    assert_eq!(may_go(), [false], "the state is of a time before it came");
+    fleet.admit("r", N2).await;
+    assert_eq!(may_go(), [false], "it may have what the owners lack");
+    fleet.set(N2, NodeState::Active);
+    assert_eq!(may_go(), [true]);
 }
 
 #[tokio::test(start_paused = true)]
