@@ -8,6 +8,9 @@ use flotilla_oci::{Digest, MediaType, Name};
 use flotilla_state::{Op, Placement, PushBlob, PushImage};
 use flotilla_storage::{Found, UploadError};
 
+use flotilla_transfer::Wanted;
+use flotilla_upstream::Class;
+
 use super::{
     AGES, N1, N2, N3,
     fleet::{Fleet, LEN, content, digest_of},
@@ -253,6 +256,17 @@ async fn a_node_that_comes_back_with_its_blobs_keeps_them_until_it_has_its_share
     assert_eq!(fleet.upload(N2, 1).await.unwrap(), blob);
     fleet.node(N2).collection.run().await.unwrap();
     assert_eq!(fleet.holders(&blob).await, [N1, N2]);
+}
+
+/// Nodes that come back have new places on the ring, or none yet (4).
+#[tokio::test(start_paused = true)]
+async fn a_pull_finds_what_was_promised_on_a_node_that_no_ring_names() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.admit("r", N2).await;
+    let digest = fleet.upload(N2, PUSHED).await.unwrap();
+    fleet.run(fleet.link("a", digest, &[N1]));
+    let wanted = Wanted { digest, len: Some(ByteLen(LEN)), origin: None, class: Class::default() };
+    fleet.node(N1).transfer.open(&wanted).await.map(drop).unwrap();
 }
 
 /// By how far each had come: one copy, a second one, the record of both without an answer.

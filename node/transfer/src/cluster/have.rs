@@ -62,8 +62,25 @@ impl Cluster {
         if self.is_alone() {
             return Vec::new();
         }
+        let read_set = self.read_set(digest);
+        let holders = self.holders_among(&read_set, digest).await;
+        if !holders.is_empty() || !self.is_promised(digest) {
+            return holders;
+        }
+        // Nodes that joined again, as all do after a promotion, have their blobs and other places on the ring (4).
+        let nodes = self.nodes();
+        let rest: Vec<NodeId> =
+            nodes.map.nodes().iter().map(|node| node.id).filter(|node| !read_set.contains(node)).collect();
+        self.holders_among(&rest, digest).await
+    }
+
+    fn is_promised(&self, digest: &Digest) -> bool {
+        self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_promised()))
+    }
+
+    async fn holders_among(&self, nodes: &[NodeId], digest: &Digest) -> Vec<Holder> {
         let health = self.health.load();
-        let asked = self.read_set(digest).into_iter().filter(|node| *node != self.node && !health.is_suspect(*node));
+        let asked = nodes.iter().copied().filter(|node| *node != self.node && !health.is_suspect(*node));
         let asked: Vec<NodeId> = asked.collect();
         let slowest = asked.iter().map(|node| health.rtt(*node)).max().unwrap_or_default();
         let mut near_left = asked.iter().filter(|node| self.is_near(**node)).count();
