@@ -131,7 +131,9 @@ fn a_promoted_node_waits_for_no_client_and_refuses_no_connection() {
     let promote = "flotilla dr promote --yes --data /var/lib/flotilla";
     thread::scope(|scope| {
         let promotion = scope.spawn(|| {
-            wait_for("the node to be promoted", SOON, || typed(&cluster, 1, promote).is_ok());
+            // On a busy machine the command's own answer may be among what is cut.
+            let is_promoted = || typed(&cluster, 1, promote).is_ok() || epoch(&cluster, 1) == Some(2);
+            wait_for("the node to be promoted", SOON, is_promoted);
         });
         // Without a pause: the process is replaced within milliseconds.
         while !promotion.is_finished() {

@@ -114,6 +114,8 @@ struct Survey {
     /// By region: how many it has too few copies of, and their lengths.
     short: BTreeMap<String, (u64, ByteLen)>,
     missing: BTreeSet<Digest>,
+    /// Those that told of themselves, and of all blobs.
+    answering: BTreeSet<NodeId>,
     is_complete: bool,
 }
 
@@ -163,7 +165,8 @@ impl Cluster {
         survey: &Survey,
     ) -> Result<RegionStatus, StoreError> {
         let here: Vec<&NodeView> = nodes.iter().filter(|node| node.record.region == name).collect();
-        let reports = here.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
+        let answering = here.iter().filter(|node| survey.answering.contains(&node.record.id));
+        let reports = answering.filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut applied: Vec<u64> = reports.map(|report| report.applied.0).collect();
         applied.sort_unstable_by(|a, b| b.cmp(a));
         let copies = here.len().min(COPIES);
@@ -197,8 +200,7 @@ impl Cluster {
         }
         // Who has just failed to answer is not waited for again.
         let answering = nodes.iter().filter(|node| node.report.as_ref().is_some_and(Result::is_ok));
-        let mut answering: BTreeSet<NodeId> = answering.map(|node| node.record.id).collect();
-        let mut survey = Survey::default();
+        let mut survey = Survey { answering: answering.map(|node| node.record.id).collect(), ..Survey::default() };
         let mut after: Option<Digest> = None;
         while survey.blobs < BLOBS_MOST {
             let page = view.tables().blobs_page(after.as_ref(), PAGE)?;
@@ -208,7 +210,7 @@ impl Cluster {
             let kept = page.iter().filter(|(_, record)| record.is_promised() && !record.condemned);
             let kept: Vec<_> = kept.map(|(digest, record)| (*digest, record.size)).collect();
             survey.blobs += kept.len() as u64;
-            let holders = self.transfer.census(&mut answering, &kept).await;
+            let holders = self.transfer.census(&mut survey.answering, &kept).await;
             for ((digest, len), holders) in kept.iter().zip(holders) {
                 if holders.is_empty() {
                     survey.missing.insert(*digest);
