@@ -301,8 +301,9 @@ impl Order {
             before.cluster = Arc::clone(cluster);
         }
         drop(log);
+        let cluster_changed = changes.cluster;
         let after = before.after(LogIndex(index), changes).expect("a store in memory");
-        if changes.cluster {
+        if cluster_changed {
             self.log().clusters.insert(index, Arc::clone(&after.cluster));
         }
         Some(after)

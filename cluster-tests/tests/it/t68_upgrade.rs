@@ -12,7 +12,7 @@ use crate::{
 
 /// What the two programs speak.
 const BEFORE: u64 = 5;
-const NOW: u64 = 6;
+const NOW: u64 = 7;
 
 /// Three nodes of the program of before.
 fn of_before(image: &Image, upgrade_after_seconds: u64) -> (Upstream, Cluster) {

@@ -41,13 +41,17 @@ fn is_verbose(parameter: &str) -> bool {
     parameter == "verbose" || parameter.starts_with("verbose=")
 }
 
-/// This node can serve what it holds: it asks neither leader, quorum, upstream nor peers, which `?verbose` shows.
+/// Says whether this node has caught up since its start or is isolated, and can serve what it holds.
 fn ready(door: &Door, verbose: bool) -> Response<Body> {
     let not_ready =
         if door.draining.load(Ordering::Relaxed) { Some("stopping") } else { door.services.cluster.ready().err() };
     let status = if not_ready.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !verbose {
-        return plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
+        let mut response = plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
+        if door.services.pull.is_isolated() {
+            response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
+        }
+        return response;
     }
     let raft = door.services.cluster.raft();
     let node = door.services.cluster.node();

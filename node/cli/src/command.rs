@@ -8,8 +8,8 @@ use crate::{
     error::CliError, events::EventsCommand, explain::ExplainCommand, image::ImageCommand, key::KeyCommand,
     lifecycle::LifecycleCommand, mirror::MirrorCommand, node::NodeCommand, policy::PolicyCommand, quota::QuotaCommand,
     replication::ReplicationCommand, repository::RepositoryCommand, rewrite::RewriteOptions, role::RoleCommand,
-    rule::RuleCommand, secret::SecretCommand, status::StatusOptions, template::TemplateCommand, token::TokenCommand,
-    upgrade::UpgradeCommand, user::UserCommand,
+    rule::RuleCommand, scrub::ScrubOptions, secret::SecretCommand, status::StatusOptions, template::TemplateCommand,
+    token::TokenCommand, upgrade::UpgradeCommand, user::UserCommand,
 };
 
 /// How to reach the node, and how to answer. Every client command takes these.
@@ -162,6 +162,14 @@ pub enum ClientCommand {
     /// The nodes of the cluster: list, maintenance, drain, remove, approve
     #[command(subcommand)]
     Node(NodeCommand),
+
+    /// Have every node read all its blobs now, and repair the damaged ones
+    #[command(
+        after_long_help = "Nodes also do this by themselves, once a week and more slowly. `flotilla status` shows the \
+        progress and what was found.\n\nExample:\n  \
+        flotilla scrub --wait    # exits with 1 if a blob could not be repaired, or a node did not take part"
+    )]
+    Scrub(ScrubOptions),
 
     /// Tokens that let new nodes into the cluster
     #[command(subcommand)]

@@ -160,10 +160,11 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
             if region.bytes_behind == 0 { "-".to_owned() } else { ByteLen(region.bytes_behind).to_string() },
             region.oldest_at.map_or_else(|| "-".to_owned(), |at| age(at, now)),
             region.last_heard_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", age(at, now))),
+            region.verified_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", age(at, now))),
             yes(region.safe),
         ]
     };
-    let header = ["REGION", "NODES", "CHANGES BEHIND", "BLOBS BEHIND", "SIZE", "OLDEST", "HEARD", "SAFE"];
+    let header = ["REGION", "NODES", "CHANGES BEHIND", "BLOBS BEHIND", "SIZE", "OLDEST", "HEARD", "VERIFIED", "SAFE"];
     text + "\n" + &table(header, status.regions.iter().map(row))
 }
 

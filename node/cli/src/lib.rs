@@ -45,6 +45,7 @@ mod rewrite;
 mod role;
 mod rule;
 mod run;
+mod scrub;
 mod secret;
 mod settings;
 mod status;

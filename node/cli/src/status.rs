@@ -15,6 +15,7 @@ use crate::{
     node::nodes_table,
     output::{duration, facts, plain, table, yes},
     run::{Report, Session},
+    scrub,
 };
 
 /// A node would rather serve than be looked at more often.
@@ -83,6 +84,36 @@ pub(crate) async fn watch(
     }
 }
 
+/// Asks for the status again and again, for a command that waits for something.
+pub(crate) struct Watcher<'a> {
+    session: &'a Session,
+    every: Duration,
+    has_asked: bool,
+}
+
+impl<'a> Watcher<'a> {
+    /// Failures in a row after which it gives up. A restart of the node that is asked takes fewer.
+    const MAX_FAILURES: u32 = 30;
+
+    pub(crate) fn new(session: &'a Session, every: Duration) -> Self {
+        Self { session, every, has_asked: false }
+    }
+
+    /// Returns the first status at once, and each further one after a pause.
+    pub(crate) async fn next(&mut self) -> Result<GetStatusOutput, CliError> {
+        let mut failures = 0;
+        loop {
+            if std::mem::replace(&mut self.has_asked, true) {
+                tokio::time::sleep(self.every).await;
+            }
+            match self.session.call::<GetStatus>(&GetStatusInput::default()).await {
+                Err(error) if error.code() != 2 && failures + 1 < Self::MAX_FAILURES => failures += 1,
+                answer => return answer,
+            }
+        }
+    }
+}
+
 pub(crate) fn is_terminal() -> bool {
     io::stdout().is_terminal()
 }
@@ -115,6 +146,7 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ),
         ("level", (cluster.level > 0).then(|| cluster.level.to_string())),
         ("ring", is_cluster.then(|| ring(cluster))),
+        ("waiting", (!cluster.ring_waits_for.is_empty()).then(|| cluster.ring_waits_for.join("; "))),
         ("repair", moving(cluster.repair.as_ref())),
         ("rebalance", moving(cluster.rebalance.as_ref())),
         ("short", cluster.under_replicated_blobs.filter(|count| *count > 0).map(|n| format!("{n} blobs lack copies"))),
@@ -128,6 +160,8 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
                 bytes(storage.free_bytes)
             )),
         ),
+        ("scrub", scrub::scrub_fact(&status.integrity, session.now)),
+        ("damage", scrub::damage_fact(&status.integrity)),
         ("quarantined", (storage.quarantined > 0).then(|| format!("{} blobs with bad bytes", storage.quarantined))),
         (
             "holds",
@@ -144,6 +178,7 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         text.push('\n');
         text += &nodes_table(&status.nodes, session.now);
     }
+    text += &scrub::damage_table(&status.integrity);
     if !status.upstreams.is_empty() {
         text.push('\n');
         text += &table(

@@ -1,32 +1,47 @@
-//! Whether this node may stand for election. openraft has every voter do so that has not heard its leader for a while, and
-//! whoever stands raises the term, which deposes a leader that all others follow (`protocols.md` §3.3).
+//! Decides when this node stands for election.
 //!
-//! So it has to be called for: most voters hear no leader, and none sends this node a snapshot. Meanwhile openraft sends no
-//! heartbeats, and refuses the whole snapshot at the end if the term has risen.
+//! openraft's own timer is switched off, for two reasons. It lets any voter stand that hears no leader, and the higher term
+//! then deposes a leader that all others follow. And a node that once lost to a longer log waits two more election timeouts the
+//! next time, however long ago that was. Here a node stands only after a pre-vote: a majority hears no leader and has no longer
+//! log.
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use flotilla_base::NodeId;
-use tokio::{sync::watch, task::JoinSet};
+use flotilla_peer::{FaultKind, PeerError, Peers};
+use flotilla_runtime::Entropy;
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
-use crate::{heard::Heard, looks::Looks, protocol::HearsLeader, way::Way};
+use crate::{
+    Profile,
+    heard::Heard,
+    log_store::LogStore,
+    protocol::{HearsLeader, PreVote},
+    types::LogId,
+    way::Way,
+};
+
+/// Most election timeouts between two attempts. The wait grows, because a node of an earlier release cannot say that its log is
+/// longer, and needs a turn in which nobody else raises the term.
+const MAX_BACKOFF: u32 = 3;
 
 pub(crate) struct Candidacy {
     way: Way,
     heard: Heard,
-    reasons: Mutex<Reasons>,
-}
-
-/// What openraft's switch follows.
-#[derive(Default)]
-struct Reasons {
-    /// Snapshots on their way into the state.
-    snapshots: usize,
-    is_called_for: bool,
+    log: LogStore,
+    /// Snapshots on their way into the state. The leader sends no heartbeats meanwhile, and a higher term would make openraft
+    /// refuse the whole snapshot at its end.
+    snapshots: AtomicUsize,
 }
 
 /// Until it is dropped this node does not stand for election, nor for a lease after that: its leader sends heartbeats again.
@@ -34,59 +49,89 @@ struct Reasons {
 pub(crate) struct Abstention<'a>(&'a Candidacy);
 
 impl Candidacy {
-    pub(crate) fn new(way: Way, heard: Heard) -> Arc<Self> {
-        Arc::new(Self { way, heard, reasons: Mutex::default() })
+    pub(crate) fn new(way: Way, heard: Heard, log: LogStore) -> Arc<Self> {
+        Arc::new(Self { way, heard, log, snapshots: AtomicUsize::new(0) })
     }
 
     /// While a snapshot is received and installed.
     pub(crate) fn abstain(&self) -> Abstention<'_> {
-        self.set(|reasons| *reasons = Reasons { snapshots: reasons.snapshots + 1, is_called_for: false });
+        self.snapshots.fetch_add(1, Ordering::Relaxed);
         Abstention(self)
     }
 
-    /// Looks once per heartbeat, until the node stops.
-    pub(crate) async fn run(self: Arc<Self>, heartbeat: Duration, stopping: watch::Receiver<bool>) {
-        let mut looks = Looks::every(heartbeat, stopping);
-        while looks.next().await {
-            let is_called_for = tokio::select! {
-                () = looks.ended() => return,
-                is_called_for = self.is_called_for() => is_called_for,
-            };
-            self.set(|reasons| reasons.is_called_for = is_called_for);
+    /// Runs until the node stops.
+    pub(crate) async fn run(self: Arc<Self>, profile: Profile, entropy: Entropy, mut stopping: watch::Receiver<bool>) {
+        tokio::select! {
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+            () = self.stand_when_due(profile, &entropy) => {}
         }
     }
 
-    fn set(&self, change: impl FnOnce(&mut Reasons)) {
-        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut reasons);
-        self.way.writer.raft.runtime_config().elect(reasons.is_called_for && reasons.snapshots == 0);
-    }
-
-    /// Nobody votes for another before the lease of the leader that he hears is over.
-    async fn is_called_for(&self) -> bool {
+    async fn stand_when_due(&self, profile: Profile, entropy: &Entropy) {
         let writer = &self.way.writer;
-        !writer.promises.is_given() && self.heard.since() >= writer.quorum_within && self.most_hear_none().await
+        let (shortest, longest) = profile.election();
+        let random_timeout = || shortest + (longest - shortest).mul_f64(entropy.unit());
+        let current_vote = || writer.raft.metrics().borrow().vote;
+        let (mut vote, mut voted_at) = (current_vote(), Instant::now());
+        let (mut timeout, mut attempts) = (random_timeout(), 0);
+        loop {
+            // The others vote for nobody before the lease of their leader is over.
+            let silence_left = (writer.quorum_within + timeout).saturating_sub(self.heard.since());
+            if !silence_left.is_zero() {
+                attempts = 0;
+            }
+            // An election that is under way, whoever began it, gets its time.
+            if current_vote() != vote {
+                (vote, voted_at) = (current_vote(), Instant::now());
+            }
+            let election_left = (timeout * attempts.clamp(1, MAX_BACKOFF)).saturating_sub(voted_at.elapsed());
+            let wait = silence_left.max(election_left);
+            if !wait.is_zero() {
+                sleep(wait.min(profile.heartbeat())).await;
+                continue;
+            }
+            // The pre-vote takes a round trip, in which a leader or a candidate may turn up.
+            if self.may_stand() && self.wins_pre_vote().await && self.may_stand() && current_vote() == vote {
+                if writer.raft.trigger().elect().await.is_err() {
+                    return;
+                }
+                (timeout, attempts, voted_at) = (random_timeout(), attempts + 1, Instant::now());
+            }
+            sleep(profile.heartbeat() / 2).await;
+        }
     }
 
-    async fn most_hear_none(&self) -> bool {
+    fn may_stand(&self) -> bool {
+        let writer = &self.way.writer;
+        let is_receiving = self.snapshots.load(Ordering::Relaxed) > 0;
+        !is_receiving && !writer.promises.is_given() && self.heard.since() >= writer.quorum_within
+    }
+
+    async fn wins_pre_vote(&self) -> bool {
         let own = self.way.writer.node;
         let voters = self.way.writer.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
         let all: BTreeSet<NodeId> = voters.iter().flatten().copied().collect();
         if !all.contains(&own) {
             return false;
         }
-        let mut asked = JoinSet::new();
+        let (mut asked, last) = (JoinSet::new(), self.log.last());
         for node in all.into_iter().filter(|node| *node != own) {
             let peers = self.way.peers.clone();
-            asked.spawn(async move { (node, peers.call::<HearsLeader>(node, &()).await) });
+            asked.spawn(async move { (node, would_vote(&peers, node, last).await) });
         }
-        let mut without = BTreeSet::from([own]);
+        let mut granted = BTreeSet::from([own]);
         // Both sets elect while the voters change.
         let are_most =
-            |without: &BTreeSet<NodeId>| voters.iter().all(|set| set.intersection(without).count() * 2 > set.len());
-        while !are_most(&without) {
-            match asked.join_next().await {
-                Some(Ok((node, Ok(answer)))) if !answer.head => drop(without.insert(node)),
+            |granted: &BTreeSet<NodeId>| voters.iter().all(|set| set.intersection(granted).count() * 2 > set.len());
+        // A dead node must not hold up the next attempt for the whole deadline of the call.
+        let mut patience = std::pin::pin!(sleep(self.way.writer.quorum_within / 2));
+        while !are_most(&granted) {
+            let answer = tokio::select! {
+                answer = asked.join_next() => answer,
+                () = &mut patience => None,
+            };
+            match answer {
+                Some(Ok((node, Ok(true)))) => drop(granted.insert(node)),
                 Some(Ok((node, Err(error)))) => self.way.fence.look_at(node, &error),
                 Some(_) => {}
                 None => return false,
@@ -96,9 +141,18 @@ impl Candidacy {
     }
 }
 
+async fn would_vote(peers: &Peers, node: NodeId, last: Option<LogId>) -> Result<bool, PeerError> {
+    match peers.call::<PreVote>(node, &last).await {
+        Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => {
+            peers.call::<HearsLeader>(node, &()).await.map(|answer| !answer.head)
+        }
+        answer => answer.map(|answer| answer.head),
+    }
+}
+
 impl Drop for Abstention<'_> {
     fn drop(&mut self) {
         self.0.heard.note();
-        self.0.set(|reasons| reasons.snapshots -= 1);
+        self.0.snapshots.fetch_sub(1, Ordering::Relaxed);
     }
 }

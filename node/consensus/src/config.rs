@@ -36,7 +36,7 @@ impl Default for ConsensusConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Members within 50 ms of each other: a lost leader is replaced within 3 s.
+    /// Members within 50 ms of each other: a lost leader is replaced within 2.5 s.
     Lan,
     /// Members within 400 ms of each other: within 8 s.
     Wan,

@@ -1,6 +1,6 @@
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -83,6 +83,9 @@ pub struct Consensus {
     pub(crate) view: Published<View>,
     pub(crate) way: Way,
     pub(crate) heard: Heard,
+    pub(crate) caught_up: Published<bool>,
+    /// Set if the node was isolated before it had caught up.
+    pub(crate) was_isolated: OnceLock<()>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) candidacy: Arc<Candidacy>,
     pub(crate) heartbeat: Duration,
@@ -105,8 +108,8 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Opens, recovers and replays; founds nothing. A node that is the whole group has applied, on return, all that it
-    /// ever acknowledged.
+    /// Opens, recovers and replays; founds nothing. On return the node has applied all that it had applied before, and
+    /// a node that is the whole group all that it ever acknowledged.
     ///
     /// # Errors
     /// [`StartError`].
@@ -168,7 +171,11 @@ impl Consensus {
                 {
                     return Ok(());
                 }
-                outcome => return outcome.map(drop),
+                outcome => {
+                    outcome?;
+                    self.until_ready().await;
+                    return Ok(());
+                }
             }
         }
     }

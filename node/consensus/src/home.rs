@@ -25,6 +25,10 @@ pub(crate) trait Home: Send + Sync + 'static {
     fn discard(&self, generation: u64) -> io::Result<()>;
     /// Keeps a damaged one out of the way for who wants to look into it; an earlier one goes.
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf>;
+    /// Returns a hash of the files whose loss the store would not notice when it is opened.
+    fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
 }
 
 pub(crate) struct SledHome {
@@ -83,6 +87,10 @@ impl Home for SledHome {
         }
         fs::rename(self.path(generation), &aside)?;
         Ok(aside)
+    }
+
+    fn fingerprint(&self, generation: u64) -> io::Result<Vec<u8>> {
+        Sled::fingerprint(&self.path(generation)).map(Vec::from)
     }
 }
 

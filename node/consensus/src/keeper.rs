@@ -158,6 +158,8 @@ pub(crate) fn openraft_config(profile: crate::Profile, keep: u64) -> Result<Arc<
         heartbeat_interval: millis(profile.heartbeat()),
         election_timeout_min: millis(shortest),
         election_timeout_max: millis(longest),
+        // `candidacy` starts elections.
+        enable_elect: false,
         // By bytes instead, see `Keeper`: entries are of any length up to 64 KiB.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: keep,

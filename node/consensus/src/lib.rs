@@ -10,10 +10,12 @@
 //! him acknowledges nothing (15), and where a lease is wanted (`lease`) neither does who may not know it.
 
 mod alone;
+mod applied_mark;
 mod barrier;
 mod boot;
 mod builder;
 mod candidacy;
+mod catch_up;
 mod clocks;
 mod collector;
 mod config;

@@ -36,8 +36,8 @@ const FORMAT: u8 = 1;
 const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
 /// Most that one append to a follower carries: heartbeats queue behind it (`protocols.md` §2.1).
 const READ_BYTES: u64 = 128 << 10;
-/// The committed index is saved once in so many entries. It only bounds what is read into memory at once when the state
-/// is replayed; saving each would cost a second sync per proposal.
+/// The committed index is saved once in so many entries; saving each would cost a second sync per proposal. The entries
+/// in between are covered by `applied_mark`.
 const COMMITTED_EVERY: u64 = 256;
 
 /// Clones share one log; openraft reads through one while it writes through another.
@@ -148,7 +148,7 @@ impl LogStore {
         self.0.segments().log.slot(Slot::Vote).is_some()
     }
 
-    /// Everything up to `id` is known to be committed: a snapshot has it.
+    /// Everything up to `id` is known to be committed: a snapshot has it, or this node has applied it.
     pub(crate) fn raise_committed(&self, id: LogId) {
         let mut segments = self.0.segments();
         if Some(id) <= segments.last && Some(id) > segments.committed {

@@ -6,9 +6,11 @@ use std::{
 };
 
 use flotilla_base::store::StoreError;
-use flotilla_runtime::{Disk, write_file};
+use flotilla_runtime::{Disk, read_file, write_file};
 
-/// Empty files beside the state that say how to open it. Blocks.
+const MAX_CONTENT_BYTES: u64 = 64;
+
+/// Small files beside the state that say how to open it. Blocks.
 pub(crate) struct Marks {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -16,7 +18,7 @@ pub(crate) struct Marks {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mark {
-    /// All that was applied had been made durable when the node stopped.
+    /// All that was applied had been made durable when the node stopped. It holds the store's fingerprint.
     Clean,
     /// What is stored is not what was written: the state must be rebuilt.
     Damaged,
@@ -34,8 +36,13 @@ impl Marks {
         })
     }
 
-    pub(crate) fn set(&self, mark: Mark) -> io::Result<()> {
-        write_file(&*self.disk, &self.path(mark), &[])
+    pub(crate) fn set(&self, mark: Mark, content: &[u8]) -> io::Result<()> {
+        write_file(&*self.disk, &self.path(mark), content)
+    }
+
+    /// Returns `None` if the mark is not set or cannot be read.
+    pub(crate) fn content(&self, mark: Mark) -> Option<Vec<u8>> {
+        read_file(&*self.disk, &self.path(mark), MAX_CONTENT_BYTES).ok().flatten()
     }
 
     pub(crate) fn is_set(&self, mark: Mark) -> io::Result<bool> {
@@ -46,11 +53,10 @@ impl Marks {
         }
     }
 
-    /// Removes it; whether it was there.
-    pub(crate) fn take(&self, mark: Mark) -> io::Result<bool> {
+    pub(crate) fn remove(&self, mark: Mark) -> io::Result<()> {
         match self.disk.remove(&self.path(mark)) {
-            Ok(()) => self.disk.sync_dir(&self.dir).map(|()| true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Ok(()) => self.disk.sync_dir(&self.dir),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -58,7 +64,7 @@ impl Marks {
     /// Leaves [`Mark::Damaged`] when `error` is one that another store helps against.
     pub(crate) fn note(&self, error: &StoreError) {
         if is_damage(error)
-            && let Err(error) = self.set(Mark::Damaged)
+            && let Err(error) = self.set(Mark::Damaged, &[])
         {
             tracing::error!(%error, "the state is damaged and the next start cannot be told");
         }

@@ -83,6 +83,11 @@ protocol!(
 );
 
 protocol!(
+    /// Raft's pre-vote: whether the other would vote for a candidate whose log ends there. Nodes below level 7 do not know it.
+    PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
+);
+
+protocol!(
     /// Whom the other follows, if it heard him lately; a leader names itself only while it has a majority.
     Follows = 0x010d, Control, Duration::from_secs(2), () => Option<NodeId>, after_seen false
 );

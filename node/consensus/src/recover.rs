@@ -12,6 +12,7 @@ use flotilla_storage::SegmentLogConfig;
 
 use crate::{
     ConsensusConfig, StartError,
+    applied_mark::AppliedMark,
     builder::Control,
     halt::Halt,
     hashes::Hashes,
@@ -63,14 +64,15 @@ pub(crate) fn recover(
     let floor = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
     let mark_error = |source| StartError::Io { operation: "read or remove a mark in", path: state_dir.clone(), source };
     let is_marked = marks.is_set(Mark::Damaged).map_err(mark_error)?;
+    let is_clean = marks.content(Mark::Clean).is_some_and(|then| home.fingerprint(number).is_ok_and(|now| now == then));
     // Gone before anything is applied.
-    let is_clean = marks.take(Mark::Clean).map_err(mark_error)?;
+    marks.remove(Mark::Clean).map_err(mark_error)?;
     let opened = if is_marked { None } else { open_state(&home, number, floor, is_clean, speaks)? };
     let (generation, view, record) = match opened {
         Some(opened) => opened,
         None => read_state(rebuild(host, &home, &pointer, number, dir, log.purged(), snapshot.as_ref())?, speaks)?,
     };
-    marks.take(Mark::Damaged).map_err(mark_error)?;
+    marks.remove(Mark::Damaged).map_err(mark_error)?;
     // An installed snapshot may be ahead of the log; nothing else may, and who installs one has seen a vote.
     if let Some(applied) = record.applied
         && record.applied > log.last()
@@ -79,8 +81,12 @@ pub(crate) fn recover(
         let last = log.last().map(|id| LogIndex(id.index));
         return Err(StartError::LogLost { dir: log_dir, last, applied: LogIndex(applied.index) });
     }
-    if let Some(end) = snapshot_end {
-        log.raise_committed(end);
+    let applied_mark = AppliedMark::open(&*host.disk, &log_dir);
+    let applied_mark =
+        applied_mark.map_err(|source| StartError::Io { operation: "open a mark in", path: log_dir, source })?;
+    // openraft applies what is committed before it starts.
+    for committed in snapshot_end.into_iter().chain(applied_mark.read()) {
+        log.raise_committed(committed);
     }
     discard_others(&*home, generation.number());
 
@@ -92,6 +98,7 @@ pub(crate) fn recover(
         home,
         pointer,
         marks,
+        applied_mark,
         snapshots,
         publisher,
         applied: Applied { generation, view, record }.into(),

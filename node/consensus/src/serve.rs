@@ -16,11 +16,11 @@ use crate::{
     hashes::Point,
     promise::Promise,
     protocol::{
-        Announced, Append, AskPromise, CaughtUp, Differs, Follows, HashAt, HearsLeader, Install, NeedsWord,
+        Announced, Append, AskPromise, CaughtUp, Differs, Follows, HashAt, HearsLeader, Install, NeedsWord, PreVote,
         PromiseAsked, Promised, Propose, Proposed, ReadFrom, ReadIndex, Renew, ReturnPromise, TakeOver, Vote,
     },
     receive,
-    types::{Snapshot, TypeConfig, Vote as RaftVote},
+    types::{LogId, Snapshot, TypeConfig, Vote as RaftVote},
     witness::Diverged,
     writer::NotWritten,
 };
@@ -39,6 +39,7 @@ impl Consensus {
             .mount::<HashAt>(self)
             .mount::<Differs>(self)
             .mount::<HearsLeader>(self)
+            .mount::<PreVote>(self)
             .mount::<Follows>(self)
             .mount::<AskPromise>(self)
             .mount::<ReturnPromise>(self)
@@ -52,6 +53,11 @@ impl Consensus {
             return Err(Fault::new(FaultKind::Busy, "this node promised to take part no more"));
         }
         Ok(())
+    }
+
+    fn hears_leader(&self) -> bool {
+        let writer = &self.way.writer;
+        writer.leads(&self.raft.metrics().borrow()).is_ok() || self.heard.since() < writer.quorum_within
     }
 
     fn failed(&self, error: &RaftError<NodeId>) -> Fault {
@@ -212,9 +218,13 @@ impl Serve<Differs> for Consensus {
 
 impl Serve<HearsLeader> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<bool>, Fault> {
-        let writer = &self.way.writer;
-        let leads = writer.leads(&self.raft.metrics().borrow()).is_ok();
-        Ok(Answer::head(leads || self.heard.since() < writer.quorum_within))
+        Ok(Answer::head(self.hears_leader()))
+    }
+}
+
+impl Serve<PreVote> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, last: Option<LogId>, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        Ok(Answer::head(!self.hears_leader() && last >= self.log.last()))
     }
 }
 

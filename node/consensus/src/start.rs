@@ -1,10 +1,11 @@
 use std::{
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
 use flotilla_base::{NodeId, OpId, causes};
 use flotilla_registry::access::PrincipalArn;
+use flotilla_runtime::Publisher;
 use flotilla_state::Op;
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -16,6 +17,7 @@ use crate::{
     boot::next_boot,
     builder::Control,
     candidacy::Candidacy,
+    catch_up,
     collector::Collector,
     contacts::Contacts,
     fence::Fence,
@@ -148,8 +150,13 @@ pub(crate) async fn start(
     host.tasks.spawn("members", members.run());
     host.tasks.spawn("fence", fence.clone().run(raft.clone(), stopped.clone()));
     let heard = Heard::now();
-    let candidacy = Candidacy::new(way.clone(), heard.clone());
-    host.tasks.spawn("stand for election", candidacy.clone().run(config.profile.heartbeat(), stopped.clone()));
+    let candidacy = Candidacy::new(way.clone(), heard.clone(), log.clone());
+    host.tasks
+        .spawn("stand for election", candidacy.clone().run(config.profile, host.entropy.clone(), stopped.clone()));
+    let (has_caught_up, caught_up) = Publisher::new(is_alone);
+    if !is_alone {
+        host.tasks.spawn("catch up", catch_up::run(way.clone(), has_caught_up, stopped.clone()));
+    }
     host.tasks.spawn("promise", word::look_after(way.clone(), host.blocking, stopped.clone()));
     let lease = Lease::new(way.clone(), heard.clone(), metrics.clone());
     host.tasks.spawn("lease", lease.clone().run(stopped.clone()));
@@ -179,6 +186,8 @@ pub(crate) async fn start(
         view,
         way,
         heard,
+        caught_up,
+        was_isolated: OnceLock::new(),
         lease,
         heartbeat: config.profile.heartbeat(),
         candidacy,

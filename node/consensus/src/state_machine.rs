@@ -15,11 +15,12 @@ use flotilla_base::{
     store::{Store, StoreError},
 };
 use flotilla_runtime::{Blocking, Disk, Publisher, write_file};
-use flotilla_state::{ApplyError, Overlay, Tables, View, apply_speaking};
+use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, apply_speaking};
 use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
 
 use crate::{
     SnapshotError,
+    applied_mark::AppliedMark,
     builder::Builder,
     halt::Halt,
     hashes::{EVERY, Hashes},
@@ -47,6 +48,7 @@ pub(crate) struct Inner {
     /// Names the generation in use.
     pub pointer: PathBuf,
     pub marks: Marks,
+    pub applied_mark: AppliedMark,
     pub snapshots: Folder,
     pub publisher: Publisher<View>,
     /// Held inside blocking work only.
@@ -84,7 +86,20 @@ impl Inner {
         let applied = self.applied();
         applied.generation.durable()?;
         let operation = "mark the state as whole";
-        self.marks.set(Mark::Clean).map_err(|source| StoreError::Io { operation, source })
+        let fingerprint = self.home.fingerprint(applied.generation.number());
+        let marked = fingerprint.and_then(|fingerprint| self.marks.set(Mark::Clean, &fingerprint));
+        marked.map_err(|source| StoreError::Io { operation, source })
+    }
+
+    /// Records how far `entries` go, before any client can see their effect.
+    fn mark_applied(&self, entries: &[Entry]) -> Result<(), StoreError> {
+        let Some(last) = entries.last() else { return Ok(()) };
+        // A sync for every entry would double the cost of a change. It is spent on those that take something away, such as a
+        // block or a tag that moves, and not by a node that is alone and replays its whole log anyway.
+        let is_alone = self.applied().record.members.membership().nodes().count() <= 1;
+        let sync = !is_alone && entries.iter().any(is_obeyed_at_once);
+        let operation = "record how far the log is applied";
+        self.applied_mark.write(last.log_id, sync).map_err(|source| StoreError::Io { operation, source })
     }
 
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<(), SnapshotError> {
@@ -108,6 +123,12 @@ impl Inner {
         self.publisher.publish(view);
         Ok(())
     }
+}
+
+fn is_obeyed_at_once(entry: &Entry) -> bool {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return false };
+    let batch = CommandBatch::decode(&proposal.0);
+    batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.is_obeyed_at_once()))
 }
 
 /// A new generation with the rows of a snapshot, durable, not yet pointed at.
@@ -217,6 +238,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let inner = self.0.clone();
         let last = entries.last().map(|entry| entry.log_id).unwrap_or_default();
         let done = self.0.blocking.run(move || {
+            inner.mark_applied(&entries)?;
             let done = caught(|| inner.applied().run(entries, &inner.publisher, &inner.hashes, inner.speaks));
             if let Err(ApplyFailure::Store(error) | ApplyFailure::Apply(ApplyError::Store(error))) = &done {
                 inner.marks.note(error);

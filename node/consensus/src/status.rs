@@ -21,7 +21,8 @@ pub struct Status {
     pub state_hash: Option<(LogIndex, [u8; 32])>,
     pub health: Health,
     pub log_bytes: u64,
-    /// It has heard no leader for 10 s, or one that has had no majority for so long.
+    /// It has heard no leader for 10 s, or one that has had no majority for so long; or it has just started, and most
+    /// voters do not answer.
     pub is_isolated: bool,
     /// Since it heard its leader, or led.
     pub leader_heard: Duration,
@@ -52,7 +53,17 @@ impl Consensus {
     fn is_on_its_own(&self, raft: &Metrics) -> bool {
         let writer = &self.way.writer;
         let follows_none = || raft.current_leader.is_some_and(|leader| writer.has_lost_majority(leader));
-        writer.leads(raft).is_err() && (self.heard.since() >= ISOLATED_AFTER || follows_none())
+        let starts_alone = || !*self.caught_up.load() && self.misses_most_voters(raft);
+        writer.leads(raft).is_err() && (self.heard.since() >= ISOLATED_AFTER || follows_none() || starts_alone())
+    }
+
+    /// Returns whether no leader is heard and half of the voters or more do not answer. A node that starts into that need not
+    /// wait for [`ISOLATED_AFTER`] before it says so and reports ready.
+    fn misses_most_voters(&self, raft: &Metrics) -> bool {
+        let (health, membership) = (self.peers_health.load(), raft.membership_config.membership());
+        let silent = membership.voter_ids().filter(|voter| *voter != self.node && health.is_suspect(*voter)).count();
+        let hears_leader = self.heard.since() < self.way.writer.quorum_within;
+        !hears_leader && silent > 0 && silent * 2 >= membership.voter_ids().count()
     }
 
     pub fn status(&self) -> Status {

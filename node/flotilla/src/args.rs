@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand};
+use flotilla_api::BindError;
 use flotilla_base::{ByteLen, causes};
 use flotilla_cli::{ClientCommand, ClientOptions, DrCommand};
 use flotilla_state::CLUSTER_VERSION;
@@ -221,6 +222,9 @@ fn is_for_good(error: &NodeError) -> bool {
     match error {
         NodeError::Config(_) | NodeError::Usage(_) | NodeError::NotLetIn(_) => true,
         NodeError::Start(StartError::Member(error)) => error.needs_token(),
+        // A file that is missing, or an address that is not up, may be there at the next attempt. These cannot.
+        NodeError::Start(StartError::NoPeerPort(_))
+        | NodeError::Bind(BindError::NoAddress | BindError::TooFewConnections { .. } | BindError::Host(_)) => true,
         _ => false,
     }
 }

@@ -6,7 +6,7 @@ use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     Collection, CollectionParts, Events, EventsParts, Link, Moves, Post, Replicas, Replication, ReplicationParts,
-    fetch_ahead, forget_abandoned, keep_budgets, keep_watermarks, obey_lifecycles,
+    Scrub, fetch_ahead, forget_abandoned, keep_budgets, keep_watermarks, obey_lifecycles,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn, upstream as upstream_table};
@@ -151,7 +151,8 @@ pub async fn assemble(
         reuse_after: config.storage.reuse_after(),
         watermarks: config.storage.watermarks(),
     };
-    let refetch = Arc::new(Refetch::new(view.clone()).on(folder.record.node));
+    let refetch = Arc::new(Refetch::new(view.clone()).on(folder.record.node).once(consensus.caught_up()));
+    let handovers = refetch.handovers();
     let blobs = BlobStore::open_soon(host.clone(), blob_config, refetch, &mut registry).await?;
     divergence::keep_replayable(host, folder.path(), &blobs).await;
     if let Some(port) = &port {
@@ -171,6 +172,8 @@ pub async fn assemble(
         records: Roots::start(host, &consensus),
     };
     let transfer = Transfer::new(parts, &mut registry);
+    transfer.confirm_handovers(handovers);
+    evict_once_caught_up(host, &consensus, &blobs);
     let link = Arc::new(Link::new(node, view.clone(), &config.replication));
     let parts = flotilla_jobs::Parts {
         node,
@@ -246,6 +249,7 @@ pub async fn assemble(
     obey_lifecycles(host, consensus.clone(), services.lifecycle.clone());
     fetch_ahead(host, consensus.clone(), services.warmings.clone());
     services.cluster.follow_work(ask_work(host, &replicas));
+    services.cluster.follow_integrity(Scrub::start(replicas, folder.join("scrub.json"), &mut registry).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
         port.quic().enrol_by(services.enrolment.clone());
@@ -257,6 +261,17 @@ pub async fn assemble(
         life.tell_lost(port);
     }
     Ok(Assembled { consensus, services, blobs, port, registry, storage_max, founded })
+}
+
+/// Lets eviction look again at the blobs that it had to keep while the node was catching up.
+fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
+    let (mut caught_up, blobs, drain) = (consensus.caught_up(), blobs.clone(), host.tasks.drain());
+    host.tasks.spawn("caught up", async move {
+        tokio::select! {
+            () = drain.begun() => {}
+            _ = caught_up.wait_until(|caught_up| *caught_up) => blobs.reconsider_kept(),
+        }
+    });
 }
 
 /// What the node tells of the copies that it owes.

@@ -141,7 +141,7 @@ pub struct StorageConfig {
     /// Free space of the file system that fills leave to metadata. Absent: the larger of 5 % and 4 GiB.
     #[serde(deserialize_with = "optional_size")]
     pub reserve: Option<ByteLen>,
-    /// Seconds for which a verified piece of a blob is trusted without being hashed again.
+    /// Seconds for which reads of a piece are verified by checksums alone, before its BLAKE3 hash is checked again.
     pub verify_interval_seconds: u64,
     /// Pulls of a blob within this many seconds count as one. A blob that is pulled again after them is not displaced by
     /// blobs that are pulled once.

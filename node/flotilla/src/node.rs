@@ -13,6 +13,7 @@ use std::{
 use flotilla_api::{BindError, Bound, Door};
 use flotilla_base::ByteLen;
 use flotilla_cli::{DoctorOptions, Verdict};
+use flotilla_consensus::Consensus;
 use flotilla_peer::Refusal;
 use flotilla_runtime::Host;
 use flotilla_service::Services;
@@ -112,7 +113,7 @@ impl Ready<'_> {
     }
 }
 
-/// Runs a node until it is told to stop. `ready` is called when it serves.
+/// Runs a node until it is told to stop. `ready` is called when it serves, and has caught up or is isolated.
 ///
 /// # Errors
 /// [`NodeError`], before it serves.
@@ -298,16 +299,22 @@ async fn life(
         storage_max,
         tls: config.http.tls.is_some(),
     };
-    ready(told).await?;
-    notify::ready();
-    notify::watch(host);
-    if reloader.is_some() && !until_stdin_ends {
-        look_at_machine(host, folder.path());
-    }
-
+    // The node serves meanwhile, and obeys signals.
+    let mut announce = Some((ready, told));
     let mut outcome = loop {
         let asked = tokio::select! {
             asked = signals.next() => asked,
+            () = until_ready(&consensus), if announce.is_some() => {
+                if let Some((ready, told)) = announce.take() {
+                    ready(told).await?;
+                }
+                notify::ready();
+                notify::watch(host);
+                if reloader.is_some() && !until_stdin_ends {
+                    look_at_machine(host, folder.path());
+                }
+                continue;
+            }
             refusal = not_let_in(&mut refused) => break refused_for_good(refusal, &consensus, folder.record.node),
             turn = consensus.turned() => break Ok(after_turn(turn, &consensus, folder.record.node)),
         };
@@ -321,7 +328,9 @@ async fn life(
                 if let Some(reloader) = &mut reloader {
                     reloader.reload(host, &server, level).await;
                 }
-                notify::ready();
+                if announce.is_none() {
+                    notify::ready();
+                }
             }
         }
     };
@@ -351,6 +360,18 @@ async fn life(
             // What it was to be from now on its next start makes of it, too.
             outcome.map(|_| End::Stopped)
         }
+    }
+}
+
+/// Waits until the node has caught up or is isolated, for as long as that takes. Cancel safe.
+async fn until_ready(consensus: &Consensus) {
+    tokio::select! {
+        biased;
+        () = consensus.until_ready() => {}
+        () = notify::ask_for_time() => {}
+    }
+    if consensus.is_isolated() {
+        tracing::warn!("this node is isolated: it hears no leader, and serves what it has, which may be old");
     }
 }
 

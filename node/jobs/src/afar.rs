@@ -8,8 +8,11 @@ use flotilla_transfer::Kept;
 
 use crate::{plan::Fate, replicas::Replicas, run::RunError, walk::Walk};
 
+/// Between a push and the walk for it, so that a series of pushes shares one.
+const GATHER: Duration = Duration::from_secs(5);
+
 impl Replicas {
-    /// Walks at the start, after a change of the ring, and as often as the runs for the rest.
+    /// Walks at the start, after a push or a change of the ring, and as often as the runs for the rest.
     pub(crate) async fn live_afar(self: Arc<Self>) {
         let drain = self.host.tasks.drain();
         let every = Duration::from_secs(self.config.every_seconds.max(1));
@@ -18,6 +21,10 @@ impl Replicas {
             tokio::select! {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(every) => {}
+                () = async {
+                    self.wake_afar.notified().await;
+                    tokio::time::sleep(GATHER).await;
+                } => {}
                 moved = view.wait_until(|view| view.cluster.map.epoch() != seen) => if moved.is_none() {
                     return;
                 },
@@ -27,6 +34,9 @@ impl Replicas {
                 () = drain.begun() => return,
                 walked = self.walk_afar() => walked,
             };
+            if self.is_awaited(seen) {
+                self.run_now();
+            }
             if let Err(error) = walked {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(error, "blobs that this node should have could not be copied from other regions");

@@ -14,11 +14,22 @@ pub struct RepairConfig {
     pub concurrent: usize,
     /// Seconds between two looks at everything, when nothing asked for one earlier. Default: 600.
     pub every_seconds: u64,
+    /// Seconds between the starts of two scrubs. Default: 604800, a week.
+    pub scrub_every_seconds: u64,
+    /// Most bytes a second that this node reads for a scrub, or to verify its copies while another node is drained. Default:
+    /// 128 MiB.
+    pub scrub_bytes_per_second: ByteLen,
 }
 
 impl Default for RepairConfig {
     fn default() -> Self {
-        Self { bytes_per_second: ByteLen::mib(64), concurrent: 2, every_seconds: 600 }
+        Self {
+            bytes_per_second: ByteLen::mib(64),
+            concurrent: 2,
+            every_seconds: 600,
+            scrub_every_seconds: 7 * 24 * 3_600,
+            scrub_bytes_per_second: ByteLen::mib(128),
+        }
     }
 }
 

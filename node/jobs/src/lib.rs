@@ -1,7 +1,8 @@
 //! Work that nobody asked for: what must become true again after the cluster has changed. Each job gathers a page of
 //! facts, plans purely, executes step by step, and may be cut anywhere: the next run finds what is left.
 //!
-//! Invariants: a ring epoch settles only after its owners hold what was promised to be kept (7, 17); a copy comes from
+//! Invariants: a ring epoch settles only after its owners hold what was promised to be kept, and have verified what a leaving
+//! node holds too (7, 17); a copy comes from
 //! a node that holds the blob and is verified like any other (2); nothing goes that is referred to (8); no upstream is
 //! asked but for what somebody wants fetched ahead; work is paced, so that pulls come first; memory is bounded by a page (12).
 
@@ -10,6 +11,7 @@
 mod afar;
 mod collection;
 mod config;
+mod damage;
 mod events;
 mod eviction;
 mod lifecycle;
@@ -17,12 +19,15 @@ mod link;
 mod metrics;
 mod plan;
 mod progress;
+mod prompt;
 mod proposer;
 mod replicas;
 mod replication;
 mod retention;
 mod rounds;
 mod run;
+mod scrub;
+mod successors;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -39,4 +44,5 @@ pub use proposer::{Govern, Propose};
 pub use replicas::{Parts, Replicas};
 pub use replication::{Replication, ReplicationParts};
 pub use retention::forget_abandoned;
+pub use scrub::Scrub;
 pub use warming::fetch_ahead;

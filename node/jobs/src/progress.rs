@@ -26,6 +26,8 @@ pub struct Progress {
     pub unheard_blobs: u64,
     /// Cached ones that found no room.
     pub no_room_blobs: u64,
+    /// Copies that were read in this run because a node that holds them too is leaving.
+    pub verified_blobs: u64,
     /// Copies that failed in this run; the next one tries again.
     pub failed_blobs: u64,
 }
@@ -45,6 +47,8 @@ pub enum Phase {
     /// All that could be done was done.
     #[default]
     Idle,
+    /// Reads the copies that replace those of a leaving node.
+    Verifying,
     /// Counts what is missing.
     Counting,
     Copying,
@@ -79,6 +83,27 @@ impl Moves {
 }
 
 impl Progress {
+    /// Says what keeps this node from confirming the ring of `epoch`, as the rest of a sentence that begins with its name.
+    pub(crate) fn describe(&self, epoch: u64) -> String {
+        let left = self.repair.blobs_left() + self.rebalance.blobs_left();
+        match self.phase {
+            _ if self.epoch != epoch => "has not begun with the new ring yet".to_owned(),
+            Phase::Verifying => format!("verifies its copies ({} so far)", self.verified_blobs),
+            Phase::Counting => "counts the blobs that it lacks".to_owned(),
+            Phase::DiskFull => "has no room for blobs that it must keep".to_owned(),
+            Phase::Copying if left > 0 => format!("copies {left} blobs"),
+            Phase::Copying => "checks for blobs that were pushed meanwhile".to_owned(),
+            Phase::Idle if self.unheard_blobs > 0 => {
+                format!("needs {} blobs from nodes that do not answer", self.unheard_blobs)
+            }
+            Phase::Idle if self.failed_blobs > 0 => {
+                format!("could not copy {} blobs, and tries again", self.failed_blobs)
+            }
+            Phase::Idle if left > 0 => format!("waits for {left} blobs from another region"),
+            Phase::Idle => "has not confirmed its copies yet".to_owned(),
+        }
+    }
+
     /// Until all of `repair`, and after it all of `rebalance`, is here at the pace so far; `None` when nothing is under way
     /// or nothing came yet.
     pub fn eta(&self, now: Timestamp) -> (Option<Duration>, Option<Duration>) {

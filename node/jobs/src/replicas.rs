@@ -5,7 +5,10 @@
 //! What a node holds beyond what it owns by any ring that counts goes first when room is needed: the store asks the ring
 //! then, nothing is marked here.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use flotilla_base::NodeId;
 use flotilla_runtime::{Host, Published, Publisher, Throttle};
@@ -14,7 +17,7 @@ use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
-use crate::{Link, Progress, Propose, RepairConfig, metrics::Metrics};
+use crate::{Link, Progress, Propose, RepairConfig, damage::DamageLog, metrics::Metrics};
 
 /// Between a change of the ring and the run for it: a second change soon after shares it.
 const SETTLE: Duration = Duration::from_millis(500);
@@ -44,6 +47,11 @@ pub struct Replicas {
     publisher: Publisher<Progress>,
     progress: Published<Progress>,
     wake: Notify,
+    pub(crate) wake_prompt: Notify,
+    pub(crate) wake_afar: Notify,
+    pub(crate) damage: DamageLog,
+    /// The last ring epoch for which the copies that replace those of leaving nodes were verified.
+    pub(crate) verified_epoch: AtomicU64,
     pub(crate) metrics: Metrics,
 }
 
@@ -53,11 +61,32 @@ impl Replicas {
         let Parts { node, host, view, transfer, proposer, link, config } = parts;
         let (publisher, progress) = Publisher::new(Progress::default());
         let throttle = Arc::new(Throttle::new(config.bytes_per_second));
-        let wake = Notify::new();
-        let metrics = Metrics::register(registry);
-        let job =
-            Self { node, host, view, transfer, proposer, link, config, throttle, publisher, progress, wake, metrics };
-        let job = Arc::new(job);
+        let job = Arc::new(Self {
+            node,
+            host,
+            view,
+            transfer,
+            proposer,
+            link,
+            config,
+            throttle,
+            publisher,
+            progress,
+            wake: Notify::new(),
+            wake_prompt: Notify::new(),
+            wake_afar: Notify::new(),
+            damage: DamageLog::register(registry),
+            verified_epoch: AtomicU64::new(0),
+            metrics: Metrics::register(registry),
+        });
+        let (prompt, drain) = (job.clone(), job.host.tasks.drain());
+        job.host.tasks.spawn("prompt repair", async move {
+            tokio::select! {
+                () = drain.begun() => {}
+                () = prompt.clone().repair_promptly() => {}
+                () = prompt.report_damage() => {}
+            }
+        });
         let running = job.clone();
         job.host.tasks.spawn("replicas", async move { running.live().await });
         if job.link.is_limited() {
@@ -75,6 +104,14 @@ impl Replicas {
         self.wake.notify_one();
     }
 
+    /// Hands the damage that the store has found to the prompt repair.
+    pub(crate) fn collect_damage(&self) {
+        if self.damage.collect(self.transfer.blobs()) {
+            self.run_now();
+        }
+        self.wake_prompt.notify_one();
+    }
+
     async fn live(&self) {
         let drain = self.host.tasks.drain();
         let mut view = self.view.clone();
@@ -87,6 +124,7 @@ impl Replicas {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(wait) => true,
                 () = self.wake.notified() => true,
+                () = self.transfer.until_a_node_returns(), if tries > 0 => true,
                 moved = view.wait_until(|view| view.cluster.map.epoch() != seen) => match moved {
                     Some(_) => false,
                     None => return,

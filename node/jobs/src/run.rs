@@ -1,4 +1,4 @@
-//! One run for one ring epoch. It walks the blob records: to count what is missing here, then for what has one copy left,
+//! One run for one ring epoch. It looks for files that have disappeared, and then walks the blob records: to count what is missing here, then for what has one copy left,
 //! for what was promised to be kept, and for the rest. What was copied stays copied, so a run that is cut costs nothing but
 //! the walk.
 
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flotilla_base::store::StoreError;
 use flotilla_consensus::ProposeError;
+use flotilla_state::Op;
 use flotilla_transfer::TransferError;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -41,14 +42,6 @@ enum Stop {
     DiskFull,
 }
 
-/// What the first walk found, by what is done about it.
-#[derive(Default)]
-struct Found {
-    tiers: Vec<Tier>,
-    /// Promised, and nobody has them: they hold nothing up any more.
-    lost: u64,
-}
-
 impl Replicas {
     /// Whether something was left undone that a later run may do. `tries`: runs for this epoch that left something. Cancel
     /// safe.
@@ -57,7 +50,13 @@ impl Replicas {
             let Progress { placed, runs, .. } = *progress;
             *progress = Progress { epoch, placed, runs, ..Progress::default() };
         });
+        self.transfer.blobs().check_files().await;
         if !self.has_work() {
+            // A node alone has nobody to copy from, and still has to say what it has lost.
+            let mut walk = Walk::new();
+            while let Some(page) = self.next_promised(&mut walk).await? {
+                page.iter().for_each(|missing| self.suspect_lost(missing));
+            }
             return Ok(false);
         }
         let began = Instant::now();
@@ -70,18 +69,22 @@ impl Replicas {
         let stop = outcome?;
         self.report(began.elapsed());
         let progress = self.progress().load();
-        Ok(stop == Some(Stop::DiskFull) || progress.failed_blobs > 0 || progress.unheard_blobs > 0)
+        Ok(stop == Some(Stop::DiskFull)
+            || progress.failed_blobs > 0
+            || progress.unheard_blobs > 0
+            || progress.placed < epoch)
     }
 
     async fn work(&self, epoch: u64, tries: u32) -> Result<Option<Stop>, RunError> {
+        self.verify_succession(epoch).await?;
         self.tell(|progress| progress.phase = Phase::Counting);
-        let found = self.count().await?;
+        let tiers = self.count().await?;
         let copying_since = self.host.clock.now();
         self.tell(|progress| {
             progress.phase = Phase::Copying;
             progress.copying_since = copying_since;
         });
-        for tier in found.tiers {
+        for tier in tiers {
             let mut walk = Walk::new();
             while let Some(missing) = self.next_missing(&mut walk).await? {
                 if let Some(stop) = self.execute(plan(missing, tier), epoch).await? {
@@ -94,22 +97,56 @@ impl Replicas {
         }
         let progress = self.progress().load();
         let is_held_up = progress.failed_blobs > 0 || progress.unheard_blobs > 0;
-        if (!is_held_up || tries + 1 >= CACHED_TRIES) && self.promised_missing().await? <= found.lost {
-            self.placed(epoch).await?;
+        if !self.is_awaited(epoch) {
+            self.tell(|progress| progress.placed = epoch);
+        } else if !is_held_up || tries + 1 >= CACHED_TRIES {
+            return self.finish(epoch).await;
         }
         Ok(None)
     }
 
-    async fn count(&self) -> Result<Found, RunError> {
-        let (mut walk, mut found) = (Walk::new(), Found::default());
+    /// Copies the promised blobs that came while the run was walking, and then confirms the ring. It does not wait for a moment
+    /// in which nothing is missing, which never comes under pushes: what is pushed behind it is on two nodes of the new ring.
+    async fn finish(&self, epoch: u64) -> Result<Option<Stop>, RunError> {
+        let mut walk = Walk::new();
+        while let Some(mut page) = self.next_promised(&mut walk).await? {
+            self.find_holders(&mut page, false).await;
+            // A blob that no node has holds up nothing.
+            page.retain(|missing| missing.fate() != Fate::Lost);
+            let copies = page.iter().filter(|missing| matches!(missing.fate(), Fate::Copied(_))).cloned().collect();
+            if let Some(stop) = self.execute(copies, epoch).await? {
+                return Ok(Some(stop));
+            }
+            for missing in &page {
+                if !self.transfer.holds(&missing.digest).await? {
+                    return Ok(None);
+                }
+            }
+        }
+        if self.epoch() != epoch {
+            return Ok(Some(Stop::Moved));
+        }
+        self.proposer.propose(Op::Placed { node: self.node, epoch }).await?;
+        self.tell(|progress| progress.placed = epoch);
+        Ok(None)
+    }
+
+    fn suspect_lost(&self, missing: &Missing) {
+        self.damage.suspect_lost(missing.digest);
+        self.wake_prompt.notify_one();
+    }
+
+    /// Counts what is missing, and returns the tiers in which there is something to copy.
+    async fn count(&self) -> Result<Vec<Tier>, RunError> {
+        let (mut walk, mut tiers) = (Walk::new(), Vec::new());
         while let Some(page) = self.next_missing(&mut walk).await? {
             let mut progress = (*self.progress().load()).clone();
             for missing in page {
                 match missing.fate() {
                     Fate::Copied(tier) => {
                         moves_of(&mut progress, &missing).add(missing.len.0);
-                        if !found.tiers.contains(&tier) {
-                            found.tiers.push(tier);
+                        if !tiers.contains(&tier) {
+                            tiers.push(tier);
                         }
                     }
                     // Awaited, and not by this run.
@@ -117,9 +154,9 @@ impl Replicas {
                     Fate::Unheard => progress.unheard_blobs += 1,
                     Fate::Nowhere => progress.nowhere_blobs += 1,
                     Fate::Lost => {
-                        found.lost += 1;
+                        self.suspect_lost(&missing);
                         progress.lost_blobs += 1;
-                        if found.lost <= TOLD_MOST {
+                        if progress.lost_blobs <= TOLD_MOST {
                             tracing::error!(digest = %missing.digest, "no node has a copy of a blob that must be kept");
                         }
                     }
@@ -127,8 +164,8 @@ impl Replicas {
             }
             self.tell(|current| *current = progress);
         }
-        found.tiers.sort_unstable();
-        Ok(found)
+        tiers.sort_unstable();
+        Ok(tiers)
     }
 
     /// Takes the copies in their order, a few at once.
@@ -204,7 +241,7 @@ impl Replicas {
         }
     }
 
-    fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.view.load().cluster.map.epoch()
     }
 
@@ -218,15 +255,11 @@ impl Replicas {
         shares(true) && (shares(false) || !cluster.map.is_settled())
     }
 
-    /// Tells the cluster that what it promised for this epoch is here; nothing when nobody waits for it.
-    async fn placed(&self, epoch: u64) -> Result<(), RunError> {
-        let view = self.view.load();
-        let told = view.cluster.get(self.node).and_then(|node| node.member.as_ref()).map_or(0, |member| member.placed);
-        if told < epoch && !view.cluster.map.is_settled() {
-            self.proposer.propose(flotilla_state::Op::Placed { node: self.node, epoch }).await?;
-        }
-        self.tell(|progress| progress.placed = epoch);
-        Ok(())
+    /// Returns whether the cluster waits for this node to confirm that it has what it owns at `epoch`.
+    pub(crate) fn is_awaited(&self, epoch: u64) -> bool {
+        let cluster = &self.view.load().cluster;
+        let told = cluster.get(self.node).and_then(|node| node.member.as_ref()).map_or(0, |member| member.placed);
+        told < epoch && !cluster.map.is_settled()
     }
 }
 

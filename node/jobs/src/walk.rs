@@ -1,10 +1,11 @@
 //! Goes through the blob records a page at a time and tells what this node owns and lacks. A region owes what it promised,
 //! and shares what came to it for a client; what only other regions have crosses no link for it.
 
-use flotilla_base::{NodeId, store::StoreError};
+use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::Digest;
-use flotilla_state::{Op, Placement, View};
-use flotilla_transfer::{COPIES, Owed, PROMISED_COPIES, Surveyed, blob_key, keepers, owed};
+use flotilla_placement::ClusterMap;
+use flotilla_state::{BlobRecord, Op, Placement, View};
+use flotilla_transfer::{COPIES, Owed, PROMISED_COPIES, Surveyed, TransferError, blob_key, keepers, owed};
 
 use crate::{plan::Missing, replicas::Replicas, run::RunError};
 
@@ -15,6 +16,8 @@ const PAGE: usize = 256;
 #[derive(Default)]
 struct Page {
     owned: Vec<Missing>,
+    /// Those that it owns and has, once they are taken out of `owned`.
+    held: Vec<(Digest, Option<ByteLen>)>,
     /// Acknowledged where they are, with all nodes that are to keep them; this one is the first of these.
     to_place: Vec<(Digest, Vec<NodeId>)>,
     next: Option<Digest>,
@@ -38,18 +41,20 @@ impl Replicas {
     pub(crate) async fn next_missing(&self, walk: &mut Walk) -> Result<Option<Vec<Missing>>, RunError> {
         let Some(Page { owned: mut lacked, to_place, .. }) = self.next_page(walk).await? else { return Ok(None) };
         self.place(to_place).await?;
-        self.find_holders(&mut lacked).await;
+        self.find_holders(&mut lacked, false).await;
         Ok(Some(lacked))
     }
 
-    async fn find_holders(&self, lacked: &mut [Missing]) {
+    /// With `is_damaged`, every node is asked as a last resort even for cached blobs.
+    pub(crate) async fn find_holders(&self, lacked: &mut [Missing], is_damaged: bool) {
         let (shared, owed): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
         fill_in(shared, surveyed);
         let surveyed = self.transfer.survey(&digests_of(&owed)).await;
         fill_in(owed, surveyed);
         // Of what was promised nobody may have it by the rings: whoever keeps an edge copy saves it.
-        let in_need = lacked.iter_mut().filter(|missing| missing.promised && missing.holders.is_empty());
+        let in_need =
+            lacked.iter_mut().filter(|missing| (missing.promised || is_damaged) && missing.holders.is_empty());
         let in_need: Vec<&mut Missing> = in_need.collect();
         let surveyed = self.transfer.survey_everybody(&digests_of(&in_need)).await;
         fill_in(in_need, surveyed);
@@ -58,13 +63,36 @@ impl Replicas {
         }
     }
 
-    /// How many blobs were promised to be kept that this node owns and lacks. Asks nobody.
-    pub(crate) async fn promised_missing(&self) -> Result<u64, RunError> {
-        let (mut walk, mut missing) = (Walk::new(), 0);
-        while let Some(page) = self.next_page(&mut walk).await? {
-            missing += page.owned.iter().filter(|missing| missing.promised).count() as u64;
-        }
-        Ok(missing)
+    /// Returns the promised blobs of the next page that this node owns and lacks, without their holders.
+    pub(crate) async fn next_promised(&self, walk: &mut Walk) -> Result<Option<Vec<Missing>>, RunError> {
+        let page = self.next_page(walk).await?;
+        Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.promised).collect()))
+    }
+
+    /// Returns the blobs of the next page that this node owns and has, with their lengths.
+    pub(crate) async fn next_held(&self, walk: &mut Walk) -> Result<Option<Vec<(Digest, Option<ByteLen>)>>, RunError> {
+        Ok(self.next_page(walk).await?.map(|page| page.held))
+    }
+
+    /// Returns whether the blob is here with the length that its record has. A file that was cut while the node was off is
+    /// counted with the wrong one.
+    async fn holds_whole(&self, blob: &Missing) -> Result<bool, TransferError> {
+        let blobs = self.transfer.blobs();
+        Ok(self.transfer.holds(&blob.digest).await?
+            && (blobs.counted_len(&blob.digest).is_none_or(|len| len == blob.len)
+                || blobs.verify(&blob.digest).await?))
+    }
+
+    /// Describes a blob that something needs, and says whether this node owns it. Its holders are not known yet.
+    pub(crate) fn describe(&self, map: &ClusterMap, digest: Digest, record: &BlobRecord) -> Option<(Missing, bool)> {
+        let len = record.size.filter(|_| is_needed(record))?;
+        let region = map.region_of(self.node).unwrap_or_default();
+        let owed = owed(map, region, record);
+        let (promised, is_shared) = (owed == Owed::Kept, owed == Owed::Shared);
+        let copies = if promised { PROMISED_COPIES } else { COPIES };
+        let is_owner = map.owners(region, blob_key(&digest), copies).contains(self.node);
+        let (holders, is_complete, is_slow) = (Vec::new(), true, false);
+        Some((Missing { digest, len, promised, is_shared, holders, is_complete, is_slow }, is_owner))
     }
 
     async fn next_page(&self, walk: &mut Walk) -> Result<Option<Page>, RunError> {
@@ -77,7 +105,9 @@ impl Replicas {
         walk.ended = page.next.is_none();
         let mut lacked = Vec::new();
         for missing in page.owned {
-            if !self.transfer.holds(&missing.digest).await? {
+            if self.holds_whole(&missing).await? {
+                page.held.push((missing.digest, Some(missing.len)));
+            } else {
                 lacked.push(missing);
             }
         }
@@ -89,26 +119,17 @@ impl Replicas {
     fn page(&self, view: &View, after: Option<&Digest>) -> Result<Page, StoreError> {
         let records = view.tables().blobs_page(after, PAGE)?;
         let map = &view.cluster.map;
-        let region = map.region_of(self.node).unwrap_or_default();
         let next = (records.len() == PAGE).then(|| records.last().map(|(digest, _)| *digest)).flatten();
         let mut page = Page { next, ..Page::default() };
-        for (digest, record) in records {
-            if record.condemned || !(record.is_promised() || record.links > 0) {
-                continue;
-            }
-            let owed = owed(map, region, &record);
-            let (promised, is_shared) = (owed == Owed::Kept, owed == Owed::Shared);
-            let copies = if promised { PROMISED_COPIES } else { COPIES };
-            let owners = map.owners(region, blob_key(&digest), copies);
+        for (digest, record) in records.into_iter().filter(|(_, record)| is_needed(record)) {
             if matches!(record.placement, Placement::Copies(_)) {
                 let keepers = keepers(map, &digest, &record);
                 if keepers.first() == Some(&self.node) {
                     page.to_place.push((digest, keepers));
                 }
             }
-            if let Some(len) = record.size.filter(|_| owners.contains(self.node)) {
-                let (holders, is_complete, is_slow) = (Vec::new(), true, false);
-                page.owned.push(Missing { digest, len, promised, is_shared, holders, is_complete, is_slow });
+            if let Some((missing, true)) = self.describe(map, digest, &record) {
+                page.owned.push(missing);
             }
         }
         Ok(page)
@@ -135,6 +156,10 @@ impl Replicas {
         }
         Ok(())
     }
+}
+
+fn is_needed(record: &BlobRecord) -> bool {
+    !record.condemned && (record.is_promised() || record.links > 0)
 }
 
 fn digests_of(missing: &[&mut Missing]) -> Vec<Digest> {

@@ -60,6 +60,41 @@ pub enum Happening {
         region: String,
         failure: Option<ReplicationFailure>,
     },
+    /// `Flotilla Blob Integrity`: a node found its copy of a blob damaged or missing, or knows how the repair ended. Needs
+    /// state level 7.
+    BlobIntegrity {
+        state: CopyState,
+        digest: Digest,
+        /// The name of the node.
+        node: String,
+        /// `None` if no repository has the blob.
+        repository: Option<Name>,
+        /// Some images of that repository that contain the blob, as `name:tag` or `name@digest`.
+        images: Vec<String>,
+    },
+}
+
+/// What became of a copy of a blob that was damaged or missing. Variants are only appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyState {
+    /// It has not been replaced yet.
+    Damaged,
+    Repaired,
+    /// The blob has to be kept, and no node has a good copy.
+    Unrecoverable,
+    /// It was not replaced, because the next pull fetches it again or nothing needs it.
+    Discarded,
+}
+
+impl CopyState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Damaged => "DAMAGED",
+            Self::Repaired => "REPAIRED",
+            Self::Unrecoverable => "UNRECOVERABLE",
+            Self::Discarded => "DISCARDED",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +132,7 @@ impl Happening {
             | Self::PullThrough { repository, .. }
             | Self::StorageClass { repository, .. }
             | Self::Replication { repository, .. } => Some(repository),
+            Self::BlobIntegrity { repository, .. } => repository.as_ref(),
             Self::Block { .. } => None,
         }
     }
@@ -108,6 +144,7 @@ impl Happening {
             Self::PullThrough { .. } => "ECR Pull Through Cache Action",
             Self::Block { .. } => "Flotilla Image Block",
             Self::Replication { .. } => "ECR Replication Action",
+            Self::BlobIntegrity { .. } => "Flotilla Blob Integrity",
         }
     }
 }

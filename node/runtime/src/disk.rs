@@ -1,5 +1,6 @@
 use std::{
     fs, io,
+    num::NonZeroU64,
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::Arc,
@@ -48,6 +49,8 @@ pub trait File: Send + Sync {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize>;
     /// As [`File::read_at`] when the bytes are in memory; `None` when the read would wait for a device.
     fn read_cached(&self, offset: u64, into: &mut [u8]) -> io::Result<Option<usize>>;
+    /// Drops these bytes from the page cache, where that is possible, so that their next read reaches the device.
+    fn uncache(&self, _offset: u64, _len: u64) {}
     /// Writes all of `bytes`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     fn set_len(&self, len: u64) -> io::Result<()>;
@@ -188,6 +191,11 @@ impl File for fs::File {
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn uncache(&self, offset: u64, len: u64) {
+        // Only advice: a file system that ignores it is read through its cache.
+        let _ = rustix::fs::fadvise(self, offset, NonZeroU64::new(len), rustix::fs::Advice::DontNeed);
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

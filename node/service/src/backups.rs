@@ -10,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, ByteRange, LogIndex, Secret, store::StoreError};
+use flotilla_base::{ByteLen, ByteRange, LogIndex, Secret, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
 use flotilla_runtime::{File, Host, Published};
 use flotilla_state::{Meta, View};
-use flotilla_storage::{BlobReader, Keyring};
+use flotilla_storage::Keyring;
 use flotilla_transfer::{Blob, Reader, Transfer, TransferError, Wanted};
 use flotilla_upstream::Class;
 use tokio::{
@@ -68,6 +68,8 @@ pub enum BackupBlob {
     Held { len: ByteLen, part: Vec<u8> },
     /// No node that answers has it.
     Absent,
+    /// It was there, and neither that copy nor another could be read.
+    Unreadable,
     /// No repository has it any more.
     Gone,
 }
@@ -150,27 +152,23 @@ impl Backups {
     /// `Transfer` when it cannot be read now.
     pub async fn read_blob(&self, _: Permit<'_>, digest: &Digest, first_byte: u64) -> Result<BackupBlob, ServiceError> {
         let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
-        if let Some(reader) = self.transfer.held(digest).await.map_err(ServiceError::Transfer)? {
-            let len = reader.len();
-            let part = of_disk(reader.range(range)).await.map_err(ServiceError::Transfer)?;
-            return Ok(BackupBlob::Held { len, part });
+        match self.transfer.held(digest).await {
+            Ok(Some(reader)) => return read_blob_part(reader, range).await,
+            Ok(None) => {}
+            Err(error) => return unreadable(digest, error),
         }
         let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_held()) else {
             return Ok(BackupBlob::Gone);
         };
         let wanted = Wanted { digest: *digest, len: record.size, origin: None, class: Class::Authenticated };
         match self.transfer.open(&wanted).await {
-            Ok(Blob::Local(reader)) => {
-                let len = reader.len();
-                let part = of_cluster(reader.range(range)).await.map_err(ServiceError::Transfer)?;
-                Ok(BackupBlob::Held { len, part })
-            }
+            Ok(Blob::Local(reader)) => read_blob_part(reader, range).await,
             Ok(Blob::Through { .. }) => {
                 let text = "this node has no room for blobs that others hold; make the backup through another one";
                 Err(ServiceError::NotNow(text.into()))
             }
             Err(TransferError::Nowhere(_)) => Ok(BackupBlob::Absent),
-            Err(error) => Err(ServiceError::Transfer(error)),
+            Err(error) => unreadable(digest, error),
         }
     }
 
@@ -214,20 +212,24 @@ fn read_part(file: &dyn File, first_byte: u64) -> io::Result<Vec<u8>> {
     Ok(part)
 }
 
-async fn of_disk(mut reader: BlobReader) -> Result<Vec<u8>, TransferError> {
-    let mut part = Vec::new();
+async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob, ServiceError> {
+    let (mut reader, mut part) = (reader.range(range), Vec::new());
     while let Some(bytes) = reader.chunk().await {
-        part.extend_from_slice(&bytes?);
+        match bytes {
+            Ok(bytes) => part.extend_from_slice(&bytes),
+            Err(error) => return unreadable(reader.digest(), error),
+        }
     }
-    Ok(part)
+    Ok(BackupBlob::Held { len: reader.len(), part })
 }
 
-async fn of_cluster(mut reader: Reader) -> Result<Vec<u8>, TransferError> {
-    let mut part = Vec::new();
-    while let Some(bytes) = reader.chunk().await {
-        part.extend_from_slice(&bytes?);
+/// Answers so that the backup goes on with its other blobs, unless the trouble is this node's and would hit them as well.
+fn unreadable(digest: &Digest, error: TransferError) -> Result<BackupBlob, ServiceError> {
+    if matches!(error, TransferError::Busy | TransferError::Stopping) || error.is_disk_full() {
+        return Err(ServiceError::Transfer(error));
     }
-    Ok(part)
+    tracing::warn!(%digest, error = causes(&error), "a blob could not be read for a backup");
+    Ok(BackupBlob::Unreadable)
 }
 
 fn not_exported(error: SnapshotError) -> ServiceError {

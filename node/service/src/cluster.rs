@@ -2,6 +2,7 @@
 
 mod cache;
 mod fence;
+mod integrity;
 mod keys;
 mod levels;
 mod nodes;
@@ -34,6 +35,7 @@ use crate::{Authorities, NodeIdentity, Parts, Permit, ServiceError, proposer::Pr
 
 pub use cache::{AskHoldings, CacheReport, Evict, EvictionOrder, NodeCache, RuleCache};
 pub use fence::{Fence, RecoveryWish};
+pub use integrity::{AskIntegrity, DamagedBlob, Integrity, IntegrityReport, NodeIntegrity, ScrubProgress};
 pub use keys::{AskKeys, ChangeKeys, KeyChange};
 pub use levels::{Level, Levels};
 pub use nodes::{NodeRole, NodeView, Theft};
@@ -71,6 +73,7 @@ pub struct Cluster {
     blobs: BlobStore,
     authorities: Authorities,
     work: OnceLock<AskWork>,
+    integrity: OnceLock<Arc<dyn Integrity>>,
     /// One change of the cluster's key at a time.
     rotating: Semaphore,
     proposer: Proposer,
@@ -123,6 +126,7 @@ impl Cluster {
             blobs: parts.blobs.clone(),
             authorities,
             work: OnceLock::new(),
+            integrity: OnceLock::new(),
             rotating: Semaphore::new(1),
             proposer,
         }
@@ -133,7 +137,7 @@ impl Cluster {
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         self.keep_keys();
         let router = router.mount::<AskReport>(self).mount::<AskHoldings>(self).mount::<Evict>(self);
-        router.mount::<ChangeKeys>(self).mount::<AskKeys>(self)
+        router.mount::<ChangeKeys>(self).mount::<AskKeys>(self).mount::<AskIntegrity>(self)
     }
 
     /// # Errors
@@ -181,8 +185,8 @@ impl Cluster {
         self.consensus.status()
     }
 
-    /// This node can serve what it holds: neither leader, quorum, upstream nor peers are asked (`requirements.md` A). One
-    /// that had to stop applying is not ready: what it holds grows old without anybody noticing (`protocols.md` §2.2).
+    /// Checks that this node has caught up since its start, or knows that it is isolated. After that neither leader, upstream
+    /// nor peers matter. A node that had to stop applying is not ready: what it holds grows old without anybody noticing.
     ///
     /// # Errors
     /// Why it cannot.
@@ -191,7 +195,8 @@ impl Cluster {
             return Err("no cluster is founded here yet");
         }
         match self.consensus.status().health {
-            Health::Healthy => Ok(()),
+            Health::Healthy if self.consensus.is_ready() => Ok(()),
+            Health::Healthy => Err("catching up with the cluster"),
             Health::Stopped(_) => Err("the replicated state had to stop; see the log"),
         }
     }

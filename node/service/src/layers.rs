@@ -41,6 +41,9 @@ impl Images {
         let mut open = BTreeSet::new();
         for digest in digests {
             let Some(size) = self.layer(permit, repository, digest).await? else { continue };
+            if self.pull.target(repository).origin.is_none() && self.pull.is_unrecoverable(digest).await? {
+                continue;
+            }
             layers.insert(*digest, HeldLayer { size, media_type: None, is_archived: false });
             let blob = self.view.load().tables().blob(digest)?;
             if blob.is_some_and(|blob| blob.cached_references > 0 || blob.pushed_references > 0) {

@@ -54,10 +54,11 @@ pub use authorities::{Authorities, Papers};
 pub use backups::{BackupBlob, Backups, NewBackup};
 pub use caller::{Caller, Permit};
 pub use cluster::{
-    AskHoldings, AskKeys, AskReport, AskWork, AuthorityRotation, CacheReport, ChangeKeys, Cluster, Counts, Evict,
-    EvictionOrder, Exposed, Fence, KeyChange, KeyRotation, Level, Levels, Moving, NewJoinToken, NodeCache, NodeReport,
-    NodeRole, NodeStatus, NodeView, Overview, Promoted, PromotionWish, RecoveryStatus, RecoveryWish, RegionStatus,
-    RuleCache, Theft, TokenWish, UpstreamHealth, Work,
+    AskHoldings, AskKeys, AskReport, AskWork, AuthorityRotation, CacheReport, ChangeKeys, Cluster, Counts, DamagedBlob,
+    Evict, EvictionOrder, Exposed, Fence, Integrity, IntegrityReport, KeyChange, KeyRotation, Level, Levels, Moving,
+    NewJoinToken, NodeCache, NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Overview, Promoted,
+    PromotionWish, RecoveryStatus, RecoveryWish, RegionStatus, RuleCache, ScrubProgress, Theft, TokenWish,
+    UpstreamHealth, Work,
 };
 pub use configuration::Configuration;
 pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinAsk, RejoinAsk};

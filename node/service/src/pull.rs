@@ -18,6 +18,7 @@ mod isolated;
 mod last_check;
 mod links;
 mod lists;
+mod lost;
 mod manifest;
 mod metrics;
 mod provisional;

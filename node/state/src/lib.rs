@@ -22,6 +22,7 @@ mod meta;
 mod op;
 mod overlay;
 mod promotion;
+mod recent_blobs;
 mod records;
 mod referrers;
 mod refounding;
@@ -47,6 +48,7 @@ pub use membership::{Authority, Join, JoinRequest, JoinToken};
 pub use meta::{CLUSTER_VERSION, Meta};
 pub use overlay::{Changes, Overlay};
 pub use promotion::Promotion;
+pub use recent_blobs::RecentBlobs;
 pub use records::{
     ArchiveRecord, BLOB_GRACE_MIN, BlobRecord, EventRange, KeyUse, LinkRecord, ManifestRecord, Placement, TagRecord,
 };

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write};
 
-use flotilla_registry::{NodeState, document::Family};
+use flotilla_registry::{NodeState, document::Family, event::Happening};
 
 use crate::Op;
 
@@ -82,6 +82,9 @@ impl Op {
             Self::ImportNewTag { .. } => 4,
             Self::PutDocument { document, .. } if document.id().family == Family::CacheRulePrefetch => 6,
             Self::DeleteDocument { id, .. } if id.family == Family::CacheRulePrefetch => 6,
+            Self::RecordEvents(events) if events.iter().any(|what| matches!(what, Happening::BlobIntegrity { .. })) => {
+                7
+            }
             Self::PutDocument { .. }
             | Self::DeleteDocument { .. }
             | Self::PutRepositoryPolicy { .. }

@@ -5,6 +5,7 @@ use flotilla_base::{
     LogIndex,
     store::{Batch, Page, Row, Rows, StoreError, Table},
 };
+use flotilla_oci::Digest;
 use flotilla_registry::document::Family;
 use serde::Serialize;
 
@@ -26,7 +27,7 @@ pub struct Overlay<'a> {
 }
 
 /// Which parsed parts of the view a batch has touched.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     pub rules: bool,
     pub templates: bool,
@@ -40,6 +41,8 @@ pub struct Changes {
     pub events: bool,
     /// What waits for a region, or what is said of it.
     pub replication: bool,
+    /// Blobs that may need new copies: they were pushed, linked for the first time, or promised to another region.
+    pub blobs: Vec<Digest>,
 }
 
 impl<'a> Overlay<'a> {
@@ -60,6 +63,12 @@ impl<'a> Overlay<'a> {
             batch.put(BOOKKEEPING, KEY_CONSENSUS, format::encode_verbatim(&record));
         }
         (batch, changes, hash)
+    }
+
+    pub(crate) fn note_blob(&mut self, digest: &Digest) {
+        if self.changes.blobs.last() != Some(digest) {
+            self.changes.blobs.push(*digest);
+        }
     }
 
     pub(crate) fn tables(&self) -> Tables<'_> {

@@ -13,7 +13,7 @@ use flotilla_registry::{
     template::Templates,
 };
 
-use crate::{Changes, Cluster, EventRange, Meta, Tables, replication::wanted_regions};
+use crate::{Changes, Cluster, EventRange, Meta, RecentBlobs, Tables, replication::wanted_regions};
 
 /// The replicated state as this node sees it; a new one is published after every batch. The small part (rules,
 /// templates, settings) is parsed, immutable and shared, so that a decision costs no lookup and no lock. The large part
@@ -35,6 +35,7 @@ pub struct View {
     pub replication_since: LogIndex,
     /// What is kept of what happened.
     pub events: EventRange,
+    pub recent_blobs: Arc<RecentBlobs>,
     /// An installed snapshot comes with another store; views of before keep theirs until they are dropped.
     store: Arc<dyn Store>,
 }
@@ -55,6 +56,7 @@ impl View {
             cluster: Arc::new(tables.cluster(&Cluster::default())?),
             documents: Arc::new(tables.watched_documents()?),
             events: tables.event_range()?,
+            recent_blobs: Arc::new(RecentBlobs::new(tables.applied()?.unwrap_or_default())),
             store,
         })
     }
@@ -91,6 +93,9 @@ impl View {
         }
         if changes.events {
             next.events = tables.event_range()?;
+        }
+        if !changes.blobs.is_empty() {
+            next.recent_blobs = Arc::new(self.recent_blobs.with(applied, changes.blobs));
         }
         if changes.cluster {
             next.cluster = Arc::new(tables.cluster(&self.cluster)?);

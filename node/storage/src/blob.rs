@@ -23,12 +23,15 @@ mod room;
 mod seal;
 mod space;
 mod store;
+mod sums;
 mod table;
 mod tail;
 mod uploads;
 mod uses;
+mod verify;
 
 pub use checksum::Checksum;
+pub use damage::DamagedBlobs;
 pub use error::StorageError;
 pub use eviction::{Among, Amount, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, Watermarks};
 pub use leaving::Leaving;

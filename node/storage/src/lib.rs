@@ -13,8 +13,8 @@ pub mod segment_log;
 mod sled;
 
 pub use blob::{
-    Among, Amount, BadUploadId, BlobConfig, BlobReader, BlobStore, BlobUsage, Checksum, Everything, Evictable,
-    Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, Found, Leaving, Part, PartialWriter, PieceCheck,
+    Among, Amount, BadUploadId, BlobConfig, BlobReader, BlobStore, BlobUsage, Checksum, DamagedBlobs, Everything,
+    Evictable, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, Found, Leaving, Part, PartialWriter, PieceCheck,
     StorageError, Upload, UploadError, UploadId, Watermarks, WrongPiece,
 };
 pub use keyring::{ExportedKeys, Keyring, KeyringError, OpenError};

@@ -6,6 +6,7 @@
 //! - its `flush` ends in `sync_file_range`, which no volatile disk cache obeys: [`Sled::durable`] adds `fdatasync` on a
 //!   descriptor of its own;
 //! - values above 128 KiB go to files that are never reclaimed: rows are split at 16 KiB (`rows`);
+//! - a page with many such pieces still goes to a file of its own, which sled never syncs (`side_files`);
 //! - its log hardly shrinks: it is rewritten at open when too little of it lives (`compact`, `live`);
 //! - a damaged log may panic at open: that becomes an error, and the owner rebuilds the state;
 //! - a store that was just closed is locked for a moment more, and one that is open elsewhere fails like a damaged one
@@ -17,11 +18,12 @@ mod compact;
 mod frozen;
 mod live;
 mod rows;
+mod side_files;
 
 use std::{
     fs, io,
     panic::{AssertUnwindSafe, catch_unwind},
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak},
     time::{Duration, Instant},
 };
@@ -46,6 +48,7 @@ struct Inner {
     // Dropped first: the log is closed before the second descriptor.
     db: sled::Db,
     log: fs::File,
+    dir: PathBuf,
     guarded: RwLock<Guarded>,
     frozen_bytes: usize,
 }
@@ -111,6 +114,15 @@ impl Sled {
         Self::open_with(dir, Threshold::default(), FROZEN_BYTES)
     }
 
+    /// Returns a hash of the files in which the store in `dir` keeps large pages. If it is not what it was when the store was
+    /// closed, rows may be missing although the store opens without an error.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn fingerprint(dir: &Path) -> io::Result<[u8; 32]> {
+        side_files::fingerprint(dir)
+    }
+
     fn open_with(dir: &Path, threshold: Threshold, frozen_bytes: usize) -> Result<Self, StoreError> {
         compact::settle(dir)?;
         fs::create_dir_all(dir).map_err(io_error("create the store's folder"))?;
@@ -122,7 +134,7 @@ impl Sled {
             compact::sync_dir(folder)?;
         }
         let guarded = RwLock::new(Guarded { views: Vec::new(), live_bytes });
-        Ok(Self(Arc::new(Inner { db, log, guarded, frozen_bytes })))
+        Ok(Self(Arc::new(Inner { db, log, dir: dir.to_owned(), guarded, frozen_bytes })))
     }
 }
 
@@ -171,6 +183,7 @@ impl Store for Sled {
 
     fn durable(&self) -> Result<(), StoreError> {
         self.0.db.flush().map_err(sled_error("flush the store"))?;
+        side_files::sync(&self.0.dir).map_err(io_error("sync the store's large pages"))?;
         self.0.log.sync_data().map_err(io_error("sync the store"))
     }
 

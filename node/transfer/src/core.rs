@@ -16,6 +16,7 @@ use crate::{
     failures::Failures,
     fetch::Fetch,
     fill::{Fill, Follow, Orphans},
+    handover::Verifier,
     metrics::{Metrics, Passing},
     shares::{Pace, Passes, Shares},
     verified::{Verdict, Verified},
@@ -36,6 +37,7 @@ pub(crate) struct Core {
     pub failures: Failures,
     /// Blobs that an untrusted origin has just delivered whole. Other nodes may copy them before the link is recorded.
     pub delivered: Recent<(Digest, Origin), ()>,
+    pub verifier: Verifier,
     pub orphans: Arc<Orphans>,
     pub shares: Arc<Shares>,
     pub passes: Passes,

@@ -18,11 +18,12 @@ use crate::{
     core::Core,
     fill::{Follow, Stage},
     metrics::Passing,
+    resume::{Resume, take_part},
 };
 
-/// Reads a blob of this node, sealed or growing, like [`BlobReader`]. When the store loses it on the way (the disk is
-/// full or fails, a held piece is bad) the rest comes straight from the blob's own origin: the reader goes on where it was, at
-/// the price of fetching the blob once more, verified as a whole.
+/// Reads a blob of this node, sealed or growing, like [`BlobReader`]. If a sealed blob turns out to be damaged, the rest
+/// comes from another copy (`resume`). If the disk fills up or fails under a growing one, the rest comes from the blob's own
+/// origin, at the price of fetching the blob once more, verified as a whole.
 pub struct Reader {
     digest: Digest,
     len: ByteLen,
@@ -30,13 +31,18 @@ pub struct Reader {
     /// Next byte to be handed out, once the store has failed.
     at: u64,
     end: u64,
-    rescue: Option<Rescue>,
+    rescue: Rescue,
     /// Counted as a follower while it lives.
     follow: Option<Follow>,
 }
 
 enum Feed {
     Store(BlobReader),
+    /// `damaged` is kept for [`Reader::again`].
+    Resumed {
+        rest: ByteStream,
+        damaged: BlobReader,
+    },
     Opening(BoxFuture<'static, Result<ByteStream, TransferError>>),
     /// The whole blob passes by; what was handed out already is skipped.
     Passing {
@@ -71,15 +77,23 @@ impl Sealing {
 #[derive(Clone)]
 pub(crate) struct Rescue {
     pub core: Arc<Core>,
-    pub origin: Origin,
+    pub origin: Option<Origin>,
     pub class: Class,
     pub reason: Passing,
+    /// Whether a damaged copy is replaced under the reader.
+    pub resumes: bool,
 }
 
 impl Reader {
-    pub(crate) fn new(reader: BlobReader, rescue: Option<Rescue>, follow: Option<Follow>) -> Self {
+    pub(crate) fn new(reader: BlobReader, rescue: Rescue, follow: Option<Follow>) -> Self {
         let (digest, len, at) = (*reader.digest(), reader.len(), reader.position());
         Self { digest, len, feed: Feed::Store(reader), at, end: len.0, rescue, follow }
+    }
+
+    /// Keeps the reader of a replaced copy from replacing it again, which a failing disk would repeat without end.
+    pub(crate) fn without_resume(mut self) -> Self {
+        self.rescue.resumes = false;
+        self
     }
 
     pub fn digest(&self) -> &Digest {
@@ -130,9 +144,9 @@ impl Reader {
     /// Another reader of the same blob, over all of it.
     #[must_use]
     pub fn again(&self) -> Self {
-        let feed = match (&self.feed, &self.rescue) {
-            (Feed::Store(reader), _) => Feed::Store(reader.again()),
-            (_, Some(rescue)) => rescue.open(self.digest, self.len, None),
+        let feed = match (&self.feed, &self.rescue.origin) {
+            (Feed::Store(reader) | Feed::Resumed { damaged: reader, .. }, _) => Feed::Store(reader.again()),
+            (_, Some(origin)) => self.rescue.open(origin, self.digest, self.len, None),
             (_, None) => Feed::Ended,
         };
         let (rescue, follow) = (self.rescue.clone(), self.follow.clone());
@@ -142,24 +156,33 @@ impl Reader {
     pub fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, TransferError>>> {
         loop {
             match &mut self.feed {
-                Feed::Store(reader) => match (ready!(reader.poll_chunk(cx)), &self.rescue) {
+                Feed::Store(reader) => match (ready!(reader.poll_chunk(cx)), &self.rescue.origin) {
                     (Some(Ok(bytes)), _) => return Poll::Ready(Some(Ok(bytes))),
-                    (Some(Err(error)), Some(rescue)) if is_loss(&error) => {
+                    (Some(Err(StorageError::Quarantined { .. })), _) if self.rescue.resumes && reader.is_proven() => {
+                        let rest = self.rescue.resume(reader, self.end);
+                        self.feed = Feed::Resumed { rest, damaged: reader.again() };
+                    }
+                    (Some(Err(error)), Some(origin)) if is_loss(&error) => {
                         let given = ByteRange { start: self.at, end: reader.position() };
                         self.at = given.end;
                         tracing::debug!(digest = %self.digest, at = self.at, "the store lost a blob that is read");
                         let unproven = (!reader.is_proven()).then(|| Unproven { blob: reader.again(), given });
-                        self.feed = rescue.open(self.digest, self.len, unproven);
+                        self.feed = self.rescue.open(origin, self.digest, self.len, unproven);
                     }
-                    (Some(Err(StorageError::Abandoned { .. })), Some(rescue))
+                    (Some(Err(StorageError::Abandoned { .. })), Some(origin))
                         // Whoever has got a part of it is cut: that part is not proven, and the rest would complete it.
                         if reader.position() == self.at
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().gave_way()) =>
                     {
-                        self.feed = rescue.open(self.digest, self.len, None);
+                        self.feed = self.rescue.open(origin, self.digest, self.len, None);
                     }
                     (Some(Err(error)), _) => return self.fail(error.into()),
                     (None, _) => return Poll::Ready(None),
+                },
+                Feed::Resumed { rest, .. } => match ready!(rest.poll_chunk(cx)) {
+                    Some(Ok(bytes)) => return Poll::Ready(Some(Ok(bytes))),
+                    Some(Err(error)) => return self.fail(TransferError::of_passing(self.digest, error)),
+                    None => return Poll::Ready(None),
                 },
                 Feed::Opening(opening) => match ready!(opening.as_mut().poll(cx)) {
                     Ok(body) => self.feed = Feed::Passing { body, passed: 0 },
@@ -169,14 +192,10 @@ impl Reader {
                 Feed::Passing { .. } if self.at >= self.end => self.feed = Feed::Ended,
                 Feed::Passing { body, passed } => match ready!(body.poll_chunk(cx)) {
                     Some(Ok(bytes)) => {
-                        let from = *passed;
-                        *passed = from.saturating_add(bytes.len() as u64);
-                        let clip =
-                            |to: u64| usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX).min(bytes.len());
-                        let wanted = bytes.slice(clip(self.at)..clip(self.end));
-                        if !wanted.is_empty() {
-                            self.at += wanted.len() as u64;
-                            return Poll::Ready(Some(Ok(wanted)));
+                        let mut rest = ByteRange { start: self.at, end: self.end };
+                        if let Some(part) = take_part(bytes, passed, &mut rest) {
+                            self.at = rest.start;
+                            return Poll::Ready(Some(Ok(part)));
                         }
                     }
                     Some(Err(error)) => {
@@ -198,9 +217,9 @@ impl Reader {
     fn fail(&mut self, error: TransferError) -> Poll<Option<Result<Bytes, TransferError>>> {
         self.feed = Feed::Ended;
         // A fill that failed says more than that its writer is gone.
-        let why = self.follow.as_ref().and_then(|follow| match (&error, &self.rescue) {
-            (TransferError::Storage(gone), Some(rescue)) if matches!(**gone, StorageError::Abandoned { .. }) => {
-                follow.fill().failure_for(Some(&rescue.origin))
+        let why = self.follow.as_ref().and_then(|follow| match (&error, &self.rescue.origin) {
+            (TransferError::Storage(gone), Some(origin)) if matches!(**gone, StorageError::Abandoned { .. }) => {
+                follow.fill().failure_for(Some(origin))
             }
             _ => None,
         });
@@ -241,9 +260,18 @@ fn is_loss(error: &StorageError) -> bool {
 }
 
 impl Rescue {
+    /// Returns the bytes up to `end` that the reader of a damaged copy has not handed out.
+    fn resume(&self, damaged: &BlobReader, end: u64) -> ByteStream {
+        let (digest, len) = (*damaged.digest(), damaged.len());
+        let wanted = Wanted { digest, len: Some(len), origin: self.origin.clone(), class: self.class };
+        let (hashes, start) = (damaged.pieces().unwrap_or_default().to_vec(), damaged.position());
+        tracing::debug!(%digest, at = start, "a read of a damaged blob continues from another copy");
+        Resume::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
+    }
+
     /// `unproven`: what the rest must go with.
-    fn open(&self, digest: Digest, len: ByteLen, unproven: Option<Unproven>) -> Feed {
-        let Self { core, origin, class, reason } = self.clone();
+    fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unproven: Option<Unproven>) -> Feed {
+        let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();
         Feed::Opening(Box::pin(async move {
             let wanted = Wanted { digest, len: Some(len), origin: None, class };

@@ -7,10 +7,13 @@ use flotilla_runtime::Published;
 use flotilla_state::View;
 use flotilla_storage::Evictable;
 
-use crate::cluster::{COPIES, blob_key, owed::is_kept_elsewhere};
+use crate::{
+    Handovers,
+    cluster::{COPIES, blob_key, owed::is_kept_elsewhere},
+};
 
 /// Knows from the replicated state which blobs could be fetched again: of those that somebody pushed, or was promised, what
-/// other regions keep; of the rest what is linked to no repository that is without an upstream.
+/// other regions keep and have verified; of the rest what is linked to no repository that is without an upstream.
 ///
 /// A link is only made through a rule. So repositories that have one and no upstream are those whose rule went, is
 /// offline, or closed itself to them, and which these are changes with the rules and what is said of them only.
@@ -19,6 +22,9 @@ pub struct Refetch {
     /// Whose disk it is: what the ring gives to others is an edge copy here.
     node: Option<NodeId>,
     cut_off: Mutex<Option<CutOff>>,
+    handovers: Arc<Handovers>,
+    /// Whether the node has caught up since its start; `None` if it has nobody to catch up with.
+    caught_up: Option<Published<bool>>,
 }
 
 /// Repositories that have no upstream under these rules.
@@ -43,13 +49,24 @@ const PAGE: usize = 1_000;
 
 impl Refetch {
     pub fn new(view: Published<View>) -> Self {
-        Self { view, node: None, cut_off: Mutex::default() }
+        Self { view, node: None, cut_off: Mutex::default(), handovers: Arc::default(), caught_up: None }
     }
 
     /// On the disk of `node`: blobs that it does not own go first, and none before it has joined.
     #[must_use]
     pub fn on(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }
+    }
+
+    /// Keeps blobs without a record until the node has caught up: they may have been pushed just before it stopped.
+    #[must_use]
+    pub fn once(self, caught_up: Published<bool>) -> Self {
+        Self { caught_up: Some(caught_up), ..self }
+    }
+
+    /// Returns what [`crate::Transfer::confirm_handovers`] needs. Without that task no pushed blob is evicted.
+    pub fn handovers(&self) -> Arc<Handovers> {
+        self.handovers.clone()
     }
 
     fn cut_off(&self, view: &View) -> Result<Arc<[Name]>, StoreError> {
@@ -76,14 +93,21 @@ impl Refetch {
         Ok(repositories)
     }
 
-    fn is_evictable(&self, view: &View, cut_off: &[Name], digest: &Digest) -> Result<bool, StoreError> {
+    fn is_evictable(
+        &self,
+        view: &View,
+        cut_off: &[Name],
+        is_current: bool,
+        digest: &Digest,
+    ) -> Result<bool, StoreError> {
         let tables = view.tables();
-        let Some(record) = tables.blob(digest)? else { return Ok(true) };
+        let Some(record) = tables.blob(digest)? else { return Ok(is_current) };
         if record.is_promised() {
-            return Ok(self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record)));
+            let is_elsewhere = self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record));
+            return Ok(is_elsewhere && self.handovers.is_confirmed(digest));
         }
         if record.links == 0 || view.settings.is_offline() {
-            return Ok(record.links == 0);
+            return Ok(record.links == 0 && is_current);
         }
         for repository in cut_off {
             if tables.link(repository, digest)?.is_some() {
@@ -101,6 +125,7 @@ fn has_upstream(view: &View, repository: &Name) -> bool {
 
 impl Evictable for Refetch {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
+        let is_current = self.caught_up.as_ref().is_none_or(|caught_up| *caught_up.load());
         let view = self.view.load();
         // One that comes back with its blobs has no records of them at first, then old ones, and may have what the owners lack.
         let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
@@ -108,12 +133,19 @@ impl Evictable for Refetch {
             return vec![false; digests.len()];
         }
         let answers = self.cut_off(&view).and_then(|cut_off| {
-            digests.iter().map(|digest| self.is_evictable(&view, &cut_off, digest)).collect::<Result<_, _>>()
+            digests
+                .iter()
+                .map(|digest| self.is_evictable(&view, &cut_off, is_current, digest))
+                .collect::<Result<_, _>>()
         });
         answers.unwrap_or_else(|error| {
             tracing::error!(error = %error, "replicated state cannot be read, nothing is evicted");
             vec![false; digests.len()]
         })
+    }
+
+    fn is_deciding(&self) -> bool {
+        self.handovers.is_busy()
     }
 
     fn spare(&self, digests: &[Digest]) -> Option<Vec<bool>> {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
-use flotilla_storage::StorageError;
+use flotilla_storage::{BlobStore, StorageError};
 use flotilla_upstream::Class;
 
 use crate::{
@@ -47,6 +47,33 @@ impl Transfer {
         let surveyed = self.survey(&not_here).await;
         let nowhere = not_here.into_iter().zip(surveyed).filter(|(_, surveyed)| surveyed.holders.is_empty());
         Ok(nowhere.map(|(digest, _)| digest).collect())
+    }
+
+    /// Returns whether it is certain that no node has the blob: all have answered, and none has a copy. Cancel safe.
+    pub async fn is_nowhere(&self, digest: &Digest) -> bool {
+        // The first question returns as soon as a near node has the blob.
+        if self.holds(digest).await.unwrap_or(true) || !self.core.cluster.holders(digest).await.is_empty() {
+            return false;
+        }
+        self.survey_everybody(&[*digest]).await.iter().all(|found| found.is_complete && found.holders.is_empty())
+    }
+
+    /// Waits until a node that did not answer does so again.
+    pub async fn until_a_node_returns(&self) {
+        let mut health = self.core.cluster.health.clone();
+        let mut now = health.load();
+        while let Some(next) = health.changed().await {
+            if now.iter().any(|(node, peer)| peer.suspect && !next.is_suspect(node)) {
+                return;
+            }
+            now = next;
+        }
+        std::future::pending().await
+    }
+
+    /// Returns this node's blob store.
+    pub fn blobs(&self) -> &BlobStore {
+        &self.core.blobs
     }
 
     /// Whether it lies here sealed. Cheap, and counts no use.

@@ -1,5 +1,5 @@
-//! What a push waits for: its bytes on the disks of two nodes (`protocols.md` §3.8). The owners of the blob take their
-//! copies later, as for every blob that was promised.
+//! What a push waits for: its bytes on the disks of two nodes. The other owners of the blob take
+//! their copies as soon as it is recorded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,6 +8,7 @@ use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
 use flotilla_registry::NodeState;
 use flotilla_runtime::ByteStream;
+use flotilla_state::ClusterNode;
 use flotilla_storage::{Found, StorageError};
 use serde::{Deserialize, Serialize};
 
@@ -91,13 +92,19 @@ impl Transfer {
             }
         }
         let request = from(&[cluster.node]);
+        // A node that is being drained may be removed at any moment, with its copy.
+        let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
         for node in others.into_iter().filter(|node| !cluster.is_suspect(*node)).take(ASKED_MOST) {
             if self.keep(node, &request).await == Kept::Held {
                 copies.push(node);
             }
-            if copies.len() >= PUSHED_COPIES {
-                return Ok(Some(copies));
+            if copies.len() >= PUSHED_COPIES + usize::from(is_draining) {
+                break;
             }
+        }
+        if copies.len() >= PUSHED_COPIES {
+            self.verify_remaining(*digest, &copies);
+            return Ok(Some(copies));
         }
         let nodes = cluster.nodes();
         let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
@@ -219,6 +226,8 @@ impl Transfer {
 
 impl Serve<Keep> for Transfer {
     async fn serve(self: Arc<Self>, _: Peer, request: KeepRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        // The asker counts on a copy that is here already. A damaged one is set aside by this, and taken again.
+        self.core.blobs.verify(&request.digest).await.map_err(|error| Fault::failed(&error))?;
         match self.keep_here(&request).await {
             Ok(kept) => Ok(Answer::head(kept)),
             Err(error) => {

@@ -24,6 +24,7 @@ use crate::{
     fetch::Fetch,
     fill::{Follow, Orphans, Stage},
     fill_origin::FillOrigin,
+    handover::{Verifier, Verify},
     join::{FILLS_PER_UPSTREAM, Joined},
     metrics::{Metrics, Passing},
     reader::Rescue,
@@ -160,6 +161,7 @@ impl Transfer {
             fills,
             failures,
             delivered,
+            verifier: Verifier::default(),
             orphans,
             shares,
             passes,
@@ -174,7 +176,7 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
-        self.mount_secure(router.mount::<Lengths>(self).mount::<FillOrigin>(self))
+        self.mount_secure(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
     /// The lock of the cluster's fetches, for the keys that are not the data plane's own.
@@ -292,13 +294,14 @@ impl Transfer {
         self.pass(wanted, Passing::Unproven, None, done).await
     }
 
-    /// Only what is here, sealed, without causing anything.
+    /// Opens only what is here, sealed. It counts no use and asks no upstream.
     ///
     /// # Errors
     /// [`TransferError::Storage`].
-    pub async fn held(&self, digest: &Digest) -> Result<Option<BlobReader>, TransferError> {
+    pub async fn held(&self, digest: &Digest) -> Result<Option<Reader>, TransferError> {
+        let wanted = Wanted { digest: *digest, len: None, origin: None, class: Class::Authenticated };
         match self.core.blobs.look(digest).await? {
-            Found::Sealed(reader) => Ok(Some(reader)),
+            Found::Sealed(reader) => Ok(Some(self.reader(reader, &wanted, None))),
             Found::Partial(_) | Found::Absent => Ok(None),
         }
     }
@@ -383,9 +386,8 @@ impl Transfer {
 
     fn reader(&self, reader: BlobReader, wanted: &Wanted, follow: Option<Follow>) -> Reader {
         let reason = follow.as_ref().map_or(Passing::Rescue, |follow| follow.fill().passing(Passing::Rescue));
-        let (core, class) = (self.core.clone(), wanted.class);
-        let rescue = wanted.origin.clone().map(|origin| Rescue { core, origin, class, reason });
-        Reader::new(reader, rescue, follow)
+        let (core, origin, class) = (self.core.clone(), wanted.origin.clone(), wanted.class);
+        Reader::new(reader, Rescue { core, origin, class, reason, resumes: true }, follow)
     }
 
     async fn pass(

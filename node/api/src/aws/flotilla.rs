@@ -15,6 +15,7 @@ mod recovery;
 mod replication;
 mod repositories;
 mod rotation;
+mod scrub;
 mod stacks;
 mod status;
 mod upgrade;

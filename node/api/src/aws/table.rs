@@ -11,8 +11,8 @@ use flotilla_aws::{
         ListJoinTokens, ListNodes, ListRobots, ListStacks, PromoteNode, PutCacheBudget, PutCacheRuleOptions,
         PutEventRule, PutQuota, PutRecoverySettings, PutStack, ReadBackup, ReadBackupBlob, RefreshImage,
         RefuseJoinRequest, RemoveNode, RestoreImage, RevokeJoinToken, ReweightNode, RotateAuthority, RotateClusterKey,
-        RunLifecycle, SetMaintenance, SimulatePolicy, StartWarming, TestEventRule, UnblockImage, UpdateAccessKey,
-        WarmImage,
+        RunLifecycle, SetMaintenance, SimulatePolicy, StartScrub, StartWarming, TestEventRule, UnblockImage,
+        UpdateAccessKey, WarmImage,
     },
     iam, json, query, secretsmanager, sts,
 };
@@ -229,6 +229,7 @@ pub(super) static TABLE: &[Row] = &[
     row::<ListAuditRecords>(),
     row::<DescribeCache>(),
     row::<EvictCache>(),
+    row::<StartScrub>(),
     row::<PutCacheBudget>(),
     row::<WarmImage>(),
     row::<StartWarming>(),

@@ -106,6 +106,9 @@ pub struct ReadBackupBlobInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ReadBackupBlobOutput {
     pub status: BackupBlobStatus,
+    /// With `ABSENT`: the blob was there, and no copy of it could be read.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unreadable: bool,
     /// Of the whole blob.
     pub size_in_bytes: u64,
     pub part: BackupPart,

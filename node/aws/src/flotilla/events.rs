@@ -23,6 +23,7 @@ const DETAIL_TYPES: &[&str] = &[
     "ECR Replication Action",
     "ECR Scan Resource Change",
     "Flotilla Image Block",
+    "Flotilla Blob Integrity",
 ];
 const SEVERITIES: &[&str] = &["CRITICAL", "HIGH", "MEDIUM", "LOW", "INFORMATIONAL", "UNDEFINED"];
 

@@ -133,6 +133,10 @@ pub struct RegionRecovery {
     /// Seconds since the Unix epoch; absent for the answering node's own region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_heard_at: Option<f64>,
+    /// Every copy on its answering nodes has been read or written since then, in seconds since the Unix epoch; absent if one of
+    /// them has not finished a scrub.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verified_at: Option<f64>,
     /// Nothing that was acknowledged would be lost with all other regions.
     pub safe: bool,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ClusterNode;
+use super::{ClusterNode, NodeIntegrity};
 use crate::operation::operation;
 
 operation!(
@@ -40,6 +40,8 @@ pub struct GetStatusOutput {
     pub cluster: ClusterStatus,
     /// All that take part, this one among them, in the order of their names.
     pub nodes: Vec<ClusterNode>,
+    /// The scrub of each of them, and the damage that it has found.
+    pub integrity: Vec<NodeIntegrity>,
     /// What an operator should look at, a sentence each.
     pub warnings: Vec<String>,
     /// Those with the most content, largest first; empty when they were not asked for.
@@ -73,6 +75,8 @@ pub struct ClusterStatus {
     pub ring_epoch: u64,
     /// Rings whose owners have not fetched everything yet, newest first.
     pub unsettled_epochs: Vec<u64>,
+    /// Why the newest ring is not settled, one sentence per node.
+    pub ring_waits_for: Vec<String>,
     /// Over all nodes that answered.
     pub fills_in_flight: u64,
     /// Blobs with fewer copies than they should have; absent while nobody has counted.

@@ -99,14 +99,20 @@ fn line(event: &Value) -> String {
     if !detail("image-tag").is_empty() {
         image = format!("{image}:{}", detail("image-tag"));
     }
-    let reason = [detail("failure-reason"), detail("reason"), detail("target-storage-class")].concat();
+    let images: Vec<&str> =
+        event["detail"]["images"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    if !images.is_empty() {
+        image = images.join(", ");
+    }
+    let reason =
+        [detail("failure-reason"), detail("reason"), detail("target-storage-class"), detail("node-name")].concat();
     let region = if what == "REPLICATE" { event["region"].as_str().unwrap_or_default() } else { "" };
     let parts = [
         event["time"].as_str().unwrap_or_default(),
         what,
         region,
         &image,
-        &short_digest(detail("image-digest")),
+        &short_digest(&[detail("image-digest"), detail("blob-digest")].concat()),
         &reason,
     ];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("  ")

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use flotilla_aws::flotilla::{
-    DrainNode, DrainNodeInput, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, NodeState,
-};
+use flotilla_aws::flotilla::{DrainNode, DrainNodeInput, GetStatusOutput, MoveProgress, NodeState};
 use flotilla_base::ByteLen;
 
 use crate::{
@@ -14,10 +12,8 @@ use crate::{
     output::plain,
     progress::{Progress, Step},
     run::{Report, Session},
+    status::Watcher,
 };
-
-/// A restart of the node that is asked takes less.
-const FAILURES_MAX: u32 = 30;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  flotilla node drain n3 --wait && flotilla node remove n3")]
@@ -62,25 +58,11 @@ pub(super) async fn run(options: &DrainOptions, session: &Session) -> Result<Rep
 
 /// Ends when the node is drained, is gone, or nobody can be asked any more.
 async fn wait(id: &str, every: Duration, session: &Session, progress: &mut Progress) -> Result<(), CliError> {
-    let mut failures = 0;
-    loop {
-        match session.call::<GetStatus>(&GetStatusInput::default()).await {
-            Ok(status) => {
-                failures = 0;
-                match step(&status, id)? {
-                    Some(step) => progress.show(&step),
-                    None => return Ok(()),
-                }
-            }
-            Err(error) => {
-                failures += 1;
-                if failures == FAILURES_MAX || error.code() == 2 {
-                    return Err(error);
-                }
-            }
-        }
-        tokio::time::sleep(every).await;
+    let mut watcher = Watcher::new(session, every);
+    while let Some(step) = step(&watcher.next().await?, id)? {
+        progress.show(&step);
     }
+    Ok(())
 }
 
 /// How far it is; `None`: it is drained.
@@ -97,16 +79,20 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<Step>, CliError> {
     let moving = || status.cluster.repair.iter().chain(&status.cluster.rebalance);
     let sum = |of: fn(&MoveProgress) -> u64| moving().map(of).fold(0, u64::saturating_add);
     let (bytes_left, bytes_moved) = (sum(|moving| moving.bytes_left), sum(|moving| moving.bytes_moved));
+    let waits_for: String = status.cluster.ring_waits_for.iter().map(|sentence| format!("; {sentence}")).collect();
     let step = if bytes_left > 0 {
+        let blobs_left = sum(|moving| moving.blobs_left);
         Step {
-            text: format!("{name}: {} in {} blobs to move", ByteLen(bytes_left), sum(|moving| moving.blobs_left)),
+            text: format!("{name}: {} in {blobs_left} blobs to move{waits_for}", ByteLen(bytes_left)),
             part: Some((bytes_moved, bytes_moved.saturating_add(bytes_left))),
             seconds_left: moving().filter_map(|moving| moving.seconds_left).max(),
         }
+    } else if !waits_for.is_empty() {
+        Step { text: format!("{name}: {}", status.cluster.ring_waits_for.join("; ")), ..Step::default() }
     } else if status.cluster.voters.iter().any(|voter| voter == id) {
         Step { text: format!("{name}: its vote is on its way to another node"), ..Step::default() }
     } else {
-        Step { text: format!("{name}: the others fetch what they own now"), ..Step::default() }
+        Step { text: format!("{name}: the others have not confirmed their copies yet"), ..Step::default() }
     };
     Ok(Some(step))
 }
@@ -171,7 +157,10 @@ mod tests {
         };
         let draining = r#""state": "DRAINING""#;
         assert!(text(draining, r#"{"voters": ["02"]}"#).contains("vote"));
-        assert!(text(draining, "{}").contains("fetch"));
+        assert!(text(draining, "{}").contains("not confirmed"));
+        let waiting =
+            r#"{"voters": ["02"], "ringWaitsFor": ["n1 verifies its copies (3 so far)", "n3 copies 2 blobs"]}"#;
+        assert_eq!(text(draining, waiting), "n2: n1 verifies its copies (3 so far); n3 copies 2 blobs");
         let moving = r#"{"rebalance": {"blobsLeft": 1, "bytesLeft": 1024}}"#;
         assert_eq!(text(draining, moving), "n2: 1 KiB in 1 blobs to move");
         let both =

@@ -50,7 +50,7 @@ pub(super) struct Taken {
     blobs_held: u64,
     /// Of images that were deleted meanwhile.
     blobs_gone: u64,
-    /// Wanted, and on no node that answers.
+    /// Wanted, and no node that answers has a good copy.
     blobs_missing: u64,
     missing_blobs: Vec<String>,
     older_removed: u64,
@@ -77,7 +77,7 @@ impl Told for Taken {
 
     fn trouble(&self) -> Option<String> {
         let missing = self.blobs_missing;
-        (missing > 0).then(|| format!("{missing} blobs are not in the backup: no node that answers has them"))
+        (missing > 0).then(|| format!("{missing} blobs are not in the backup: no node that answers has a good copy"))
     }
 }
 
@@ -85,6 +85,8 @@ impl Told for Taken {
 enum Fetched {
     Whole(u64),
     Absent,
+    /// It was there, and did not arrive whole.
+    Unreadable,
     Gone,
 }
 
@@ -181,7 +183,7 @@ async fn blobs(node: &Client, writing: &Writing, kept: &Kept, progress: &mut Pro
                 Fetched::Gone => taken.blobs_gone += 1,
                 // It comes from its upstream again.
                 Fetched::Absent if !record.is_promised() => {}
-                Fetched::Absent => {
+                Fetched::Absent | Fetched::Unreadable => {
                     taken.blobs_missing += 1;
                     if taken.missing_blobs.len() < NAMED_MOST {
                         taken.missing_blobs.push(digest.to_string());
@@ -225,6 +227,7 @@ async fn fetch(
         let answer = ask::<ReadBackupBlob>(node, &input).await?;
         match answer.status {
             BackupBlobStatus::Held => {}
+            BackupBlobStatus::Absent if answer.unreadable => return Ok(Fetched::Unreadable),
             BackupBlobStatus::Absent => return Ok(Fetched::Absent),
             BackupBlobStatus::Gone => return Ok(Fetched::Gone),
         }
@@ -238,9 +241,9 @@ async fn fetch(
             return Err(BackupError::Cut);
         }
     }
-    // The node holds pieces against their hashes. What is wrong all the same is as good as none.
+    // A node of an earlier release may send damaged bytes.
     if !sum.matches(digest) {
-        return Ok(Fetched::Absent);
+        return Ok(Fetched::Unreadable);
     }
     let len = file.len();
     file.finish(&writing.folder.blob(digest))?;

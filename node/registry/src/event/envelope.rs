@@ -41,6 +41,7 @@ pub enum Detail {
     Block(BlockDetail),
     Test(TestDetail),
     Replication(ReplicationDetail),
+    BlobIntegrity(BlobIntegrityDetail),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -110,6 +111,17 @@ pub struct ReplicationDetail {
     pub failure_code: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_reason: Option<&'static str>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct BlobIntegrityDetail {
+    pub action_type: &'static str,
+    pub blob_digest: String,
+    pub node_name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository_name: Option<String>,
+    pub images: Vec<String>,
 }
 
 impl Envelope {
@@ -225,6 +237,15 @@ fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
             failure_code: failure.map(ReplicationFailure::code),
             failure_reason: failure.map(ReplicationFailure::reason),
         }),
+        Happening::BlobIntegrity { state, digest, node, repository, images } => {
+            Detail::BlobIntegrity(BlobIntegrityDetail {
+                action_type: state.as_str(),
+                blob_digest: text(digest),
+                node_name: node.clone(),
+                repository_name: repository.as_ref().map(|name| text(name)),
+                images: images.clone(),
+            })
+        }
     }
 }
 
@@ -309,6 +330,13 @@ mod tests {
             region: "eu-west-1".into(),
             failure,
         };
+        let damaged = Happening::BlobIntegrity {
+            state: crate::event::CopyState::Damaged,
+            digest: digest(),
+            node: "n2".into(),
+            repository: Some("team/app".parse().unwrap()),
+            images: vec!["team/app:v1".into()],
+        };
         let all = [
             json(0, image(ImageAction::Push, false)),
             json(1, image(ImageAction::Delete, true)),
@@ -319,6 +347,7 @@ mod tests {
             json(6, block),
             json(7, replication(None)),
             json(8, replication(Some(ReplicationFailure::StorageFull))),
+            json(9, damaged),
         ];
         let text = all.concat();
         assert_eq!(include_str!("envelopes.json"), text, "what is written now:\n{text}");

@@ -7,7 +7,7 @@ use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::{Prefix, Refusal};
 use flotilla_runtime::ByteStream;
-use flotilla_storage::{Amount, Eviction, EvictionGoal, EvictionOutcome};
+use flotilla_storage::{Amount, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome};
 use flotilla_transfer::Holdings;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -20,6 +20,8 @@ use crate::{
 
 /// Of one call: whoever wants more calls again.
 const GO: Duration = Duration::from_secs(10);
+
+const VERIFY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Asks a node what it holds.
 pub struct AskHoldings;
@@ -173,6 +175,10 @@ impl Cluster {
         let among = rule.map(|rule| blobs_of(self.view.clone(), rule));
         let eviction = Eviction { goal: goal.unwrap_or(default), among, is_rehearsal, is_patient: false, within: GO };
         let evicted = self.blobs.evict(eviction).await.map_err(|error| ServiceError::Transfer(error.into()))?;
+        if evicted.end == EvictionEnd::OutOfTime && evicted.blobs() == 0 {
+            // Other nodes are verifying their copies, and the caller asks again at once.
+            tokio::time::sleep(VERIFY_PAUSE).await;
+        }
         if !is_rehearsal && evicted.blobs() > 0 {
             tracing::info!(blobs = evicted.blobs(), bytes = evicted.bytes(), "cached blobs were evicted on demand");
         }

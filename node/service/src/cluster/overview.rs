@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_registry::NodeState;
 
-use super::{Cluster, NodeView, Work, report::name_of};
+use super::{Cluster, NodeIntegrity, NodeView, Work, integrity, report::name_of};
 use crate::Permit;
 
 /// Renewal is due a month before the end; what is closer did not work.
@@ -32,6 +32,10 @@ pub struct Overview {
     pub work: Option<Work>,
     /// Those that are present, in the order of their names.
     pub nodes: Vec<NodeView>,
+    /// Of the same nodes.
+    pub integrity: Vec<NodeIntegrity>,
+    /// Why the newest ring is not settled, one sentence per node.
+    pub ring_waits_for: Vec<String>,
     /// A sentence each.
     pub warnings: Vec<String>,
 }
@@ -47,7 +51,7 @@ pub(super) struct Membership {
 impl Cluster {
     /// Asks the other nodes; at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
-        let nodes = self.list_nodes(permit, false).await;
+        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.ask_integrity(false));
         let view = self.view.load();
         let membership = self.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
@@ -62,7 +66,9 @@ impl Cluster {
             unsettled_epochs: unsettled,
             fills_in_flight: reports().map(|report| report.fills_in_flight).sum(),
             work: reports().filter_map(|report| report.work).reduce(Work::and),
-            warnings: self.warnings(&nodes, &membership),
+            warnings: [self.warnings(&nodes, &membership), integrity::warnings(&integrity)].concat(),
+            ring_waits_for: self.ring_waits_for(&integrity),
+            integrity,
             voters: membership.voters.into_iter().collect(),
             learners: membership.learners.into_iter().collect(),
             nodes,

@@ -14,7 +14,7 @@ use flotilla_registry::document::Recovery;
 use flotilla_state::{ClusterNode, Promotion, View};
 use tokio::time::sleep;
 
-use super::{Cluster, NodeView, nodes::look_up};
+use super::{Cluster, NodeIntegrity, NodeView, nodes::look_up};
 use crate::{Permit, ServiceError};
 
 /// Records that are read at once.
@@ -82,6 +82,8 @@ pub struct RegionStatus {
     pub bytes_behind: ByteLen,
     /// Since when the oldest image waits that is on its way there; `None`: none is.
     pub oldest_waiting: Option<Timestamp>,
+    /// Every copy on its answering nodes has been read or written since then; `None` if one has not finished a scrub.
+    pub verified_at: Option<Timestamp>,
     /// All that was acknowledged would be there.
     pub is_safe: bool,
 }
@@ -129,7 +131,7 @@ impl Cluster {
         let has_leader = !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_ok();
         // Before the others say how far they are: what they have applied by then is not behind.
         let view = self.view.load();
-        let nodes = self.list_nodes(permit, false).await;
+        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.ask_integrity(false));
         let survey = self.survey_promised(&view, &nodes).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
@@ -137,7 +139,7 @@ impl Cluster {
         let heard = health.iter().filter(|(_, peer)| peer.suspect && peer.sample.seen.epoch == view.meta.cluster_epoch);
         let furthest = heard.map(|(_, peer)| peer.sample.seen.index.0).max().unwrap_or_default();
         let names: BTreeSet<&str> = nodes.iter().map(|node| node.record.region.as_str()).collect();
-        let regions = names.into_iter().map(|name| self.region_status(name, &nodes, &view, &survey));
+        let regions = names.into_iter().map(|name| self.region_status(name, &nodes, &view, &survey, &integrity));
         let regions = regions.collect::<Result<Vec<_>, StoreError>>()?;
         Ok(RecoveryStatus {
             cluster_epoch: view.meta.cluster_epoch.0,
@@ -163,6 +165,7 @@ impl Cluster {
         nodes: &[NodeView],
         view: &View,
         survey: &Survey,
+        integrity: &[NodeIntegrity],
     ) -> Result<RegionStatus, StoreError> {
         let here: Vec<&NodeView> = nodes.iter().filter(|node| node.record.region == name).collect();
         let answering = here.iter().filter(|node| survey.answering.contains(&node.record.id));
@@ -176,7 +179,11 @@ impl Cluster {
         let oldest = view.tables().waiting_page(name, None, 1)?.pop();
         let has_this = here.iter().any(|node| node.record.id == self.node.node);
         let heard = here.iter().filter_map(|node| node.heard.as_ref()).map(|heard| heard.last_heard);
+        let is_here = |id: NodeId| survey.answering.contains(&id) && here.iter().any(|node| node.record.id == id);
+        let verified =
+            integrity.iter().filter(|node| is_here(node.id)).map(|node| node.report.as_ref().ok()?.verified_at);
         Ok(RegionStatus {
+            verified_at: verified.min().flatten(),
             name: name.to_owned(),
             dr: here.iter().any(|node| node.member.as_ref().is_some_and(|member| member.dr)),
             nodes: here.len() as u64,

@@ -158,7 +158,12 @@ impl Pull {
 
     /// What is linked was here. That it is not now is no absence unless its own upstream says so.
     async fn open_linked(&self, caller: &Caller, wanted: &Wanted) -> Result<Blob, Failure> {
-        match self.open(caller, wanted).await {
+        let mut opened = self.open(caller, wanted).await;
+        let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
+        if is_unavailable && Box::pin(self.wait_for_holder(&wanted.digest)).await? {
+            opened = Box::pin(self.open(caller, wanted)).await;
+        }
+        match opened {
             Err(Failure::Absent) if wanted.origin.is_none() => {
                 Err(Failure::Transfer(TransferError::Lost(wanted.digest)))
             }
@@ -304,7 +309,8 @@ impl Pull {
         digest: &Digest,
     ) -> Result<ByteLen, Failure> {
         if let Some(size) = self.link(&target.repository, digest)? {
-            return Ok(size);
+            let is_lost = target.origin.is_none() && self.is_unrecoverable(digest).await?;
+            return if is_lost { Err(Failure::Absent) } else { Ok(size) };
         }
         let Some(origin) = &target.origin else {
             self.barrier().await?;

@@ -183,7 +183,12 @@ impl Applier<'_, '_> {
         change: impl FnOnce(&mut BlobRecord),
     ) -> Result<(), StoreError> {
         let mut blob = self.tables().blob(digest)?.unwrap_or_else(BlobRecord::unknown);
+        let copies_due = |blob: &BlobRecord| (blob.is_promised(), blob.homes.len(), blob.links > 0);
+        let before = copies_due(&blob);
         change(&mut blob);
+        if blob.links > 0 && copies_due(&blob) != before {
+            self.overlay.note_blob(digest);
+        }
         let unheld_since = blob.unreferenced_since.unwrap_or(self.meta.time);
         // Wanted again: whoever removed its bytes meanwhile asks upstream for them.
         blob.condemned &= !blob.is_held();

@@ -62,6 +62,8 @@ impl Applier<'_, '_> {
             }
             add_copies(&mut blob.placement, copies);
         })?;
+        // A push that changes no record may bring back a blob of which all copies were lost.
+        self.overlay.note_blob(&digest);
         Ok(Outcome::Linked { incarnation })
     }
 

@@ -1,4 +1,4 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Manifest, Name};
@@ -65,14 +65,67 @@ impl Tables<'_> {
 
     /// Collects the blobs that the repository's images name. This reads every manifest of the repository.
     pub fn named_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
-        let (mut named, mut after) = (BTreeSet::new(), None);
+        let mut named = BTreeSet::new();
+        self.each_manifest(repository, |_, manifest| {
+            named.extend(manifest.blobs.iter().map(|blob| blob.digest));
+            Ok(())
+        })?;
+        Ok(named)
+    }
+
+    /// Finds up to `most` repositories of each blob, and in each of them up to `most` images that contain it, as `name:tag` or
+    /// `name@digest`. No index leads from a blob to its images, so this reads all links and all manifests of those
+    /// repositories.
+    pub fn images_with_blobs(
+        &self,
+        blobs: &BTreeSet<Digest>,
+        most: usize,
+    ) -> Result<BTreeMap<Digest, BTreeMap<Name, Vec<String>>>, StoreError> {
+        let mut found: BTreeMap<Digest, BTreeMap<Name, Vec<String>>> = BTreeMap::new();
+        let mut after = None;
+        loop {
+            let page = self.links_page(after.as_ref(), PAGE_ROWS)?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.clone());
+            for ((repository, digest), _) in page.into_iter().filter(|((_, digest), _)| blobs.contains(digest)) {
+                let repositories = found.entry(digest).or_default();
+                if repositories.len() < most {
+                    repositories.insert(repository, Vec::new());
+                }
+            }
+        }
+        let repositories: BTreeSet<Name> = found.values().flat_map(BTreeMap::keys).cloned().collect();
+        for repository in &repositories {
+            self.each_manifest(repository, |image, manifest| {
+                for blob in manifest.blobs.iter().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
+                    let names = found.get_mut(&blob).and_then(|repositories| repositories.get_mut(repository));
+                    if let Some(names) = names.filter(|names| names.len() < most) {
+                        names.push(match self.tags_of(repository, &image.digest)?.first() {
+                            Some(tag) => format!("{repository}:{tag}"),
+                            None => format!("{repository}@{}", image.digest),
+                        });
+                    }
+                }
+                Ok(())
+            })?;
+        }
+        Ok(found)
+    }
+
+    fn each_manifest(
+        &self,
+        repository: &Name,
+        mut visit: impl FnMut(&ImageRecord, Manifest) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let mut after = None;
         loop {
             let page = self.images(repository, after.as_ref(), PAGE_ROWS)?;
-            let Some(last) = page.last() else { return Ok(named) };
+            let Some(last) = page.last() else { return Ok(()) };
             after = Some(last.digest);
             for image in &page {
-                let blobs = self.parsed_manifest(image)?.into_iter().flat_map(|manifest| manifest.blobs);
-                named.extend(blobs.map(|blob| blob.digest));
+                if let Some(manifest) = self.parsed_manifest(image)? {
+                    visit(image, manifest)?;
+                }
             }
         }
     }

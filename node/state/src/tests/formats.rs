@@ -12,7 +12,7 @@ use flotilla_registry::{
     Glob, Member, NodeRecord, NodeState, Refusal, ReplicationFailure, Repository, RepositoryCreation, Settings,
     cache_rule::CacheRuleOptions,
     document::{CacheRulePrefetch, Document, DocumentId, PrefetchMode, Role},
-    event::{Event, Failure, Happening},
+    event::{CopyState, Event, Failure, Happening},
     image::{ImageRecord, Provenance},
     repository::{Encryption, EncryptionKind, Mutability, RepositorySettings},
 };
@@ -235,6 +235,15 @@ fn records_are_read_and_written_as_ever() {
     let prefetch = Document::from(CacheRulePrefetch { prefix: prefix("hub"), mode: PrefetchMode::All, pulled });
     fixtures.record("prefetch", &prefetch);
     assert_eq!(Op::PutDocument { expect_revision: 0, document: Box::new(prefetch) }.level(), 6);
+    let what = Happening::BlobIntegrity {
+        state: CopyState::Unrecoverable,
+        digest: blob(1),
+        node: "n2".into(),
+        repository: Some(name("a")),
+        images: vec!["a:v1".into()],
+    };
+    fixtures.record("event-integrity", &Event { at: START, what: what.clone() });
+    assert_eq!(Op::RecordEvents(vec![image_pushed(), what]).level(), 7);
     for op in cluster_ops().iter().chain(&[import_new_tag()]).chain(&document_ops()).chain(&push_ops()) {
         fixtures.operation(op);
     }

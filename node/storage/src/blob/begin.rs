@@ -71,6 +71,7 @@ impl Inner {
         // From here on the tenure settles the account, whatever happens.
         let prefix = resume::take_up(&*blob.file, &*tenure.journal, &tenure.paths, &digest, len, &content);
         let prefix = prefix.map_err(|error| tenure.spoil(error))?;
+        *blob.sums() = prefix.sums;
         tenure.wrote(prefix.bytes, prefix.bytes);
         self.space().report(&self.metrics);
         Ok(PartialWriter::new(tenure, prefix.hash, prefix.bytes, prefix.hashes))
@@ -106,6 +107,7 @@ impl Inner {
         if self.is_leaving(&digest) {
             return Err(StorageError::Busy { digest });
         }
+        self.check_file(&digest);
         match self.table().get(&digest) {
             Some(blob) if blob.is_sealed() => return Err(StorageError::Sealed { digest }),
             Some(blob) if blob.tenure.is_some() => return Err(StorageError::Busy { digest }),

@@ -20,6 +20,11 @@ impl BlobStore {
         (held.into_iter().map(|held| (held.digest, ByteLen(held.len))).collect(), next)
     }
 
+    /// Returns the length with which a sealed blob was counted; `None` if it is not here or not counted yet. Reads no disk.
+    pub fn counted_len(&self, digest: &Digest) -> Option<ByteLen> {
+        self.0.uses().held(digest).map(|held| ByteLen(held.len))
+    }
+
     /// How much of a blob is here: all of it, or what has come of one that grows. Reads no disk.
     pub fn arrived(&self, digest: &Digest) -> ByteLen {
         if let Some(held) = self.0.uses().held(digest) {
@@ -34,7 +39,11 @@ impl BlobStore {
     /// # Errors
     /// As [`BlobStore::look`].
     pub async fn is_sealed(&self, digest: &Digest) -> Result<bool, StorageError> {
-        if !self.0.is_leaving(digest) && self.0.uses().class(digest).is_some() {
+        let is_hidden = {
+            let table = self.0.table();
+            table.leaving.contains(digest) || table.bad.contains_key(digest)
+        };
+        if !is_hidden && self.0.uses().class(digest).is_some() {
             return Ok(true);
         }
         Ok(matches!(self.look(digest).await?, Found::Sealed(_)))

@@ -1,12 +1,13 @@
-//! What is done about bytes on the disk that are not what they were: a bad blob is set aside, a lost outboard made again.
+//! Handles damage on the disk: a damaged blob is quarantined, a missing one is forgotten, and both are reported for repair. A
+//! lost outboard is written again.
 
-use std::{io::ErrorKind, sync::Arc};
+use std::{io::ErrorKind, path::Path, sync::Arc};
 
 use flotilla_oci::Digest;
 use flotilla_runtime::{File, write_file};
 
 use super::{
-    StorageError,
+    BlobStore, StorageError,
     error::is_damage,
     layout::{self, Paths, io_error},
     live::Blob,
@@ -14,9 +15,30 @@ use super::{
     store::Inner,
 };
 
-/// Damaged blobs kept for an operator to look at. Later ones are deleted: their number says enough, and disks fail in
-/// crowds.
+/// Most damaged files that are kept for an operator to look at. A further one replaces one whose blob has been repaired, or
+/// else is deleted: a failing disk must not fill up with them.
 const QUARANTINE_BLOBS: u64 = 8;
+/// Most reports of damage that wait to be taken.
+const MAX_REPORTS: usize = 16_384;
+
+/// The blobs that were found damaged or missing since the last [`BlobStore::take_damaged`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct DamagedBlobs {
+    pub digests: Vec<Digest>,
+    /// The number of further ones, for which the list had no room.
+    pub unlisted: u64,
+}
+
+impl BlobStore {
+    pub fn take_damaged(&self) -> DamagedBlobs {
+        std::mem::take(&mut self.0.damaged())
+    }
+
+    /// Waits until damage has been found. Only one task may wait. Cancel safe.
+    pub async fn damage_found(&self) {
+        self.0.damage_found.notified().await;
+    }
+}
 
 impl Inner {
     /// The outboard of a sealed blob that lost it, from the bytes; `None`, and the blob set aside, when they do not
@@ -38,24 +60,72 @@ impl Inner {
             let _ = self.set_aside(digest, len, "outboard is damaged and bytes do not match the digest");
             return Ok(None);
         };
-        let header = pieces::header(len, Some(&pieces::root(&whole)));
-        let content = [header.as_slice(), whole.as_flattened()].concat();
-        match write_file(&*self.host.disk, &paths.pieces, &content) {
+        self.write_outboard(digest, &pieces::outboard(len, &whole));
+        Ok(Some(whole))
+    }
+
+    /// Under the stripe.
+    pub(super) fn write_outboard(&self, digest: &Digest, content: &[u8]) {
+        match write_file(&*self.host.disk, &self.layout.sealed(digest).pieces, content) {
             Ok(()) => tracing::info!(%digest, "outboard made again"),
             // The bytes are right, and a disk that takes no writes can still be read.
             Err(error) => tracing::warn!(%digest, %error, "outboard could not be made again"),
         }
-        Ok(Some(whole))
+    }
+
+    /// Compares the file of a blob that counts as sealed with what is known of it, without reading it. If the file is gone or
+    /// has another length, the blob is absent from now on. Under the stripe.
+    pub(super) fn check_file(&self, digest: &Digest) {
+        let open = self.table().get(digest).filter(|blob| blob.is_sealed()).cloned();
+        let held = self.uses().held(digest).map(|held| held.len);
+        let Some(len) = open.as_ref().map(|blob| blob.len).or(held) else { return };
+        let cause = match self.host.disk.stat(&self.layout.sealed(digest).data) {
+            Ok(stat) if stat.len_bytes != len => "the length of its file has changed",
+            Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",
+            _ => return,
+        };
+        // Readers of the open file go on until they meet a wrong byte.
+        self.table().remove(digest);
+        // A blob that stays is absent all the same.
+        let _ = self.set_aside(digest, len, cause);
+    }
+
+    fn report_damage(&self, digest: &Digest) {
+        let mut damaged = self.damaged();
+        if damaged.digests.len() < MAX_REPORTS {
+            damaged.digests.push(*digest);
+        } else {
+            damaged.unlisted += 1;
+        }
+        self.damage_found.notify_one();
+    }
+
+    /// Returns whether the quarantine has room for one more file, after deleting one whose blob has been repaired.
+    fn make_room_in_quarantine(&self) -> bool {
+        if self.space().quarantined < QUARANTINE_BLOBS {
+            return true;
+        }
+        let disk = &*self.host.disk;
+        let is_repaired = |path: &Path| layout::parse(path).is_some_and(|digest| self.uses().held(&digest).is_some());
+        let repaired =
+            disk.list(&self.layout.quarantine()).unwrap_or_default().into_iter().find(|path| is_repaired(path));
+        let Some(stat) = repaired.and_then(|path| disk.stat(&path).ok().filter(|_| disk.remove(&path).is_ok())) else {
+            return false;
+        };
+        let mut space = self.space();
+        space.quarantined = space.quarantined.saturating_sub(1);
+        space.quarantined_bytes = space.quarantined_bytes.saturating_sub(stat.len_bytes);
+        true
     }
 
     /// Sets a sealed blob aside after a bad piece. Once: later calls for the same blob change nothing.
-    pub(super) fn quarantine(&self, blob: &Arc<Blob>, cause: &std::io::Error) {
+    pub(super) fn quarantine(&self, blob: &Arc<Blob>, cause: &str) {
         let _stripe = self.stripe(&blob.digest);
         // Only what the table shows is what lies on the disk: another may have been sealed since.
         let current = self.table().remove_this(blob);
         if blob.fail(StorageError::Quarantined { digest: blob.digest }) && current {
             // A blob that stays is absent all the same.
-            let _ = self.set_aside(&blob.digest, blob.len, &cause.to_string());
+            let _ = self.set_aside(&blob.digest, blob.len, cause);
         }
     }
 
@@ -76,8 +146,8 @@ impl Inner {
         let disk = &*self.host.disk;
         let (from, to) = (self.layout.sealed(digest), self.layout.quarantined(digest));
         let earlier = disk.stat(&to).ok();
-        // Removed rather than kept, when enough are kept.
-        let keep = earlier.is_some() || self.space().quarantined < QUARANTINE_BLOBS;
+        let found = disk.stat(&from.data).ok();
+        let keep = found.is_some() && (earlier.is_some() || self.make_room_in_quarantine());
         let moved = if keep { disk.rename(&from.data, &to) } else { disk.remove(&from.data) };
         // Somebody else may have removed it.
         let gone = disk.stat(&from.data).is_err_and(|error| error.kind() == ErrorKind::NotFound);
@@ -87,13 +157,20 @@ impl Inner {
         {
             if self.table().bad.insert(*digest, len).is_none() {
                 tracing::error!(%digest, cause, %error, "damaged blob could not be quarantined");
+                self.report_damage(digest);
             }
             return Err(io_error("set aside", &from.data)(error));
         }
-        self.table().bad.remove(digest);
+        let was_reported = self.table().bad.remove(digest).is_some();
+        // The file may have been cut or extended since it was counted.
+        let counted_len = self.uses().held(digest).map_or(len, |held| held.len);
         self.uses().remove(digest);
-        self.metrics.quarantined.inc();
-        tracing::warn!(%digest, cause, "damaged blob quarantined");
+        if found.is_some() {
+            self.metrics.quarantined.inc();
+            tracing::warn!(%digest, cause, "damaged blob quarantined");
+        } else {
+            tracing::warn!(%digest, "the file of a blob is missing");
+        }
         let shard = self.layout.shard(digest);
         let tidied =
             layout::remove(disk, &from.pieces).and_then(|_| disk.sync_dir(&shard).map_err(io_error("sync", &shard)));
@@ -101,12 +178,16 @@ impl Inner {
             // Found damaged again after a loss of power.
             tracing::warn!(%digest, %error, "quarantine of a blob is not durable");
         }
-        self.count_gone(digest, len);
+        self.count_gone(digest, counted_len);
+        if !was_reported {
+            self.report_damage(digest);
+        }
         let mut space = self.space();
         if kept {
             let replaced_bytes = earlier.map_or(0, |earlier| earlier.len_bytes);
             space.quarantined += u64::from(earlier.is_none());
-            space.quarantined_bytes = space.quarantined_bytes.saturating_sub(replaced_bytes).saturating_add(len);
+            let bytes = found.map_or(len, |found| found.len_bytes);
+            space.quarantined_bytes = space.quarantined_bytes.saturating_sub(replaced_bytes).saturating_add(bytes);
         }
         space.report(&self.metrics);
         Ok(())

@@ -245,7 +245,7 @@ impl Inner {
             let leavers = self.leavers(left, behind.as_ref(), eviction.among.as_ref(), spares_protected);
             let Some((last, _)) = leavers.last() else {
                 evicted.end = match eviction.goal {
-                    _ if spares_protected => EvictionEnd::OutOfTime,
+                    _ if spares_protected || self.evictable.is_deciding() => EvictionEnd::OutOfTime,
                     EvictionGoal::Everything => EvictionEnd::Reached,
                     EvictionGoal::Percent(_) | EvictionGoal::Freed(_) => EvictionEnd::NothingLeft,
                 };

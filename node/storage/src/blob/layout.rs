@@ -52,7 +52,7 @@ fn name(digest: &Digest) -> String {
     format!("{algorithm}-{}", digest.hex())
 }
 
-fn parse(path: &Path) -> Option<Digest> {
+pub(super) fn parse(path: &Path) -> Option<Digest> {
     path.file_name()?.to_str()?.replacen('-', ":", 1).parse().ok()
 }
 

@@ -1,7 +1,7 @@
 //! A blob that is open in this process: growing under its one writer, or sealed; and the pins that readers hold on it.
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc, Mutex, MutexGuard, OnceLock, PoisonError,
     atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
 };
 
@@ -9,7 +9,7 @@ use flotilla_oci::Digest;
 use flotilla_runtime::File;
 use tokio::sync::watch;
 
-use super::{StorageError, pieces::Pieces, tail::Tail};
+use super::{StorageError, pieces::Hash, sums::BlockSums, tail::Tail};
 
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
@@ -30,8 +30,9 @@ pub(super) struct Blob {
     pub(super) phase: watch::Sender<Phase>,
     /// What its writer wrote last, while there is one.
     pub(super) tail: Tail,
-    /// Set before the phase becomes `Sealed`.
-    pub(super) pieces: OnceLock<Pieces>,
+    /// The hashes of its pieces; set before the phase becomes `Sealed`.
+    pub(super) pieces: OnceLock<Vec<Hash>>,
+    sums: Mutex<BlockSums>,
     /// Closed when nothing of the writer can touch the files any more.
     pub(super) tenure: Option<watch::Receiver<()>>,
     /// Changes only under the table's lock, or upwards from a pin.
@@ -47,7 +48,7 @@ impl Blob {
         Self::new(digest, len, file, Phase::Growing { readable: 0 }, OnceLock::new(), Some(tenure))
     }
 
-    pub(super) fn sealed(digest: Digest, len: u64, file: Arc<dyn File>, pieces: Pieces) -> Self {
+    pub(super) fn sealed(digest: Digest, len: u64, file: Arc<dyn File>, pieces: Vec<Hash>) -> Self {
         Self::new(digest, len, file, Phase::Sealed, OnceLock::from(pieces), None)
     }
 
@@ -56,12 +57,16 @@ impl Blob {
         len: u64,
         file: Arc<dyn File>,
         phase: Phase,
-        pieces: OnceLock<Pieces>,
+        pieces: OnceLock<Vec<Hash>>,
         tenure: Option<watch::Receiver<()>>,
     ) -> Self {
         let (pins, touched, used_s) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU32::new(0));
         let (phase, tail) = (watch::Sender::new(phase), Tail::default());
-        Self { digest, len, file, phase, tail, pieces, tenure, pins, touched, used_s }
+        Self { digest, len, file, phase, tail, pieces, sums: Mutex::default(), tenure, pins, touched, used_s }
+    }
+
+    pub(super) fn sums(&self) -> MutexGuard<'_, BlockSums> {
+        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn is_pinned(&self) -> bool {

@@ -102,6 +102,7 @@ impl DiskWork {
     fn write(&mut self, tenure: &Arc<Tenure>, part: &Part) -> Result<(), StorageError> {
         let (blob, bytes) = (&tenure.blob, part.bytes());
         blob.file.write_at(self.offset, bytes).map_err(io_error("write", &tenure.paths.data))?;
+        blob.sums().append(self.offset, bytes);
         if blob.is_pinned() {
             blob.tail.push(self.offset, bytes, &tenure.inner.buffers);
         }

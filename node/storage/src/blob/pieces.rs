@@ -3,10 +3,7 @@
 //! A piece is hashed as the BLAKE3 subtree that it is, so that the list merges to the BLAKE3 hash of the whole blob,
 //! its root. The file: `FLOTPCS`, format byte, length of the blob, root (zero until it is sealed), then the hashes.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering},
-};
+use std::sync::Arc;
 
 use blake3::{
     Hasher,
@@ -127,46 +124,15 @@ pub(super) fn parse_outboard(content: &[u8], len: u64) -> Option<Vec<Hash>> {
     (whole && content[..HEADER_BYTES] == header(len, Some(&root(&hashes)))).then_some(hashes)
 }
 
-/// The pieces of a sealed blob, and when each was last found right.
-pub(super) struct Pieces {
-    hashes: Vec<Hash>,
-    /// In seconds of the store's monotone time, from 1 on; 0 for never. 4 bytes per mebibyte of an open blob.
-    verified_s: Vec<AtomicU32>,
+/// Returns the content of the outboard of a sealed blob.
+pub(super) fn outboard(len: u64, hashes: &[Hash]) -> Vec<u8> {
+    [header(len, Some(&root(hashes))).as_slice(), hashes.as_flattened()].concat()
 }
 
-impl Pieces {
-    pub(super) fn new(hashes: Vec<Hash>, verified_s: u32) -> Self {
-        let verified_s = hashes.iter().map(|_| AtomicU32::new(verified_s)).collect();
-        Self { hashes, verified_s }
-    }
-
-    /// Whether the piece at `offset` must be hashed before it is sent.
-    pub(super) fn is_due(&self, offset: u64, now_s: u32, interval_s: u32) -> bool {
-        let verified = self.at(offset).and_then(|n| self.verified_s.get(n));
-        let verified_s = verified.map_or(0, |verified| verified.load(Ordering::Relaxed));
-        verified_s == 0 || now_s.saturating_sub(verified_s) >= interval_s
-    }
-
-    pub(super) fn verify(&self, offset: u64, len: u64, piece: &[u8], now_s: u32) -> bool {
-        let Some((n, hash)) = self.at(offset).and_then(|n| Some((n, self.hashes.get(n)?))) else { return false };
-        let right = PieceHasher::whole(offset, len, piece).as_ref() == Some(hash);
-        if right && let Some(verified) = self.verified_s.get(n) {
-            verified.store(now_s, Ordering::Relaxed);
-        }
-        right
-    }
-
-    pub(super) fn hashes(&self) -> &[Hash] {
-        &self.hashes
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.hashes.len()
-    }
-
-    fn at(&self, offset: u64) -> Option<usize> {
-        usize::try_from(offset / PIECE_BYTES).ok()
-    }
+/// Returns whether `piece` is the one at `offset` of a blob of `len` bytes whose pieces have `hashes`.
+pub(super) fn matches(hashes: &[Hash], offset: u64, len: u64, piece: &[u8]) -> bool {
+    let expected = usize::try_from(offset / PIECE_BYTES).ok().and_then(|number| hashes.get(number));
+    expected.is_some() && PieceHasher::whole(offset, len, piece).as_ref() == expected
 }
 
 /// Bytes on their way into a blob, and whether they were held against the hashes of its pieces: then nobody hashes them
@@ -231,6 +197,16 @@ impl PieceCheck {
         })
     }
 
+    /// As [`PieceCheck::new`], but from the start of the piece that holds the byte `at`, so that nothing passes unchecked.
+    pub fn around(len: ByteLen, at: u64, hashes: Vec<Hash>) -> Option<Self> {
+        Self::new(len, at - at % PIECE_BYTES, hashes)
+    }
+
+    /// Returns the position in the blob of the next byte that it expects.
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+
     /// BLAKE3 of the blob whose pieces these are.
     pub fn root(&self) -> Hash {
         root(&self.hashes)
@@ -288,7 +264,7 @@ mod tests {
             }
             assert_eq!(hashes.len() as u64, count(len as u64), "{len}");
             assert_eq!(root(&hashes), *blake3::hash(&bytes).as_bytes(), "{len}");
-            let outboard = [header(len as u64, Some(&root(&hashes))).as_slice(), hashes.as_flattened()].concat();
+            let outboard = outboard(len as u64, &hashes);
             assert_eq!(parse_outboard(&outboard, len as u64), Some(hashes.clone()));
             for damage in (0..outboard.len()).step_by(7) {
                 let mut damaged = outboard.clone();

@@ -10,11 +10,13 @@ use flotilla_runtime::BoxFuture;
 
 use super::{
     StorageError,
-    buffers::{Hold, Loan, Out, SMALL_BYTES},
+    buffers::{Buffer, Hold, Loan, Out, SMALL_BYTES},
+    layout::io_error,
     live::{Blob, Phase, Pin},
     pieces,
     resume::read_at,
     store::Inner,
+    sums::{Expected, PieceSums},
 };
 
 /// Chunk of a blob that grows: what arrives is passed on in smaller parts, and many fills at once stay in less memory.
@@ -22,7 +24,8 @@ const GROWING_CHUNK_BYTES: u64 = 256 << 10;
 /// Up to here a read of cached bytes is cheaper than a change of threads.
 const INLINE_BYTES: u64 = 64 << 10;
 
-/// Reads a blob, sealed or growing. Holds a pin: the blob is not removed while it lives.
+/// Reads a blob, sealed or growing, and verifies every byte that it reads from the disk. Holds a pin: the blob is not removed
+/// while it lives.
 ///
 /// One chunk is read ahead for somebody who takes what is handed out: who drops it before asking for more. Anybody else,
 /// and everybody while all readers together hold too much, gets small chunks and nothing ahead.
@@ -39,6 +42,9 @@ pub struct BlobReader {
     out: Out,
     /// A chunk was handed out.
     begun: bool,
+    /// The file of the growing blob is damaged. Once the blob is sealed, the same read sets it aside, and the hashes of its
+    /// pieces are known, with which the rest can be taken from another copy.
+    awaits_seal: bool,
 }
 
 enum Ahead {
@@ -56,7 +62,8 @@ enum Next {
 impl BlobReader {
     pub(super) fn new(inner: Arc<Inner>, pin: Pin) -> Self {
         let end = pin.blob().len;
-        Self { inner, pin, next: 0, asked: 0, end, ahead: None, growth: None, out: Out::default(), begun: false }
+        let out = Out::default();
+        Self { inner, pin, next: 0, asked: 0, end, ahead: None, growth: None, out, begun: false, awaits_seal: false }
     }
 
     pub fn digest(&self) -> &Digest {
@@ -77,10 +84,9 @@ impl BlobReader {
         self.next
     }
 
-    /// BLAKE3 of each piece of a sealed blob; `None` while it grows.
+    /// BLAKE3 of each piece of a blob that is sealed, or was until it turned out to be damaged; `None` while it grows.
     pub fn pieces(&self) -> Option<&[[u8; 32]]> {
-        let blob = self.blob();
-        blob.pieces.get().filter(|_| blob.is_sealed()).map(pieces::Pieces::hashes)
+        self.blob().pieces.get().map(Vec::as_slice)
     }
 
     /// BLAKE3 of the whole sealed blob; `None` while it grows.
@@ -105,7 +111,13 @@ impl BlobReader {
     /// What the blob's file has there, whatever became of the blob: to be held against the right bytes, and for nobody.
     pub fn unproven(&self, range: ByteRange) -> BoxFuture<'static, Result<Bytes, StorageError>> {
         let (inner, blob, out) = (self.inner.clone(), self.blob().clone(), Out::default());
-        let read = move || read_growing(&inner, &blob, range.start, range.end, out.hold(None));
+        let read = move || {
+            let len = range.len() as usize;
+            let mut buffer = inner.buffers.get(len);
+            let path = inner.layout.partial(&blob.digest).data;
+            read_exact(&blob, range.start, buffer.as_mut()).map_err(io_error("read", &path))?;
+            Ok(buffer.hand_out(0..len, out.hold(None)))
+        };
         Box::pin(self.inner.host.blocking.run(read))
     }
 
@@ -160,11 +172,15 @@ impl BlobReader {
                     self.read_ahead(cx);
                     return Poll::Ready(Some(Ok(bytes)));
                 }
+                Some(Ahead::Read(Err(StorageError::Quarantined { .. }))) if !self.awaits_seal => {
+                    self.awaits_seal = true;
+                    self.asked = self.next;
+                }
                 Some(Ahead::Read(Err(error))) => return self.fail(error),
                 None => match self.plan() {
                     Next::Read { upto, sealed } => {
                         let loan = if self.out.count() == 0 { self.lend(upto) } else { None };
-                        let upto = if loan.is_some() { upto } else { upto.min(self.asked + SMALL_BYTES) };
+                        let upto = if loan.is_some() { upto } else { upto.min(small_end(self.asked)) };
                         self.read(upto, sealed, loan, cx);
                     }
                     Next::Done => return Poll::Ready(None),
@@ -193,8 +209,8 @@ impl BlobReader {
         match &*self.blob().phase.borrow() {
             Phase::Failed(error) => Next::Fail(error.clone()),
             Phase::Sealed => Next::Read { upto: pieces::end_of(self.asked, self.end), sealed: true },
-            Phase::Growing { readable } if *readable > self.asked => {
-                let upto = self.end.min(*readable).min(self.asked + GROWING_CHUNK_BYTES);
+            Phase::Growing { readable } if *readable > self.asked && !self.awaits_seal => {
+                let upto = pieces::end_of(self.asked, self.end).min(*readable).min(self.asked + GROWING_CHUNK_BYTES);
                 Next::Read { upto, sealed: false }
             }
             Phase::Growing { .. } => Next::Wait,
@@ -202,7 +218,7 @@ impl BlobReader {
     }
 
     fn wait(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let (blob, asked) = (self.blob().clone(), self.asked);
+        let (blob, asked) = (self.blob().clone(), if self.awaits_seal { u64::MAX } else { self.asked });
         let growth = self.growth.get_or_insert_with(|| {
             Box::pin(async move {
                 let mut phase = blob.phase.subscribe();
@@ -267,55 +283,86 @@ impl BlobReader {
 }
 
 fn cut_short() -> std::io::Error {
-    std::io::ErrorKind::UnexpectedEof.into()
+    std::io::Error::new(std::io::ErrorKind::InvalidData, "the file is shorter than the blob")
+}
+
+fn wrong_bytes() -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::InvalidData, "a piece does not match its checksum")
 }
 
 fn read_exact(blob: &Blob, from: u64, into: &mut [u8]) -> std::io::Result<()> {
     if read_at(&*blob.file, from, into)? < into.len() { Err(cut_short()) } else { Ok(()) }
 }
 
-/// Short, verified and in the page cache: on the spot. Gives back `hold` otherwise.
+/// Ends a small chunk at the end of a checksum's block, so that the next chunk does not read that block again.
+fn small_end(from: u64) -> u64 {
+    (from / SMALL_BYTES + 1) * SMALL_BYTES
+}
+
+/// Returns the checksums for a read of a sealed blob; `None` if its piece has to be hashed with BLAKE3.
+fn expected(inner: &Inner, blob: &Blob, from: u64, upto: u64) -> Option<Expected> {
+    let hashed_since_s = inner.now_s().saturating_sub(inner.verify_interval_s()).saturating_add(1);
+    blob.sums().expected(from, upto, hashed_since_s)
+}
+
+/// Cuts `from..upto` out of a buffer that begins at byte `start` of the blob.
+fn hand_out(buffer: Buffer, start: u64, from: u64, upto: u64, hold: Hold) -> Bytes {
+    buffer.hand_out((from - start) as usize..(upto - start) as usize, hold)
+}
+
+/// Reads on the spot what is short, in the page cache, and matches its checksums. Gives back `hold` otherwise.
 fn read_inline(inner: &Inner, blob: &Blob, from: u64, upto: u64, hold: Hold) -> Result<Bytes, Hold> {
-    let due = blob.pieces.get().is_none_or(|pieces| pieces.is_due(from, inner.now_s(), inner.verify_interval_s()));
-    if due || upto - from > INLINE_BYTES {
-        return Err(hold);
-    }
-    let len = (upto - from) as usize;
-    let mut buffer = inner.buffers.get(len);
-    match blob.file.read_cached(from, buffer.as_mut()) {
-        Ok(Some(read)) if read == len => Ok(buffer.hand_out(0..len, hold)),
+    let expected = (upto - from <= INLINE_BYTES).then(|| expected(inner, blob, from, upto));
+    let Some(expected) = expected.flatten() else { return Err(hold) };
+    let mut buffer = inner.buffers.get(expected.len());
+    match blob.file.read_cached(expected.start, buffer.as_mut()) {
+        Ok(Some(read)) if read == expected.len() && expected.matches(buffer.as_ref()) => {
+            Ok(hand_out(buffer, expected.start, from, upto, hold))
+        }
         _ => Err(hold),
     }
 }
 
+fn read_blocks(inner: &Inner, blob: &Blob, expected: &Expected) -> std::io::Result<Buffer> {
+    let mut buffer = inner.buffers.get(expected.len());
+    read_exact(blob, expected.start, buffer.as_mut())?;
+    if expected.matches(buffer.as_ref()) { Ok(buffer) } else { Err(wrong_bytes()) }
+}
+
+/// Reads the piece at `start`, checks its BLAKE3 hash, and keeps its checksums for the reads that follow.
+fn read_piece(inner: &Inner, blob: &Blob, start: u64) -> std::io::Result<Buffer> {
+    let mut buffer = inner.buffers.get((pieces::end_of(start, blob.len) - start) as usize);
+    read_exact(blob, start, buffer.as_mut())?;
+    if !blob.pieces.get().is_some_and(|hashes| pieces::matches(hashes, start, blob.len, buffer.as_ref())) {
+        return Err(wrong_bytes());
+    }
+    let sums = PieceSums::of(buffer.as_ref(), inner.now_s());
+    blob.sums().set(start, sums);
+    Ok(buffer)
+}
+
+/// `from..upto` lies within one piece.
 fn read_growing(inner: &Inner, blob: &Blob, from: u64, upto: u64, hold: Hold) -> Result<Bytes, StorageError> {
-    let len = (upto - from) as usize;
-    let mut buffer = inner.buffers.get(len);
-    read_exact(blob, from, buffer.as_mut()).map_err(|source| StorageError::Io {
-        operation: "read",
-        path: inner.layout.partial(&blob.digest).data,
-        source: Arc::new(source),
-    })?;
-    Ok(buffer.hand_out(0..len, hold))
+    let damaged = StorageError::Quarantined { digest: blob.digest };
+    let Some(expected) = blob.sums().expected(from, upto, 0) else { return Err(damaged) };
+    match read_blocks(inner, blob, &expected) {
+        Ok(buffer) => Ok(hand_out(buffer, expected.start, from, upto, hold)),
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(damaged),
+        Err(error) => Err(io_error("read", &inner.layout.partial(&blob.digest).data)(error)),
+    }
 }
 
 /// `from..upto` lies within one piece.
 fn read_sealed(inner: &Arc<Inner>, blob: &Arc<Blob>, from: u64, upto: u64, hold: Hold) -> Result<Bytes, StorageError> {
-    let now_s = inner.now_s();
-    let pieces = blob.pieces.get();
-    let due = pieces.is_none_or(|pieces| pieces.is_due(from, now_s, inner.verify_interval_s()));
-    // What is due is hashed as the piece that it belongs to.
-    let start = if due { from - from % pieces::PIECE_BYTES } else { from };
-    let end = if due { pieces::end_of(start, blob.len) } else { upto };
-    let mut buffer = inner.buffers.get((end - start) as usize);
-    let read = read_exact(blob, start, buffer.as_mut()).and_then(|()| {
-        let right = !due || pieces.is_some_and(|pieces| pieces.verify(start, blob.len, buffer.as_ref(), now_s));
-        if right { Ok(()) } else { Err(std::io::ErrorKind::InvalidData.into()) }
-    });
+    let piece_start = from - from % pieces::PIECE_BYTES;
+    let (start, read) = match expected(inner, blob, from, upto) {
+        Some(expected) => (expected.start, read_blocks(inner, blob, &expected)),
+        None => (piece_start, read_piece(inner, blob, piece_start)),
+    };
     // A piece that cannot be read is as bad as one with wrong bytes.
-    read.map_err(|cause| {
-        inner.quarantine(blob, &cause);
+    let buffer = read.map_err(|cause| {
+        inner.quarantine(blob, &cause.to_string());
         blob.failure().unwrap_or(StorageError::Quarantined { digest: blob.digest })
     })?;
-    Ok(buffer.hand_out((from - start) as usize..(upto - start) as usize, hold))
+    Ok(hand_out(buffer, start, from, upto, hold))
 }

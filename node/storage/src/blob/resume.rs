@@ -9,6 +9,7 @@ use super::{
     layout::{Paths, io_error},
     partial::HashWork,
     pieces::{self, HASH_BYTES, HEADER_BYTES, Hash, PIECE_BYTES, PieceHasher},
+    sums::BlockSums,
 };
 
 /// A prefix whose pieces match the journal, with the digest's hash over it.
@@ -16,6 +17,7 @@ pub(super) struct Prefix {
     pub(super) bytes: u64,
     pub(super) hashes: Vec<Hash>,
     pub(super) hash: HashWork,
+    pub(super) sums: BlockSums,
 }
 
 /// Longest outboard or journal that is read: that of a blob of 16 TiB.
@@ -43,7 +45,8 @@ pub(super) fn hash_prefix(
     len: u64,
     expected: Option<&[Hash]>,
 ) -> std::io::Result<Prefix> {
-    let mut prefix = Prefix { bytes: 0, hashes: Vec::new(), hash: HashWork::new(digest.algorithm()) };
+    let hash = HashWork::new(digest.algorithm());
+    let mut prefix = Prefix { bytes: 0, hashes: Vec::new(), hash, sums: BlockSums::default() };
     let mut buffer = vec![0; PIECE_BYTES.min(len) as usize];
     while prefix.bytes < len {
         let piece = &mut buffer[..(pieces::end_of(prefix.bytes, len) - prefix.bytes) as usize];
@@ -56,6 +59,7 @@ pub(super) fn hash_prefix(
         }
         prefix.hash.0.update(piece);
         prefix.hashes.push(hash);
+        prefix.sums.append(prefix.bytes, piece);
         prefix.bytes += piece.len() as u64;
     }
     Ok(prefix)

@@ -42,6 +42,12 @@ pub trait Evictable: Send + Sync + 'static {
     fn spare(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
     }
+
+    /// Returns whether blobs that were refused are being checked, and may become evictable shortly. The implementer calls
+    /// [`BlobStore::reconsider_kept`] when they do.
+    fn is_deciding(&self) -> bool {
+        false
+    }
 }
 
 /// Nothing here is the only copy.
@@ -79,6 +85,11 @@ struct Search {
 }
 
 impl BlobStore {
+    /// Makes the next eviction ask again about the blobs that were not evictable when it last asked.
+    pub fn reconsider_kept(&self) {
+        self.0.uses().look_at_kept_again();
+    }
+
     /// Removes what writers left unfinished and nobody has gone on with since `before`; how many.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use super::{
     layout::{self, Paths, io_error},
     live::{Phase, Pin},
     partial::Tenure,
-    pieces::{self, Hash, Pieces},
+    pieces::{self, Hash},
     store::Inner,
 };
 
@@ -45,9 +45,8 @@ impl Tenure {
             Ok(()) => {}
             Err(error) => return Err(self.spoil(error)),
         }
-        let now_s = self.inner.now_s();
-        // Its pieces were hashed on their way to the disk, which counts as their first verification.
-        let _ = self.blob.pieces.set(Pieces::new(hashes, now_s));
+        self.blob.sums().mark_hashed(self.inner.now_s());
+        let _ = self.blob.pieces.set(hashes);
         self.account().settled = true;
         self.inner.note_sealed(&self.blob, self.comes_back);
         self.blob.phase.send_replace(Phase::Sealed);

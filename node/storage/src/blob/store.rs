@@ -35,18 +35,21 @@ use std::{
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use super::{
     BlobReader, PartialWriter, StorageError,
     buffers::Buffers,
+    damage::DamagedBlobs,
     error::is_damage,
     eviction::Watermarks,
     layout::{self, Layout, io_error},
     live::{Blob, Phase, Pin},
     marks::Marks,
-    pieces::{self, Pieces},
-    resume,
+    pieces, resume,
     room::{Evictable, Evicted},
     space::Space,
     table::Table,
@@ -74,7 +77,7 @@ pub struct BlobConfig {
     pub max_bytes: ByteLen,
     /// Free space of the file system that is left to others.
     pub reserve: ByteLen,
-    /// How long a verified piece is trusted without being hashed again.
+    /// How long reads of a piece are verified by checksums alone, before its BLAKE3 hash is checked again.
     pub verify_interval: Duration,
     /// Uses of a blob within this time are one.
     pub reuse_after: Duration,
@@ -124,6 +127,8 @@ pub(super) struct Inner {
     making_room: Mutex<()>,
     looked_at_kept: Mutex<Instant>,
     evicted: Mutex<Evicted>,
+    damaged: Mutex<DamagedBlobs>,
+    pub(super) damage_found: Notify,
     warned: Mutex<Option<Instant>>,
     started: Instant,
     /// The same moment, for what the disk dates.
@@ -243,6 +248,8 @@ impl Inner {
             making_room: Mutex::default(),
             looked_at_kept: Mutex::new(Instant::now()),
             evicted: Mutex::default(),
+            damaged: Mutex::default(),
+            damage_found: Notify::new(),
             warned: Mutex::default(),
             started: Instant::now(),
             started_at,
@@ -281,6 +288,10 @@ impl Inner {
 
     pub(super) fn evicted(&self) -> MutexGuard<'_, Evicted> {
         lock(&self.evicted)
+    }
+
+    pub(super) fn damaged(&self) -> MutexGuard<'_, DamagedBlobs> {
+        lock(&self.damaged)
     }
 
     pub(super) fn stripe(&self, digest: &Digest) -> MutexGuard<'_, ()> {
@@ -353,7 +364,10 @@ impl Inner {
         }
         let (file, len) = match disk.open(&paths.data).and_then(|file| Ok((file.clone(), file.len()?))) {
             Ok(opened) => opened,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Found::Absent),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                self.check_file(digest);
+                return Ok(Found::Absent);
+            }
             Err(error) if is_damage(&error) => {
                 let len_bytes = disk.stat(&paths.data).map_or(0, |stat| stat.len_bytes);
                 // A blob that stays is absent all the same.
@@ -370,7 +384,7 @@ impl Inner {
                 None => return Ok(Found::Absent),
             },
         };
-        let blob = Arc::new(Blob::sealed(*digest, len, file, Pieces::new(hashes, 0)));
+        let blob = Arc::new(Blob::sealed(*digest, len, file, hashes));
         // Pinned before it is shown: the table may close what nobody reads.
         let found = self.found(&blob).unwrap_or(Found::Absent);
         self.table().insert(blob);
@@ -427,6 +441,7 @@ impl Inner {
     pub(super) fn unlink(&self, digest: &Digest) -> Result<Option<u64>, StorageError> {
         let disk = &*self.host.disk;
         let paths = self.layout.sealed(digest);
+        self.check_file(digest);
         let Ok(stat) = disk.stat(&paths.data) else { return Ok(None) };
         layout::remove(disk, &paths.data)?;
         self.table().bad.remove(digest);

@@ -7,12 +7,12 @@ use std::{
 
 use flotilla_oci::Digest;
 
-use super::{live::Blob, pieces::Pieces};
+use super::live::Blob;
 
 /// Open files kept without a reader: a quarter of the usual limit of 1,024 descriptors.
 const IDLE_BLOBS: usize = 256;
-/// Pieces of which idle blobs may keep hashes: 9 MiB for 256 GiB of hot blobs.
-const IDLE_PIECES: usize = 256 << 10;
+/// Pieces of which idle blobs may keep hashes and checksums: 25 MiB for 128 GiB of hot blobs.
+const IDLE_PIECES: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct Table {
@@ -65,7 +65,7 @@ impl Table {
 
     /// Closes the blobs that were not asked for longest, when too many are open without a reader.
     pub(super) fn trim(&mut self) {
-        let weigh = |blob: &Arc<Blob>| blob.pieces.get().map_or(0, Pieces::len);
+        let weigh = |blob: &Arc<Blob>| blob.pieces.get().map_or(0, Vec::len);
         let is_idle = |blob: &&Arc<Blob>| blob.is_sealed() && !blob.is_pinned();
         let (mut count, mut pieces) = (0, 0);
         for blob in self.live.values().filter(is_idle) {
@@ -102,7 +102,7 @@ mod tests {
             hash[..8].copy_from_slice(&n.to_le_bytes());
             Digest::Sha256(hash)
         };
-        let blob = |n| Arc::new(Blob::sealed(digest(n), 1, file.clone(), Pieces::new(vec![[0; 32]], 0)));
+        let blob = |n| Arc::new(Blob::sealed(digest(n), 1, file.clone(), vec![[0; 32]]));
         let mut table = Table::default();
         let pinned = blob(0);
         let pin = Pin::new(&pinned);
@@ -119,7 +119,7 @@ mod tests {
         drop(pin);
         table.trim();
         assert!(table.get(&digest(0)).is_none());
-        let large = Pieces::new(vec![[0; 32]; IDLE_PIECES + 1], 0);
+        let large = vec![[0; 32]; IDLE_PIECES + 1];
         table.insert(Arc::new(Blob::sealed(digest(9_999), 1, file.clone(), large)));
         assert!(table.get(&digest(9_999)).is_none(), "a blob of many pieces is not kept without a reader");
     }

@@ -13,7 +13,7 @@ use std::{
 use flotilla_base::store::StoreError;
 use sled::{Batch, Db};
 
-use super::{io_error, open_db, sled_error};
+use super::{io_error, open_db, side_files, sled_error};
 
 /// When a rewrite pays (measured: 475 MiB on disk for 30 MiB alive, rewritten in 0.7 s).
 #[derive(Clone, Copy)]
@@ -117,5 +117,6 @@ fn copy(from: &Db, dir: &Path) -> Result<(), StoreError> {
         let path = entry.map_err(io_error("sync the copy of the store"))?.path();
         fs::File::open(path).and_then(|file| file.sync_all()).map_err(io_error("sync the copy of the store"))?;
     }
+    side_files::sync(dir).map_err(io_error("sync the copy of the store"))?;
     sync_dir(dir)
 }

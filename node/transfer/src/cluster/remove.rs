@@ -3,7 +3,7 @@
 //!
 //! Invariant: nothing goes that the cluster counts on here: what a repository refers to, unless it was promised and is kept
 //! elsewhere; what this node owns, or a record names as a copy; promised content while this node is joining, or of which
-//! not every owner has answered, since it is hidden here, that it has its own. A copy of what other regions keep is no surplus:
+//! not every owner has verified its own, and answered since it was hidden here that it still has it. A copy of what other regions keep is no surplus:
 //! it stays like a cached one, until room is needed.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -117,8 +117,15 @@ impl Transfer {
     /// Removes what may go of at most [`REMOVALS_MOST`] blobs; the answers are in their order, one for each that was
     /// looked at. Cancel safe: what was not removed yet stays.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn Barrier) -> Vec<Removal> {
+        let digests = &digests[..digests.len().min(REMOVALS_MOST)];
+        // Before the blobs are hidden: a keeper that finds its copy damaged may need this one to repair it.
+        let verified = self.verified_by_keepers(digests).await;
         let mut hidden: Vec<Result<Leaving, Removal>> = Vec::new();
-        for digest in digests.iter().take(REMOVALS_MOST) {
+        for digest in digests {
+            if verified.get(digest).is_some_and(Option::is_none) {
+                hidden.push(Err(Removal::Unsure));
+                continue;
+            }
             hidden.push(match self.core.blobs.leave(digest).await {
                 Ok(Some(leaving)) => Ok(leaving),
                 Ok(None) => Err(Removal::Absent),
@@ -138,14 +145,34 @@ impl Transfer {
             removals.push(match judged {
                 Ok((leaving, Verdict::Goes)) => remove(leaving).await,
                 Ok((leaving, Verdict::GoesIfHeld(owners))) => {
-                    let holders = held.get(leaving.digest());
-                    let is_held = |owner: &NodeId| holders.is_some_and(|holders| holders.contains(owner));
+                    let lists = [held.get(leaving.digest()), verified.get(leaving.digest()).and_then(Option::as_ref)];
+                    let is_held =
+                        |owner: &NodeId| lists.iter().all(|nodes| nodes.is_some_and(|nodes| nodes.contains(owner)));
                     if owners.iter().all(is_held) { remove(leaving).await } else { Removal::Unsure }
                 }
                 Ok((_, Verdict::Stays(why))) | Err(why) => why,
             });
         }
         removals
+    }
+
+    /// Has the keepers of each moved blob verify their copies. Returns them, or `None` if one of them has no intact copy.
+    async fn verified_by_keepers(&self, digests: &[Digest]) -> BTreeMap<Digest, Option<Vec<NodeId>>> {
+        let cluster = &self.core.cluster;
+        let mut verified = BTreeMap::new();
+        for digest in digests {
+            let surplus = {
+                let view = cluster.view.load();
+                let record = view.tables().blob(digest).ok().flatten();
+                Place::of(&view, cluster.node, digest).surplus(record.as_ref())
+            };
+            if surplus == Some(Surplus::Moved) && self.holds(digest).await.unwrap_or(false) {
+                let keepers = self.other_keepers(digest);
+                let are_intact = self.verify_on(&keepers, digest).await.len() == keepers.len();
+                verified.insert(*digest, are_intact.then_some(keepers));
+            }
+        }
+        verified
     }
 
     fn judge(&self, leaving: Leaving, governed: bool, grace: Duration) -> Result<(Leaving, Verdict), Removal> {

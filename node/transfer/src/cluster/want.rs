@@ -108,6 +108,11 @@ impl Cluster {
 }
 
 impl PeerBody {
+    /// Checks the pieces against the asker's own hashes instead of those that the other node sent.
+    pub(crate) fn checked_by(self, check: PieceCheck) -> Self {
+        Self { check: Some(check), ..self }
+    }
+
     /// # Errors
     /// When the node is lost.
     async fn next(&mut self) -> Result<Frame, Option<FrameError>> {

@@ -251,7 +251,11 @@ async fn no_wrong_piece_reaches_a_client_whose_copy_is_known_by_its_root() {
     let first = fleet.node(order[0]);
     assert_eq!(pulled(&first.transfer, &wanted).await, bytes);
     assert!(fleet.comes_to_keep(order[1], &wanted.digest).await);
-    let root = first.transfer.held(&wanted.digest).await.unwrap().unwrap().root().unwrap();
+    let Ok(flotilla_storage::Found::Sealed(held)) = first.blobs.look(&wanted.digest).await else {
+        panic!("it is here")
+    };
+    let root = held.root().unwrap();
+    drop(held);
     fleet.record_root(wanted.digest, root);
     let path = data_of(std::path::Path::new("/blobs"), &wanted.digest.hex());
     for (holder, at) in [(order[0], 1_500_000), (order[1], 2_500_000)] {

@@ -63,9 +63,10 @@ impl Handle for ReadBackupBlob {
         Ok(match call.services().backups.read_blob(call.permit, &digest, input.first_byte).await? {
             BackupBlob::Held { len, part } => {
                 let status = BackupBlobStatus::Held;
-                ReadBackupBlobOutput { status, size_in_bytes: len.0, part: BackupPart(part) }
+                ReadBackupBlobOutput { status, unreadable: false, size_in_bytes: len.0, part: BackupPart(part) }
             }
             BackupBlob::Absent => without(BackupBlobStatus::Absent),
+            BackupBlob::Unreadable => ReadBackupBlobOutput { unreadable: true, ..without(BackupBlobStatus::Absent) },
             BackupBlob::Gone => without(BackupBlobStatus::Gone),
         })
     }

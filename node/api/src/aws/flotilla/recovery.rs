@@ -122,6 +122,7 @@ fn region_shape(region: RegionStatus) -> RegionRecovery {
         bytes_behind: region.bytes_behind.0,
         oldest_at: region.oldest_waiting.map(Timestamp::seconds),
         last_heard_at: region.last_heard.map(Timestamp::seconds),
+        verified_at: region.verified_at.map(Timestamp::seconds),
         safe: region.is_safe,
     }
 }

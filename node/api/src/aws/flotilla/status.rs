@@ -15,6 +15,7 @@ use flotilla_upstream::Reachability;
 use super::{
     super::{Call, Failure, Handle},
     nodes::node_shape,
+    scrub::integrity_shape,
 };
 
 impl Handle for GetStatus {
@@ -92,12 +93,14 @@ impl Handle for GetStatus {
                 level: overview.level.into(),
                 ring_epoch: overview.ring_epoch,
                 unsettled_epochs: overview.unsettled_epochs,
+                ring_waits_for: overview.ring_waits_for,
                 fills_in_flight: overview.fills_in_flight,
                 under_replicated_blobs: overview.work.map(|work| work.repair.blobs_left),
                 repair: overview.work.map(|work| move_shape(work.repair)),
                 rebalance: overview.work.map(|work| move_shape(work.rebalance)),
             },
             nodes: overview.nodes.into_iter().map(node_shape).collect(),
+            integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
             warnings: overview.warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),

@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use super::{
     super::{
-        StorageError,
+        BlobStore, StorageError,
         layout::{self, Paths, io_error},
         live::Blob,
-        pieces::{self, Hash, Pieces},
+        pieces::{self, Hash},
         resume,
         store::Inner,
     },
@@ -47,9 +47,11 @@ pub(super) async fn seal(
     let data = inner.upload_path(id);
     let from = Paths { pieces: data.with_extension("pieces"), data };
     let mut sealing = Sealing { inner: inner.clone(), from, work, digest, hashes: Vec::new(), room };
-    let until = Instant::now() + WAIT_MOST;
     let blocking = inner.host.blocking;
     sealing = blocking.run(move || sealing.check().map(|()| sealing)).await?;
+    // The upload is dropped in favour of a copy that is here already, so a damaged copy has to be found and set aside first.
+    BlobStore(inner.clone()).verify(&digest).await?;
+    let until = Instant::now() + WAIT_MOST;
     loop {
         let outcome;
         (outcome, sealing) = blocking.run(move || (sealing.place(), sealing)).await;
@@ -84,8 +86,7 @@ impl Sealing {
         }
         let disk = &*inner.host.disk;
         let outboard = disk.create(&self.from.pieces).map_err(io_error("create", &self.from.pieces))?;
-        let header = pieces::header(len, Some(&pieces::root(&self.hashes)));
-        let content = [header.as_slice(), self.hashes.as_flattened()].concat();
+        let content = pieces::outboard(len, &self.hashes);
         let written = outboard.write_at(0, &content).and_then(|()| outboard.sync());
         written.map_err(io_error("write", &self.from.pieces))?;
         self.work.disk.sync()?;
@@ -105,8 +106,10 @@ impl Sealing {
         inner.place(&self.from, digest)?;
         // The time of its last byte may be long ago, and what is young is not collected.
         let _ = disk.set_modified(&inner.layout.sealed(digest).data, inner.host.clock.now());
-        let pieces = Pieces::new(self.hashes.clone(), inner.now_s());
-        let blob = Arc::new(Blob::sealed(*digest, len, self.work.disk.file.clone(), pieces));
+        let blob = Arc::new(Blob::sealed(*digest, len, self.work.disk.file.clone(), self.hashes.clone()));
+        let mut sums = self.work.disk.sums.clone();
+        sums.mark_hashed(inner.now_s());
+        *blob.sums() = sums;
         inner.table().insert(blob.clone());
         inner.settle_upload(&self.room);
         inner.count_sealed(digest, len);

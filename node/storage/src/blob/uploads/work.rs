@@ -18,6 +18,7 @@ use super::super::{
     partial::HashWork,
     pieces::{Hash, PIECE_BYTES, Part},
     resume::read_at,
+    sums::BlockSums,
 };
 
 /// What has come of an upload: whoever goes on with it begins here.
@@ -38,6 +39,7 @@ pub(super) struct DiskWork {
     /// Up to where an early sync was begun.
     synced: u64,
     hashes: Vec<Hash>,
+    pub(super) sums: BlockSums,
     /// Of the piece that is last by now. How it ends depends on whether it is the only one.
     piece: Hasher,
     piece_bytes: u64,
@@ -118,6 +120,7 @@ impl UploadWork {
             offset: 0,
             synced: 0,
             hashes: Vec::new(),
+            sums: BlockSums::default(),
             piece: Hasher::new(),
             piece_bytes: 0,
         };
@@ -164,6 +167,7 @@ impl DiskWork {
     }
 
     fn hash(&mut self, mut bytes: &[u8]) {
+        self.sums.append(self.offset, bytes);
         while !bytes.is_empty() {
             if self.piece_bytes == PIECE_BYTES {
                 // More comes, so it is not the only one.

@@ -1,0 +1,50 @@
+//! Finds out, after a start, when this node has applied everything that the cluster agreed on while it was away.
+
+use std::time::Duration;
+
+use flotilla_runtime::{Published, Publisher};
+use tokio::sync::watch;
+
+use crate::{Consensus, way::Way};
+
+/// Between two looks at whether the node is isolated.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// Publishes `true` once, when the node has caught up with a leader.
+pub(crate) async fn run(way: Way, caught_up: Publisher<bool>, mut stopping: watch::Receiver<bool>) {
+    let catch_up = async {
+        let index = way.read_index().await;
+        way.view.clone().wait_until(|view| view.applied >= index).await
+    };
+    tokio::select! {
+        _ = stopping.wait_for(|stopping| *stopping) => {}
+        Some(_) = catch_up => caught_up.publish(true),
+    }
+}
+
+impl Consensus {
+    /// Becomes `true` when this node has caught up with a leader for the first time since it started.
+    pub fn caught_up(&self) -> Published<bool> {
+        self.caught_up.clone()
+    }
+
+    /// Returns whether the node has caught up since its start, or has found that there is no leader to catch up with. It stays
+    /// `true` from then on: if nodes became unready when a leader returns, a load balancer would drop all of them at once.
+    pub fn is_ready(&self) -> bool {
+        if !*self.caught_up.load() && self.is_isolated() {
+            let _ = self.was_isolated.set(());
+        }
+        *self.caught_up.load() || self.was_isolated.get().is_some()
+    }
+
+    /// Waits until [`Consensus::is_ready`]. Cancel safe.
+    pub async fn until_ready(&self) {
+        let mut caught_up = self.caught_up();
+        while !self.is_ready() {
+            tokio::select! {
+                Some(_) = caught_up.wait_until(|caught_up| *caught_up) => {}
+                () = tokio::time::sleep(CHECK_EVERY) => {}
+            }
+        }
+    }
+}

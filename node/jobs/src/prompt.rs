@@ -1,0 +1,183 @@
+//! Repairs single blobs as soon as there is a reason: a blob was pushed, or this node's copy was found damaged. The repair round
+//! (`run`) walks all records, and catches whatever is missed here.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_base::causes;
+use flotilla_oci::Digest;
+use flotilla_registry::event::CopyState;
+use flotilla_state::Placement;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+
+use crate::{
+    Replicas,
+    plan::{Fate, Missing},
+    run::RunError,
+};
+
+/// Blobs that are repaired at once, so that a large one does not hold up the others.
+const CONCURRENT: usize = 8;
+/// Most blobs that wait for an attempt.
+const MAX_WAITING: usize = 32_768;
+/// The wait after a failed attempt. It doubles each time, up to the period of the repair round.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+/// Failed attempts after which `flotilla scrub --wait` stops waiting for a repair.
+const ATTEMPTS_AWAITED: u32 = 3;
+
+/// The blobs that wait for an attempt, with the number of attempts that have failed.
+#[derive(Default)]
+struct Schedule {
+    by_digest: BTreeMap<Digest, (Instant, u32)>,
+    by_time: BTreeSet<(Instant, Digest)>,
+}
+
+impl Schedule {
+    /// Replaces a later attempt at the same blob. Returns `false` if there is no room.
+    fn add(&mut self, digest: Digest, at: Instant, failures: u32) -> bool {
+        match self.by_digest.get(&digest) {
+            Some((earlier, _)) if *earlier <= at => return true,
+            Some((later, _)) => drop(self.by_time.remove(&(*later, digest))),
+            None if self.by_digest.len() >= MAX_WAITING => return false,
+            None => {}
+        }
+        self.by_digest.insert(digest, (at, failures));
+        self.by_time.insert((at, digest))
+    }
+
+    fn next_at(&self) -> Option<Instant> {
+        self.by_time.first().map(|(at, _)| *at)
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<(Digest, u32)> {
+        self.next_at().filter(|at| *at <= now)?;
+        let (_, digest) = self.by_time.pop_first()?;
+        self.by_digest.remove(&digest).map(|(_, failures)| (digest, failures))
+    }
+
+    fn make_all_due(&mut self, now: Instant) {
+        self.by_digest.values_mut().for_each(|(at, _)| *at = now);
+        self.by_time = self.by_digest.keys().map(|digest| (now, *digest)).collect();
+    }
+}
+
+impl Replicas {
+    pub(crate) async fn repair_promptly(self: Arc<Self>) {
+        let (mut schedule, mut running) = (Schedule::default(), JoinSet::new());
+        let mut view = self.view.clone();
+        let mut seen = view.load().applied;
+        let mut node_returns = Box::pin(self.transfer.until_a_node_returns());
+        let longest_wait = Duration::from_secs(self.config.every_seconds.max(1));
+        loop {
+            let (now, current) = (Instant::now(), view.load());
+            let changed = current.recent_blobs.after(std::mem::replace(&mut seen, current.applied));
+            drop(current);
+            let mut has_missed = changed.is_none() | self.damage.collect(self.transfer.blobs());
+            for digest in changed.into_iter().flatten().chain(self.damage.take_unscheduled()) {
+                has_missed |= !schedule.add(digest, now, 0);
+            }
+            if has_missed {
+                self.run_now();
+            }
+            while running.len() < CONCURRENT
+                && let Some((digest, failures)) = schedule.pop_due(now)
+            {
+                let job = self.clone();
+                running.spawn(async move { (digest, failures, job.attempt(digest, failures).await) });
+            }
+            let next_at = schedule.next_at().filter(|_| running.len() < CONCURRENT);
+            tokio::select! {
+                changed = view.wait_until(|view| view.recent_blobs.has_any_after(seen)) => if changed.is_none() {
+                    return;
+                },
+                () = self.transfer.blobs().damage_found() => {}
+                () = self.wake_prompt.notified() => {}
+                () = sleep_until(next_at.unwrap_or(now)), if next_at.is_some() => {}
+                () = &mut node_returns => {
+                    node_returns = Box::pin(self.transfer.until_a_node_returns());
+                    schedule.make_all_due(Instant::now());
+                }
+                Some(Ok((digest, failures, is_done))) = running.join_next() => if !is_done {
+                    let wait = FIRST_RETRY.saturating_mul(1 << failures.min(16)).min(longest_wait);
+                    schedule.add(digest, Instant::now() + wait, failures + 1);
+                    if failures + 1 >= ATTEMPTS_AWAITED {
+                        self.damage.mark_stuck(&digest);
+                    }
+                },
+            }
+        }
+    }
+
+    /// Returns whether nothing is left to do about the blob.
+    async fn attempt(&self, digest: Digest, failures: u32) -> bool {
+        match self.repair(digest, failures).await {
+            Ok(Some(outcome)) => {
+                self.damage.settle(digest, outcome);
+                // It stays under watch: a push, or a node that returns, may bring it back.
+                outcome != CopyState::Unrecoverable
+            }
+            Ok(None) => false,
+            Err(error) => {
+                self.metrics.failures.inc();
+                tracing::debug!(%digest, error = causes(&error), "a copy could not be taken");
+                false
+            }
+        }
+    }
+
+    /// Returns `None` if it is too early to say what becomes of the copy.
+    async fn repair(&self, digest: Digest, failures: u32) -> Result<Option<CopyState>, RunError> {
+        if self.transfer.holds(&digest).await? {
+            return Ok(Some(CopyState::Repaired));
+        }
+        let is_damaged = self.damage.is_open(&digest);
+        let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
+        // The record of a pushed blob names its holders, which saves the first attempt a question to other nodes.
+        if is_damaged || failures > 0 || missing.holders.is_empty() {
+            self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
+        }
+        Ok(match missing.fate() {
+            Fate::Copied(_) if !missing.promised && !self.transfer.has_room_for_copy(missing.len).await? => {
+                Some(CopyState::Discarded)
+            }
+            Fate::Copied(_) => {
+                // Pushes are not throttled, so their copies must not be either.
+                if is_damaged {
+                    self.throttle.turn(missing.len.0).await;
+                }
+                self.transfer.replicate(&digest, missing.len, &missing.holders).await?;
+                self.metrics.copied_bytes.inc_by(missing.len.0);
+                Some(CopyState::Repaired)
+            }
+            Fate::Slow if missing.is_shared => Some(CopyState::Discarded),
+            Fate::Slow => {
+                self.wake_afar.notify_one();
+                None
+            }
+            Fate::Nowhere => Some(CopyState::Discarded),
+            // A copy that is on its way, or hidden for a moment, looks like none at the first attempt.
+            Fate::Lost if failures > 0 => Some(CopyState::Unrecoverable),
+            Fate::Lost | Fate::Unheard => None,
+        })
+    }
+
+    /// Describes the blob if this node should copy it now, with the holders in this region that its record names. A damaged
+    /// copy is replaced even if this node does not own the blob. Cached blobs reach their owners with the fill that fetches them.
+    fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<Missing>, RunError> {
+        let view = self.view.load();
+        let map = &view.cluster.map;
+        let Some(record) = view.tables().blob(&digest)? else { return Ok(None) };
+        let Some((mut missing, is_owner)) = self.describe(map, digest, &record) else { return Ok(None) };
+        if let Placement::Copies(copies) = record.placement {
+            let is_near = |node: &_| *node != self.node && map.region_of(*node) == map.region_of(self.node);
+            missing.holders = copies.into_iter().filter(is_near).collect();
+        }
+        Ok((is_damaged || is_owner && !missing.is_shared).then_some(missing))
+    }
+}

@@ -1,0 +1,165 @@
+//! What each node knows about the state of its copies: its scrub, and the damage that it has found. The jobs that know it are in
+//! a higher layer, and are handed down at assembly.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{NodeId, Timestamp, causes};
+use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_registry::event::CopyState;
+use flotilla_runtime::ByteStream;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::{Cluster, NodeView};
+use crate::Permit;
+
+/// Both methods return at once.
+pub trait Integrity: Send + Sync {
+    fn report(&self) -> IntegrityReport;
+
+    /// Starts a scrub at full speed, unless one that was asked for is running.
+    fn start_scrub(&self);
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IntegrityReport {
+    pub scrub: Option<ScrubProgress>,
+    /// When the last complete scrub began. Every copy has been read or written since.
+    pub verified_at: Option<Timestamp>,
+    /// Blobs that the last scrub could not open, for another reason than damage.
+    pub skipped: u64,
+    /// Copies that were found damaged or missing since the node started.
+    pub damaged: u64,
+    /// Those of them that were replaced.
+    pub repaired: u64,
+    /// Those that are still to be replaced.
+    pub unrepaired: u64,
+    /// Blobs that have to be kept, and of which no node has a good copy.
+    pub unrecoverable: u64,
+    /// The first attempts at a repair are still under way.
+    pub is_repairing: bool,
+    /// Some of these blobs, the unrecoverable ones first.
+    pub blobs: Vec<DamagedBlob>,
+    /// What the node is doing about the newest ring, as the rest of a sentence that begins with its name.
+    pub ring_work: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubProgress {
+    /// An operator asked for it.
+    pub is_requested: bool,
+    pub bytes_read: u64,
+    pub bytes_total: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedBlob {
+    pub digest: Digest,
+    pub state: CopyState,
+    /// Some images that contain it.
+    pub images: Vec<String>,
+}
+
+/// A node with its report, or the reason why there is none.
+#[derive(Clone, Debug)]
+pub struct NodeIntegrity {
+    pub id: NodeId,
+    pub name: String,
+    pub report: Result<IntegrityReport, String>,
+}
+
+/// Asks a node for its report. Nodes below level 7 do not know this.
+pub struct AskIntegrity;
+
+impl Protocol for AskIntegrity {
+    const KIND: Kind = Kind(0x0332);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(1);
+    const AFTER_SEEN: bool = false;
+    /// Whether the node starts a scrub first.
+    type Request = bool;
+    type Response = IntegrityReport;
+}
+
+impl Serve<AskIntegrity> for Cluster {
+    async fn serve(self: Arc<Self>, _: Peer, scrub: bool, _: ByteStream) -> Result<Answer<IntegrityReport>, Fault> {
+        Ok(Answer::head(self.own_integrity(scrub)))
+    }
+}
+
+impl Cluster {
+    /// Only the first call counts.
+    pub fn follow_integrity(&self, integrity: Arc<dyn Integrity>) {
+        let _ = self.integrity.set(integrity);
+    }
+
+    /// Starts a scrub on every node that answers.
+    pub async fn start_scrub(&self, _: Permit<'_>) -> Vec<NodeIntegrity> {
+        self.ask_integrity(true).await
+    }
+
+    /// Asks all nodes at once, and returns them in the order of their names. It takes a second at most.
+    pub(super) async fn ask_integrity(&self, scrub: bool) -> Vec<NodeIntegrity> {
+        let ask = async |node: NodeView| {
+            let id = node.record.id;
+            let report = if id == self.node.node {
+                Ok(self.own_integrity(scrub))
+            } else if node.suspect {
+                Err("it is not heard".to_owned())
+            } else {
+                match self.peers.call::<AskIntegrity>(id, &scrub).await {
+                    Ok(answer) => Ok(answer.head),
+                    Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => {
+                        Err("it runs an earlier release".to_owned())
+                    }
+                    Err(error) => Err(causes(&error)),
+                }
+            };
+            NodeIntegrity { id, name: node.record.name, report }
+        };
+        join_all(self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone()).map(ask)).await
+    }
+
+    fn own_integrity(&self, scrub: bool) -> IntegrityReport {
+        let Some(integrity) = self.integrity.get() else { return IntegrityReport::default() };
+        if scrub {
+            integrity.start_scrub();
+        }
+        integrity.report()
+    }
+
+    /// Says, in one sentence per node, why the newest ring is not settled.
+    pub(super) fn ring_waits_for(&self, nodes: &[NodeIntegrity]) -> Vec<String> {
+        let cluster = &self.view.load().cluster;
+        let is_awaited = |node: &&NodeIntegrity| {
+            let Some(node) = cluster.get(node.id).filter(|node| node.weight() > 0) else { return false };
+            !cluster.map.is_settled() && node.member.as_ref().is_none_or(|member| member.placed < cluster.map.epoch())
+        };
+        let sentence = |node: &NodeIntegrity| match &node.report {
+            Ok(report) => format!("{} {}", node.name, report.ring_work),
+            Err(reason) => format!("{} has not confirmed its copies, and {reason}", node.name),
+        };
+        nodes.iter().filter(is_awaited).map(sentence).collect()
+    }
+}
+
+/// Returns warnings about damage that is not repaired.
+pub(super) fn warnings(nodes: &[NodeIntegrity]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for NodeIntegrity { name, report, .. } in nodes {
+        let Ok(IntegrityReport { unrecoverable, unrepaired, skipped, is_repairing, .. }) = report else { continue };
+        if *unrecoverable > 0 {
+            warnings.push(format!(
+                "node '{name}' finds no good copy of {unrecoverable} blobs: push their images again, or restore a backup"
+            ));
+        }
+        if *unrepaired > 0 && !is_repairing {
+            warnings.push(format!("node '{name}' could not repair {unrepaired} damaged blobs yet, and keeps trying"));
+        }
+        if *skipped > 0 {
+            warnings.push(format!("the scrub of node '{name}' could not open {skipped} blobs: its log says why"));
+        }
+    }
+    warnings
+}

@@ -1,0 +1,57 @@
+//! Blobs that a repository has and that no node can deliver right now.
+
+use std::time::Duration;
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::Digest;
+use flotilla_registry::NodeState;
+use flotilla_state::ClusterNode;
+use tokio::time::{Instant, sleep};
+
+use super::Pull;
+
+/// For how long after a promotion the other nodes of its region are expected back. They restart and join under new ids, which
+/// takes about ten seconds.
+const REJOIN_WITHIN: Duration = Duration::from_secs(60);
+/// Longest wait of a pull for them. containerd gives up on the head of a response after 30 s.
+const MAX_WAIT: Duration = Duration::from_secs(25);
+const ASK_EVERY: Duration = Duration::from_millis(250);
+
+impl Pull {
+    /// Returns whether the blob had to be kept, and it is certain that no copy is left. Clients are then told that the
+    /// repository lacks it: one that pushes the image again would skip it otherwise.
+    pub(crate) async fn is_unrecoverable(&self, digest: &Digest) -> Result<bool, StoreError> {
+        let is_promised = self.view.load().tables().blob(digest)?.is_some_and(|record| record.is_promised());
+        Ok(is_promised && Box::pin(self.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
+    }
+
+    /// Right after a promotion, waits for a node with the blob to join again. Returns whether one has.
+    pub(super) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
+        let deadline = Instant::now() + MAX_WAIT;
+        let mut is_expected = self.expects_nodes_back()?;
+        while is_expected && Instant::now() < deadline {
+            sleep(ASK_EVERY).await;
+            is_expected = self.expects_nodes_back()?;
+            let surveyed = self.transfer.survey_everybody(&[*digest]).await;
+            if surveyed.iter().any(|found| !found.holders.is_empty())
+                || self.transfer.holds(digest).await.unwrap_or(false)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn expects_nodes_back(&self) -> Result<bool, StoreError> {
+        let (view, health) = (self.view.load(), self.health.load());
+        let is_recent = |at| self.host.clock.now().since(at) < REJOIN_WITHIN;
+        let promotion = view.tables().promotion()?.filter(|promotion| is_recent(promotion.at));
+        let Some(promoted) = promotion.and_then(|promotion| view.cluster.get(promotion.node)) else { return Ok(false) };
+        let is_back = |former: &ClusterNode| {
+            let now = view.cluster.by_name(&former.record.name);
+            now.is_some_and(|now| now.record.state != NodeState::Joining && !health.is_suspect(now.id()))
+        };
+        let mut known = view.cluster.nodes.values().filter(|node| node.record.state != NodeState::Removed);
+        Ok(known.any(|node| node.record.region == promoted.record.region && !is_back(node)))
+    }
+}

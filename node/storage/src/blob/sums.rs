@@ -1,0 +1,135 @@
+//! CRC-32 checksums of the blocks of an open blob, which let every read be verified for a fraction of the cost of BLAKE3.
+//!
+//! They live in memory only. They are computed from bytes on their way to the disk, or from a piece that has just matched its
+//! BLAKE3 hash, so the files of a blob are the same with and without them.
+
+use crc32fast::Hasher;
+
+use super::{buffers::SMALL_BYTES, pieces::PIECE_BYTES};
+
+/// Bytes per checksum. It equals the smallest chunk of a reader, so that even a slow reader reads each byte once.
+const BLOCK_BYTES: u64 = SMALL_BYTES;
+
+/// The checksums that are known, by piece.
+#[derive(Clone, Default)]
+pub(super) struct BlockSums(Vec<PieceSums>);
+
+#[derive(Clone, Default)]
+pub(super) struct PieceSums {
+    /// The last one may cover a part of its block.
+    sums: Vec<u32>,
+    /// Bytes that they cover, from the start of the piece.
+    len: u64,
+    /// When the piece last matched its BLAKE3 hash, on the store's clock; 0 if it was written by this process.
+    hashed_s: u32,
+}
+
+/// The bytes `start..end` of a blob, which cover a read, with their checksums.
+pub(super) struct Expected {
+    pub(super) start: u64,
+    pub(super) end: u64,
+    sums: Vec<u32>,
+}
+
+impl PieceSums {
+    /// Computes the checksums of a piece that matched its BLAKE3 hash at `now_s`.
+    pub(super) fn of(piece: &[u8], now_s: u32) -> Self {
+        let mut sums = Self { hashed_s: now_s, ..Self::default() };
+        sums.append(piece);
+        sums
+    }
+
+    fn append(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let filled = self.len % BLOCK_BYTES;
+            let (block, rest) = bytes.split_at(bytes.len().min((BLOCK_BYTES - filled) as usize));
+            let so_far = if filled > 0 { self.sums.pop() } else { None };
+            let mut hasher = Hasher::new_with_initial(so_far.unwrap_or(0));
+            hasher.update(block);
+            self.sums.push(hasher.finalize());
+            self.len += block.len() as u64;
+            bytes = rest;
+        }
+    }
+}
+
+impl BlockSums {
+    /// Adds bytes that are written at `offset`, directly after those of the previous call.
+    pub(super) fn append(&mut self, mut offset: u64, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let (part, rest) = bytes.split_at(bytes.len().min((PIECE_BYTES - offset % PIECE_BYTES) as usize));
+            self.piece_mut(offset).append(part);
+            offset += part.len() as u64;
+            bytes = rest;
+        }
+    }
+
+    pub(super) fn set(&mut self, offset: u64, sums: PieceSums) {
+        *self.piece_mut(offset) = sums;
+    }
+
+    /// Records that all pieces matched the blob's digest at `now_s`.
+    pub(super) fn mark_hashed(&mut self, now_s: u32) {
+        self.0.iter_mut().for_each(|piece| piece.hashed_s = now_s);
+    }
+
+    /// Returns the blocks around `from..upto`, which lies within one piece. `None` if their checksums are not known, or the
+    /// piece was last hashed before `hashed_since_s`.
+    pub(super) fn expected(&self, from: u64, upto: u64, hashed_since_s: u32) -> Option<Expected> {
+        let piece = self.0.get((from / PIECE_BYTES) as usize).filter(|piece| piece.hashed_s >= hashed_since_s)?;
+        let base = from - from % PIECE_BYTES;
+        let (first, after) = ((from - base) / BLOCK_BYTES, (upto - base).div_ceil(BLOCK_BYTES));
+        let sums = piece.sums.get(first as usize..after as usize)?.to_vec();
+        let end = base + piece.len.min(after * BLOCK_BYTES);
+        (end >= upto).then_some(Expected { start: base + first * BLOCK_BYTES, end, sums })
+    }
+
+    fn piece_mut(&mut self, offset: u64) -> &mut PieceSums {
+        let number = (offset / PIECE_BYTES) as usize;
+        if self.0.len() <= number {
+            self.0.resize_with(number + 1, PieceSums::default);
+        }
+        &mut self.0[number]
+    }
+}
+
+impl Expected {
+    pub(super) fn len(&self) -> usize {
+        (self.end - self.start) as usize
+    }
+
+    pub(super) fn matches(&self, bytes: &[u8]) -> bool {
+        bytes.chunks(BLOCK_BYTES as usize).map(crc32fast::hash).eq(self.sums.iter().copied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn every_changed_byte_of_a_read_is_seen_however_the_blob_was_written(
+            len in 1usize..2_200_000, write in 1_000usize..1_500_000, at: prop::sample::Index, span in 1u64..300_000,
+        ) {
+            let mut bytes = vec![0; len];
+            blake3::Hasher::new().finalize_xof().fill(&mut bytes);
+            let mut sums = BlockSums::default();
+            for (number, part) in bytes.chunks(write).enumerate() {
+                sums.append((number * write) as u64, part);
+            }
+            let from = at.index(len) as u64;
+            let upto = (from + span).min(crate::blob::pieces::end_of(from, len as u64));
+            let expected = sums.expected(from, upto, 0).unwrap();
+            let blocks = expected.start as usize..expected.end as usize;
+            prop_assert!(expected.start <= from && expected.matches(&bytes[blocks.clone()]));
+            bytes[upto as usize - 1] ^= 1;
+            prop_assert!(!expected.matches(&bytes[blocks]));
+            prop_assert!(sums.expected(len as u64, len as u64 + 1, 0).is_none());
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Checks stored blobs that nobody is reading: their files exist, and their bytes match their digests. What fails is set aside
+//! and reported as in `damage`.
+
+use std::{io::ErrorKind, sync::Arc};
+
+use flotilla_oci::Digest;
+use flotilla_runtime::{File, Throttle};
+
+use super::{
+    BlobStore, Checksum, Found, StorageError,
+    error::is_damage,
+    layout::io_error,
+    live::Blob,
+    pieces,
+    resume::{read_at, read_pieces},
+    store::Inner,
+};
+
+/// Files that one call in the blocking pool looks at.
+const PAGE: usize = 1_024;
+/// A throttle is charged at least this much for a read, since a small file costs a disk a seek as well.
+const MIN_READ_BYTES: u64 = 128 << 10;
+
+impl BlobStore {
+    /// Reads a whole blob and returns whether it is here and matches its digest. It does not count as a use. Cancel safe.
+    ///
+    /// # Errors
+    /// Those of the disk that say nothing about the blob's bytes, such as too many open files.
+    pub async fn verify(&self, digest: &Digest) -> Result<bool, StorageError> {
+        self.verify_with(digest, None).await
+    }
+
+    /// As [`BlobStore::verify`], at the pace of `throttle`, and from the device rather than the page cache.
+    ///
+    /// # Errors
+    /// As [`BlobStore::verify`].
+    pub async fn scrub(&self, digest: &Digest, throttle: &Throttle) -> Result<bool, StorageError> {
+        self.verify_with(digest, Some(throttle)).await
+    }
+
+    /// Lists the sealed blobs whose hash begins with `byte`, in order, as the disk has them.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn list_sealed(&self, byte: u8) -> Result<Vec<Digest>, StorageError> {
+        let inner = self.0.clone();
+        let list = move || {
+            let _stripe = inner.stripe_of(byte);
+            let found = inner.layout.sealed_below(&*inner.host.disk, byte)?;
+            let mut digests: Vec<Digest> = found.into_iter().map(|(digest, _)| digest).collect();
+            digests.sort_unstable();
+            Ok(digests)
+        };
+        self.0.host.blocking.run(list).await
+    }
+
+    /// Finds the blobs whose file has disappeared or changed its length. It reads none of them. Cancel safe.
+    pub async fn check_files(&self) {
+        let mut from = Some(0);
+        while let Some(at) = from {
+            let (inner, (page, next)) = (self.0.clone(), self.sealed_page(at, PAGE));
+            let check = move || {
+                for digest in &page {
+                    let _stripe = inner.stripe(digest);
+                    inner.check_file(digest);
+                }
+            };
+            self.0.host.blocking.run(check).await;
+            from = next;
+        }
+    }
+
+    async fn verify_with(&self, digest: &Digest, throttle: Option<&Throttle>) -> Result<bool, StorageError> {
+        let was_open = self.0.table().get(digest).is_some();
+        // The reader's pin keeps the blob from being evicted meanwhile.
+        let Found::Sealed(reader) = self.look(digest).await? else { return Ok(false) };
+        let blob = reader.blob().clone();
+        let is_intact = self.read_through(&blob, throttle, was_open).await;
+        drop(reader);
+        // A scrub must not push the blobs that clients read out of the table.
+        let mut table = self.0.table();
+        if !was_open && !blob.is_pinned() {
+            table.remove_this(&blob);
+        }
+        is_intact
+    }
+
+    async fn read_through(
+        &self,
+        blob: &Arc<Blob>,
+        throttle: Option<&Throttle>,
+        is_hot: bool,
+    ) -> Result<bool, StorageError> {
+        let blocking = self.0.host.blocking;
+        let (inner, own) = (self.0.clone(), blob.clone());
+        let Some(file) = blocking.run(move || inner.open_again(&own)).await? else { return Ok(false) };
+        let (mut sum, mut offset) = (Checksum::of(&blob.digest), 0);
+        while offset < blob.len {
+            let len = pieces::end_of(offset, blob.len) - offset;
+            if let Some(throttle) = throttle {
+                throttle.turn(len.max(MIN_READ_BYTES)).await;
+            }
+            let (inner, file, from_device) = (self.0.clone(), file.clone(), throttle.is_some());
+            let read = move || {
+                let mut buffer = inner.buffers.get(len as usize);
+                if from_device {
+                    file.uncache(offset, len);
+                }
+                let read = read_at(&*file, offset, buffer.as_mut())?;
+                sum.update(&buffer.as_ref()[..read]);
+                if from_device && !is_hot {
+                    file.uncache(offset, len);
+                }
+                Ok(sum)
+            };
+            sum = match blocking.run(read).await {
+                Ok(sum) => sum,
+                Err(error) if is_damage(&error) => return Ok(self.reject(blob, error.to_string()).await),
+                Err(error) => return Err(io_error("read", &self.0.layout.sealed(&blob.digest).data)(error)),
+            };
+            offset += len;
+        }
+        if !sum.matches(&blob.digest) {
+            return Ok(self.reject(blob, "its bytes do not match the digest".to_owned()).await);
+        }
+        let (inner, blob) = (self.0.clone(), blob.clone());
+        blocking.run(move || inner.mend_outboard(&blob)).await
+    }
+
+    /// Quarantines a damaged blob, and returns `false`.
+    async fn reject(&self, blob: &Arc<Blob>, cause: String) -> bool {
+        let (inner, blob) = (self.0.clone(), blob.clone());
+        self.0.host.blocking.run(move || inner.quarantine(&blob, &cause)).await;
+        false
+    }
+}
+
+impl Inner {
+    /// Opens the file by its name, because the descriptor of an open blob still reads a file that was deleted or replaced.
+    /// Returns `None` if the blob is not here any more.
+    fn open_again(&self, blob: &Blob) -> Result<Option<Arc<dyn File>>, StorageError> {
+        let _stripe = self.stripe(&blob.digest);
+        self.check_file(&blob.digest);
+        let path = self.layout.sealed(&blob.digest).data;
+        match self.host.disk.open_to_read(&path) {
+            Ok(file) => Ok(Some(file)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io_error("open", &path)(error)),
+        }
+    }
+
+    /// Writes the outboard again if it is missing or damaged. Returns whether the blob is still here.
+    fn mend_outboard(&self, blob: &Arc<Blob>) -> Result<bool, StorageError> {
+        let _stripe = self.stripe(&blob.digest);
+        let is_current = self.table().get(&blob.digest).is_some_and(|current| Arc::ptr_eq(current, blob));
+        let Some(hashes) = blob.pieces.get().filter(|_| is_current) else { return Ok(false) };
+        let outboard = pieces::outboard(blob.len, hashes);
+        if read_pieces(&*self.host.disk, &self.layout.sealed(&blob.digest))?.as_ref() != Some(&outboard) {
+            self.write_outboard(&blob.digest, &outboard);
+        }
+        Ok(true)
+    }
+}

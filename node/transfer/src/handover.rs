@@ -1,0 +1,183 @@
+//! Before this node gives up its copy of a blob that has to be kept, the nodes that keep the blob read their copies and check
+//! them against the digest. A file of the right name and length proves nothing.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_base::NodeId;
+use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_runtime::{ByteStream, Recent};
+use futures_util::future::join_all;
+use tokio::sync::{Notify, Semaphore};
+
+use crate::{Transfer, keepers};
+
+/// Blobs that a node reads at once for other nodes.
+const CONCURRENT_READS: usize = 2;
+/// Most blobs that were pushed again and whose other copies are verified at once.
+const MAX_REPEATED_PUSHES: usize = 64;
+/// How long one verification counts. After a rollout every node gives up its copy of the same blobs, and they share it.
+const VALID_FOR: Duration = Duration::from_secs(600);
+/// Most blobs whose verification is remembered, and most that wait for one.
+const MAX_BLOBS: usize = 16_384;
+/// Verified copies elsewhere that let a copy be evicted. Asking for all would fill the disks of other regions whenever one
+/// keeper is away.
+const COPIES_FOR_EVICTION: usize = 2;
+/// An eviction marks the blobs that it could not evict right after asking about them. Their verification starts after that.
+const GATHER: Duration = Duration::from_millis(100);
+
+/// Reads a blob, and answers whether it is there and intact. Nodes below level 7 do not know this, so nobody relies on their
+/// copies.
+pub(crate) struct Verify;
+
+impl Protocol for Verify {
+    const KIND: Kind = Kind(0x0209);
+    const CLASS: Class = Class::Control;
+    /// A large blob on a slow disk. A node that dies ends the call at once.
+    const DEADLINE: Duration = Duration::from_secs(3_600);
+    const AFTER_SEEN: bool = false;
+    /// The blob, and the asker's ring epoch. A new epoch moves copies for good, and is never answered from memory.
+    type Request = (Digest, u64);
+    type Response = bool;
+}
+
+/// The answering side of [`Verify`].
+pub(crate) struct Verifier {
+    verified: Recent<(Digest, u64), ()>,
+    reads: Semaphore,
+    repeated_pushes: Arc<Semaphore>,
+}
+
+impl Default for Verifier {
+    fn default() -> Self {
+        let (reads, repeated_pushes) =
+            (Semaphore::new(CONCURRENT_READS), Arc::new(Semaphore::new(MAX_REPEATED_PUSHES)));
+        Self { verified: Recent::new(MAX_BLOBS), reads, repeated_pushes }
+    }
+}
+
+impl Serve<Verify> for Transfer {
+    async fn serve(self: Arc<Self>, _: Peer, request: (Digest, u64), _: ByteStream) -> Result<Answer<bool>, Fault> {
+        let (verifier, digest) = (&self.core.verifier, &request.0);
+        let _turn = verifier.reads.acquire().await;
+        if verifier.verified.get(&request).is_some() {
+            return self.holds(digest).await.map(Answer::head).map_err(|error| Fault::failed(&error));
+        }
+        let is_intact = self.core.blobs.verify(digest).await.map_err(|error| Fault::failed(&error))?;
+        if is_intact {
+            verifier.verified.put(request, (), VALID_FOR);
+        }
+        Ok(Answer::head(is_intact))
+    }
+}
+
+/// Connects eviction, which cannot wait for other nodes, with the task that asks them.
+pub struct Handovers {
+    wanted: Mutex<BTreeSet<Digest>>,
+    is_wanted: Notify,
+    confirmed: Recent<Digest, ()>,
+}
+
+impl Default for Handovers {
+    fn default() -> Self {
+        Self { wanted: Mutex::default(), is_wanted: Notify::new(), confirmed: Recent::new(MAX_BLOBS) }
+    }
+}
+
+impl Handovers {
+    /// Returns whether the blob's keepers have verified their copies lately. If not, they are asked in the background.
+    pub(crate) fn is_confirmed(&self, digest: &Digest) -> bool {
+        let is_confirmed = self.confirmed.get(digest).is_some();
+        let mut wanted = self.wanted();
+        if !is_confirmed && wanted.len() < MAX_BLOBS {
+            wanted.insert(*digest);
+            self.is_wanted.notify_one();
+        }
+        is_confirmed
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.wanted().is_empty()
+    }
+
+    fn wanted(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Transfer {
+    /// Starts the task that has blobs verified for eviction; it ends with the node.
+    pub fn confirm_handovers(self: &Arc<Self>, handovers: Arc<Handovers>) {
+        let (transfer, drain) = (self.clone(), self.core.host.tasks.drain());
+        self.core.host.tasks.spawn("handovers", async move {
+            let work = async {
+                loop {
+                    handovers.is_wanted.notified().await;
+                    tokio::time::sleep(GATHER).await;
+                    transfer.confirm_wanted(&handovers).await;
+                }
+            };
+            tokio::select! {
+                () = drain.begun() => {}
+                () = work => {}
+            }
+        });
+    }
+
+    async fn confirm_wanted(&self, handovers: &Handovers) {
+        let wanted = handovers.wanted().clone();
+        let mut any_confirmed = false;
+        for digest in &wanted {
+            let keepers = self.other_keepers(digest);
+            let intact = self.verify_on(&keepers, digest).await.len();
+            if intact >= keepers.len().clamp(1, COPIES_FOR_EVICTION) {
+                handovers.confirmed.put(*digest, (), VALID_FOR);
+                any_confirmed = true;
+            }
+        }
+        if any_confirmed {
+            self.core.blobs.reconsider_kept();
+        }
+        handovers.wanted().retain(|digest| !wanted.contains(digest));
+    }
+
+    /// Returns the other nodes that have to keep the blob; none if it is only cached.
+    pub(crate) fn other_keepers(&self, digest: &Digest) -> Vec<NodeId> {
+        let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
+        let record = view.tables().blob(digest).ok().flatten();
+        let mut keepers = record.map(|record| keepers(&view.cluster.map, digest, &record)).unwrap_or_default();
+        keepers.retain(|node| *node != cluster.node);
+        keepers
+    }
+
+    /// Returns those of `nodes` whose copy is intact. A node that finds its copy damaged repairs it.
+    pub(crate) async fn verify_on(&self, nodes: &[NodeId], digest: &Digest) -> Vec<NodeId> {
+        let cluster = &self.core.cluster;
+        let request = (*digest, cluster.nodes().map.epoch());
+        let ask = async |node: &NodeId| {
+            let answer = cluster.peers.call::<Verify>(*node, &request).await;
+            answer.is_ok_and(|answer| answer.head).then_some(*node)
+        };
+        join_all(nodes.iter().filter(|node| !cluster.is_suspect(**node)).map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Has the keepers of a blob that was pushed again verify their copies, except for those that the push has verified.
+    pub(crate) fn verify_remaining(&self, digest: Digest, verified: &[NodeId]) {
+        let mut keepers = self.other_keepers(&digest);
+        keepers.retain(|node| !verified.contains(node));
+        let place = self.core.verifier.repeated_pushes.clone().try_acquire_owned();
+        // In a flood of such pushes the scrub has to find the damage.
+        let Some(place) = place.ok().filter(|_| !keepers.is_empty()) else { return };
+        let (transfer, drain) = (Self { core: self.core.clone() }, self.core.host.tasks.drain());
+        self.core.host.tasks.spawn("verify keepers", async move {
+            tokio::select! {
+                () = drain.begun() => {}
+                _ = transfer.verify_on(&keepers, &digest) => drop(place),
+            }
+        });
+    }
+}
