@@ -3,6 +3,8 @@
 pub enum Flaw {
     /// 3: who hears nothing of a change says that it has happened.
     AnswersEarly,
+    /// 3: a node gives up its copy as soon as the keepers have a file of that name.
+    TrustsFileNames,
     /// 4: content is served only by who has passed a barrier.
     AsksBeforeServing,
     /// 6: what some node has is served through every repository.
@@ -20,7 +22,8 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    pub const ALL: [(&str, Self); 8] = [
+    pub const ALL: [(&str, Self); 9] = [
+        ("trusts-file-names", Self::TrustsFileNames),
         ("answers-early", Self::AnswersEarly),
         ("asks-before-serving", Self::AsksBeforeServing),
         ("skips-proof", Self::SkipsProof),

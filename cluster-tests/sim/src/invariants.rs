@@ -35,7 +35,7 @@ pub async fn after_a_step(world: &World) -> Result<(), String> {
     i01_one_fetch::check(world)?;
     i05_i14_tags::check(world)?;
     i06_no_leak::check(world)?;
-    i07_complete_images::check(world).await?;
+    i07_complete_images::check(world, false).await?;
     i16_no_resurrection::check(world)?;
     i18_never_skip::check(world)?;
     i09_same_state::check(world)
@@ -48,9 +48,18 @@ pub async fn at_the_end(world: &World) -> Result<(), String> {
     f3_progress::check(world)?;
     i03_no_lost_acknowledgement::check(world)?;
     i04_serve_what_we_hold::check(world)?;
+    i07_complete_images::check(world, true).await?;
     i08_reference_counts::check(world)?;
     i13_unknown_is_not_absent::check(world)?;
     i16_no_resurrection::at_the_end(world)
+}
+
+/// Holds until everything is deleted.
+///
+/// # Errors
+/// As [`after_a_step`].
+pub fn nothing_is_lost(world: &World) -> Result<(), String> {
+    i03_no_lost_acknowledgement::on_disks(world)
 }
 
 /// What is true a while after the last fault.

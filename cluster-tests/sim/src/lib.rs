@@ -3,7 +3,7 @@
 //! milliseconds, and a seed that fails fails again.
 //!
 //! Some worlds have two regions, with a long way between them (`regions`), and images that a rule wants in both (`images`).
-//! Some lose one (`loss`).
+//! Some lose one (`loss`), and in some the disks damage blobs (`damage`).
 //!
 //! What is not real: consensus is one order of entries that nodes apply at their own pace (`order`), the upstream is a
 //! script (`upstream`), and a process is killed or frozen by its tasks (`flotilla_runtime::Gate`).
@@ -11,6 +11,7 @@
 //! Invariants: nothing here reads a clock or a random number that the seed does not decide; a failure names its seed.
 
 pub mod client;
+pub mod damage;
 pub mod dice;
 pub mod ending;
 pub mod flaw;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use flotilla_base::{ByteLen, NodeId, Timestamp, store::Memory};
-use flotilla_jobs::{Link, RepairConfig, Replicas, Replication, ReplicationConfig, ReplicationParts};
+use flotilla_jobs::{Link, RepairConfig, Replicas, Replication, ReplicationConfig, ReplicationParts, Scrub};
 use flotilla_oci::Digest;
 use flotilla_peer::{Detector, PeerMetrics, Peers, Router, Sample};
 use flotilla_runtime::{Blocking, Clock, Gate, Host, MemoryDisk, Publisher, Tasks};
@@ -33,6 +33,8 @@ pub const START: Timestamp = Timestamp(1_800_000_000_000);
 
 /// Between two looks of a node at what it owes.
 pub const REPAIR: Duration = Duration::from_secs(10);
+/// Between two scrubs. Most damage stays hidden for a while, so that other things happen meanwhile.
+const SCRUB: Duration = Duration::from_secs(30);
 
 /// What all nodes stand in.
 #[derive(Clone)]
@@ -44,6 +46,8 @@ pub struct Surroundings {
     pub dice: Dice,
     /// What all clocks show.
     pub clock: Arc<AtomicU64>,
+    /// Whether nodes scrub their disks, which takes time and is of use only where disks fail.
+    pub scrubs: bool,
 }
 
 impl Surroundings {
@@ -57,7 +61,7 @@ impl Surroundings {
 pub struct Node {
     pub id: NodeId,
     pub zone: String,
-    disk: MemoryDisk,
+    pub disk: MemoryDisk,
     store: Memory,
     boots: u64,
     /// Of its next start.
@@ -157,9 +161,16 @@ impl Node {
             transfer: transfer.clone(),
             proposer: Arc::new(seat.clone()),
             link,
-            config: RepairConfig { every_seconds: REPAIR.as_secs(), ..RepairConfig::default() },
+            config: RepairConfig {
+                every_seconds: REPAIR.as_secs(),
+                scrub_every_seconds: SCRUB.as_secs(),
+                ..RepairConfig::default()
+            },
         };
         let job = Replicas::start(parts, &mut registry);
+        if around.scrubs {
+            Scrub::start(job.clone(), "/scrub.json".into(), &mut registry).await;
+        }
         let lag = watch::Sender::new(Duration::from_millis(20));
         tasks.spawn("apply", around.order.clone().follow(replica.clone(), publisher, lag.subscribe()));
         around.order.set_voter(self.id, gate.clone());

@@ -11,6 +11,7 @@ use tokio::{
 
 use crate::{
     client::Right,
+    damage::has_disk_faults,
     invariants,
     links::{self, Lookup},
     order::Program,
@@ -30,6 +31,7 @@ pub struct Faults {
     pub processes: bool,
     pub upstream: bool,
     pub ring: bool,
+    pub disks: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,19 +53,21 @@ impl Faults {
         all.into_iter().filter_map(|(is_on, kind)| is_on.then_some(kind)).collect()
     }
 
-    pub const NONE: Self = Self { network: false, processes: false, upstream: false, ring: false };
-    pub const ALL: Self = Self { network: true, processes: true, upstream: true, ring: true };
+    pub const NONE: Self = Self { network: false, processes: false, upstream: false, ring: false, disks: false };
+    /// But for disk faults, which the seed alone decides.
+    pub const ALL: Self = Self { network: true, processes: true, upstream: true, ring: true, disks: false };
 
     /// Every kind in most runs, so that their meetings are found, and each kind alone in some.
     pub fn of(seed: u64) -> Self {
-        match seed % 8 {
+        let others = match seed % 8 {
             0 => Self::NONE,
             1 => Self { network: true, ..Self::NONE },
             2 => Self { processes: true, ..Self::NONE },
             3 => Self { upstream: true, ..Self::NONE },
             4 => Self { ring: true, ..Self::NONE },
             _ => Self::ALL,
-        }
+        };
+        Self { disks: has_disk_faults(seed), ..others }
     }
 }
 
@@ -98,6 +102,7 @@ impl World {
             self.pass(pause);
             self.look_at_disks().await;
             invariants::after_a_step(self).await?;
+            invariants::nothing_is_lost(self)?;
         }
         self.heal().await;
         for lookup in busy.lookups {
@@ -140,6 +145,9 @@ impl World {
                 Kind::Ring => self.move_ring().await,
             }
         }
+        if faults.disks {
+            self.step_with_disk_faults(busy).await;
+        }
         for _ in 0..self.dice.below(4) {
             let (node, blob) = (self.any_node(), self.dice.below(self.blobs.len()));
             let (rule, right) = match self.dice.below(8) {
@@ -177,6 +185,23 @@ impl World {
             if node != twin {
                 busy.others.extend(self.push_image(node, twin));
             }
+        }
+    }
+
+    /// Adds pushes, pulls of them and collections, because only pushed blobs can be lost.
+    async fn step_with_disk_faults(&mut self, busy: &mut Busy) {
+        let (node, twin) = (self.any_node(), self.any_node());
+        if node != twin && self.dice.chance(0.2) {
+            busy.others.extend(self.push(node, twin));
+        }
+        if self.dice.chance(0.5) {
+            self.pull_pushed(self.any_node());
+        }
+        if self.dice.chance(0.5) {
+            self.damage_disks();
+        }
+        if self.dice.chance(0.2) {
+            self.give_up_spare_copies(self.any_node()).await;
         }
     }
 

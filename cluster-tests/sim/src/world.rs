@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     client::{Ask, End, Pull, Right},
+    damage::has_disk_faults,
     dice::Dice,
     flaw::Flaw,
     images::{self, Image},
@@ -74,6 +75,8 @@ pub struct World {
     pub healed_at: Option<Instant>,
     /// Since when a node is known to hold a blob sealed.
     pub sealed: BTreeMap<(Digest, NodeId), Instant>,
+    /// Blobs of which a disk has damaged a copy at some time.
+    pub damaged: BTreeSet<Digest>,
     /// Some link is cut, slow or lossy; and the last moment in which one was.
     pub is_bent: bool,
     pub bent_until: Instant,
@@ -91,7 +94,8 @@ impl World {
         let order = Order::new(network.clone(), Dice::new(seed ^ 2), START);
         let upstream = Upstream::new(Dice::new(seed ^ 3), trace.clone());
         let clock = Arc::new(AtomicU64::new(START.0));
-        let around = Surroundings { layout, network, order, upstream, dice: Dice::new(seed ^ 4), clock };
+        let scrubs = has_disk_faults(seed);
+        let around = Surroundings { layout, network, order, upstream, dice: Dice::new(seed ^ 4), clock, scrubs };
         let mut world = Self {
             seed,
             dice,
@@ -112,6 +116,7 @@ impl World {
             drained: BTreeSet::new(),
             healed_at: None,
             sealed: BTreeMap::new(),
+            damaged: BTreeSet::new(),
             is_bent: false,
             bent_until: Instant::now(),
             bug: None,

@@ -8,6 +8,7 @@ use std::{
 
 use cluster_sim::{
     Faults, World,
+    damage::DISK_FAULTS,
     flaw::Flaw,
     regions::{LOST_REGION, TWO_REGIONS},
     run,
@@ -40,7 +41,8 @@ fn one() {
         Ok("reused-fill-id") => run::with(seed, Faults::ALL, |world: &mut World| world.bug = Some(Bug::ReusedFillId)),
         Ok(flaw) => {
             let flaw = Flaw::named(flaw).unwrap_or_else(|| panic!("no such bug: {flaw}"));
-            run::with(seed, Faults::ALL, |world: &mut World| world.flaw = Some(flaw))
+            let faults = Faults { disks: Faults::of(seed).disks, ..Faults::ALL };
+            run::with(seed, faults, |world: &mut World| world.flaw = Some(flaw))
         }
     };
     match lived {
@@ -115,6 +117,16 @@ fn two_regions_again() {
 }
 
 #[test]
+fn disks_fail() {
+    all_live(DISK_FAULTS..DISK_FAULTS + 40);
+}
+
+#[test]
+fn disks_fail_in_two_regions() {
+    all_live(TWO_REGIONS + DISK_FAULTS..TWO_REGIONS + DISK_FAULTS + 16);
+}
+
+#[test]
 fn a_region_is_lost() {
     all_live(LOST_REGION..LOST_REGION + 10);
 }
@@ -160,6 +172,11 @@ fn a_reused_fill_id_is_caught() {
 #[test]
 fn an_answer_before_the_commit_is_caught() {
     caught("answers-early", 0..40, &["3: "]);
+}
+
+#[test]
+fn a_copy_that_is_given_up_for_damaged_ones_is_caught() {
+    caught("trusts-file-names", DISK_FAULTS..DISK_FAULTS + 40, &["3: the last good copy"]);
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! What most scenarios begin with: a hub, a server in front of it, and a pull that looks at every byte.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use cluster_tests::{
     Client, Content, Flotilla, Image, Upstream, aws::Aws, http::Fetched, image::ACCEPT_ALL, process::Builder,
@@ -96,4 +99,13 @@ pub fn create_rule(aws: &Aws, prefix: &str, host: &str) {
 pub fn status_of(client: &Client, path: &str) -> (u16, String) {
     let response = client.get(path);
     (response.status, response.error_code())
+}
+
+/// Ends the clients even if the test fails, because their scope waits for them.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }

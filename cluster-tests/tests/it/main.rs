@@ -4,7 +4,12 @@
 
 mod cluster;
 mod common;
+mod damage;
+mod integrity;
 mod push;
+mod readiness;
+mod released;
+mod repair;
 mod runbook;
 mod sealed;
 mod t10_anonymous;

@@ -88,3 +88,18 @@ pub fn manifest(node: &Client, repository: &str, reference: &str, image: &Image)
     let headers = [("Content-Type", image.media_type)];
     node.request("PUT", &manifest_path(repository, reference), &headers, &image.manifest.bytes())
 }
+
+/// Makes one attempt, at a node that may be down. Returns whether the image was acknowledged.
+pub fn try_image(node: &Client, repository: &str, reference: &str, image: &Image) -> bool {
+    let put = |path: &str, headers: &[(&str, &str)], body: &[u8]| {
+        node.try_request("PUT", path, headers, body).is_ok_and(|answer| answer.status == 201)
+    };
+    let is_taken = |blob: &Content| {
+        let begun = node.try_request("POST", &format!("/v2/{repository}/blobs/uploads/"), &[], b"").ok();
+        let upload = begun.as_ref().and_then(|begun| begun.header("location").filter(|_| begun.status == 202));
+        let finish = |upload| put(&format!("{upload}?digest={}", blob.digest()), &[], &blob.range(0, blob.len()));
+        upload.is_some_and(finish)
+    };
+    let media_type = [("Content-Type", image.media_type)];
+    image.blobs.iter().all(is_taken) && put(&manifest_path(repository, reference), &media_type, &image.manifest.bytes())
+}

@@ -286,3 +286,25 @@ fn a_crash_leaves_no_core_dump() {
     let status = flotilla.ended();
     assert!(status.signal() == Some(Signal::ABORT.as_raw()) && !status.core_dumped(), "{status:?}");
 }
+
+/// systemd stops restarting a node only for the exit code that the unit names, and never because of the number of attempts.
+#[test]
+fn the_systemd_unit_retries_everything_but_a_bad_configuration() {
+    let unit = include_str!("../../../deploy/systemd/flotilla.service");
+    let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    assert_eq!((value("StartLimitIntervalSec"), value("Restart")), (Some("0"), Some("on-failure")));
+    assert!(value("ExecStartPre").is_none_or(|command| command.starts_with('-')), "its failure would be retried");
+    let is_retried = |text: &str| {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("flotilla.toml"), format!("[node]\ndata_dir = 'data'\n{text}")).unwrap();
+        let mut serve = Command::new(crate::FLOTILLA);
+        let output =
+            serve.args(["serve", "--init", "--config", "flotilla.toml"]).current_dir(&folder).output().unwrap();
+        assert!(!output.status.success());
+        output.status.code().map(|code| code.to_string()).as_deref() != value("RestartPreventExitStatus")
+    };
+    assert!(!is_retried("no_such_key = 1"));
+    assert!(!is_retried("[http]\nlisten = []"));
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    assert!(is_retried(&format!("[http]\nlisten = ['{}']", taken.local_addr().unwrap())));
+}

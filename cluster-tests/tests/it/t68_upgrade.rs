@@ -1,13 +1,17 @@
 //! A rolling upgrade from one level of the replicated state to the next: no pull fails, nodes of both programs work together,
 //! and their states are the same all the time.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use cluster_tests::{Cluster, Image, Upstream, cluster::Builder, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::{
     FLOTILLA, FLOTILLA_OF_BEFORE,
     cluster::{changed, recorded, some_images, started, under_load, with_image},
-    common::{APP, DOCKER_HUB, SOON, create_rule, pull},
+    common::{APP, DOCKER_HUB, SOON, StopOnDrop, create_rule, pull},
+    damage::wait_for_copies,
+    push, released,
 };
 
 /// What the two programs speak.
@@ -144,4 +148,49 @@ fn a_program_of_before_does_not_open_a_state_of_a_higher_level() {
     cluster.wait_until_whole();
     pull(&cluster.client(2), "docker-hub/library/other", "latest", &other);
     same_state(&cluster);
+}
+
+/// With one rollback, under pulls and pushes.
+#[test]
+#[ignore = "needs the binary of the release; cluster-tests/upgrade-from-release runs it"]
+fn the_real_release_is_upgraded_under_load() {
+    let release = released::program();
+    let (hub, mut cluster) = started(&Image::oci(684, &[1000]), |hub| {
+        Builder::new(&release, 3).upstream(DOCKER_HUB, hub).config("[raft]\nupgrade_after_seconds = 2")
+    });
+    cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": "own/app"}));
+    let (images, nodes, is_over) = (some_images(&hub), push::nodes(&cluster), AtomicBool::new(false));
+    let (pulls, pushed) = std::thread::scope(|scope| {
+        let pushing = scope.spawn(|| {
+            let mut nodes = nodes.iter().cycle();
+            let pushes = (69_000..).take_while(|_| !is_over.load(Ordering::Relaxed)).map(|seed| {
+                let (tag, image) = (format!("t{seed}"), Image::oci(seed, &[100_000]));
+                wait_for("a node to take the push", SOON, || {
+                    push::try_image(nodes.next().unwrap(), "own/app", &tag, &image)
+                });
+                (tag, image)
+            });
+            pushes.collect::<Vec<_>>()
+        });
+        let stop = StopOnDrop(&is_over);
+        let pulls = under_load(&mut cluster, &images, |cluster| {
+            for program in [FLOTILLA, &release] {
+                replace(cluster, 1, program);
+                cluster.restart(1);
+                cluster.wait_until_whole();
+            }
+            upgrade(cluster, &hub, false);
+            wait_until_raised(cluster);
+            changes_everywhere(cluster, &hub, 0);
+        });
+        drop(stop);
+        (pulls, pushing.join().expect("every push is taken"))
+    });
+    same_state(&cluster);
+    cluster.node(0).run(&["scrub", "--wait"]);
+    for (tag, image) in &pushed {
+        image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+        nodes.iter().for_each(|node| pull(node, "own/app", tag, image));
+    }
+    println!("{pulls} pulls and {} pushes, none failed or lost", pushed.len());
 }

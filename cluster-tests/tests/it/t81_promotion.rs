@@ -14,13 +14,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster_tests::{Client, Cluster, Content, Image, cluster::Builder, wait_for, wait_for_some};
+use cluster_tests::{Client, Cluster, Image, cluster::Builder, wait_for, wait_for_some};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
     cluster::served,
     common::{MIB, SOON, blob_path, manifest_path, whole},
+    damage::{intact_copies, taking_pushes, wait_for_copies},
     push,
     runbook::{command, typed},
 };
@@ -111,6 +112,28 @@ fn a_region_goes_on_without_the_one_with_most_votes_and_all_others_join_it() {
     for node in [first_back, first] {
         served(&push::root(&cluster, node), APP, "void", &void);
     }
+}
+
+/// The other node that is left restarts and joins under a new id. The layers that only it holds are not lost meanwhile.
+#[test]
+fn right_after_a_promotion_a_pull_waits_for_the_node_that_has_the_layer() {
+    let mut cluster = taking_pushes(Builder::new(crate::FLOTILLA, 4));
+    let image = Image::oci(815, &[500; 40]);
+    push(&push::root(&cluster, 0), "early", &image);
+    image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+    let seen = cluster.nodes_seen_by(0).unwrap();
+    let votes =
+        |node: &usize| seen.iter().any(|seen| seen["nodeName"] == cluster.name(*node) && seen["role"] != "LEARNER");
+    // The founder is among them. It took the push, so it alone has every layer.
+    let lost: Vec<usize> = (0..4).filter(votes).take(2).collect();
+    lost.iter().for_each(|node| cluster.kill(*node));
+    let left = || (0..4).filter(|node| !lost.contains(node));
+    let promote = "flotilla dr promote --yes --data /var/lib/flotilla";
+    let promoted = wait_for_some("a promotion", SOON, || left().find(|node| typed(&cluster, *node, promote).is_ok()));
+
+    let elsewhere = image.layers().iter().find(|layer| !intact_copies(&cluster, layer).contains(&promoted));
+    let layer = elsewhere.expect("a layer that the promoted node lacks");
+    whole(&push::root(&cluster, promoted).fetch(&blob_path(APP, layer), &[]), layer);
 }
 
 /// A node that stops gives load balancers and clients time, here an hour each. Nobody can change anything meanwhile.
@@ -212,20 +235,8 @@ fn push_on_the_lost_side(cluster: &mut Cluster, image: &Image) {
         away == LEFT.len() && cluster.leader_seen_by(LOST[0]).is_some()
     });
     let root = push::root(cluster, LOST[0]);
-    let put = |path: &str, headers: &[(&str, &str)], body: &[u8]| {
-        root.try_request("PUT", path, headers, body).is_ok_and(|answer| answer.status == 201)
-    };
-    let is_taken = |blob: &Content| {
-        let begun = root.try_request("POST", &format!("/v2/{APP}/blobs/uploads/"), &[], b"").ok();
-        let upload = begun.as_ref().and_then(|begun| begun.header("location").filter(|_| begun.status == 202));
-        let finish = |upload| put(&format!("{upload}?digest={}", blob.digest()), &[], &blob.range(0, blob.len()));
-        upload.is_some_and(finish)
-    };
-    let media_type = [("Content-Type", image.media_type)];
     // As a client that tries again, whoever leads meanwhile.
-    wait_for("the push to be taken", SOON, || {
-        image.blobs.iter().all(is_taken) && put(&manifest_path(APP, "void"), &media_type, &image.manifest.bytes())
-    });
+    wait_for("the push to be taken", SOON, || push::try_image(&root, APP, "void", image));
     LEFT.iter().for_each(|node| cluster.thaw(*node));
 }
 

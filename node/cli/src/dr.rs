@@ -311,8 +311,8 @@ mod tests {
             "epoch   1\n\
              leader  yes\n\
              \n\
-             REGION  NODES   CHANGES BEHIND  BLOBS BEHIND  SIZE  OLDEST  HEARD  SAFE\n\
-             eu      3 of 3  -               -             -     -       -      yes\n"
+             REGION  NODES   CHANGES BEHIND  BLOBS BEHIND  SIZE  OLDEST  HEARD  VERIFIED  SAFE\n\
+             eu      3 of 3  -               -             -     -       -      -         yes\n"
         );
         let report = execute_line(&node, &["dr", "status"]).await.unwrap();
         assert!(report.text.contains("1 of 9 blobs are on no node that answers, of team/app"), "{}", report.text);

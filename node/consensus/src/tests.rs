@@ -13,6 +13,7 @@ mod life;
 mod membership;
 mod promotion;
 mod proposals;
+mod readiness;
 mod rebuild;
 mod refound;
 mod regions;

@@ -97,7 +97,7 @@ impl Progress {
                 format!("needs {} blobs from nodes that do not answer", self.unheard_blobs)
             }
             Phase::Idle if self.failed_blobs > 0 => {
-                format!("could not copy {} blobs, and tries again", self.failed_blobs)
+                format!("could not copy or read {} blobs, and tries again", self.failed_blobs)
             }
             Phase::Idle if left > 0 => format!("waits for {left} blobs from another region"),
             Phase::Idle => "has not confirmed its copies yet".to_owned(),

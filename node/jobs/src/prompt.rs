@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::causes;
+use flotilla_base::{NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
 use flotilla_state::Placement;
@@ -142,6 +142,10 @@ impl Replicas {
         if is_damaged || failures > 0 || missing.holders.is_empty() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
+        // The first copy in a region is left to replication, so that it crosses the link once and is counted there.
+        if !is_damaged && !missing.holders.is_empty() && !missing.holders.iter().any(|node| self.is_near(*node)) {
+            return Ok(None);
+        }
         Ok(match missing.fate() {
             Fate::Copied(_) if !missing.promised && !self.transfer.has_room_for_copy(missing.len).await? => {
                 Some(CopyState::Discarded)
@@ -175,9 +179,14 @@ impl Replicas {
         let Some(record) = view.tables().blob(&digest)? else { return Ok(None) };
         let Some((mut missing, is_owner)) = self.describe(map, digest, &record) else { return Ok(None) };
         if let Placement::Copies(copies) = record.placement {
-            let is_near = |node: &_| *node != self.node && map.region_of(*node) == map.region_of(self.node);
-            missing.holders = copies.into_iter().filter(is_near).collect();
+            missing.holders = copies.into_iter().filter(|node| self.is_near(*node)).collect();
         }
         Ok((is_damaged || is_owner && !missing.is_shared).then_some(missing))
+    }
+
+    /// Returns whether `node` is another node of this region.
+    fn is_near(&self, node: NodeId) -> bool {
+        let map = &self.view.load().cluster.map;
+        node != self.node && map.region_of(node) == map.region_of(self.node)
     }
 }

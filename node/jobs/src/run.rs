@@ -76,7 +76,6 @@ impl Replicas {
     }
 
     async fn work(&self, epoch: u64, tries: u32) -> Result<Option<Stop>, RunError> {
-        self.verify_succession(epoch).await?;
         self.tell(|progress| progress.phase = Phase::Counting);
         let tiers = self.count().await?;
         let copying_since = self.host.clock.now();
@@ -99,7 +98,7 @@ impl Replicas {
         let is_held_up = progress.failed_blobs > 0 || progress.unheard_blobs > 0;
         if !self.is_awaited(epoch) {
             self.tell(|progress| progress.placed = epoch);
-        } else if !is_held_up || tries + 1 >= CACHED_TRIES {
+        } else if (!is_held_up || tries + 1 >= CACHED_TRIES) && self.verify_succession(epoch).await? {
             return self.finish(epoch).await;
         }
         Ok(None)

@@ -3,6 +3,7 @@
 mod collection;
 mod eviction;
 mod fleet;
+mod integrity;
 mod regions;
 mod replication;
 mod retention;

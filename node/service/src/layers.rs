@@ -41,7 +41,7 @@ impl Images {
         let mut open = BTreeSet::new();
         for digest in digests {
             let Some(size) = self.layer(permit, repository, digest).await? else { continue };
-            if self.pull.target(repository).origin.is_none() && self.pull.is_unrecoverable(digest).await? {
+            if self.pull.is_unrecoverable(&self.pull.target(repository), digest).await? {
                 continue;
             }
             layers.insert(*digest, HeldLayer { size, media_type: None, is_archived: false });

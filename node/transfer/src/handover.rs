@@ -24,6 +24,8 @@ const MAX_REPEATED_PUSHES: usize = 64;
 const VALID_FOR: Duration = Duration::from_secs(600);
 /// Most blobs whose verification is remembered, and most that wait for one.
 const MAX_BLOBS: usize = 16_384;
+/// Blobs that are verified before eviction looks again, which it must do while their verifications count.
+const BATCH: usize = 64;
 /// Verified copies elsewhere that let a copy be evicted. Asking for all would fill the disks of other regions whenever one
 /// keeper is away.
 const COPIES_FOR_EVICTION: usize = 2;
@@ -118,7 +120,9 @@ impl Transfer {
                 loop {
                     handovers.is_wanted.notified().await;
                     tokio::time::sleep(GATHER).await;
-                    transfer.confirm_wanted(&handovers).await;
+                    while handovers.is_busy() {
+                        transfer.confirm_wanted(&handovers).await;
+                    }
                 }
             };
             tokio::select! {
@@ -129,7 +133,7 @@ impl Transfer {
     }
 
     async fn confirm_wanted(&self, handovers: &Handovers) {
-        let wanted = handovers.wanted().clone();
+        let wanted: BTreeSet<Digest> = handovers.wanted().iter().take(BATCH).copied().collect();
         let mut any_confirmed = false;
         for digest in &wanted {
             let keepers = self.other_keepers(digest);

@@ -14,7 +14,8 @@ pub fn check(world: &World) -> Result<(), String> {
         return Ok(());
     }
     for open in world.around.upstream.opens() {
-        if world.ungoverned.contains(&open.digest) || open.at < world.bent_until + CALM {
+        let is_excused = world.ungoverned.contains(&open.digest) || world.damaged.contains(&open.digest);
+        if is_excused || open.at < world.bent_until + CALM {
             continue;
         }
         let calm = |node: &flotilla_base::NodeId| {

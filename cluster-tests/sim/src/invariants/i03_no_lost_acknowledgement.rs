@@ -22,3 +22,12 @@ pub fn check(world: &World) -> Result<(), String> {
         None => Ok(()),
     }
 }
+
+/// Disk faults always leave a good copy, and no node may give it up.
+pub fn on_disks(world: &World) -> Result<(), String> {
+    let mut damaged = world.pushes.iter().filter(|push| world.damaged.contains(&push.digest));
+    match damaged.find(|push| world.intact_copies(&push.digest, &push.bytes).is_empty()) {
+        Some(push) => Err(format!("3: the last good copy of {} is gone", push.digest)),
+        None => Ok(()),
+    }
+}

@@ -6,7 +6,8 @@ use flotilla_transfer::COPIES;
 
 use crate::{push, world::World};
 
-pub async fn check(world: &World) -> Result<(), String> {
+/// A blob that a disk has damaged counts only once `is_repaired`.
+pub async fn check(world: &World, is_repaired: bool) -> Result<(), String> {
     if world.images.is_empty() {
         return Ok(());
     }
@@ -19,7 +20,7 @@ pub async fn check(world: &World) -> Result<(), String> {
             if record.is_none_or(|record| record.state != ReplicationState::Complete) {
                 continue;
             }
-            for blob in &image.blobs {
+            for blob in image.blobs.iter().filter(|blob| is_repaired || !world.damaged.contains(blob)) {
                 let mut copies = 0;
                 for node in world.nodes_in(region) {
                     copies += usize::from(world.process(node).is_none() || world.holds(node, blob).await);

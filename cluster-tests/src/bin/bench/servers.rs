@@ -16,6 +16,8 @@ use tempfile::TempDir;
 pub struct Servers {
     pub image: Image,
     flotilla: Flotilla,
+    /// The binary that `FLOTILLA_RELEASED` names, if any.
+    release: Option<Flotilla>,
     /// Also the upstream of every cold pull.
     registry: Option<Registry>,
     nginx: Option<(Nginx, TempDir)>,
@@ -31,6 +33,7 @@ pub struct Target {
 }
 
 pub const FLOTILLA: &str = "flotilla";
+pub const RELEASE: &str = "release";
 pub const REGISTRY: &str = "docker-registry";
 pub const NGINX: &str = "nginx";
 
@@ -47,8 +50,9 @@ impl Servers {
         scripted.put("bench/image", "v1", &image);
         let upstream = registry.as_ref().map_or_else(|| scripted.url(), Registry::url);
         let flotilla = in_front_of(flotilla, &upstream);
+        let release = std::env::var_os("FLOTILLA_RELEASED").map(|program| in_front_of(program.as_ref(), &upstream));
         let nginx = Nginx::find().map(|tool| files(&tool, &image));
-        let servers = Self { image, flotilla, registry, nginx };
+        let servers = Self { image, flotilla, release, registry, nginx };
         for target in servers.targets() {
             let client = Client::new(&format!("http://{}", target.address));
             client.get(&target.manifest_path);
@@ -73,6 +77,7 @@ impl Servers {
             manifest_path: format!("/v2/{prefix}bench/image/manifests/v1"),
         };
         let mut targets = vec![at(FLOTILLA, self.flotilla.endpoint(), self.flotilla.pid(), "docker-hub/")];
+        targets.extend(self.release.as_ref().map(|one| at(RELEASE, one.endpoint(), one.pid(), "docker-hub/")));
         targets.extend(self.registry.as_ref().map(|one| at(REGISTRY, &one.url(), one.pid(), "")));
         targets.extend(self.nginx.as_ref().map(|(one, _)| at(NGINX, &one.url(), one.pid(), "")));
         targets

@@ -3,7 +3,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     Effort, load,
     machine::cpu_seconds,
-    servers::{FLOTILLA, NGINX, REGISTRY, Servers},
+    servers::{FLOTILLA, NGINX, REGISTRY, RELEASE, Servers},
     table::{Bound, Row, Table, median},
 };
 
@@ -28,6 +28,7 @@ pub fn blobs(servers: &Servers, effort: Effort, clients: usize, table: &mut Tabl
     }
     row.hold(FLOTILLA, REGISTRY, Bound::Least(1.3));
     row.hold(FLOTILLA, NGINX, Bound::Least(0.9));
+    row.hold(FLOTILLA, RELEASE, Bound::Least(0.9));
     table.add(row);
 }
 

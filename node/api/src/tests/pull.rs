@@ -101,8 +101,8 @@ async fn several_ranges_are_parts_in_the_order_of_the_request() {
 }
 
 #[tokio::test]
-async fn a_blob_that_is_lost_is_fetched_for_one_range_and_not_for_every_part() {
-    for (range, is_whole) in [("bytes=2000000-2000003", true), ("bytes=2000000-2000003,0-1", false)] {
+async fn a_blob_that_is_lost_is_fetched_again_for_one_range_and_for_several() {
+    for range in ["bytes=2000000-2000003", "bytes=2000000-2000003,0-1"] {
         let world = World::new(true).await;
         let layer = layer();
         world.upstream.put_image("library/app", "v1", &layer);
@@ -113,7 +113,7 @@ async fn a_blob_that_is_lost_is_fetched_for_one_range_and_not_for_every_part() {
         world.empty_blob(layer.len());
         let reply = world.get(&path, &[&format!("Range: {range}")]).await;
         let announced: usize = reply.header("content-length").parse().unwrap();
-        assert_eq!((reply.status, reply.body.len() == announced), (206, is_whole), "{range}");
+        assert_eq!((reply.status, reply.body.len() == announced), (206, true), "{range}");
     }
 }
 

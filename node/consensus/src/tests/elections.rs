@@ -49,3 +49,28 @@ async fn a_voter_takes_a_slow_snapshot_from_a_leader_that_needs_it() {
     assert!(has_rule(&again, "r0") && has_rule(&again, "r39"));
     assert_eq!((leader.status().is_leader, leader.status().term), (true, term), "it was deposed meanwhile");
 }
+
+/// Each round ends with a node that returns with a shorter log, which is what slows down openraft's own timer.
+#[tokio::test(start_paused = true)]
+async fn the_worst_of_thirty_fail_overs_takes_at_most_two_and_a_half_seconds() {
+    let mut group = Group::voting(3).await;
+    let mut took = Vec::new();
+    for round in 0..30 {
+        let leader = group.leader().await;
+        // One follower misses the last entry, so it must lose if it stands.
+        let behind = group.everyone_but(leader.node)[round % 2];
+        group.hub.cut(leader.node, behind);
+        create(&leader, &format!("r{round}")).await.unwrap();
+        group.kill(leader.node).await;
+        group.hub.heal();
+        let killed = tokio::time::Instant::now();
+        while !group.nodes.values().any(|node| node.status().is_leader) {
+            assert!(killed.elapsed() < LONG, "no leader in round {round}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        took.push(killed.elapsed());
+        group.start(leader.node).await;
+        group.settled().await;
+    }
+    assert!(took.iter().all(|took| *took <= Duration::from_millis(2_500)), "{took:?}");
+}

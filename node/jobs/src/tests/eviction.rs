@@ -64,6 +64,18 @@ async fn a_node_that_comes_back_with_its_blobs_evicts_none_until_it_has_its_shar
     assert_eq!(may_go(), [true]);
 }
 
+/// A blob without a record may have been pushed in entries that the node has still to apply.
+#[tokio::test(start_paused = true)]
+async fn a_node_evicts_no_unknown_blob_until_it_has_caught_up() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let blobs = [Digest::Sha256([1; 32]), fleet.blobs(N1, 1).await[0]];
+    let (publisher, caught_up) = flotilla_runtime::Publisher::new(false);
+    let refetch = Refetch::new(fleet.world().views.clone()).on(N1).once(caught_up);
+    assert_eq!(refetch.evictable(&blobs), [false, true]);
+    publisher.publish(true);
+    assert_eq!(refetch.evictable(&blobs), [true, true]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_rule_keeps_its_budget() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;

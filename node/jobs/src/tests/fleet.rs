@@ -13,7 +13,7 @@ use flotilla_peer::{Health, Hub, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeState, cache_rule::Origin};
 use flotilla_runtime::{Clock, Entropy, Host, MemoryDisk, Publisher, Tasks};
 use flotilla_state::{Join, LinkBlob, Op, Placement, View};
-use flotilla_storage::{BlobConfig, BlobStore, Keyring, Watermarks};
+use flotilla_storage::{BlobConfig, BlobStore, Evictable, Keyring, Watermarks};
 use flotilla_transfer::{COPIES, NoRecords, Origins, PROMISED_COPIES, Refetch, Transfer, blob_key};
 use flotilla_upstream::{UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
@@ -47,6 +47,7 @@ pub(super) struct Node {
     pub job: Arc<Replicas>,
     pub collection: Arc<Collection>,
     pub transfer: Arc<Transfer>,
+    pub refetch: Arc<Refetch>,
     health: Publisher<Health>,
     registry: Registry,
 }
@@ -78,7 +79,7 @@ impl Fleet {
             watermarks: Watermarks::default(),
         };
         let refetch = Arc::new(Refetch::new(views.clone()).on(id));
-        let blobs = BlobStore::open(host.clone(), config, refetch, &mut registry).await.unwrap();
+        let blobs = BlobStore::open(host.clone(), config, refetch.clone(), &mut registry).await.unwrap();
         let keyring = Arc::new(Keyring::open_or_create(&host, "/keyring".as_ref()).unwrap());
         let upstreams = Upstreams::new(host.clone(), UpstreamConfig::default(), &mut registry).unwrap();
         let (health, lives) = Publisher::new(Health::default());
@@ -94,6 +95,7 @@ impl Fleet {
             records: Arc::new(NoRecords),
         };
         let transfer = Transfer::new(parts, &mut registry);
+        transfer.confirm_handovers(refetch.handovers());
         peers.serve(Arc::new(transfer.mount(Router::new(views.clone()))));
         let link = Arc::new(Link::new(id, views.clone(), &self.replication));
         let parts = Parts {
@@ -124,7 +126,7 @@ impl Fleet {
             config: CollectionConfig::default(),
         };
         let collection = Collection::start(parts, &mut registry);
-        self.nodes.insert(id, Node { blobs, host, job, collection, transfer, health, registry });
+        self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, registry });
     }
 
     /// The disk stays.
@@ -340,6 +342,15 @@ impl Node {
     pub(super) async fn progress_until(&self, is: impl FnMut(&Progress) -> bool) {
         let mut progress = self.job.progress();
         tokio::time::timeout(AGES, progress.wait_until(is)).await.expect("the job gets there").unwrap();
+    }
+
+    /// Asks twice, because the first question only has the keepers of pushed blobs verify their copies.
+    pub(super) async fn may_evict(&self, digests: &[Digest]) -> Vec<bool> {
+        self.refetch.evictable(digests);
+        while self.refetch.is_deciding() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        self.refetch.evictable(digests)
     }
 
     /// This many runs have ended.

@@ -2,8 +2,6 @@
 
 use flotilla_oci::{Digest, Name};
 use flotilla_state::{Op, PushBlob};
-use flotilla_storage::Evictable;
-use flotilla_transfer::Refetch;
 
 use super::*;
 
@@ -11,7 +9,7 @@ const N4: NodeId = NodeId(4);
 
 impl Fleet {
     /// A push of what is in `hub/a` already, acknowledged on `on`.
-    fn push_in(&self, home: &str, digest: Digest, on: NodeId) -> Op {
+    pub(super) fn push_in(&self, home: &str, digest: Digest, on: NodeId) -> Op {
         let repository: Name = "hub/a".parse().unwrap();
         let incarnation = self.view().tables().repository(&repository).unwrap().unwrap().incarnation;
         let (home, copies) = (home.to_owned(), vec![on]);
@@ -50,8 +48,8 @@ async fn a_region_has_what_it_promised_and_what_its_clients_wanted() {
     for digest in &pushed {
         fleet.run(fleet.push_in("r", *digest, N2));
     }
-    let may_go = |node| Refetch::new(fleet.world().views.clone()).on(node).evictable(&pushed);
-    assert_eq!(may_go(N3), [false; 8], "not all who are to keep them have them");
+    let may_go = async |node| fleet.node(node).may_evict(&pushed).await;
+    assert_eq!(may_go(N3).await, [false; 8], "not all who are to keep them have them");
     fleet.looked_at_again().await;
     fleet.recorded(&pushed, &Placement::Placed).await;
     fleet.looked_at_again().await;
@@ -61,7 +59,11 @@ async fn a_region_has_what_it_promised_and_what_its_clients_wanted() {
     for digest in &far {
         assert_eq!(fleet.holders(digest).await, [N3, N4]);
     }
-    assert_eq!((may_go(N1), may_go(N3)), (vec![false; 8], vec![true; 8]), "an edge copy there is a cached one");
+    assert_eq!(
+        (may_go(N1).await, may_go(N3).await),
+        (vec![false; 8], vec![true; 8]),
+        "an edge copy there is a cached one"
+    );
 
     // Now it is promised there, too.
     for digest in &pushed {
@@ -71,7 +73,7 @@ async fn a_region_has_what_it_promised_and_what_its_clients_wanted() {
     for digest in &pushed {
         assert_eq!(fleet.holders(digest).await, [N1, N2, N3, N4]);
     }
-    assert_eq!(may_go(N3), [false; 8]);
+    assert_eq!(may_go(N3).await, [false; 8]);
     fleet.assert_no_upstream_was_asked();
 }
 

@@ -309,8 +309,7 @@ impl Pull {
         digest: &Digest,
     ) -> Result<ByteLen, Failure> {
         if let Some(size) = self.link(&target.repository, digest)? {
-            let is_lost = target.origin.is_none() && self.is_unrecoverable(digest).await?;
-            return if is_lost { Err(Failure::Absent) } else { Ok(size) };
+            return if self.is_unrecoverable(target, digest).await? { Err(Failure::Absent) } else { Ok(size) };
         }
         let Some(origin) = &target.origin else {
             self.barrier().await?;

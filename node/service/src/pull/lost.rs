@@ -8,7 +8,8 @@ use flotilla_registry::NodeState;
 use flotilla_state::ClusterNode;
 use tokio::time::{Instant, sleep};
 
-use super::Pull;
+use super::{Pull, Target};
+use crate::rules::content::allows_push;
 
 /// For how long after a promotion the other nodes of its region are expected back. They restart and join under new ids, which
 /// takes about ten seconds.
@@ -19,10 +20,16 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 
 impl Pull {
     /// Returns whether the blob had to be kept, and it is certain that no copy is left. Clients are then told that the
-    /// repository lacks it: one that pushes the image again would skip it otherwise.
-    pub(crate) async fn is_unrecoverable(&self, digest: &Digest) -> Result<bool, StoreError> {
-        let is_promised = self.view.load().tables().blob(digest)?.is_some_and(|record| record.is_promised());
-        Ok(is_promised && Box::pin(self.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
+    /// repository lacks it: one that pushes the image again would skip it otherwise. That does not apply to a repository that
+    /// takes no pushes, whose upstream can send the blob again.
+    pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
+        let view = self.view.load();
+        let is_promised = view.tables().blob(digest)?.is_some_and(|record| record.is_promised());
+        if !is_promised || !target.origin.as_ref().map_or(Ok(true), |origin| allows_push(&view, &origin.rule))? {
+            return Ok(false);
+        }
+        drop(view);
+        Ok(Box::pin(self.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
     }
 
     /// Right after a promotion, waits for a node with the blob to join again. Returns whether one has.

@@ -1,7 +1,7 @@
 //! What becomes of a rule's content: whether images may be pushed beside the cached ones, and what counts when its upstream
 //! is not asked or does not have them any more.
 
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, store::StoreError};
 use flotilla_registry::{
     Prefix, Refusal,
     document::{CacheRuleContent, Document, DocumentId, DocumentRecord, Filed, OnUpstreamMissing},
@@ -72,8 +72,8 @@ impl Rules {
     }
 }
 
-fn record(view: &View, prefix: &Prefix) -> Result<Option<DocumentRecord>, ServiceError> {
-    Ok(view.tables().document(&DocumentId::of::<CacheRuleContent>(prefix.as_str()))?)
+fn record(view: &View, prefix: &Prefix) -> Result<Option<DocumentRecord>, StoreError> {
+    view.tables().document(&DocumentId::of::<CacheRuleContent>(prefix.as_str()))
 }
 
 fn content_of(held: Option<&DocumentRecord>, prefix: &Prefix) -> CacheRuleContent {
@@ -81,6 +81,6 @@ fn content_of(held: Option<&DocumentRecord>, prefix: &Prefix) -> CacheRuleConten
     content.unwrap_or_else(|| CacheRuleContent::plain(prefix.clone()))
 }
 
-pub(crate) fn allows_push(view: &View, prefix: &Prefix) -> Result<bool, ServiceError> {
+pub(crate) fn allows_push(view: &View, prefix: &Prefix) -> Result<bool, StoreError> {
     Ok(content_of(record(view, prefix)?.as_ref(), prefix).allow_push)
 }

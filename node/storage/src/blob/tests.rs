@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 use super::{pieces::PIECE_BYTES, *};
 
 mod counting;
+mod damage;
 mod eviction;
 mod followers;
 mod room;
@@ -265,23 +266,6 @@ async fn a_bad_piece_is_never_sent_and_the_blob_is_fetched_again() {
     assert!(text.contains("flotilla_storage_bytes{class=\"sealed\"} 0"), "{text}");
     assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes);
     assert_eq!(open(&disk).await.usage().quarantined, 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_piece_is_hashed_at_its_first_read_and_once_per_interval() {
-    let disk = MemoryDisk::default();
-    let bytes = content(2 * P, 1);
-    let digest = sha256(&bytes);
-    drop(fill(&open(&disk).await, &bytes).await.unwrap());
-    let store = open(&disk).await;
-    let path = Path::new(DIR).join("sealed").join(&digest.hex()[..2]).join(format!("sha256-{}", digest.hex()));
-    read(sealed(&store, &digest).await).await.unwrap();
-    disk.corrupt(&path, 1);
-    read(sealed(&store, &digest).await).await.expect("trusted for now");
-    tokio::time::advance(Duration::from_secs(3599)).await;
-    read(sealed(&store, &digest).await).await.expect("trusted until the interval is over");
-    tokio::time::advance(Duration::from_secs(1)).await;
-    assert!(matches!(read(sealed(&store, &digest).await).await, Err(StorageError::Quarantined { .. })));
 }
 
 #[tokio::test]

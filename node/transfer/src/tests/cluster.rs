@@ -220,6 +220,15 @@ async fn without_a_majority_that_lives_a_node_goes_on_alone_and_it_is_counted() 
     assert!(alone.metric("flotilla_fills_ungoverned_total 1"));
 }
 
+/// Makes a node send wrong bytes, as one of an earlier release may. Adding the polynomial of CRC-32 keeps the checksums right,
+/// and the hashes of the pieces were checked a moment ago.
+fn damage_unnoticed(host: &flotilla_runtime::Host, wanted: &Wanted, at: u64) {
+    let file = host.disk.open(&data_of(std::path::Path::new("/blobs"), &wanted.digest.hex())).unwrap();
+    let mut bytes = [0; 8];
+    file.read_at(at, &mut bytes).unwrap();
+    file.write_at(at, &(u64::from_le_bytes(bytes) ^ 0x1_db71_0641).to_le_bytes()).unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_that_sends_wrong_bytes_is_left_and_no_client_notices() {
     let fleet = Fleet::of(5).await;
@@ -230,9 +239,7 @@ async fn a_node_that_sends_wrong_bytes_is_left_and_no_client_notices() {
     let first = fleet.node(order[0]);
     assert_eq!(pulled(&first.transfer, &wanted).await, bytes);
     assert!(fleet.comes_to_keep(order[1], &wanted.digest).await);
-    // Its pieces were verified a moment ago, and are trusted for an hour.
-    let path = data_of(std::path::Path::new("/blobs"), &wanted.digest.hex());
-    first.host.disk.open(&path).unwrap().write_at(1_500_000, b"not what it was").unwrap();
+    damage_unnoticed(&first.host, &wanted, 1_500_000);
     let asker = fleet.node(order[4]);
     assert_eq!(pulled(&asker.transfer, &wanted).await, bytes);
     assert!(asker.metric("flotilla_fill_wrong_peers_total 1"));
@@ -257,9 +264,8 @@ async fn no_wrong_piece_reaches_a_client_whose_copy_is_known_by_its_root() {
     let root = held.root().unwrap();
     drop(held);
     fleet.record_root(wanted.digest, root);
-    let path = data_of(std::path::Path::new("/blobs"), &wanted.digest.hex());
     for (holder, at) in [(order[0], 1_500_000), (order[1], 2_500_000)] {
-        fleet.node(holder).host.disk.open(&path).unwrap().write_at(at, b"not what it was").unwrap();
+        damage_unnoticed(&fleet.node(holder).host, &wanted, at);
     }
     let asker = fleet.node(order[4]);
     let mut reader = local(asker.transfer.open(&wanted).await.unwrap());

@@ -95,5 +95,6 @@ async fn a_held_piece_that_went_bad_is_replaced_by_the_origin_under_the_reader()
     disk.corrupt(&fake::data_of(dir, &hex), (1 << 20) + 5);
     assert_eq!(pulled(&again.transfer, &wanted).await, bytes);
     assert_eq!(again.fetch.opened(), [("a".to_owned(), 0)]);
-    assert!(again.transfer.held(&wanted.digest).await.unwrap().is_none(), "the bad one is set aside");
+    assert!(again.transfer.sealed(&wanted.digest).await);
+    assert!(again.transfer.blobs().verify(&wanted.digest).await.unwrap(), "the bad one is replaced");
 }

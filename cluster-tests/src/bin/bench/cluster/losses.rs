@@ -12,14 +12,16 @@ use crate::{
     table::{Row, Table, median},
 };
 
-/// What requirements promise on a LAN.
-const MOST_SECONDS: f64 = 3.0;
+/// The target for the worst round, on a LAN.
+const MOST_SECONDS: f64 = 2.5;
+/// Slow elections are rare, so this case has six times the rounds of the others, with no pause between them.
+const ROUNDS_FACTOR: usize = 6;
 
 /// From `kill -9` of the leader to the next write that another node accepts.
 pub fn leader(flotilla: &Path, effort: Effort, table: &mut Table) {
     let (_hub, mut cluster) = three(flotilla, &Image::oci(5, &[1000]));
     let mut took = Vec::new();
-    for round in 0..effort.rounds {
+    for round in 0..effort.rounds * ROUNDS_FACTOR {
         let leader = cluster.leader(0);
         let asked = (0..3).find(|node| *node != leader).expect("three nodes");
         let mut aws = cluster.aws(asked);
@@ -38,7 +40,8 @@ pub fn leader(flotilla: &Path, effort: Effort, table: &mut Table) {
     }
     let mut row = Row::new("from kill -9 of the leader to the next write".to_owned(), "s");
     let worst = took.iter().copied().fold(0.0, f64::max);
-    row.figure("flotilla", median(&took), 2, format!("worst {worst:.2}"));
-    row.limit("flotilla", MOST_SECONDS);
+    row.figure("flotilla", median(&took), 2, String::new());
+    row.figure("worst", worst, 2, format!("of {} rounds", took.len()));
+    row.limit("worst", MOST_SECONDS);
     table.add(row);
 }

@@ -1,0 +1,143 @@
+//! Damaged copies: the scrub finds them, and no node gives up a good copy for them.
+
+use std::{path::PathBuf, sync::Arc};
+
+use flotilla_oci::Digest;
+use flotilla_service::Integrity;
+use flotilla_transfer::{Barrier, Removal};
+use prometheus_client::registry::Registry;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{fleet::FAR, *};
+use crate::Scrub;
+
+const N4: NodeId = NodeId(4);
+
+/// All nodes share one state here, so each is always current.
+struct Passes;
+
+impl Barrier for Passes {
+    fn pass(&self) -> std::pin::Pin<Box<dyn Future<Output = bool> + Send + '_>> {
+        Box::pin(async { true })
+    }
+}
+
+fn sealed_path(digest: &Digest) -> PathBuf {
+    format!("/blobs/sealed/{}/sha256-{}", &digest.hex()[..2], digest.hex()).into()
+}
+
+async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let wait = async {
+        while !holds().await {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), wait).await.expect(what);
+}
+
+impl Fleet {
+    fn flip_byte(&self, node: NodeId, digest: &Digest) {
+        let (file, mut byte) = (self.node(node).host.disk.open(&sealed_path(digest)).unwrap(), [0]);
+        file.read_at(7, &mut byte).unwrap();
+        file.write_at(7, &[!byte[0]]).unwrap();
+    }
+
+    /// Reads the file itself, so that the node does not learn of any damage.
+    fn is_intact(&self, node: NodeId, digest: &Digest) -> bool {
+        let bytes = flotilla_runtime::read_file(&*self.node(node).host.disk, &sealed_path(digest), LEN).unwrap();
+        bytes.is_some_and(|bytes| fleet::digest_of(&bytes) == *digest)
+    }
+
+    async fn scrub(&self, node: NodeId) -> Arc<Scrub> {
+        Scrub::start(self.node(node).job.clone(), "/scrub.json".into(), &mut Registry::default()).await
+    }
+
+    async fn of(nodes: &[(&str, NodeId)]) -> Self {
+        let mut fleet = Self::founded(RepairConfig::default()).await;
+        for (region, node) in nodes {
+            fleet.join_in(region, *node).await;
+            fleet.settled().await;
+        }
+        fleet
+    }
+
+    /// Returns a pushed blob that N1 and N2 keep, and of which N3, in another region, has a copy.
+    async fn with_a_far_copy() -> (Self, Digest) {
+        let mut fleet = Self::of(&[("r", N2), (FAR, N3)]).await;
+        let digest = fleet.blobs(N3, 1).await[0];
+        fleet.node(N1).transfer.replicate(&digest, ByteLen(LEN), &[N3]).await.unwrap();
+        fleet.run(fleet.push_in("r", digest, N1));
+        until("both keepers have it", async || fleet.is_intact(N2, &digest)).await;
+        [N1, N2].iter().for_each(|node| fleet.node(*node).job.run_now());
+        fleet.recorded(&[digest], &Placement::Placed).await;
+        (fleet, digest)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_is_throttled_resumes_after_a_restart_and_comes_again_after_its_period() {
+    // A scheduled scrub then reads one blob a second: small files count as 128 KiB.
+    let config = RepairConfig { scrub_bytes_per_second: ByteLen::mib(2), ..RepairConfig::default() };
+    let (period, mut fleet) = (Duration::from_secs(config.scrub_every_seconds), Fleet::founded(config).await);
+    let mut blobs = fleet.blobs(N1, 40).await;
+    blobs.sort_unstable();
+    let (scrub, begun) = (fleet.scrub(N1).await, Instant::now());
+    until("half is read", async || scrub.report().scrub.is_some_and(|scrub| scrub.bytes_read >= 20 * LEN)).await;
+    assert!(begun.elapsed() > Duration::from_secs(15), "{:?}", begun.elapsed());
+    assert!(fleet.node(N1).host.tasks.finish(Duration::from_secs(10)).await);
+
+    [0, 39].iter().for_each(|number| fleet.flip_byte(N1, &blobs[*number]));
+    fleet.restart(N1).await;
+    let scrub = fleet.scrub(N1).await;
+    until("the scrub ends", async || scrub.report().verified_at.is_some()).await;
+    let report = scrub.report();
+    assert_eq!((report.damaged, report.blobs[0].digest), (1, blobs[39]), "it does not read the first half again");
+
+    let hour = Duration::from_secs(3_600);
+    (1..period.as_secs() / 3_600).for_each(|_| fleet.pass(hour));
+    sleep(2 * hour).await;
+    assert_eq!(scrub.report().damaged, 1);
+    fleet.pass(hour);
+    sleep(2 * hour).await;
+    assert_eq!(scrub.report().damaged, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_file_is_replaced_within_one_repair_round() {
+    let mut fleet = Fleet::of(&[("r", N2), ("r", N3)]).await;
+    let digest = fleet.promised(N1, 1).await[0];
+    until("three copies", async || fleet.holders(&digest).await.len() == 3).await;
+    sleep(Duration::from_secs(60)).await;
+    fleet.node(N2).host.disk.remove(&sealed_path(&digest)).unwrap();
+    sleep(Duration::from_secs(RepairConfig::default().every_seconds)).await;
+    assert!(fleet.is_intact(N2, &digest));
+    assert!(fleet.node(N2).metrics().contains("flotilla_blobs_repaired_total 1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_rebalance_the_former_keeper_keeps_its_copy_until_the_new_ones_are_intact() {
+    let mut fleet = Fleet::of(&[("r", N2), ("r", N3)]).await;
+    let blobs = fleet.promised(N1, 12).await;
+    sleep(Duration::from_secs(60)).await;
+    fleet.join(N4).await;
+    fleet.settled().await;
+    let digest = *blobs.iter().find(|digest| fleet.keepers(digest).contains(&N4)).expect("a blob that has moved");
+    let keepers = fleet.keepers(&digest);
+    let former = [N1, N2, N3].into_iter().find(|node| !keepers.contains(node)).unwrap();
+    fleet.recorded(&[digest], &Placement::Placed).await;
+    keepers.iter().for_each(|node| fleet.flip_byte(*node, &digest));
+
+    let remove = async || fleet.node(former).transfer.remove_local(&[digest], &Passes).await;
+    assert_eq!(remove().await, [Removal::Unsure]);
+    until("the keepers are repaired", async || keepers.iter().all(|node| fleet.is_intact(*node, &digest))).await;
+    until("the copy goes", async || remove().await == [Removal::Removed]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_pushed_blob_is_not_evicted_while_its_keepers_have_damaged_ones() {
+    let (fleet, digest) = Fleet::with_a_far_copy().await;
+    [N1, N2].iter().for_each(|node| fleet.flip_byte(*node, &digest));
+    assert_eq!(fleet.node(N3).may_evict(&[digest]).await, [false]);
+    until("the keepers are repaired", async || [N1, N2].iter().all(|node| fleet.is_intact(*node, &digest))).await;
+    until("the copy may go", async || fleet.node(N3).may_evict(&[digest]).await == [true]).await;
+}
