@@ -85,7 +85,8 @@ impl World {
     pub async fn give_up_spare_copies(&self, node: NodeId) {
         let Some(process) = self.serving(node).cloned() else { return };
         let pushed = self.pushes.iter().filter(|push| push.is_acknowledged());
-        let digests: Vec<Digest> = pushed.map(|push| push.digest).collect();
+        let digests: Vec<Digest> =
+            pushed.map(|push| push.digest).filter(|digest| !self.keepers(digest).contains(&node)).collect();
         if self.flaw != Some(Flaw::TrustsFileNames) {
             let tasks = process.tasks.clone();
             tasks.spawn("collection", async move {
@@ -96,7 +97,7 @@ impl World {
         for digest in digests {
             let keepers = self.keepers(&digest);
             let has_file = |keeper: &NodeId| self.nodes[keeper].disk.stat(&sealed_path(&digest)).is_ok();
-            if !keepers.is_empty() && !keepers.contains(&node) && keepers.iter().all(has_file) {
+            if !keepers.is_empty() && keepers.iter().all(has_file) {
                 let _ = process.blobs.remove(&digest).await;
             }
         }

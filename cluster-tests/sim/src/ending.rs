@@ -6,6 +6,7 @@ use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_registry::NodeState;
 use flotilla_state::Op;
+use flotilla_transfer::Removal;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -185,8 +186,15 @@ impl World {
     /// Every node removes what may go.
     async fn collect(&self, digests: &[Digest]) {
         for process in self.living().filter_map(|node| node.process.as_ref()) {
-            let removals = process.transfer.remove_local(digests, &process.seat).await;
-            self.trace.note(format_args!("{} removes {removals:?}", process.replica.node));
+            // A scrub may be reading a blob, or the node may not have heard of the deletion yet. The next run takes those.
+            for _ in 0..2 {
+                let removals = process.transfer.remove_local(digests, &process.seat).await;
+                self.trace.note(format_args!("{} removes {removals:?}", process.replica.node));
+                if !removals.iter().any(|removal| matches!(removal, Removal::InUse | Removal::Unsure)) {
+                    break;
+                }
+                sleep(Duration::from_secs(3)).await;
+            }
         }
     }
 

@@ -169,7 +169,7 @@ impl Node {
         };
         let job = Replicas::start(parts, &mut registry);
         if around.scrubs {
-            Scrub::start(job.clone(), "/scrub.json".into(), &mut registry).await;
+            Scrub::start(job.clone(), "/scrub.json".into()).await;
         }
         let lag = watch::Sender::new(Duration::from_millis(20));
         tasks.spawn("apply", around.order.clone().follow(replica.clone(), publisher, lag.subscribe()));

@@ -129,9 +129,9 @@ impl World {
         may_go
     }
 
-    /// Clocks and state time go on where something waits for them: in one region nothing does.
+    /// Clocks and state time go on where something waits for them: in one region only a scrub does.
     pub fn pass(&self, time: Duration) {
-        if self.around.layout.is_wide() {
+        if self.around.layout.is_wide() || self.around.scrubs {
             self.around.pass(time);
         }
     }

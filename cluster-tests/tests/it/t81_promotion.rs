@@ -128,8 +128,9 @@ fn right_after_a_promotion_a_pull_waits_for_the_node_that_has_the_layer() {
     let lost: Vec<usize> = (0..4).filter(votes).take(2).collect();
     lost.iter().for_each(|node| cluster.kill(*node));
     let left = || (0..4).filter(|node| !lost.contains(node));
-    let promote = "flotilla dr promote --yes --data /var/lib/flotilla";
-    let promoted = wait_for_some("a promotion", SOON, || left().find(|node| typed(&cluster, *node, promote).is_ok()));
+    let names: Vec<&str> = left().map(|node| cluster.name(node)).collect();
+    let promote = format!("flotilla dr promote --yes --nodes {} --data /var/lib/flotilla", names.join(","));
+    let promoted = wait_for_some("a promotion", SOON, || left().find(|node| typed(&cluster, *node, &promote).is_ok()));
 
     let elsewhere = image.layers().iter().find(|layer| !intact_copies(&cluster, layer).contains(&promoted));
     let layer = elsewhere.expect("a layer that the promoted node lacks");

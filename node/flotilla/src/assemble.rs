@@ -249,7 +249,7 @@ pub async fn assemble(
     obey_lifecycles(host, consensus.clone(), services.lifecycle.clone());
     fetch_ahead(host, consensus.clone(), services.warmings.clone());
     services.cluster.follow_work(ask_work(host, &replicas));
-    services.cluster.follow_integrity(Scrub::start(replicas, folder.join("scrub.json"), &mut registry).await);
+    services.cluster.follow_integrity(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
         port.quic().enrol_by(services.enrolment.clone());

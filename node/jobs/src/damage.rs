@@ -12,11 +12,9 @@ use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
 use flotilla_service::{DamagedBlob, IntegrityReport};
 use flotilla_storage::BlobStore;
-use prometheus_client::{
-    metrics::{counter::Counter, gauge::Gauge},
-    registry::Registry,
-};
 use tokio::sync::Notify;
+
+use crate::metrics::Metrics;
 
 /// Most blobs that are tracked while they are not repaired. Further ones are counted, and left to the repair round.
 const MAX_OPEN: usize = 16_384;
@@ -29,9 +27,7 @@ const MAX_UNREPORTED: usize = 256;
 pub(crate) struct DamageLog {
     state: Mutex<State>,
     has_unreported: Notify,
-    damaged: Counter,
-    repaired: Counter,
-    unrecoverable: Gauge,
+    metrics: Metrics,
 }
 
 #[derive(Default)]
@@ -52,15 +48,8 @@ struct OpenDamage {
 }
 
 impl DamageLog {
-    pub(crate) fn register(registry: &mut Registry) -> Self {
-        let log = Self::default();
-        let help = "Copies of blobs on this node that were found damaged or missing";
-        registry.register("flotilla_blobs_damaged", help, log.damaged.clone());
-        let help = "Damaged or missing copies on this node that were replaced by good ones";
-        registry.register("flotilla_blobs_repaired", help, log.repaired.clone());
-        let help = "Blobs that this node has to keep or had a copy of, that must not be lost, and of which no good copy is left";
-        registry.register("flotilla_blobs_unrecoverable", help, log.unrecoverable.clone());
-        log
+    pub(crate) fn new(metrics: Metrics) -> Self {
+        Self { metrics, ..Self::default() }
     }
 
     /// Records the damage that the store has found. Returns whether there was more than can be tracked.
@@ -68,7 +57,7 @@ impl DamageLog {
         // The lock comes first, so that a report never misses a blob that has left the store's list.
         let mut state = self.state();
         let found = blobs.take_damaged();
-        self.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
+        self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
         let mut has_overflowed = found.unlisted > 0;
         for digest in found.digests {
             has_overflowed |= !self.change(&mut state, digest, CopyState::Damaged);
@@ -104,7 +93,7 @@ impl DamageLog {
         let mut state = self.state();
         let before = state.open.get(&digest).map(|open| open.blob.state);
         if before != Some(outcome) && (before.is_some() || outcome == CopyState::Unrecoverable) {
-            self.repaired.inc_by(u64::from(outcome == CopyState::Repaired));
+            self.metrics.repaired.inc_by(u64::from(outcome == CopyState::Repaired));
             self.change(&mut state, digest, outcome);
         }
     }
@@ -116,8 +105,8 @@ impl DamageLog {
         let listed = with(CopyState::Unrecoverable).chain(with(CopyState::Damaged)).chain(&state.closed);
         let is_being_repaired = |open: &OpenDamage| open.blob.state == CopyState::Damaged && !open.is_stuck;
         IntegrityReport {
-            damaged: self.damaged.get(),
-            repaired: self.repaired.get(),
+            damaged: self.metrics.damaged.get(),
+            repaired: self.metrics.repaired.get(),
             unrepaired: with(CopyState::Damaged).count() as u64,
             unrecoverable: with(CopyState::Unrecoverable).count() as u64,
             is_repairing: !state.unreported.is_empty() || state.open.values().any(is_being_repaired),
@@ -133,7 +122,7 @@ impl DamageLog {
             return false;
         }
         let was_unrecoverable = before.as_ref().is_some_and(|blob| blob.state == CopyState::Unrecoverable);
-        self.unrecoverable.inc_by(i64::from(to == CopyState::Unrecoverable) - i64::from(was_unrecoverable));
+        self.metrics.unrecoverable.inc_by(i64::from(to == CopyState::Unrecoverable) - i64::from(was_unrecoverable));
         let blob = DamagedBlob { digest, state: to, images: before.map(|blob| blob.images).unwrap_or_default() };
         state.closed.retain(|closed| closed.digest != digest);
         if matches!(to, CopyState::Damaged | CopyState::Unrecoverable) {

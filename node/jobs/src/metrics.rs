@@ -12,6 +12,11 @@ pub(crate) struct Metrics {
     pub lost: Gauge,
     pub copied_bytes: Counter,
     pub failures: Counter,
+    pub damaged: Counter,
+    pub repaired: Counter,
+    pub unrecoverable: Gauge,
+    pub scrubbed_bytes: Counter,
+    pub verified_at: Gauge,
 }
 
 impl Metrics {
@@ -42,6 +47,19 @@ impl Metrics {
             "Copies for repair and rebalance that failed; the next run tries again",
             metrics.failures.clone(),
         );
+        let help = "Copies of blobs on this node that were found damaged or missing";
+        registry.register("flotilla_blobs_damaged", help, metrics.damaged.clone());
+        let help = "Damaged or missing copies on this node that were replaced by good ones";
+        registry.register("flotilla_blobs_repaired", help, metrics.repaired.clone());
+        let help = "Blobs that this node has to keep or had a copy of, that must not be lost, and of which no good copy is left";
+        registry.register("flotilla_blobs_unrecoverable", help, metrics.unrecoverable.clone());
+        registry.register(
+            "flotilla_scrub_bytes",
+            "Bytes of blobs that the scrub has read",
+            metrics.scrubbed_bytes.clone(),
+        );
+        let help = "When the last complete scrub began, in seconds since the Unix epoch; 0 if there was none";
+        registry.register("flotilla_scrub_verified_timestamp_seconds", help, metrics.verified_at.clone());
         metrics
     }
 }

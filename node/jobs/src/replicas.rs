@@ -61,6 +61,7 @@ impl Replicas {
         let Parts { node, host, view, transfer, proposer, link, config } = parts;
         let (publisher, progress) = Publisher::new(Progress::default());
         let throttle = Arc::new(Throttle::new(config.bytes_per_second));
+        let metrics = Metrics::register(registry);
         let job = Arc::new(Self {
             node,
             host,
@@ -75,9 +76,9 @@ impl Replicas {
             wake: Notify::new(),
             wake_prompt: Notify::new(),
             wake_afar: Notify::new(),
-            damage: DamageLog::register(registry),
+            damage: DamageLog::new(metrics.clone()),
             verified_epoch: AtomicU64::new(0),
-            metrics: Metrics::register(registry),
+            metrics,
         });
         let (prompt, drain) = (job.clone(), job.host.tasks.drain());
         job.host.tasks.spawn("prompt repair", async move {

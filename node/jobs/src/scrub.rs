@@ -11,10 +11,6 @@ use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_oci::Digest;
 use flotilla_runtime::{Throttle, read_file, write_file};
 use flotilla_service::{Integrity, IntegrityReport, ScrubProgress};
-use prometheus_client::{
-    metrics::{counter::Counter, gauge::Gauge},
-    registry::Registry,
-};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Notify,
@@ -35,8 +31,6 @@ pub struct Scrub {
     file: PathBuf,
     state: Mutex<State>,
     requested: Notify,
-    bytes_read: Counter,
-    verified_at: Gauge,
 }
 
 /// The content of the file. Without it a scrub begins at once.
@@ -64,16 +58,12 @@ struct Pass {
 
 impl Scrub {
     /// Starts the job, which keeps its position in `file`; it ends with the node.
-    pub async fn start(replicas: Arc<Replicas>, file: PathBuf, registry: &mut Registry) -> Arc<Self> {
+    pub async fn start(replicas: Arc<Replicas>, file: PathBuf) -> Arc<Self> {
         let (host, path) = (replicas.host.clone(), file.clone());
         let saved = host.blocking.run(move || read_file(&*host.disk, &path, MAX_FILE_BYTES)).await;
         let state = saved.ok().flatten().and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default();
-        let (bytes_read, verified_at) = (Counter::default(), Gauge::default());
-        registry.register("flotilla_scrub_bytes", "Bytes of blobs that the scrub has read", bytes_read.clone());
-        let help = "When the last complete scrub began, in seconds since the Unix epoch; 0 if there was none";
-        registry.register("flotilla_scrub_verified_timestamp_seconds", help, verified_at.clone());
         let state = Mutex::new(state);
-        let scrub = Arc::new(Self { replicas, file, state, requested: Notify::new(), bytes_read, verified_at });
+        let scrub = Arc::new(Self { replicas, file, state, requested: Notify::new() });
         scrub.replicas.host.tasks.spawn("scrub", scrub.clone().run());
         scrub
     }
@@ -82,7 +72,7 @@ impl Scrub {
         let drain = self.replicas.host.tasks.drain();
         while !drain.is_begun() {
             let verified_s = self.state().verified_at.map_or(0, |at| at.0 / 1_000);
-            self.verified_at.set(i64::try_from(verified_s).unwrap_or(i64::MAX));
+            self.replicas.metrics.verified_at.set(i64::try_from(verified_s).unwrap_or(i64::MAX));
             tokio::select! {
                 () = drain.begun() => {}
                 () = self.requested.notified() => {}
@@ -132,7 +122,7 @@ impl Scrub {
                     tracing::warn!(%digest, error = causes(&error), "the scrub could not read a blob");
                     pass.skipped += 1;
                 }
-                self.bytes_read.inc_by(len);
+                self.replicas.metrics.scrubbed_bytes.inc_by(len);
                 pass = Pass { after: Some(digest), bytes_read: pass.bytes_read.saturating_add(len), ..pass };
                 self.update(&pass, |state| state.running = Some(pass));
                 if saved_at.elapsed() >= SAVE_EVERY {

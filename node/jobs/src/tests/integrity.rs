@@ -5,7 +5,6 @@ use std::{path::PathBuf, sync::Arc};
 use flotilla_oci::Digest;
 use flotilla_service::Integrity;
 use flotilla_transfer::{Barrier, Removal};
-use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{fleet::FAR, *};
@@ -49,7 +48,7 @@ impl Fleet {
     }
 
     async fn scrub(&self, node: NodeId) -> Arc<Scrub> {
-        Scrub::start(self.node(node).job.clone(), "/scrub.json".into(), &mut Registry::default()).await
+        Scrub::start(self.node(node).job.clone(), "/scrub.json".into()).await
     }
 
     async fn of(nodes: &[(&str, NodeId)]) -> Self {
@@ -118,13 +117,15 @@ async fn a_missing_file_is_replaced_within_one_repair_round() {
 async fn after_a_rebalance_the_former_keeper_keeps_its_copy_until_the_new_ones_are_intact() {
     let mut fleet = Fleet::of(&[("r", N2), ("r", N3)]).await;
     let blobs = fleet.promised(N1, 12).await;
-    sleep(Duration::from_secs(60)).await;
+    until("three copies", async || {
+        blobs.iter().all(|digest| [N2, N3].iter().all(|node| fleet.is_intact(*node, digest)))
+    })
+    .await;
     fleet.join(N4).await;
     fleet.settled().await;
     let digest = *blobs.iter().find(|digest| fleet.keepers(digest).contains(&N4)).expect("a blob that has moved");
     let keepers = fleet.keepers(&digest);
     let former = [N1, N2, N3].into_iter().find(|node| !keepers.contains(node)).unwrap();
-    fleet.recorded(&[digest], &Placement::Placed).await;
     keepers.iter().for_each(|node| fleet.flip_byte(*node, &digest));
 
     let remove = async || fleet.node(former).transfer.remove_local(&[digest], &Passes).await;

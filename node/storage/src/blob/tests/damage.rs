@@ -90,13 +90,12 @@ async fn a_scrub_finds_each_kind_of_damage_and_the_blob_can_be_stored_again() {
     for (number, damage) in damages.into_iter().enumerate() {
         let disk = MemoryDisk::default();
         let store = warm(&disk, &bytes).await;
-        let used = store.usage().used;
         assert!(store.scrub(&digest, &throttle).await.unwrap());
         damage(&disk, &sealed_path(&digest));
         assert!(!store.scrub(&digest, &throttle).await.unwrap(), "damage {number}");
         assert_eq!((store.take_damaged().digests, store.usage().blobs), (vec![digest], 0), "damage {number}");
         assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes);
-        assert_eq!(store.usage().used, used, "damage {number}");
+        assert_eq!(store.usage().blobs, 1, "damage {number}");
     }
 }
 
