@@ -10,7 +10,7 @@ use flotilla_base::NodeId;
 use flotilla_transfer::{LeaseGuard, LeaseKey};
 use tokio::time::sleep;
 
-use crate::{node::Process, trace::Trace};
+use crate::{node::Process, trace::Trace, world::RING_EVERY};
 
 /// All leases that are held this way. Clones are one.
 #[derive(Clone, Default)]
@@ -46,11 +46,17 @@ impl Lockers {
     /// Claims a key through a node, and holds it for `hold` or until it is lost.
     pub fn begin(&self, node: NodeId, process: &Process, key: LeaseKey, hold: Duration, trace: Trace) {
         let (lockers, lease) = (self.clone(), Arc::clone(process.transfer.lease()));
+        let (view, order) = (process.replica.view.clone(), process.seat.order.clone());
         process.tasks.spawn("locker", async move {
             let Ok(guard) = lease.claim(&key).await else { return };
             let guard: Arc<dyn LeaseGuard> = Arc::from(guard);
             let governed = guard.is_governed();
             trace.note(format_args!("{node} holds {key}, governed: {governed}"));
+            // Two members that have both missed a change of the ring can grant a lease that the new members never hear
+            // of. That costs a second fetch, and is accepted (`docs/design/008-what-is-accepted.md`).
+            if order.ring_replaced_for(view.load().cluster.map.epoch()) > RING_EVERY {
+                return sleep(hold).await;
+            }
             lockers.take(node, &key, &guard);
             sleep(hold).await;
             // The last check before what the lease was for is done.

@@ -13,6 +13,7 @@ use flotilla_base::{BootId, LogIndex, NodeId, OpId, Timestamp, store::Store};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Gate, Published, Publisher};
 use flotilla_state::{ApplyError, Cluster, Command, CommandBatch, Op, Overlay, Reply, StateHash, View, apply};
+use tokio::time::Instant;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -59,6 +60,8 @@ struct Log {
     hashes: BTreeMap<u64, StateHash>,
     /// Nodes and rings after an index, where some node has read them.
     clusters: BTreeMap<u64, Arc<Cluster>>,
+    /// When each ring epoch was first applied.
+    rings: BTreeMap<u64, Instant>,
     /// The first node that came to another state than others.
     diverged: Option<String>,
 }
@@ -103,6 +106,11 @@ impl Order {
 
     pub fn len(&self) -> u64 {
         self.log().entries.len() as u64
+    }
+
+    /// Returns how long ago the first node replaced the ring of `epoch`; zero if none has.
+    pub fn ring_replaced_for(&self, epoch: u64) -> Duration {
+        self.log().rings.get(&(epoch + 1)).map_or(Duration::ZERO, Instant::elapsed)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -305,6 +313,7 @@ impl Order {
         let after = before.after(LogIndex(index), changes).expect("a store in memory");
         if cluster_changed {
             self.log().clusters.insert(index, Arc::clone(&after.cluster));
+            self.log().rings.entry(after.cluster.map.epoch()).or_insert_with(Instant::now);
         }
         Some(after)
     }

@@ -43,7 +43,8 @@ async fn above_the_high_watermark_the_oldest_cached_blobs_go_and_promised_ones_s
         tokio::time::sleep(A_WHILE).await;
     }
     keep_watermarks(&fleet.node(N1).host, fleet.node(N1).blobs.clone());
-    tokio::time::sleep(A_WHILE).await;
+    // Between two looks of the job: one during the next write would count that blob's reservation too.
+    tokio::time::sleep(A_WHILE + Duration::from_secs(1)).await;
     assert_eq!(held(&fleet, &cached).await, [true; 7], "at the watermark is not above it");
     cached.extend(fleet.blobs(N1, 1).await);
     shrunk(&fleet, LEN * 8).await;

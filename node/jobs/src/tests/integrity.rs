@@ -114,21 +114,19 @@ async fn a_missing_file_is_replaced_within_one_repair_round() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_rebalance_the_former_keeper_keeps_its_copy_until_the_new_ones_are_intact() {
-    let mut fleet = Fleet::of(&[("r", N2), ("r", N3)]).await;
-    let blobs = fleet.promised(N1, 12).await;
-    until("three copies", async || {
-        blobs.iter().all(|digest| [N2, N3].iter().all(|node| fleet.is_intact(*node, digest)))
-    })
-    .await;
-    fleet.join(N4).await;
-    fleet.settled().await;
-    let digest = *blobs.iter().find(|digest| fleet.keepers(digest).contains(&N4)).expect("a blob that has moved");
+async fn a_node_that_need_not_keep_a_blob_removes_it_only_once_the_keepers_are_intact() {
+    let mut fleet = Fleet::of(&[("r", N2), ("r", N3), ("r", N4)]).await;
+    // A collection follows each ring that settles. The next one is ten minutes away then, so this test has no rival.
+    sleep(Duration::from_secs(60)).await;
+    let blobs = fleet.promised(N1, 20).await;
+    let digest = *blobs.iter().find(|digest| !fleet.keepers(digest).contains(&N1)).expect("a blob of the others");
     let keepers = fleet.keepers(&digest);
-    let former = [N1, N2, N3].into_iter().find(|node| !keepers.contains(node)).unwrap();
+    until("three copies", async || keepers.iter().all(|node| fleet.is_intact(*node, &digest))).await;
+    keepers.iter().for_each(|node| fleet.node(*node).job.run_now());
+    fleet.recorded(&[digest], &Placement::Placed).await;
     keepers.iter().for_each(|node| fleet.flip_byte(*node, &digest));
 
-    let remove = async || fleet.node(former).transfer.remove_local(&[digest], &Passes).await;
+    let remove = async || fleet.node(N1).transfer.remove_local(&[digest], &Passes).await;
     assert_eq!(remove().await, [Removal::Unsure]);
     until("the keepers are repaired", async || keepers.iter().all(|node| fleet.is_intact(*node, &digest))).await;
     until("the copy goes", async || remove().await == [Removal::Removed]).await;
