@@ -1,5 +1,7 @@
 //! Disks damage blobs. No client gets wrong bytes, the copies are repaired, and operators are told.
 
+#![expect(clippy::print_stdout, reason = "a failed test shows its seed, and what its clients saw")]
+
 use std::{
     fs,
     sync::{

@@ -101,6 +101,7 @@ fn write_the_archive() {
 }
 
 #[test]
+#[expect(clippy::print_stdout, reason = "a failed test shows which folder it opened")]
 fn the_data_folders_and_the_backup_of_the_release_open_whole() {
     let (folder, mut hub) = (tempfile::tempdir().unwrap(), Upstream::start());
     hub.off();

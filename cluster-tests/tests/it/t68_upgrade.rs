@@ -153,6 +153,7 @@ fn a_program_of_before_does_not_open_a_state_of_a_higher_level() {
 /// With one rollback, under pulls and pushes.
 #[test]
 #[ignore = "needs the binary of the release; cluster-tests/upgrade-from-release runs it"]
+#[expect(clippy::print_stdout, reason = "whoever runs the script sees how much load there was")]
 fn the_real_release_is_upgraded_under_load() {
     let release = released::program();
     let (hub, mut cluster) = started(&Image::oci(684, &[1000]), |hub| {

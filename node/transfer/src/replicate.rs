@@ -68,7 +68,7 @@ impl Transfer {
             }
             now = next;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Returns this node's blob store.

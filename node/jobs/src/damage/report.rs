@@ -74,7 +74,7 @@ impl Replicas {
                 |repository, images| Happening::BlobIntegrity { state, digest, node: node.clone(), repository, images };
             match images.get(&digest) {
                 Some(found) => {
-                    events.extend(found.iter().map(|(name, images)| event(Some(name.clone()), images.clone())))
+                    events.extend(found.iter().map(|(name, images)| event(Some(name.clone()), images.clone())));
                 }
                 None => events.push(event(None, Vec::new())),
             }

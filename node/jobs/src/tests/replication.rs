@@ -263,8 +263,17 @@ async fn a_blob_goes_on_where_one_of_its_two_nodes_died() {
         fleet.node(dead).host.tasks.finish(Duration::from_secs(1)).await;
         fleet.restart(dead).await;
         fleet.suspect(&[]);
-        fleet.pass(Duration::from_secs(60));
-        fleet.is_there(&image, ReplicationState::Complete).await;
+        // State time has to go on: an attempt that was under way may be recorded as failed after the first minute.
+        let clock = async {
+            loop {
+                fleet.pass(Duration::from_secs(60));
+                tokio::time::sleep(Duration::from_secs(60)).await;
+            }
+        };
+        tokio::select! {
+            () = fleet.is_there(&image, ReplicationState::Complete) => {}
+            () = clock => {}
+        }
         fleet.assert_held_by_owners(&[blob]).await;
         // All but the piece that was under way came once.
         let received = fleet.hub.received_bytes(receiver);
