@@ -9,7 +9,7 @@ use cluster_tests::{
 use serde_json::json;
 
 use crate::{
-    cluster::{changed, served},
+    cluster::served,
     common::{SOON, manifest_path},
     damage::Damage,
     push,
@@ -45,23 +45,23 @@ fn a_node_that_reports_ready_serves_the_tag_that_moved_while_it_was_away() {
 fn after_all_nodes_are_killed_one_alone_serves_no_older_tag_and_no_blocked_image() {
     let mut cluster = push::cluster();
     let nodes = push::nodes(&cluster);
+    let follower = (cluster.leader(0) + 1) % 3;
     let [old, new, bad] = [1845, 1846, 1847].map(|seed| Image::oci(seed, &[300]));
     push::image(&nodes[0], APP, "bad", &bad);
     push::image(&nodes[0], APP, "v1", &old);
     push::image(&nodes[0], APP, "v1", &new);
     let block = json!({"repositoryName": APP, "imageTag": "bad", "reason": "CVE-2026-1"});
-    changed(&cluster, 0, |aws| aws.flotilla("BlockImage", &block));
-    let follower = (cluster.leader(0) + 1) % 3;
+    cluster.aws(0).flotilla("BlockImage", &block);
     let node = &nodes[follower];
     wait_for("the block", SOON, || node.get(&manifest_path(APP, bad.digest())).status == 403);
     served(node, APP, "v1", &new);
     (0..3).for_each(|offset| cluster.kill((follower + offset) % 3));
 
     cluster.restart(follower);
-    let ready = node.get("/readyz");
-    assert_eq!((ready.status, ready.header("x-flotilla-isolated")), (200, Some("true")), "{}", ready.text());
     assert_eq!(node.get(&manifest_path(APP, bad.digest())).status, 403);
     assert_eq!(node.get(&manifest_path(APP, "v1")).header("docker-content-digest"), Some(new.digest()));
+    let ready = node.get("/readyz");
+    assert_eq!((ready.status, ready.header("x-flotilla-isolated")), (200, Some("true")), "{}", ready.text());
 }
 
 /// sled keeps large values in files that it does not sync, so a power loss may leave any of them empty or missing.
@@ -93,6 +93,9 @@ fn a_power_loss_that_takes_the_side_files_of_sled_loses_nothing() {
             !side_files(&node).is_empty()
         });
         if is_clean {
+            // After one more start sled has a snapshot of its own, and opens without looking at the side files.
+            assert!(node.terminate().success());
+            node.start_again();
             assert!(node.terminate().success());
         } else {
             node.kill();
