@@ -1,4 +1,4 @@
-//! What a node serves after a restart: nothing older than before, and the current state once it says that it is ready.
+//! After a restart a node serves nothing older than before, and it serves the current state once it reports ready.
 
 use cluster_tests::{
     Flotilla, Image,

@@ -80,7 +80,7 @@ impl Candidacy {
             if !silence_left.is_zero() {
                 attempts = 0;
             }
-            // An election that is under way, whoever began it, gets its time.
+            // This node waits for a running election, its own or another node's, before it stands again.
             if current_vote() != vote {
                 (vote, voted_at) = (current_vote(), Instant::now());
             }

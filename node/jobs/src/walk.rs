@@ -16,7 +16,7 @@ const PAGE: usize = 256;
 #[derive(Default)]
 struct Page {
     owned: Vec<Missing>,
-    /// Those that it owns and has, once they are taken out of `owned`.
+    /// Blobs that this node owns and has, after they are moved out of `owned`.
     held: Vec<(Digest, Option<ByteLen>)>,
     /// Acknowledged where they are, with all nodes that are to keep them; this one is the first of these.
     to_place: Vec<(Digest, Vec<NodeId>)>,

@@ -74,7 +74,7 @@ pub enum Happening {
     },
 }
 
-/// What became of a copy of a blob that was damaged or missing. Variants are only appended.
+/// The state of a blob's copy that was found damaged or missing. Variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyState {
     /// It has not been replaced yet.

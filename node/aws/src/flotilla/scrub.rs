@@ -16,14 +16,14 @@ shapes! {
         nodes: Vec<NodeIntegrity>,
     }
 
-    /// What a node knows about the state of its copies.
+    /// One node's report of its scrub and its damaged copies.
     NodeIntegrity {
         node_name: String,
         /// Copies that were found damaged or missing since the node started.
         damaged_blobs: u64,
-        /// Those of them that were replaced.
+        /// Damaged or missing copies that were replaced.
         repaired_blobs: u64,
-        /// Those that are still to be replaced.
+        /// Damaged or missing copies that are still to be replaced.
         unrepaired_blobs: u64,
         /// Blobs that must be kept, and of which no node has a good copy.
         unrecoverable_blobs: u64,

@@ -1,5 +1,5 @@
-//! What each node knows about the state of its copies: its scrub, and the damage that it has found. The jobs that know it are in
-//! a higher layer, and are handed down at assembly.
+//! Collects each node's report of its scrub and its damaged copies. The jobs that write the reports are in a higher layer,
+//! and are passed in when the node is assembled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,9 +31,9 @@ pub struct IntegrityReport {
     pub skipped: u64,
     /// Copies that were found damaged or missing since the node started.
     pub damaged: u64,
-    /// Those of them that were replaced.
+    /// Damaged or missing copies that were replaced.
     pub repaired: u64,
-    /// Those that are still to be replaced.
+    /// Damaged or missing copies that are still to be replaced.
     pub unrepaired: u64,
     /// Blobs that have to be kept, and of which no node has a good copy.
     pub unrecoverable: u64,
@@ -41,7 +41,7 @@ pub struct IntegrityReport {
     pub is_repairing: bool,
     /// Some of these blobs, the unrecoverable ones first.
     pub blobs: Vec<DamagedBlob>,
-    /// What the node is doing about the newest ring, as the rest of a sentence that begins with its name.
+    /// The node's work for the newest ring, worded to follow its name, such as "copies 3 blobs".
     pub ring_work: String,
 }
 

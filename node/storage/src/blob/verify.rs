@@ -25,7 +25,7 @@ impl BlobStore {
     /// Reads a whole blob and returns whether it is here and matches its digest. It does not count as a use. Cancel safe.
     ///
     /// # Errors
-    /// Those of the disk that say nothing about the blob's bytes, such as too many open files.
+    /// Disk errors that say nothing about the blob's bytes, such as too many open files.
     pub async fn verify(&self, digest: &Digest) -> Result<bool, StorageError> {
         self.verify_with(digest, None).await
     }
@@ -41,7 +41,7 @@ impl BlobStore {
     /// Lists the sealed blobs whose hash begins with `byte`, in order, as the disk has them.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails if the folder cannot be listed.
     pub async fn list_sealed(&self, byte: u8) -> Result<Vec<Digest>, StorageError> {
         let inner = self.0.clone();
         let list = move || {
