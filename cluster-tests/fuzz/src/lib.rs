@@ -2,7 +2,7 @@
 //! reads, and panics when that cannot be: mostly, when what was read and is written again is something else.
 //!
 //! This file is a part of two programs: libFuzzer's (`fuzz_targets`), and that of the ordinary tests, which run it over the
-//! corpus and mutations of it (`tests/it/t47_mutations.rs`).
+//! corpus and mutations of it (`tests/it/api/parser_mutations.rs`).
 
 use flotilla_aws::sigv4;
 use flotilla_base::{Secret, Timestamp};

@@ -11,7 +11,7 @@ use cluster_tests::{
 };
 use serde_json::json;
 
-use crate::common::{SOON, create_rule};
+use crate::support::common::{SOON, create_rule};
 
 /// Starts a cluster with one rule for each mock, named like its profile. A rule has a credential only where the registry has
 /// no public repositories. Tags are due after a second, so that later pulls ask the upstream again.

@@ -75,7 +75,7 @@ impl Site {
         }
     }
 
-    /// Checks the access key, but not the signature: `t30_credentials` does that.
+    /// Checks the access key, but not the signature: `access::upstream_credentials` does that.
     fn ecr_password(&self, head: &Head) -> Answer {
         let is_operation = head.header("x-amz-target").is_some_and(|target| target.ends_with(".GetAuthorizationToken"));
         if !is_operation || !head.header("authorization").is_some_and(|value| self.is_signed_for_ecr(value)) {

@@ -8,7 +8,7 @@ use cluster_tests::{
 };
 
 use super::{cluster_in_front_of, wait_until_complete};
-use crate::{cluster::all_recorded, common::pull};
+use crate::support::{cluster::all_recorded, common::pull};
 
 const NODES: usize = 4;
 /// An index that no host has yet. Its signature is a referrer.

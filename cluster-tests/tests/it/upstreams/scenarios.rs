@@ -15,7 +15,7 @@ use cluster_tests::{
 };
 
 use super::{cluster_in_front_of, create_rule_with_credential, wait_until_complete};
-use crate::common::{SOON, blob_path, manifest_path, pull, status_of, whole};
+use crate::support::common::{SOON, blob_path, manifest_path, pull, status_of, whole};
 
 type Scenario = fn(&mut Case);
 

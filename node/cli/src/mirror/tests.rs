@@ -1,4 +1,4 @@
-//! Tests of the command's refusals and warnings. `t50_mirror_files` gives the files to the real engines.
+//! Tests of the command's refusals and warnings. `clients::mirror_files` gives the files to the real engines.
 
 use std::{fs, path::Path};
 

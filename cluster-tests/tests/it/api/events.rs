@@ -1,0 +1,126 @@
+//! What two real nodes tell of themselves: events to a webhook, to files and to a terminal, and who did what.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    sync::{Arc, Mutex},
+};
+
+use aws_lc_rs::hmac;
+use cluster_tests::{Image, wait_for, wait_for_some};
+use serde_json::{Value, json};
+
+use crate::support::{
+    cluster::{in_front_of, started},
+    common::{APP, SOON, manifest_path},
+};
+
+/// Takes every event that is signed with its secret.
+struct Receiver {
+    address: SocketAddr,
+    events: Arc<Mutex<Vec<Value>>>,
+}
+
+const SECRET: &str = "a secret of some length";
+
+impl Receiver {
+    fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let events: Arc<Mutex<Vec<Value>>> = Arc::default();
+        let taken = events.clone();
+        // Ends with the process: it holds nothing but a port.
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let taken = taken.clone();
+                std::thread::spawn(move || serve(stream, &taken));
+            }
+        });
+        Self { address, events }
+    }
+
+    fn details(&self) -> Vec<Value> {
+        self.events.lock().unwrap().iter().map(|event| event["detail"].clone()).collect()
+    }
+}
+
+fn serve(stream: TcpStream, taken: &Mutex<Vec<Value>>) -> Option<()> {
+    let mut writer = stream.try_clone().ok()?;
+    let mut reader = BufReader::new(stream);
+    loop {
+        let (mut len, mut signature) = (0, String::new());
+        loop {
+            let mut line = String::new();
+            if reader.read_line(&mut line).ok()? == 0 {
+                return None;
+            }
+            let line = line.trim();
+            match line.split_once(':').map(|(name, value)| (name.to_lowercase(), value.trim())) {
+                Some((name, value)) if name == "content-length" => len = value.parse().ok()?,
+                Some((name, value)) if name == "flotilla-signature" => signature = value.to_owned(),
+                None if line.is_empty() => break,
+                _ => {}
+            }
+        }
+        let mut body = vec![0; len];
+        reader.read_exact(&mut body).ok()?;
+        let (time, code) = signature.strip_prefix("t=")?.split_once(",v1=")?;
+        let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
+        let signed = [time.as_bytes(), b".", &body].concat();
+        let is_ours = hmac::verify(&key, &signed, &hex::decode(code).ok()?).is_ok();
+        let status = if is_ours { "204 No Content" } else { "401 Unauthorized" };
+        if is_ours {
+            taken.lock().unwrap().push(serde_json::from_slice(&body).ok()?);
+        }
+        write!(writer, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").ok()?;
+    }
+}
+
+#[test]
+fn what_happens_is_told_to_all_who_asked_and_who_did_it_is_known_everywhere() {
+    let image = Image::oci(550, &[1000]);
+    let receiver = Receiver::start();
+    let config = format!("[upstream]\nallow_hosts = [\"{}\"]\n[events]\nfile = \"told.jsonl\"\n", receiver.address);
+    let (_hub, cluster) = started(&image, |hub| in_front_of(hub, 2).config(&config));
+    let secret = cluster.node(0).folder().join("hook-secret");
+    fs::write(&secret, SECRET).unwrap();
+    let second = |line: &[&str]| {
+        let credentials = cluster.node(0).credentials();
+        let output = cluster.node(1).command(line).env("AWS_SHARED_CREDENTIALS_FILE", credentials).output().unwrap();
+        assert!(output.status.success(), "{line:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let url = format!("http://{}/hook", receiver.address);
+    second(&["events", "rule", "add", "ops", "--url", &url, "--secret-file", secret.to_str().unwrap()]);
+    assert!(second(&["events", "rule", "test", "ops"]).contains("took the event"));
+
+    let latest = json!({"repositoryName": APP, "imageIds": [{"imageTag": "latest"}]});
+    // On a busy machine an image may pass by first.
+    wait_for("the image to be kept", SOON, || {
+        cluster.client(0).get(&manifest_path(APP, "latest")).status == 200
+            && cluster.aws(1).try_ecr("DescribeImages", &latest).is_ok()
+    });
+    cluster.aws(1).ecr("BatchDeleteImage", &latest);
+    wait_for("the webhook to have three events", SOON, || receiver.details().len() >= 3);
+    let details = receiver.details();
+    assert_eq!(details[0]["rule-name"], "ops");
+    assert_eq!((&details[1]["sync-status"], &details[1]["image-tag"]), (&json!("SUCCESS"), &json!("latest")));
+    assert_eq!(details[2]["action-type"], "DELETE");
+
+    let id = |event: &Value| event["id"].as_str().unwrap().to_owned();
+    let told: Vec<String> = receiver.events.lock().unwrap()[1..3].iter().map(id).collect();
+    let ids = |text: &str| text.lines().map(|line| id(&serde_json::from_str(line).unwrap())).collect::<Vec<_>>();
+    for node in 0..2 {
+        let file = cluster.node(node).folder().join("told.jsonl");
+        wait_for("the file to have both events", SOON, || ids(&fs::read_to_string(&file).unwrap_or_default()) == told);
+    }
+    assert_eq!(ids(&second(&["events", "tail", "--json"])), told);
+
+    let audit = wait_for_some("the other node's lines", SOON, || {
+        Some(cluster.node(0).run(&["audit", "--since", "1h", "--resource", APP])).filter(|audit| audit.contains(" n2 "))
+    });
+    let lines: Vec<_> = audit.lines().skip(1).collect();
+    assert!(lines.len() > 1 && lines[1..].iter().all(|line| line.contains("system")), "{audit}");
+    assert!(lines[0].contains("ecr:BatchDeleteImage") && lines[0].contains(" n2 "), "of the other node: {audit}");
+}

@@ -1,0 +1,100 @@
+//! Every parser of bytes that strangers send, over its corpus, and over mutations of it that a seed decides: a short run of
+//! what `cluster-tests/fuzz` does for as long as one likes.
+
+use std::{fs, panic::catch_unwind, path::Path};
+
+use cluster_tests::Rng;
+
+#[path = "../../../fuzz/src/lib.rs"]
+mod targets;
+
+/// Of each corpus.
+const MUTATIONS: u64 = 3000;
+const FIRST_SEED: u64 = 0x0001_5eed;
+
+/// What parsers stumble over.
+const WORDS: [&[u8]; 16] = [
+    b"18446744073709551615",
+    b"18446744073709551616",
+    b"-1",
+    b"0",
+    b"1e999",
+    b"null",
+    b"\"",
+    b"\\",
+    b"{",
+    b"[",
+    b",",
+    b"=",
+    b"\n",
+    b"/../",
+    b"\xff",
+    b"\xc3\xa9",
+];
+
+type Corpus = Vec<(String, Vec<u8>)>;
+
+#[test]
+fn parsers_keep_their_word_over_the_corpus_and_what_seeds_make_of_it() {
+    for (name, target) in targets::ALL {
+        let corpus = corpus(name);
+        for (file, input) in &corpus {
+            let is_read = run(target, input, &format!("{name}: {file}"));
+            match file.split('-').next() {
+                Some("good") => assert!(is_read, "{name}: {file} is refused"),
+                Some("bad") => assert!(!is_read, "{name}: {file} is taken"),
+                // Found by a fuzzer, and not named.
+                _ => {}
+            }
+        }
+        let seeds = FIRST_SEED..FIRST_SEED + MUTATIONS;
+        let read = seeds.filter(|seed| {
+            let input = mutated(&corpus, &mut Rng::new(*seed));
+            run(target, &input, &format!("{name}: seed {seed}"))
+        });
+        // Only what is read is looked at any further.
+        assert!(read.count() > 0, "{name}: no mutation is read");
+    }
+}
+
+fn corpus(name: &str) -> Corpus {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
+    let files = fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+    let mut corpus: Corpus = files
+        .map(|file| {
+            let file = file.unwrap();
+            (file.file_name().to_string_lossy().into_owned(), fs::read(file.path()).unwrap())
+        })
+        .collect();
+    // A seed must find the same inputs everywhere.
+    corpus.sort();
+    corpus
+}
+
+fn run(target: targets::Target, input: &[u8], origin: &str) -> bool {
+    catch_unwind(|| target(input)).unwrap_or_else(|_| panic!("{origin}: \"{}\"", input.escape_ascii()))
+}
+
+/// Replaces up to four pieces, any of which may be empty.
+fn mutated(corpus: &Corpus, rng: &mut Rng) -> Vec<u8> {
+    let any = |rng: &mut Rng| &corpus[rng.below(corpus.len() as u64) as usize].1;
+    let piece = |rng: &mut Rng, of: &[u8], most: u64| {
+        let start = rng.below(of.len() as u64 + 1) as usize;
+        start..(start + rng.below(most) as usize).min(of.len())
+    };
+    let mut input = any(rng).clone();
+    for _ in 0..=rng.below(4) {
+        let by = match rng.below(4) {
+            0 => vec![rng.draw() as u8],
+            1 => Vec::new(),
+            2 => WORDS[rng.below(WORDS.len() as u64) as usize].to_vec(),
+            _ => {
+                let other = any(rng);
+                other[piece(rng, other, 64)].to_vec()
+            }
+        };
+        let gone = piece(rng, &input, 8);
+        input.splice(gone, by);
+    }
+    input
+}

@@ -1,0 +1,59 @@
+//! The whole life of a Terraform configuration, with OpenTofu and the real AWS provider. Together they take most of a
+//! gigabyte, so the test runs only on request; `docs/development.md` says how.
+
+use std::{env, fs, path::PathBuf, process::Command};
+
+use cluster_tests::{Upstream, aws::Aws, clients::run};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::common::before;
+
+#[test]
+#[ignore = "needs OpenTofu and the AWS provider in FLOTILLA_TOFU"]
+fn opentofu_applies_updates_and_destroys_a_cache() {
+    let tools = PathBuf::from(env::var_os("FLOTILLA_TOFU").expect("FLOTILLA_TOFU names a folder with bin and plugins"));
+    let hub = Upstream::start();
+    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let folder = TempDir::new().unwrap();
+    fs::write(folder.path().join("main.tf"), include_str!("terraform.tf")).unwrap();
+    let tofu = |arguments: &[&str]| {
+        let mut command = Command::new(tools.join("bin/tofu"));
+        // The provider must find no keys and no endpoint but the node's.
+        command.env_clear().env("HOME", folder.path()).env("AWS_EC2_METADATA_DISABLED", "true");
+        command.env("AWS_SHARED_CREDENTIALS_FILE", flotilla.credentials());
+        command.env("AWS_ENDPOINT_URL", flotilla.endpoint()).env("TF_VAR_endpoint", flotilla.endpoint());
+        run(command.current_dir(folder.path()).args(arguments).args(["-no-color", "-input=false"]));
+    };
+    let aws = Aws::root(&flotilla);
+    let iam = |call: &str| {
+        let form = [("Content-Type", "application/x-www-form-urlencoded")];
+        aws.post("iam", &form, format!("Version=2010-05-08&Action={call}").as_bytes()).unwrap()
+    };
+
+    // With this flag providers come from the folder, and no provider registry is asked.
+    tofu(&["init", &format!("-plugin-dir={}", tools.join("plugins").display())]);
+    for version in ["-var=v2=false", "-var=v2=true"] {
+        tofu(&["apply", "-auto-approve", version]);
+        // The exit code is 2 if the plan is not empty.
+        tofu(&["plan", "-detailed-exitcode", version]);
+    }
+    assert!(iam("GetRole&RoleName=ecr-pull-through-cache").text().contains("<Description>two</Description>"));
+
+    // Only force_destroy and force_detach_policies remove what was added outside of Terraform.
+    let policy = "PolicyArn=arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryPowerUser";
+    for call in [
+        "CreateAccessKey&UserName=tf-ci".to_owned(),
+        format!("AttachUserPolicy&UserName=tf-ci&{policy}"),
+        format!("AttachRolePolicy&RoleName=tf-deploy&{policy}"),
+    ] {
+        assert_eq!(iam(&call).status, 200, "{call}");
+    }
+    tofu(&["destroy", "-auto-approve", "-var=v2=true"]);
+    for list in ["ListUsers", "ListRoles", "ListPolicies"] {
+        let left = iam(list);
+        assert!(left.status == 200 && !left.text().contains("<member>"), "{}", left.text());
+    }
+    assert_eq!(aws.ecr("DescribeRepositories", &json!({}))["repositories"], json!([]));
+    assert_eq!(aws.ecr("DescribePullThroughCacheRules", &json!({}))["pullThroughCacheRules"], json!([]));
+}

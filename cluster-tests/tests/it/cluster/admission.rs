@@ -1,0 +1,241 @@
+//! Who must not get in, and who must not come back as he was.
+
+use std::{fs, net::UdpSocket, path::Path, process::Command, time::Duration};
+
+use cluster_tests::{Image, Upstream, clients::run, wait_for, wait_for_some};
+use serde_json::json;
+
+use crate::support::{
+    cluster::{all_recorded, in_front_of, with_image},
+    common::{APP, DOCKER_HUB, SOON, create_rule, pull},
+};
+
+#[test]
+fn tokens_are_for_one_node_and_end() {
+    let image = Image::oci(640, &[1000]);
+    let (_hub, mut cluster) = with_image(&image, 2);
+    let token = cluster.token(&json!({}));
+    let (_, newcomer) = cluster.newcomer(&token);
+    let third = newcomer.try_start().unwrap_or_else(|why| panic!("{why}"));
+    cluster.adopt(third);
+    cluster.wait_until_whole();
+
+    let refusals = |cluster: &mut cluster_tests::Cluster, token: &str| {
+        let (_, newcomer) = cluster.newcomer(token);
+        match newcomer.try_start() {
+            Ok(_) => panic!("a node got in"),
+            Err(why) => why,
+        }
+    };
+    let used = refusals(&mut cluster, &token);
+    assert!(used.to_lowercase().contains("token"), "{used}");
+
+    let short = cluster.token(&json!({"expiresInSeconds": 1}));
+    // A second has passed when the cluster says so.
+    wait_for("the token to expire", SOON, || {
+        let listed = cluster.aws(1).flotilla("ListJoinTokens", &json!({}));
+        let tokens = listed["joinTokens"].as_array().cloned().unwrap_or_default();
+        tokens.iter().any(|token| token["usesLeft"] == 1 && token["expired"] == true)
+    });
+    let expired = refusals(&mut cluster, &short);
+    assert!(expired.to_lowercase().contains("token"), "{expired}");
+
+    let named = cluster.token(&json!({"nodeName": "somebody-else"}));
+    refusals(&mut cluster, &named);
+    let elsewhere = cluster.token(&json!({"network": "192.0.2.0/24"}));
+    refusals(&mut cluster, &elsewhere);
+    let made_up = format!("{}{}", &token[..token.len() - 4], "AAAA");
+    refusals(&mut cluster, &made_up);
+
+    let revoked = cluster.aws(0).flotilla("CreateJoinToken", &json!({}));
+    cluster.aws(1).flotilla("RevokeJoinToken", &json!({"tokenId": revoked["joinToken"]["tokenId"]}));
+    refusals(&mut cluster, revoked["token"].as_str().expect("a token"));
+
+    // Nobody was let in, and nothing of it is in a log.
+    let nodes = cluster.nodes_seen_by(0).expect("an answer");
+    assert_eq!(nodes.len(), 3, "{nodes:?}");
+    for node in 0..3 {
+        let log = cluster.node(node).log().join("\n");
+        assert!(!log.contains(token.as_str()) && !log.contains(&short));
+    }
+}
+
+/// An operator sees who asks before anything is given away.
+#[test]
+fn a_node_that_needs_approval_waits_for_it() {
+    let image = Image::oci(641, &[1000]);
+    let (_hub, mut cluster) = with_image(&image, 1);
+    let token = cluster.token(&json!({"approve": true}));
+    let (_, newcomer) = cluster.newcomer(&token);
+    let second = std::thread::scope(|scope| {
+        let starting = scope.spawn(|| newcomer.start());
+        let request = wait_for_some("a request", SOON, || {
+            let listed = cluster.aws(0).flotilla("ListJoinRequests", &json!({}));
+            listed["joinRequests"].as_array().and_then(|requests| requests.first().cloned())
+        });
+        assert_eq!(request["nodeName"], "n2");
+        assert_eq!(cluster.nodes_seen_by(0).expect("an answer").len(), 1, "it is not in yet");
+        cluster.aws(0).flotilla("ApproveJoinRequest", &json!({"fingerprint": request["fingerprint"]}));
+        starting.join().expect("the node starts")
+    });
+    cluster.adopt(second);
+    cluster.wait_until_whole();
+    pull(&cluster.client(1), APP, "latest", &image);
+}
+
+#[test]
+fn garbage_on_the_peer_port_harms_nobody() {
+    let image = Image::oci(642, &[1000]);
+    let (_hub, cluster) = with_image(&image, 3);
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+    let mut rng = cluster_tests::Rng::new(642);
+    for round in 0..3000 {
+        let len = 1 + rng.below(1400) as usize;
+        let mut datagram: Vec<u8> = (0..len).map(|_| rng.draw() as u8).collect();
+        // Every other one looks like the first packet of a connection.
+        if round % 2 == 0 {
+            datagram[0] |= 0xc0;
+        }
+        let _ = socket.send_to(&datagram, cluster.peer_address(round % 3));
+    }
+    cluster.wait_until_whole();
+    (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
+    for node in 0..3 {
+        let log = cluster.node(node).log();
+        assert!(!log.iter().any(|line| line.contains("panicked")), "n{}", node + 1);
+        let warnings = log.iter().filter(|line| line.contains("WARN")).count();
+        assert!(warnings < 50, "n{} warns {warnings} times", node + 1);
+    }
+}
+
+/// Its part of the log is of before what it had acknowledged: it comes back under a new id, with its name and blobs.
+#[test]
+fn yesterdays_disk_is_refused_under_todays_id() {
+    let image = Image::oci(643, &[100_000]);
+    let (mut hub, mut cluster) = with_image(&image, 3);
+    pull(&cluster.client(2), APP, "latest", &image);
+    all_recorded(&cluster);
+    let old = node_id(&cluster, "n3");
+    assert!(cluster.node_mut(2).terminate().success());
+    let (today, yesterday) = (cluster.node(2).folder().to_owned(), tempfile::tempdir().expect("a folder"));
+    copy(&today, &yesterday.path().join("data"));
+    cluster.restart(2);
+    cluster.wait_until_whole();
+    for number in 0..30 {
+        cluster.aws(number % 3).ecr("CreateRepository", &json!({"repositoryName": format!("own/r{number}")}));
+    }
+    // What a node acknowledged is remembered by the others within a ping or two.
+    wait_for("the third node to have applied all", SOON, || {
+        let seen = cluster.nodes_seen_by(0).unwrap_or_default();
+        seen.iter().any(|node| node["nodeName"] == "n3" && node["appliedLag"] == 0)
+    });
+    // Nobody tells when an acknowledgement is old enough to be held against its node: it counts with the second one that
+    // comes more than ten seconds after the one before.
+    for late in ["own/late", "own/later"] {
+        std::thread::sleep(Duration::from_millis(10_500));
+        cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": late}));
+    }
+    cluster.kill(2);
+    fs::remove_dir_all(&today).expect("the folder of the node");
+    copy(&yesterday.path().join("data"), &today);
+    hub.off();
+    cluster.restart(2);
+    wait_for("it to come back under another id", SOON, || {
+        let seen = cluster.nodes_seen_by(0).unwrap_or_default();
+        let is_new = |node: &serde_json::Value| node["nodeName"] == "n3" && node["nodeId"] != old.as_str();
+        seen.iter().any(|node| is_new(node) && node["state"] == "ACTIVE")
+    });
+    cluster.wait_until_whole();
+    for number in 0..30 {
+        let input = json!({"repositoryNames": [format!("own/r{number}")]});
+        assert_eq!(
+            cluster.aws(2).ecr("DescribeRepositories", &input)["repositories"].as_array().map(Vec::len),
+            Some(1)
+        );
+    }
+    pull(&cluster.client(2), APP, "latest", &image);
+}
+
+/// The others went on without it: it comes back as another one, by itself, with its name and blobs.
+#[test]
+fn a_node_that_was_cut_off_for_too_long_comes_back_by_itself() {
+    let image = Image::oci(645, &[100_000]);
+    let mut hub = Upstream::start();
+    hub.put("library/app", "latest", &image);
+    let mut cluster = in_front_of(&hub, 3).config("[raft]\nlost_after_seconds = 10").start();
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    pull(&cluster.client(2), APP, "latest", &image);
+    all_recorded(&cluster);
+    let old = node_id(&cluster, "n3");
+    assert!(cluster.node_mut(2).terminate().success());
+    // Who stops cleanly is expected back for a while.
+    cluster.aws(0).flotilla("SetMaintenance", &json!({"node": "n3"}));
+    wait_for("the node to count as lost", SOON, || {
+        let listed = cluster.aws(0).flotilla("ListNodes", &json!({"includeGone": true}));
+        let nodes = listed["nodes"].as_array().cloned().unwrap_or_default();
+        nodes.iter().any(|node| node["nodeId"] == old.as_str() && node["state"] == "LOST")
+    });
+    hub.off();
+    cluster.restart(2);
+    wait_for("it to come back under another id", SOON, || {
+        let seen = cluster.nodes_seen_by(0).unwrap_or_default();
+        let is_new = |node: &serde_json::Value| node["nodeName"] == "n3" && node["nodeId"] != old.as_str();
+        seen.iter().any(|node| is_new(node) && node["state"] == "ACTIVE")
+    });
+    cluster.wait_until_whole();
+    pull(&cluster.client(2), APP, "latest", &image);
+}
+
+/// It believes no certificate that it meets, and they do not know that it was away.
+#[test]
+fn a_node_that_was_away_while_the_authority_changed_is_one_of_them_again() {
+    let image = Image::oci(646, &[1000]);
+    let (_hub, mut cluster) = with_image(&image, 3);
+    pull(&cluster.client(2), APP, "latest", &image);
+    cluster.kill(2);
+    cluster.aws(0).flotilla("RotateAuthority", &json!({}));
+    wait_for("the others to have new papers", SOON, || {
+        let rotated = cluster.aws(0).flotilla("RotateAuthority", &json!({}));
+        rotated["nodesToRenew"] == json!(["n3"])
+    });
+    cluster.restart(2);
+    cluster.wait_until_whole();
+    pull(&cluster.client(2), APP, "latest", &image);
+}
+
+/// What was removed is refused, says so, and serves nobody's metadata as if it were of the cluster.
+#[test]
+fn a_removed_node_is_refused() {
+    let image = Image::oci(644, &[1000]);
+    let (_hub, mut cluster) = with_image(&image, 4);
+    cluster.kill(3);
+    wait_for("the node to be missed", SOON, || {
+        let seen = cluster.nodes_seen_by(0).unwrap_or_default();
+        seen.iter().any(|node| node["nodeName"] == "n4" && node["suspect"] == true)
+    });
+    cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n4"}));
+    let refused = |cluster: &cluster_tests::Cluster| {
+        let by = |node: usize| cluster.node(node).metrics().sum("flotilla_peer_refused_total", &[]).unwrap_or(0.0);
+        (0..3).map(by).sum::<f64>()
+    };
+    let before = refused(&cluster);
+    let place = cluster.node(3).folder().to_owned();
+    let mut child = cluster.spawn_again(3);
+    wait_for("somebody to refuse it", SOON, || refused(&cluster) > before);
+    let _ = child.kill();
+    let _ = child.wait();
+    assert!(place.is_dir(), "its folder is left to the operator");
+    let nodes = cluster.nodes_seen_by(1).expect("an answer");
+    assert!(nodes.iter().all(|node| node["nodeName"] != "n4"), "{nodes:?}");
+    (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
+}
+
+fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {
+    let nodes = cluster.nodes_seen_by(0).expect("an answer");
+    let node = nodes.iter().find(|node| node["nodeName"] == name).expect("a node of that name");
+    node["nodeId"].as_str().expect("an id").to_owned()
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-a").arg(from).arg(to));
+}

@@ -1,0 +1,74 @@
+//! Without a majority: what is held is served, misses pass through, writes are refused and say when to come again.
+
+use std::time::Duration;
+
+use cluster_tests::{Image, aws::AwsError, wait_for};
+use serde_json::json;
+
+use crate::support::{
+    cluster::{all_recorded, recorded, with_image},
+    common::{APP, SOON, manifest_path, pull},
+};
+
+#[test]
+fn one_node_of_three_serves_and_refuses_to_write() {
+    let (image, other) = (Image::oci(630, &[70_000]), Image::oci(631, &[50_000, 1000]));
+    let (mut hub, mut cluster) = with_image(&image, 3);
+    hub.put("library/other", "latest", &other);
+    pull(&cluster.client(1), APP, "latest", &image);
+    pull(&cluster.client(0), APP, "latest", &image);
+    all_recorded(&cluster);
+    cluster.kill(1);
+    cluster.kill(2);
+
+    pull(&cluster.client(0), APP, "latest", &image);
+    let refused = cluster.aws(0).try_ecr("CreateRepository", &json!({"repositoryName": "own/one"}));
+    match refused {
+        Err(AwsError::Refused { status, .. }) => assert_eq!(status, 503),
+        other => panic!("a write without a majority: {other:?}"),
+    }
+    // What is not held passes through, and is then here like all else, but for the lists.
+    let first = cluster.client(0).patient(Duration::from_secs(60));
+    pull(&first, "docker-hub/library/other", "latest", &other);
+    hub.off();
+    pull(&first, "docker-hub/library/other", "latest", &other);
+    pull(&first, APP, "latest", &image);
+    assert_eq!(
+        cluster.aws(0).ecr("DescribeRepositories", &json!({}))["repositories"].as_array().map(Vec::len),
+        Some(1)
+    );
+    wait_for("the node to tell its clients that it is isolated", SOON, || {
+        first.get(&manifest_path(APP, "latest")).header("x-flotilla-isolated") == Some("true")
+    });
+    assert_eq!(cluster.node(0).metrics().sum("flotilla_raft_has_leader", &[]), Some(0.0));
+
+    cluster.restart(1);
+    wait_for("writes to be accepted again", SOON, || {
+        cluster.aws(0).try_ecr("CreateRepository", &json!({"repositoryName": "own/two"})).is_ok()
+    });
+    // It is recorded by now, and nobody needs the upstream for it.
+    recorded(&[cluster.client(0)]);
+    let back = cluster.client(1);
+    wait_for("the node that came back to have heard of it", SOON, || {
+        back.get("/v2/docker-hub/library/other/manifests/latest").status == 200
+    });
+    pull(&back, "docker-hub/library/other", "latest", &other);
+    cluster.restart(2);
+    cluster.wait_until_whole();
+}
+
+/// A whole restart, with nobody upstream: what is held is served as soon as the nodes are up.
+#[test]
+fn all_nodes_are_killed_and_come_back() {
+    let image = Image::oci(632, &[MIB_AND_A_BIT, 1000]);
+    let (mut hub, mut cluster) = with_image(&image, 3);
+    pull(&cluster.client(1), APP, "latest", &image);
+    all_recorded(&cluster);
+    hub.off();
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    cluster.wait_until_whole();
+    (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
+}
+
+const MIB_AND_A_BIT: u64 = (1 << 20) + 4711;

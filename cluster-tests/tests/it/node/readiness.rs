@@ -1,0 +1,114 @@
+//! After a restart a node serves nothing older than before, and it serves the current state once it reports ready.
+
+use cluster_tests::{
+    Flotilla, Image,
+    aws::Aws,
+    process::{Builder, files_below},
+    wait_for, wait_for_some,
+};
+use serde_json::json;
+
+use crate::support::{
+    cluster::served,
+    common::{SOON, manifest_path},
+    damage::Damage,
+    push,
+};
+
+const APP: &str = "team/app";
+
+#[test]
+fn a_node_that_reports_ready_serves_the_tag_that_moved_while_it_was_away() {
+    let mut cluster = push::cluster();
+    let (first, away) = (push::root(&cluster, 0), push::root(&cluster, 2));
+    push::image(&first, APP, "v1", &Image::oci(1840, &[300]));
+    for seed in 1841..1844 {
+        assert!(cluster.node_mut(2).terminate().success());
+        wait_for("the node to count as away", SOON, || {
+            cluster.nodes_seen_by(0).is_ok_and(|nodes| nodes.iter().any(|node| node["suspect"] == true))
+        });
+        let image = Image::oci(seed, &[300]);
+        push::image(&first, APP, "v1", &image);
+        let (ready, answer) = std::thread::scope(|scope| {
+            scope.spawn(|| cluster.restart(2));
+            let ask = || away.try_request("GET", "/readyz", &[], b"").ok().filter(|answer| answer.status == 200);
+            (wait_for_some("the node to be ready", SOON, ask), away.get(&manifest_path(APP, "v1")))
+        });
+        // On a busy machine the node may hear nobody for a while, and it then says so.
+        let is_isolated = ready.header("x-flotilla-isolated").is_some();
+        assert!(is_isolated || answer.body == image.manifest.bytes(), "{}", answer.text());
+        cluster.wait_until_whole();
+    }
+}
+
+#[test]
+fn after_all_nodes_are_killed_one_alone_serves_no_older_tag_and_no_blocked_image() {
+    let mut cluster = push::cluster();
+    let nodes = push::nodes(&cluster);
+    let follower = (cluster.leader(0) + 1) % 3;
+    let [old, new, bad] = [1845, 1846, 1847].map(|seed| Image::oci(seed, &[300]));
+    push::image(&nodes[0], APP, "bad", &bad);
+    push::image(&nodes[0], APP, "v1", &old);
+    push::image(&nodes[0], APP, "v1", &new);
+    let block = json!({"repositoryName": APP, "imageTag": "bad", "reason": "CVE-2026-1"});
+    cluster.aws(0).flotilla("BlockImage", &block);
+    let node = &nodes[follower];
+    wait_for("the block", SOON, || node.get(&manifest_path(APP, bad.digest())).status == 403);
+    served(node, APP, "v1", &new);
+    (0..3).for_each(|offset| cluster.kill((follower + offset) % 3));
+
+    cluster.restart(follower);
+    assert_eq!(node.get(&manifest_path(APP, bad.digest())).status, 403);
+    assert_eq!(node.get(&manifest_path(APP, "v1")).header("docker-content-digest"), Some(new.digest()));
+    let ready = node.get("/readyz");
+    assert_eq!((ready.status, ready.header("x-flotilla-isolated")), (200, Some("true")), "{}", ready.text());
+}
+
+/// sled keeps large values in files that it does not sync, so a power loss may leave any of them empty or missing.
+#[test]
+fn a_power_loss_that_takes_the_side_files_of_sled_loses_nothing() {
+    let mut node = Builder::new(crate::FLOTILLA).start();
+    let aws = Aws::root(&node);
+    aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
+    let client = push::signed_in(node.client(), &aws);
+    let mut images = Vec::new();
+    for (is_clean, damage) in
+        [(true, Damage::Delete), (true, Damage::Truncate(0)), (false, Damage::Delete), (false, Damage::Truncate(0))]
+    {
+        let side_files = |node: &Flotilla| {
+            let files = files_below(node.folder()).into_iter();
+            files
+                .filter(|file| {
+                    file.parent()
+                        .is_some_and(|folder| folder.ends_with("blobs") && folder.with_file_name("db").is_file())
+                })
+                .collect::<Vec<_>>()
+        };
+        wait_for("sled to write side files", SOON, || {
+            for _ in 0..20 {
+                let image = Image::artifact(18_600 + images.len() as u64).padded(200_000);
+                push::image(&client, APP, &format!("t{}", images.len()), &image);
+                images.push(image);
+            }
+            !side_files(&node).is_empty()
+        });
+        if is_clean {
+            // After one more start sled has a snapshot of its own, and opens without looking at the side files.
+            assert!(node.terminate().success());
+            node.start_again();
+            assert!(node.terminate().success());
+        } else {
+            node.kill();
+        }
+        side_files(&node).iter().for_each(|file| damage.apply(file).unwrap());
+        node.start_again();
+        for (number, image) in images.iter().enumerate() {
+            let answer = client.get(&manifest_path(APP, &format!("t{number}")));
+            assert!(
+                answer.body == image.manifest.bytes(),
+                "t{number} after {damage:?}, clean: {is_clean}: {}",
+                answer.status
+            );
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! A cached image is a whole image, also if no client asked for its layers.
+
+use cluster_tests::{
+    Content, Flotilla, Image, Upstream,
+    aws::Aws,
+    process::Builder,
+    upstream::{Fault, On, Times},
+    wait_for,
+};
+use serde_json::{Value, json};
+
+use crate::support::{
+    cluster::{in_front_of, started},
+    common::{APP, DOCKER_HUB, MIB, SOON, blob_path, client, create_rule, manifest_path, pull, whole, with_image},
+};
+
+fn ask_for_manifest(flotilla: &Flotilla, reference: &str) {
+    assert_eq!(client(flotilla).get(&manifest_path(APP, reference)).status, 200);
+}
+
+/// Returns what `image list` says about the image; `None` if it is not listed.
+fn is_complete(flotilla: &Flotilla, image: &Image) -> Option<bool> {
+    let listed: Value = serde_json::from_str(&flotilla.run(&["image", "list", APP, "--json"])).unwrap();
+    let images = listed["imageDetails"].as_array().unwrap();
+    images.iter().find(|listed| listed["imageDigest"] == image.digest()).map(|listed| listed["complete"] == true)
+}
+
+fn wait_until_complete(flotilla: &Flotilla, image: &Image) {
+    wait_for("the image to be complete", SOON, || is_complete(flotilla, image) == Some(true));
+}
+
+fn metric(flotilla: &Flotilla, name: &str, labels: &[&str]) -> f64 {
+    flotilla.metrics().sum(name, labels).unwrap_or(0.0)
+}
+
+fn two_platforms(seed: u64) -> Image {
+    let (own, other) = if cfg!(target_arch = "aarch64") { ("arm64", "amd64") } else { ("amd64", "arm64") };
+    Image::index(vec![Image::oci_for(own, seed, &[1000]), Image::oci_for(other, seed + 1, &[1000])])
+}
+
+#[test]
+fn a_manifest_request_is_enough_to_survive_an_outage() {
+    let image = Image::oci(3100, &[50_000; 12]);
+    let (mut hub, flotilla) = with_image(&image);
+    hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
+    ask_for_manifest(&flotilla, "latest");
+    wait_for("several layers to be asked for at once", SOON, || {
+        image.blobs.iter().filter(|blob| hub.count("GET", blob.digest()) > 0).count() > 3
+    });
+    assert_eq!(is_complete(&flotilla, &image), Some(false));
+    assert!(flotilla.run(&["explain", APP]).contains("the image is incomplete"));
+    hub.heal();
+    wait_until_complete(&flotilla, &image);
+    assert!(flotilla.run(&["explain", APP]).contains("the image is complete"));
+    wait_for("the image to be counted", SOON, || {
+        metric(&flotilla, "flotilla_cached_images", &["state=\"complete\""]) == 1.0
+    });
+    assert_eq!(metric(&flotilla, "flotilla_pulls_total", &["kind=\"blob\""]), 0.0, "a prefetch is not a pull");
+    hub.off();
+    pull(&client(&flotilla), APP, "latest", &image);
+}
+
+#[test]
+fn a_prefetch_is_tried_again_and_is_resumed_after_a_kill() {
+    let image = Image::oci(3110, &[50_000, 60_000]);
+    let (mut hub, mut flotilla) = with_image(&image);
+    let [flaky, stuck] = image.layers() else { panic!("two layers") };
+    hub.fault(On::blob(flaky.digest()), Times::Once, Fault::too_many(1));
+    hub.fault(On::blob(stuck.digest()), Times::Always, Fault::status(403));
+    ask_for_manifest(&flotilla, "latest");
+    wait_for("the second attempt", SOON, || hub.blob_bytes_sent(flaky.digest()) >= flaky.len());
+    wait_for("the image to be counted", SOON, || {
+        metric(&flotilla, "flotilla_cached_images", &["state=\"incomplete\""]) == 1.0
+    });
+    flotilla.kill();
+    hub.heal();
+    flotilla.start_again();
+    wait_until_complete(&flotilla, &image);
+    hub.off();
+    pull(&client(&flotilla), APP, "latest", &image);
+}
+
+#[test]
+fn an_index_brings_the_platforms_that_the_rule_names() {
+    let first = two_platforms(3120);
+    let (hub, mut flotilla) = with_image(&first);
+    let imported = |flotilla: &Flotilla, tag: &str, index: &Image| {
+        hub.put("library/app", tag, index);
+        ask_for_manifest(flotilla, tag);
+        wait_until_complete(flotilla, index);
+        [0, 1].map(|child| is_complete(flotilla, &index.children[child]).is_some())
+    };
+    assert_eq!(imported(&flotilla, "latest", &first), [true, false], "at first the node's own platform");
+
+    ask_for_manifest(&flotilla, first.children[1].digest());
+    let mut seed = 3130;
+    wait_for("the pulled platform to replace it", SOON, || {
+        seed += 2;
+        imported(&flotilla, &format!("v{seed}"), &two_platforms(seed)) == [false, true]
+    });
+    flotilla.kill();
+    flotilla.start_again();
+    assert_eq!(imported(&flotilla, "restarted", &two_platforms(3122)), [false, true]);
+
+    assert!(flotilla.run(&["rule", "set", "docker-hub", "--prefetch", "all"]).contains("all"));
+    assert_eq!(imported(&flotilla, "all", &two_platforms(3124)), [true, true]);
+}
+
+#[test]
+fn a_rule_without_prefetch_fetches_only_what_clients_ask_for() {
+    let (image, later) = (Image::oci(3140, &[1000]), Image::oci(3141, &[1000]));
+    let (hub, flotilla) = with_image(&image);
+    flotilla.run(&["rule", "add", "eager", "registry-1.docker.io"]);
+    flotilla.run(&["rule", "set", "docker-hub", "--prefetch", "none"]);
+    ask_for_manifest(&flotilla, "latest");
+    // Imports are handled in order, so the first one has been passed over when the second is done.
+    hub.put("library/later", "latest", &later);
+    assert_eq!(client(&flotilla).get(&manifest_path("eager/library/later", "latest")).status, 200);
+    wait_for("the other rule's prefetch", SOON, || metric(&flotilla, "flotilla_prefetches_total", &[]) == 1.0);
+    assert!(image.blobs.iter().all(|blob| hub.blob_gets(blob.digest()) == 0), "{:?}", hub.requests());
+    assert_eq!(is_complete(&flotilla, &image), Some(false));
+}
+
+#[test]
+fn a_prefetch_leaves_half_of_the_callers_limits_to_its_pulls() {
+    for limit in ["misses_per_minute = 10", "upstream_bytes_per_minute = 800000"] {
+        let (image, next) = (Image::oci(3150, &[100_000; 20]), Image::oci(3151, &[1000]));
+        let (hub, cluster) = started(&image, |hub| in_front_of(hub, 1).config(&format!("[limits.anonymous]\n{limit}")));
+        hub.put("library/app", "next", &next);
+        ask_for_manifest(cluster.node(0), "latest");
+        let fetched = || image.blobs.iter().map(|blob| hub.blob_gets(blob.digest())).sum::<usize>();
+        wait_for("the prefetch to fetch some blobs", SOON, || fetched() >= 3);
+        pull(&cluster.client(0), APP, "next", &next);
+        assert!(fetched() < image.blobs.len(), "{limit}: {:?}", hub.requests());
+        assert_eq!(cluster.sum("flotilla_limited_total", &[]), 0.0, "{limit}");
+    }
+}
+
+#[test]
+fn a_prefetch_is_resumed_where_anonymous_callers_may_cause_no_misses() {
+    let image = Image::oci(3155, &[1000]);
+    let config = "[limits.anonymous]\nmisses_per_minute = 0";
+    let (hub, mut cluster) = started(&image, |hub| in_front_of(hub, 1).config(config));
+    hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
+    let request = json!({ "repositoryName": APP, "imageIds": [{ "imageTag": "latest" }] });
+    cluster.aws(0).ecr("BatchGetImage", &request);
+    assert_eq!(is_complete(cluster.node(0), &image), Some(false));
+    cluster.kill(0);
+    hub.heal();
+    cluster.restart(0);
+    wait_until_complete(cluster.node(0), &image);
+}
+
+#[test]
+fn a_client_does_not_wait_behind_a_prefetch_on_any_node() {
+    let image = Image::oci(3160, &[1000; 24]);
+    let config = "[upstream]\nconcurrency = 8\nhead_timeout_seconds = 120";
+    let (hub, cluster) = started(&image, |hub| in_front_of(hub, 3).config(config));
+    // Each node has three places for prefetches, so most layers stay in a queue while the upstream does not answer.
+    hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
+    ask_for_manifest(cluster.node(0), "latest");
+    let asked = |blob: &Content| hub.count("GET", blob.digest()) > 0;
+    wait_for("the prefetch to take places", SOON, || image.blobs.iter().filter(|blob| asked(blob)).count() >= 6);
+    std::thread::scope(|scope| {
+        for blob in image.blobs.iter().rev().filter(|blob| !asked(blob)).take(2) {
+            let client = cluster.client(0);
+            scope.spawn(move || whole(&client.fetch(&blob_path(APP, blob), &[]), blob));
+            wait_for("the client's layer to pass the queue", SOON, || asked(blob));
+        }
+        hub.heal();
+    });
+}
+
+#[test]
+fn a_prefetch_evicts_nothing() {
+    let (small, large) = (Image::oci(3170, &[4 * MIB]), Image::oci(3171, &[15 * MIB, 1000]));
+    let hub = Upstream::start();
+    hub.put("library/app", "small", &small);
+    hub.put("library/app", "large", &large);
+    let folder = tempfile::tempdir().unwrap();
+    let (data, config) = (folder.path().join("data"), folder.path().join("flotilla.toml"));
+    let text = format!(
+        "[node]\ndata_dir = {data:?}\n[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n\
+         [http]\nlisten = [\"127.0.0.1:0\"]\n[access.anonymous]\npull = true\n\
+         [storage]\nmax_bytes = \"20 MiB\"\nreserve = \"1 MiB\"\n",
+        hub.url()
+    );
+    std::fs::write(&config, text).unwrap();
+    let flotilla = Builder::new(crate::FLOTILLA).data(&data).serve(&config).arg("--init").start();
+    create_rule(&Aws::root(&flotilla), "docker-hub", DOCKER_HUB);
+    pull(&client(&flotilla), APP, "small", &small);
+    wait_until_complete(&flotilla, &small);
+    ask_for_manifest(&flotilla, "large");
+    let last = &large.layers()[1];
+    wait_for("the layer that fits", SOON, || hub.blob_bytes_sent(last.digest()) == last.len());
+    assert_eq!(hub.blob_gets(large.layers()[0].digest()), 0);
+    assert_eq!([&small, &large].map(|image| is_complete(&flotilla, image)), [Some(true), Some(false)]);
+}

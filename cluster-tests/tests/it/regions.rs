@@ -1,0 +1,4 @@
+//! Two regions: replication, a slow or broken link between them, and promotion after the loss of one.
+
+pub(crate) mod promotion;
+pub(crate) mod replication;
