@@ -2,29 +2,30 @@
 
 use std::{
     env, fs,
-    io::Write,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
 use cluster_tests::{
     Image,
-    clients::{Docker, find, required},
+    clients::{Docker, find, required, run},
 };
 use serde_json::Value;
 
 use crate::support::common::{client, pull, with_image};
 
 /// Below what the test runner gives a test, on a machine that does something else, too.
-const NPM_SECONDS: &str = "120";
+const NPM_SECONDS: &str = "240";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// What `cdk synth` makes of the example, with the CDK installed beside the build once. `None`, said aloud, where Node.js, npm or
-/// its registry is missing: they are no part of what is tested.
+/// Runs `cdk synth` on the example and returns its output folder. The CDK is installed beside the build, once.
+///
+/// Returns `None` only if Node.js or npm is not installed. A failing `npm ci` or `cdk synth` fails the test.
 fn synthesised() -> Option<PathBuf> {
+    required(find("node").and(find("npm")), "Node.js with npm")?;
     let target = env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
     let folder = target.join("cdk");
     fs::create_dir_all(&folder).unwrap();
@@ -34,30 +35,26 @@ fn synthesised() -> Option<PathBuf> {
     for file in ["app.js", "cdk.json", "package.json", "package-lock.json"] {
         fs::copy(example.join(file), folder.join(file)).unwrap();
     }
-    let done = |arguments: &[&str]| {
+    let run_in_folder = |arguments: &[&str]| {
         let mut command = Command::new("timeout");
-        command.arg(NPM_SECONDS).args(arguments).current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::null());
-        command.env("CI", "true").env("CDK_DISABLE_CLI_TELEMETRY", "true").status().is_ok_and(|status| status.success())
+        command.arg(NPM_SECONDS).args(arguments).current_dir(&folder);
+        run(command.env("CI", "true").env("CDK_DISABLE_CLI_TELEMETRY", "true"))
     };
-    let has_npm = find("npm").is_some() && find("timeout").is_some();
-    if !is_installed && has_npm && done(&["npm", "ci", "--no-audit", "--no-fund", "--fetch-retries=0"]) {
+    if !is_installed {
+        run_in_folder(&["npm", "ci", "--no-audit", "--no-fund"]);
         fs::write(folder.join("installed"), &lock).unwrap();
     }
     let _ = fs::remove_dir_all(folder.join("cdk.out"));
-    if !done(&["node", "node_modules/aws-cdk/bin/cdk", "synth", "--quiet"]) {
-        let _ = writeln!(std::io::stderr(), "SKIP: cdk synth: Node.js, npm or its registry is missing");
-        return None;
-    }
+    run_in_folder(&["node", "node_modules/aws-cdk/bin/cdk", "synth", "--quiet"]);
     Some(folder.join("cdk.out"))
 }
 
-/// The proof that the README of a CDK user needs: three `CfnPullThroughCacheRule`s, and a pull through one of them. Where there is
-/// no CDK, what it wrote is there.
+/// The example app declares three `CfnPullThroughCacheRule`s; the test pulls through one of them.
 #[test]
 fn what_cdk_synth_writes_is_applied_and_pulled_through() {
+    let Some(folder) = synthesised() else { return };
     let image = Image::oci(720, &[100_000]);
     let (_hub, flotilla) = with_image(&image);
-    let folder = synthesised().unwrap_or_else(|| root().join("node/cli/src/apply/tests/cdk.out"));
     let folder = folder.to_str().unwrap();
 
     let plan = flotilla.run(&["apply", "-f", folder, "--dry-run"]);

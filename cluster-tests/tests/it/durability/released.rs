@@ -71,8 +71,9 @@ fn serve(program: &str, data: &Path, hub: &Upstream) -> Builder {
 }
 
 #[test]
-#[ignore = "replaces the archive; needs FLOTILLA_RELEASED"]
+#[ignore = "writes the archive; needs FLOTILLA_RELEASED"]
 fn write_the_archive() {
+    assert!(!archive().exists(), "the archive of a release must never be replaced");
     let (folder, hub) = (tempfile::tempdir().unwrap(), Upstream::start());
     let path = |name: &str| folder.path().join(name);
     hub.put("library/app", "latest", &cached());

@@ -34,6 +34,9 @@ fn a_download_cut_again_and_again_goes_on_while_bytes_come() {
     let layer = &image.layers()[0];
     hub.fault(On::blob(layer.digest()).by("GET"), Times::N(6), Fault::CutBody { after_bytes: 2 * MIB, how: Cut::Fin });
     whole(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+    assert_eq!(hub.blob_gets(layer.digest()), 7, "six cut downloads and the one that finishes");
+    let sent = hub.blob_bytes_sent(layer.digest());
+    assert!(sent <= layer.len() * 105 / 100, "each download resumes, but the upstream sent {sent} bytes");
 }
 
 #[test]
@@ -44,6 +47,17 @@ fn an_upstream_without_ranges_is_read_again_from_the_start() {
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Once, Fault::CutBody { after_bytes: 5 * MIB, how: Cut::Fin });
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::NoRange);
     whole(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+    let requests = hub.requests();
+    let downloads = requests.iter().filter(|request| request.method == "GET" && request.path.ends_with(layer.digest()));
+    let downloads: Vec<_> = downloads.map(|request| (request.header("range").is_some(), request.status)).collect();
+    assert_eq!(
+        downloads,
+        [(false, 200), (true, 200)],
+        "the node asks for the rest, and the upstream ignores the range"
+    );
+    wait_for("the upstream to count both downloads", SOON, || {
+        hub.blob_bytes_sent(layer.digest()) == 5 * MIB + layer.len()
+    });
     pull(&client(&flotilla), APP, "latest", &image);
 }
 

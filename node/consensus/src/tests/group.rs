@@ -34,6 +34,7 @@ pub struct Group {
     health: BTreeMap<NodeId, Arc<Publisher<Health>>>,
     snapshot_ms: Arc<AtomicU64>,
     entry_us_per_byte: Arc<AtomicU64>,
+    forwarded: Arc<AtomicU64>,
 }
 
 pub fn id(n: u64) -> NodeId {
@@ -55,6 +56,7 @@ impl Group {
             health: BTreeMap::new(),
             snapshot_ms: Arc::default(),
             entry_us_per_byte: Arc::default(),
+            forwarded: Arc::default(),
         };
         for n in 1..=count {
             let mut machine = Machine::new(id(n));
@@ -64,6 +66,11 @@ impl Group {
         }
         group.nodes[&id(1)].found(founding(id(1))).await.unwrap();
         group
+    }
+
+    /// Returns how many batches of operations the nodes have forwarded to a leader so far.
+    pub fn forwarded(&self) -> u64 {
+        self.forwarded.load(Ordering::Relaxed)
     }
 
     /// All of them vote.
@@ -117,6 +124,7 @@ impl Group {
             port: self.hub.port(node),
             snapshot_ms: self.snapshot_ms.clone(),
             entry_us_per_byte: self.entry_us_per_byte.clone(),
+            forwarded: self.forwarded.clone(),
         });
         let connect = move |view: Published<View>| Peers::new(port, view);
         let parts = Parts {

@@ -23,6 +23,8 @@ pub struct Slow {
     pub port: Arc<dyn PeerNetwork>,
     pub snapshot_ms: Arc<AtomicU64>,
     pub entry_us_per_byte: Arc<AtomicU64>,
+    /// Counts the batches of operations that are forwarded to a leader.
+    pub forwarded: Arc<AtomicU64>,
 }
 
 struct Late {
@@ -49,6 +51,9 @@ impl PeerNetwork for Slow {
             let takes = Duration::from_millis(self.snapshot_ms.load(Ordering::Relaxed));
             let until = Box::pin(tokio::time::sleep(takes));
             request.body = ByteStream::new(Late { until, is_due: false, body: request.body });
+        }
+        if request.kind == Propose::KIND {
+            self.forwarded.fetch_add(1, Ordering::Relaxed);
         }
         let takes = Duration::from_micros(self.entry_us_per_byte.load(Ordering::Relaxed) * request.head.len() as u64);
         Box::pin(async move {

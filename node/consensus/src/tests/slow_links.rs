@@ -65,5 +65,8 @@ async fn an_operation_that_is_slow_on_its_way_to_the_leader_is_not_sent_anew() {
     group.slow_entries(20 * BYTES_PER_SECOND);
     let digest = Digest::from_hash(Algorithm::Sha256, &[1; 32]).unwrap();
     let op = Op::PutManifestPart { digest, index: 0, bytes: vec![0; 42_000].into() };
+    let (forwarded, begun) = (group.forwarded(), Instant::now());
     follower.propose(&root(), None, op).await.unwrap();
+    assert!(begun.elapsed().as_secs() >= 4, "the link was not slow: {:?}", begun.elapsed());
+    assert_eq!(group.forwarded() - forwarded, 1);
 }

@@ -90,9 +90,13 @@ async fn cached_blobs_make_way_for_what_is_pushed() {
     let store = open(&MemoryDisk::default()).await;
     let cached = content(60 * P, 1);
     drop(fill(&store, &cached).await.unwrap());
-    // What is in use stays.
+    // A blob that was completed a moment ago is never evicted.
     tokio::time::advance(Duration::from_secs(600)).await;
-    push(&store, &content(50 * P, 2)).await.unwrap();
+    let pushed = content(50 * P, 2);
+    push(&store, &pushed).await.unwrap();
+    assert!(matches!(store.find(&sha256(&cached)).await.unwrap(), Found::Absent));
+    assert_eq!(store.usage().used, ByteLen(pushed.len() as u64));
+    assert_eq!(read(sealed(&store, &sha256(&pushed)).await).await.unwrap(), pushed);
 }
 
 #[tokio::test]
