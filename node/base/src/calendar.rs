@@ -1,9 +1,13 @@
-//! Instants on the calendar, as RFC 3339 writes them. Days are counted as in Howard Hinnant, "chrono-compatible low-level
-//! date algorithms".
+//! Instants on the calendar, as RFC 3339 writes them.
+
+use std::time::Duration;
+
+use time::{Date, UtcDateTime, macros::format_description};
 
 use crate::Timestamp;
 
-const DAY_MS: u64 = 86_400_000;
+/// The Gregorian calendar repeats every 400 years, which is this many milliseconds.
+const CYCLE_MS: u64 = 146_097 * 86_400_000;
 
 impl Timestamp {
     /// `2026-11-22T18:58:30Z`; what is below a second is dropped.
@@ -19,30 +23,30 @@ impl Timestamp {
     /// With or without a fraction, of which milliseconds count; with `Z` or an offset as `+01:00`. `None` for other forms, days
     /// that do not exist, and instants before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
+        // The `Rfc3339` parser of `time` accepts other inputs: it allows any separator, and few leap seconds.
         let (date, time) = text.split_once(['T', 't', ' '])?;
-        let mut date = date.splitn(3, '-');
-        let (year, month, day) = (number(date.next()?, 4)?, number(date.next()?, 2)?, number(date.next()?, 2)?);
+        if !date.starts_with(|c: char| c.is_ascii_digit()) {
+            return None;
+        }
+        let date = Date::parse(date, format_description!("[year]-[month]-[day]")).ok()?;
         let (time, zone) = time.split_at(time.find(['Z', 'z', '+', '-'])?);
         let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
         let mut time = time.splitn(3, ':');
         let (hour, minute, second) = (number(time.next()?, 2)?, number(time.next()?, 2)?, number(time.next()?, 2)?);
         let ms = number(fraction, fraction.len()).map(|_| number(&format!("{fraction:0<3.3}"), 3))??;
-        if hour > 23 || minute > 59 || second > 60 || !(1..=12).contains(&month) {
+        if date.year() < 1970 || hour > 23 || minute > 59 || second > 60 {
             return None;
         }
-        let days = days_of(year, month, day);
-        // A day that does not exist is another one on the way back.
-        if days < 0 || date_of(u64::try_from(days).ok()?) != (year, month, day) {
-            return None;
-        }
-        let seconds = days * 86_400 + hour * 3600 + minute * 60 + second - offset(zone)?;
+        let seconds = date.midnight().as_utc().unix_timestamp() + hour * 3600 + minute * 60 + second - offset(zone)?;
         Some(Self(u64::try_from(seconds * 1000 + ms).ok()?))
     }
 
     fn seconds_text(self) -> String {
-        let (days, second) = (self.0 / DAY_MS, self.0 % DAY_MS / 1000);
-        let (year, month, day) = date_of(days);
-        format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}", second / 3600, second / 60 % 60, second % 60)
+        // `time` ends at the year 9999 and a timestamp does not, so whole cycles are counted separately.
+        let at = UtcDateTime::UNIX_EPOCH + Duration::from_millis(self.0 % CYCLE_MS);
+        let year = u64::from(at.year().unsigned_abs()) + self.0 / CYCLE_MS * 400;
+        let (month, day, (hour, minute, second)) = (u8::from(at.month()), at.day(), at.as_hms());
+        format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
     }
 }
 
@@ -59,25 +63,6 @@ fn offset(zone: &str) -> Option<i64> {
 fn number(text: &str, digits: usize) -> Option<i64> {
     let fits = text.len() == digits && (1..=18).contains(&digits) && text.bytes().all(|c| c.is_ascii_digit());
     if fits { text.parse().ok() } else { None }
-}
-
-/// Since 1970-01-01. `month` is 1 to 12.
-fn days_of(year: i64, month: i64, day: i64) -> i64 {
-    let year = year - i64::from(month <= 2);
-    let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
-
-fn date_of(days: u64) -> (i64, i64, i64) {
-    // At most 2⁶⁴ ms.
-    let days = i64::try_from(days).unwrap_or(i64::MAX / 2) + 719_468;
-    let (era, doe) = (days / 146_097, days % 146_097);
-    let yoe = (doe - doe / 1460 + doe / 36_524 - doe / 146_096) / 365;
-    let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-    let mp = (5 * doy + 2) / 153;
-    let month = if mp < 10 { mp + 3 } else { mp - 9 };
-    (yoe + era * 400 + i64::from(month <= 2), month, doy - (153 * mp + 2) / 5 + 1)
 }
 
 #[cfg(test)]
@@ -105,6 +90,19 @@ mod tests {
     }
 
     #[test]
+    fn years_after_9999_are_written() {
+        assert_eq!(Timestamp(253_402_300_799_999).to_rfc3339_ms(), "9999-12-31T23:59:59.999Z");
+        assert_eq!(Timestamp(253_402_300_800_000).to_rfc3339(), "10000-01-01T00:00:00Z");
+        assert_eq!(Timestamp(u64::MAX).to_rfc3339_ms(), "584556019-04-03T14:25:51.615Z");
+    }
+
+    #[test]
+    fn leap_seconds_and_offsets_carry_over() {
+        assert_eq!(Timestamp::from_rfc3339("1970-01-01t00:00:60z"), Some(Timestamp(60_000)));
+        assert_eq!(Timestamp::from_rfc3339("9999-12-31T23:00:00-01:00"), Some(Timestamp(253_402_300_800_000)));
+    }
+
+    #[test]
     fn what_is_no_instant_is_none() {
         for bad in [
             "",
@@ -118,6 +116,10 @@ mod tests {
             "2027-01-01T00:00:00.Z",
             "2027-01-01T00:00:00+1",
             "1969-12-31T23:59:59Z",
+            "1970-01-01T00:00:00+00:01",
+            "+2027-01-01T00:00:00Z",
+            "10000-01-01T00:00:00Z",
+            "2027-01-01_00:00:00Z",
             "é",
         ] {
             assert_eq!(Timestamp::from_rfc3339(bad), None, "{bad}");

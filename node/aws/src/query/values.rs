@@ -13,13 +13,7 @@ pub struct Time(pub Timestamp);
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let basic = time::format(self.0);
-        let (date, rest) = basic.split_at(8);
-        let (year, month_and_day) = date.split_at(4);
-        let (month, day) = month_and_day.split_at(2);
-        let (hour, rest) = rest.split_at(3);
-        let (minute, second) = rest.split_at(2);
-        serializer.serialize_str(&format!("{year}-{month}-{day}{hour}:{minute}:{second}"))
+        serializer.serialize_str(&time::clamp(self.0).to_rfc3339())
     }
 }
 

@@ -1,72 +1,29 @@
 use flotilla_base::Timestamp;
+use time::{UtcDateTime, macros::format_description};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// The start of 9999-12-31.
+const LAST_DAY_MS: u64 = 253_402_214_400_000;
 
 /// Reads `YYYYMMDDTHHMMSSZ`, the only form of `x-amz-date`. `None` for other forms, days that do not exist, and years
 /// before 1970.
 pub(crate) fn parse(text: &str) -> Option<Timestamp> {
-    let bytes = text.as_bytes();
-    let digits = |range: std::ops::Range<usize>| -> Option<u64> {
-        let part = bytes.get(range)?;
-        part.iter().all(u8::is_ascii_digit).then(|| part.iter().fold(0, |n, b| n * 10 + u64::from(b - b'0')))
-    };
-    if bytes.len() != 16 || bytes.get(8) != Some(&b'T') || bytes.get(15) != Some(&b'Z') {
+    // `[year]` would also accept a sign.
+    if !text.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
-    let (year, month, day) = (digits(0..4)?, digits(4..6)?, digits(6..8)?);
-    let (hour, minute, second) = (digits(9..11)?, digits(11..13)?, digits(13..15)?);
-    if year < 1970 || hour > 23 || minute > 59 || second > 59 {
-        return None;
-    }
-    let days = days_before(year, month, day)?;
-    Some(Timestamp(days * DAY_MS + (hour * 3600 + minute * 60 + second) * 1000))
+    let at = UtcDateTime::parse(text, format_description!("[year][month][day]T[hour][minute][second]Z")).ok()?;
+    u64::try_from(at.unix_timestamp() * 1000).ok().map(Timestamp)
 }
 
 /// Writes `YYYYMMDDTHHMMSSZ`. Years end at 9999.
 pub(crate) fn format(time: Timestamp) -> String {
-    let (days, ms) = (time.0 / DAY_MS, time.0 % DAY_MS);
-    let (year, month, day) = date_of(days);
-    let seconds = ms / 1000;
-    format!("{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
+    clamp(time).to_rfc3339().replace(['-', ':'], "")
 }
 
-fn is_leap(year: u64) -> bool {
-    year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-}
-
-fn month_days(year: u64) -> [u64; 12] {
-    [31, if is_leap(year) { 29 } else { 28 }, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
-}
-
-/// Days from 1970-01-01 to 1 January of the year.
-fn year_start(year: u64) -> u64 {
-    let leaps = |y: u64| y / 4 - y / 100 + y / 400;
-    (year - 1970) * 365 + leaps(year - 1) - leaps(1969)
-}
-
-fn days_before(year: u64, month: u64, day: u64) -> Option<u64> {
-    let months = month_days(year);
-    let index = usize::try_from(month.checked_sub(1)?).ok()?;
-    let length = *months.get(index)?;
-    (1..=length).contains(&day).then(|| year_start(year) + months.iter().take(index).sum::<u64>() + day - 1)
-}
-
-fn date_of(days: u64) -> (u64, u64, u64) {
-    // 366 days a year never overshoots, and few steps remain to the year that holds the day.
-    let mut year = (1970 + days.min(3_000_000) / 366).min(9999);
-    while year < 9999 && year_start(year + 1) <= days {
-        year += 1;
-    }
-    let mut rest = days - year_start(year);
-    let mut month = 1;
-    for length in month_days(year) {
-        if rest < length || month == 12 {
-            break;
-        }
-        rest -= length;
-        month += 1;
-    }
-    (year, month, rest.min(30) + 1)
+/// Moves an instant after the year 9999 to that year's last day, because AWS's formats have four digits for the year.
+pub(crate) fn clamp(time: Timestamp) -> Timestamp {
+    Timestamp(time.0.min(LAST_DAY_MS + time.0 % DAY_MS))
 }
 
 #[cfg(test)]
@@ -105,9 +62,18 @@ mod tests {
             "20150830T123600z",
             "2015083éT123600Z",
             "+0150830T123600Z",
+            "+20150830T123600Z",
+            "20161231T235960Z",
+            "20150830T123600Z ",
         ] {
             assert_eq!(parse(bad), None, "{bad}");
         }
+    }
+
+    #[test]
+    fn years_end_at_9999() {
+        assert_eq!(format(Timestamp(LAST_DAY_MS + DAY_MS - 1)), "99991231T235959Z");
+        assert_eq!(format(Timestamp(u64::MAX)), "99991231T142551Z");
     }
 
     proptest! {

@@ -1,7 +1,16 @@
 //! Dates as IAM writes them.
 
 use flotilla_base::Timestamp;
-use time::{Date, Month, PrimitiveDateTime, Time, UtcOffset};
+use time::{OffsetDateTime, format_description::BorrowedFormatItem, macros::format_description, parsing::Parsed};
+
+/// A date, optionally followed by a time. The seconds, the fraction, the offset and its minutes are optional too.
+const FORMAT: &[BorrowedFormatItem<'_>] = format_description!(
+    version = 2,
+    "[year]-[month]-[day][optional [\
+        [first [T] [t] [ ]][hour]:[minute][optional [:[second]]][optional [.[subsecond]]]\
+        [optional [[first [Z] [z] [[offset_hour sign:mandatory][optional [[optional [:]][offset_minute]]]]]]]\
+    ]]"
+);
 
 /// ISO 8601 (`2026-12-19`, `2026-12-19T12:00:00Z`, with a fraction or an offset), or seconds since the Unix epoch. What is
 /// before the epoch is the epoch.
@@ -15,61 +24,16 @@ pub(super) fn parse(text: &str) -> Option<Timestamp> {
 }
 
 fn date(text: &str) -> Option<i128> {
-    let (day, rest) = match text.split_once(['T', 't', ' ']) {
-        Some((day, rest)) => (day, Some(rest)),
-        None => (text, None),
-    };
-    let mut parts = day.splitn(3, '-');
-    let (year, month, day) = (digits(parts.next()?, 4)?, digits(parts.next()?, 2)?, digits(parts.next()?, 2)?);
-    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
-    let date = Date::from_calendar_date(i32::try_from(year).ok()?, month, u8::try_from(day).ok()?).ok()?;
-    let (time, offset) = match rest {
-        None => (Time::MIDNIGHT, UtcOffset::UTC),
-        Some(rest) => time_and_offset(rest)?,
-    };
-    Some(PrimitiveDateTime::new(date, time).assume_offset(offset).unix_timestamp_nanos() / 1_000_000)
-}
-
-fn time_and_offset(text: &str) -> Option<(Time, UtcOffset)> {
-    let at = text.find(['Z', 'z', '+', '-']).unwrap_or(text.len());
-    let (time, zone) = text.split_at(at);
-    let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
-    let mut parts = time.splitn(3, ':').map(|part| digits(part, 2).and_then(|part| u8::try_from(part).ok()));
-    let (hour, minute) = (parts.next()??, parts.next()??);
-    // Seconds may be left out.
-    let second = parts.next().unwrap_or(Some(0))?;
-    let whole = fraction.bytes().all(|c| c.is_ascii_digit()) && !fraction.is_empty();
-    let millisecond = whole.then(|| format!("{fraction:0<3}")[..3].parse().ok())??;
-    let offset = match zone {
-        "" | "Z" | "z" => UtcOffset::UTC,
-        _ => {
-            let sign = if zone.starts_with('-') { -1 } else { 1 };
-            let (hours, minutes) = match &zone[1..] {
-                hours if hours.len() == 2 => (hours, "00"),
-                rest => rest.split_once(':').or_else(|| rest.split_at_checked(2))?,
-            };
-            let part = |text| i8::try_from(digits(text, 2)?).ok().map(|part| sign * part);
-            UtcOffset::from_hms(part(hours)?, part(minutes)?, 0).ok()?
-        }
-    };
-    Some((Time::from_hms_milli(hour, minute, second, millisecond).ok()?, offset))
-}
-
-fn digits(text: &str, count: usize) -> Option<u32> {
-    (text.len() == count && text.bytes().all(|c| c.is_ascii_digit())).then(|| text.parse().ok())?
-}
-
-/// As `aws:CurrentTime` reads.
-pub(super) fn print(at: Timestamp) -> String {
-    let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
-    time::OffsetDateTime::from_unix_timestamp(seconds).map_or_else(
-        |_| String::new(),
-        |at| {
-            let (year, month, day) = at.to_calendar_date();
-            let (hour, minute, second) = at.to_hms();
-            format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
-        },
-    )
+    // A `Z` before an offset counts as a plus sign. Stored policies may have that form, and must stay valid.
+    let text = if text.ends_with(['Z', 'z']) { text.to_owned() } else { text.replace(['Z', 'z'], "+") };
+    // Parts that are left out mean midnight and UTC.
+    let mut parsed = Parsed::new().with_hour_24(0)?.with_minute(0)?.with_second(0)?.with_offset_hour(0)?;
+    let rest = parsed.parse_items(text.as_bytes(), FORMAT).ok()?;
+    // `[year]` would also accept a sign.
+    if !rest.is_empty() || text.starts_with(['+', '-']) {
+        return None;
+    }
+    Some(OffsetDateTime::try_from(parsed).ok()?.unix_timestamp_nanos() / 1_000_000)
 }
 
 #[cfg(test)]
@@ -99,6 +63,24 @@ mod tests {
             assert!(parse(bad).is_none_or(|_| bad == "2026"), "{bad}");
         }
         assert_eq!(parse("2026"), Some(Timestamp(2_026_000)), "a number is one of seconds");
-        assert_eq!(print(Timestamp(noon + 999)), "2026-12-19T12:00:00Z");
+    }
+
+    #[test]
+    fn optional_parts_combine_and_partial_ones_are_refused() {
+        for (text, at) in [
+            ("1970-01-01 00:01.5z", 60_500),
+            ("1970-01-01t01:00+01", 0),
+            ("1970-01-01T02:00Z01", 3_600_000),
+            ("1970-01-01T00:00-00:30", 1_800_000),
+            ("1970-01-01T00:00:00.0019999999999", 1),
+            ("0000-01-01T00:00+25:59", 0),
+            ("9999-12-31T23:00-25", 253_402_387_200_000),
+        ] {
+            assert_eq!(parse(text), Some(Timestamp(at)), "{text}");
+        }
+        for bad in ["Z", "T", "T12", "T12:00:", "T12:00:60", "T12:00:00.", "T12:00+01:", "T12:00+1", "T12:00+26"] {
+            assert_eq!(parse(&format!("2026-12-19{bad}")), None, "{bad}");
+        }
+        assert_eq!(parse("+2026-12-19"), None);
     }
 }

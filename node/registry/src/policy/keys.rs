@@ -149,7 +149,7 @@ impl<'r> Value<'r> {
             Self::Text(text) => text.into(),
             Self::Flag(flag) => if flag { "true" } else { "false" }.into(),
             Self::Address(address) => address.to_string().into(),
-            Self::Time(at) => instant::print(at).into(),
+            Self::Time(at) => at.to_rfc3339().into(),
             Self::Epoch(at) => (at.0 / 1000).to_string().into(),
         }
     }
