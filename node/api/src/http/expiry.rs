@@ -1,86 +1,9 @@
-//! When a certificate ends. Of DER only as much as leads there (RFC 5280, 4.1).
-
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
-const INTEGER: u8 = 0x02;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
+//! When a certificate ends.
 
 /// Seconds since 1970 at the end of a certificate's validity; `None` for what is no certificate.
 pub(super) fn not_after(certificate: &[u8]) -> Option<i64> {
-    let (certificate, _) = enter(certificate, SEQUENCE)?;
-    let (mut body, _) = enter(certificate, SEQUENCE)?;
-    // The version is left out where it is 1.
-    if body.first() == Some(&VERSION) {
-        (_, body) = enter(body, VERSION)?;
-    }
-    (_, body) = enter(body, INTEGER)?;
-    // The signature's algorithm, the issuer.
-    (_, body) = enter(body, SEQUENCE)?;
-    (_, body) = enter(body, SEQUENCE)?;
-    let (validity, _) = enter(body, SEQUENCE)?;
-    let (_, _, end) = element(validity)?;
-    let (tag, text, _) = element(end)?;
-    time(tag, std::str::from_utf8(text).ok()?)
-}
-
-/// The content of the first element, which must have `tag`, and what is behind it.
-fn enter(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let (found, content, rest) = element(der)?;
-    (found == tag).then_some((content, rest))
-}
-
-fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[tag, first], rest) = der.split_first_chunk()?;
-    let (len, rest) = if first < 0x80 {
-        (usize::from(first), rest)
-    } else {
-        let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
-        if bytes.len() > 4 {
-            return None;
-        }
-        (bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)), rest)
-    };
-    let (content, rest) = rest.split_at_checked(len)?;
-    Some((tag, content, rest))
-}
-
-/// `YYMMDDhhmmssZ`, or `YYYYMMDDhhmmssZ`.
-fn time(tag: u8, text: &str) -> Option<i64> {
-    let (year, rest) = match tag {
-        UTC_TIME => {
-            let (year, rest) = digits(text, 2)?;
-            // What two digits mean.
-            (if year < 50 { 2000 + year } else { 1900 + year }, rest)
-        }
-        GENERALIZED_TIME => digits(text, 4)?,
-        _ => return None,
-    };
-    let (month, rest) = digits(rest, 2)?;
-    let (day, rest) = digits(rest, 2)?;
-    let (hour, rest) = digits(rest, 2)?;
-    let (minute, rest) = digits(rest, 2)?;
-    let (second, rest) = digits(rest, 2)?;
-    let valid = rest == "Z" && (1..=12).contains(&month) && (1..=31).contains(&day);
-    (valid && hour < 24 && minute < 60 && second <= 60)
-        .then(|| days(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second)
-}
-
-fn digits(text: &str, count: usize) -> Option<(i64, &str)> {
-    let (digits, rest) = text.split_at_checked(count)?;
-    digits.bytes().all(|c| c.is_ascii_digit()).then_some(())?;
-    Some((digits.parse().ok()?, rest))
-}
-
-/// Days from 1970-01-01 (Howard Hinnant, "chrono-compatible low-level date algorithms", `days_from_civil`), for years
-/// from 0 on.
-fn days(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let yoe = year.rem_euclid(400);
-    let doy = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let doe = yoe * 365 + yoe / 4 - yoe / 100 + doy;
-    era * 146_097 + doe - 719_468
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    Some(certificate.validity().not_after.timestamp())
 }
 
 #[cfg(test)]
@@ -102,11 +25,21 @@ mod tests {
         {
             assert_eq!(not_after(&certificate(end)), Some(seconds), "{end:?}");
         }
-        assert_eq!(time(UTC_TIME, "700101000000Z"), Some(0));
-        assert_eq!(time(UTC_TIME, "000229010203Z"), Some(951_786_123));
-        for bad in ["", "700101000000", "701301000000Z", "7001010000+1Z", "+10101000000Z"] {
-            assert_eq!(time(UTC_TIME, bad), None, "{bad}");
+        assert_eq!(not_after(&ending_at("700101000000Z")), Some(0));
+        assert_eq!(not_after(&ending_at("000229010203Z")), Some(951_786_123));
+        for bad in ["7001010000000", "701301000000Z", "7001010000+1Z", "+10101000000Z"] {
+            assert_eq!(not_after(&ending_at(bad)), None, "{bad}");
         }
+        assert_eq!(not_after(&certificate((9999, 12, 31))), Some(253_402_214_400));
+        assert_eq!(not_after(b""), None);
+    }
+
+    /// Returns a certificate whose `notAfter` field is overwritten with the 13 bytes of `utc_time`.
+    fn ending_at(utc_time: &str) -> Vec<u8> {
+        let mut der = certificate((2027, 3, 1));
+        let at = der.windows(13).position(|bytes| bytes == b"270301000000Z").unwrap();
+        der[at..at + 13].copy_from_slice(utc_time.as_bytes());
+        der
     }
 
     proptest! {
