@@ -8,6 +8,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_base::Secret;
 use http::HeaderValue;
 use ipnet::IpNet;
+use percent_encoding::percent_decode_str;
 use url::Url;
 
 use crate::{UpstreamConfig, UpstreamConfigError, origin::Origin};
@@ -120,29 +121,11 @@ impl Direct {
 }
 
 fn basic(user: &str, password: &str) -> HeaderValue {
-    let pair = [decoded(user), vec![b':'], decoded(password)].concat();
+    let pair: Vec<u8> = percent_decode_str(user).chain(*b":").chain(percent_decode_str(password)).collect();
     let mut header = HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(pair)))
         .expect("base64 is always a legal header value");
     header.set_sensitive(true);
     header
-}
-
-/// What a URL's percent signs stand for.
-fn decoded(text: &str) -> Vec<u8> {
-    let mut bytes = text.bytes();
-    let mut decoded = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        let mut ahead = bytes.clone();
-        let mut digit = || ahead.next().and_then(|digit| char::from(digit).to_digit(16)).map(|digit| digit as u8);
-        match (byte, digit(), digit()) {
-            (b'%', Some(high), Some(low)) => {
-                decoded.push(high << 4 | low);
-                bytes = ahead;
-            }
-            _ => decoded.push(byte),
-        }
-    }
-    decoded
 }
 
 #[cfg(test)]
@@ -228,6 +211,6 @@ mod tests {
             assert!(error.contains("http_proxy") && !error.contains("hunter2"), "{error}");
         }
         assert!(Proxy::read("http_proxy", secret(" ").as_ref()).unwrap().is_none());
-        assert_eq!(decoded("a%4g%%41%4"), b"a%4g%A%4");
+        assert_eq!(basic("a%4g%%41%4", ""), format!("Basic {}", BASE64_STANDARD.encode("a%4g%A%4:")));
     }
 }

@@ -7,6 +7,7 @@ use flotilla_oci::{Digest, ErrorCode, InvalidDigest, Name, Reference};
 use flotilla_registry::access::Action;
 use flotilla_service::{Sought, Wanted};
 use http::{Method, StatusCode};
+use percent_encoding::percent_decode_str;
 
 use super::OciError;
 
@@ -276,22 +277,10 @@ fn reference(text: &str) -> Result<Reference, OciError> {
 
 /// Percent-decoded once; `None` when that is not possible or gives no UTF-8.
 fn decode(path: &str) -> Option<Cow<'_, str>> {
-    if !path.contains('%') {
-        return Some(Cow::Borrowed(path));
+    // `percent_decode_str` leaves a malformed escape as it is, but a path that has one must be refused.
+    let starts_with_hex = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !path.split('%').skip(1).all(starts_with_hex) {
+        return None;
     }
-    let mut bytes = Vec::with_capacity(path.len());
-    let mut rest = path.as_bytes();
-    while let Some((&byte, tail)) = rest.split_first() {
-        rest = tail;
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let (hex, tail) = tail.split_at_checked(2)?;
-        let digit = |c: &u8| char::from(*c).to_digit(16);
-        let (high, low) = (digit(hex.first()?)?, digit(hex.last()?)?);
-        bytes.push(u8::try_from(high << 4 | low).ok()?);
-        rest = tail;
-    }
-    String::from_utf8(bytes).ok().map(Cow::Owned)
+    percent_decode_str(path).decode_utf8().ok()
 }

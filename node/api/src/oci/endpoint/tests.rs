@@ -82,6 +82,9 @@ fn malformed_requests_are_told_apart() {
         ("/v2/manifests/latest".to_owned(), 404),
         ("/v2/a".to_owned(), 404),
         ("/v2/a%zz/manifests/x".to_owned(), 404),
+        ("/v2/a/manifests/x%".to_owned(), 404),
+        ("/v2/a/manifests/x%4".to_owned(), 404),
+        ("/v2/a/manifests/x%%41".to_owned(), 404),
         ("/v2/a%ff/manifests/x".to_owned(), 404),
         ("/v2x/a/manifests/x".to_owned(), 404),
     ] {
