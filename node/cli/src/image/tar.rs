@@ -1,9 +1,17 @@
 //! The little of tar (POSIX.1-2001) that an archive of images needs: plain files, by name. Nothing is ever written under a
 //! name that an archive has: what is read from it is found by where it lies.
+//!
+//! The `tar` crate encodes and decodes the header blocks. Its entry iterator is not used: it reads long names and PAX
+//! headers of any size into memory, does not notice a truncated file when it seeks, and believes the size field of a link.
 
 use std::{
     collections::BTreeMap,
     io::{self, Read, Seek, SeekFrom},
+};
+
+use tar::{
+    EntryType::{self, *},
+    Header,
 };
 
 const BLOCK: usize = 512;
@@ -33,11 +41,11 @@ pub(super) fn head(name: &str, len: u64) -> Vec<u8> {
     }
     let mut head = Vec::with_capacity(BLOCK);
     if !records.is_empty() {
-        head.extend(block("pax", b'x', records.len() as u64));
+        head.extend(block("pax", XHeader, records.len() as u64).as_bytes());
         head.extend(records.as_bytes());
         head.extend(padding(records.len() as u64));
     }
-    head.extend(block(name, b'0', if len > LEN_MAX { 0 } else { len }));
+    head.extend(block(name, Regular, if len > LEN_MAX { 0 } else { len }).as_bytes());
     head
 }
 
@@ -61,27 +69,29 @@ fn record(key: &str, value: &str) -> String {
     format!("{len} {key}={value}\n")
 }
 
-fn block(name: &str, kind: u8, len: u64) -> [u8; BLOCK] {
-    let mut block = [0; BLOCK];
-    let mut put = |at: usize, text: &[u8]| block[at..at + text.len()].copy_from_slice(text);
-    put(0, &name.as_bytes()[..name.len().min(NAME_MAX)]);
-    put(100, b"0000644\0");
-    put(108, b"0000000\0");
-    put(116, b"0000000\0");
-    put(124, format!("{len:011o}\0").as_bytes());
+fn block(name: &str, kind: EntryType, len: u64) -> Header {
+    let mut header = Header::new_ustar();
+    // `set_path` would refuse a long name. The PAX header has the whole name, so it is truncated here.
+    let name = &name.as_bytes()[..name.len().min(NAME_MAX)];
+    header.as_old_mut().name[..name.len()].copy_from_slice(name);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(len);
     // No time: the same images are the same bytes.
-    put(136, b"00000000000\0");
-    put(156, &[kind]);
-    put(257, b"ustar\x0000");
-    let sum = format!("{:06o}\0 ", checksum(&block));
-    block[148..156].copy_from_slice(sum.as_bytes());
-    block
+    header.set_mtime(0);
+    header.set_entry_type(kind);
+    header.set_cksum();
+    // Exports have the traditional form of the checksum: six digits, NUL and a space. The crate writes seven and NUL.
+    header.as_old_mut().cksum[0] = b' ';
+    header.as_old_mut().cksum.rotate_left(1);
+    header
 }
 
-/// Over the block with spaces in the place of the sum.
-fn checksum(block: &[u8; BLOCK]) -> u64 {
-    let byte = |(at, byte): (usize, &u8)| u64::from(if (148..156).contains(&at) { b' ' } else { *byte });
-    block.iter().enumerate().map(byte).sum()
+fn has_valid_checksum(header: &Header) -> bool {
+    let mut expected = header.clone();
+    expected.set_cksum();
+    header.cksum().ok() == expected.cksum().ok()
 }
 
 /// The plain files of an archive whose names `wanted` takes, links to them among them. Of two with one name the last
@@ -96,40 +106,40 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
     let (mut at, mut long_name, mut long_len) = (0, None, None);
     while at < end {
         file.seek(SeekFrom::Start(at))?;
-        let mut block = [0; BLOCK];
-        file.read_exact(&mut block)?;
-        if block == [0; BLOCK] {
+        let mut header = Header::new_old();
+        file.read_exact(header.as_mut_bytes())?;
+        if header.as_bytes() == &[0; BLOCK] {
             break;
         }
-        if number(&block[148..156]) != Some(checksum(&block)) {
+        if !has_valid_checksum(&header) {
             return Err(bad(if at == 0 {
                 "it is no tar archive; one that is packed has to be unpacked first"
             } else {
                 "it is damaged"
             }));
         }
-        let kind = block[156];
-        let is_file = matches!(kind, 0 | b'0' | b'7');
+        let kind = header.entry_type();
+        let is_file = matches!(kind, Regular | Continuous);
         let len = match kind {
             // Links, devices and folders have nothing behind them, whatever they say.
-            b'1'..=b'6' => 0,
-            _ => number(&block[124..136]).ok_or_else(|| bad("it is damaged"))?,
+            Link | Symlink | Char | Block | Directory | Fifo => 0,
+            _ => size(&header).ok_or_else(|| bad("it is damaged"))?,
         };
         let len = if is_file { long_len.take().unwrap_or(len) } else { len };
         let begin = at + BLOCK as u64;
         let behind = len.checked_next_multiple_of(BLOCK as u64).and_then(|len| begin.checked_add(len));
         at = behind.filter(|_| len <= end.saturating_sub(begin)).ok_or_else(|| bad("it is cut"))?;
-        if matches!(kind, b'x' | b'g' | b'K' | b'L') {
+        if matches!(kind, XHeader | XGlobalHeader | GNULongLink | GNULongName) {
             if len > META_MAX {
                 return Err(bad("a name in it is too long"));
             }
             let mut meta = vec![0; len as usize];
             file.read_exact(&mut meta)?;
-            if kind == b'L' {
+            if kind == GNULongName {
                 long_name = Some(text(&meta));
             }
             // Those of `g` are for all files, and say nothing that counts here.
-            for (key, value) in records(&meta).into_iter().filter(|_| kind == b'x') {
+            for (key, value) in records(&meta).into_iter().filter(|_| kind == XHeader) {
                 match key.as_str() {
                     "path" => long_name = Some(value),
                     "size" => long_len = Some(value.parse().map_err(|_| bad("it is damaged"))?),
@@ -138,11 +148,13 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
             }
             continue;
         }
-        let name = long_name.take().unwrap_or_else(|| full_name(&block));
+        // The crate reads the prefix of a name only in ustar version "00". The magic alone is enough here.
+        header.as_mut_bytes()[263..265].copy_from_slice(b"00");
+        let name = long_name.take().unwrap_or_else(|| text(&header.path_bytes()));
         let name = name.strip_prefix("./").unwrap_or(&name);
         match kind {
             _ if !wanted(name) => {}
-            b'2' => links.push((name.to_owned(), linked(name, &text(&block[157..257])))),
+            Symlink => links.push((name.to_owned(), linked(name, &text(&header.as_old().linkname)))),
             _ if is_file => {
                 files.insert(name.to_owned(), Place { at: begin, len });
             }
@@ -180,30 +192,22 @@ fn linked(name: &str, to: &str) -> String {
     parts.join("/")
 }
 
-/// The name, behind its folder where it did not fit.
-fn full_name(block: &[u8; BLOCK]) -> String {
-    let (name, folder) = (text(&block[..NAME_MAX]), text(&block[345..500]));
-    // GNU tar keeps other things there.
-    let is_posix = &block[257..263] == b"ustar\0";
-    if is_posix && !folder.is_empty() { format!("{folder}/{name}") } else { name }
-}
-
 fn text(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
 /// Octal digits, or GNU's binary form for what is longer.
-fn number(field: &[u8]) -> Option<u64> {
-    if let [0x80, rest @ ..] = field {
-        let (high, low) = rest.split_at(rest.len().checked_sub(8)?);
-        return high.iter().all(|byte| *byte == 0).then(|| low.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)));
+fn size(header: &Header) -> Option<u64> {
+    match &header.as_old().size {
+        field if text(field).trim_matches(' ').is_empty() => Some(0),
+        [..0x80, ..] | [0x80, 0, 0, 0, ..] => header.entry_size().ok(),
+        // The crate would drop the bits that do not fit into 64.
+        _ => None,
     }
-    let text = text(field);
-    let text = text.trim_matches(' ');
-    if text.is_empty() { Some(0) } else { u64::from_str_radix(text, 8).ok() }
 }
 
+/// Parses PAX records by their lengths. `tar::PaxExtensions` splits at newlines, which a value may contain.
 fn records(mut meta: &[u8]) -> Vec<(String, String)> {
     let mut records = Vec::new();
     while let Some(space) = meta.iter().position(|byte| *byte == b' ') {
@@ -255,6 +259,12 @@ mod tests {
         let len = LEN_MAX + 5;
         let head = head("a", len);
         assert_eq!(records(&head[BLOCK..2 * BLOCK]), [("size".to_owned(), len.to_string())]);
+        let number = |field: &[u8; 12]| {
+            let mut header = Header::new_gnu();
+            header.as_old_mut().size = *field;
+            size(&header)
+        };
+        assert_eq!(number(&[0; 12]), Some(0));
         let mut binary = [0; 12];
         binary[0] = 0x80;
         binary[4..].copy_from_slice(&len.to_be_bytes());
@@ -269,11 +279,10 @@ mod tests {
     #[test]
     fn a_link_leads_to_a_file_of_the_archive_or_nowhere() {
         let link = |name: &str, to: &str| {
-            let mut link = block(name, b'2', 0);
-            link[157..157 + to.len()].copy_from_slice(to.as_bytes());
-            let sum = format!("{:06o}\0 ", checksum(&link));
-            link[148..156].copy_from_slice(sum.as_bytes());
-            link.to_vec()
+            let mut link = block(name, Symlink, 0);
+            link.set_link_name_literal(to).unwrap();
+            link.set_cksum();
+            link.as_bytes().to_vec()
         };
         let mut bytes =
             [link("b/layer.tar", "../a/layer.tar"), link("c", "/etc/passwd"), link("d", "../../b")].concat();
@@ -281,6 +290,28 @@ mod tests {
         let found = list(Cursor::new(bytes), |_| true).unwrap();
         assert_eq!(found["b/layer.tar"], found["a/layer.tar"]);
         assert_eq!(found.keys().collect::<Vec<_>>(), ["../e", "a/layer.tar", "b/layer.tar"]);
+    }
+
+    #[test]
+    fn the_bytes_of_a_header_are_stable() {
+        let head = head("a", 1);
+        assert_eq!(head[100..157], *b"0000644\x000000000\x000000000\x0000000000001\x0000000000000\x00006077\x00 0");
+        assert_eq!(head[257..265], *b"ustar\x0000");
+    }
+
+    #[test]
+    fn oversized_extension_headers_are_refused() {
+        for kind in [XHeader, XGlobalHeader, GNULongLink, GNULongName] {
+            let mut bytes = block("long", kind, META_MAX + 1).as_bytes().to_vec();
+            bytes.resize(2 * META_MAX as usize, 0);
+            assert_eq!(list(Cursor::new(bytes), |_| true).unwrap_err().to_string(), "a name in it is too long");
+        }
+    }
+
+    #[test]
+    fn the_size_field_of_a_link_is_ignored() {
+        let bytes = [block("link", Link, 1000).as_bytes().as_slice(), &archive(&[("a", b"x")])].concat();
+        assert_eq!(list(Cursor::new(bytes), |_| true).unwrap()["a"], Place { at: 2 * BLOCK as u64, len: 1 });
     }
 
     #[test]
