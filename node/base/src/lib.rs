@@ -4,6 +4,7 @@
 mod calendar;
 mod causes;
 pub mod codec;
+mod glob;
 mod id;
 mod pause;
 mod secret;
@@ -13,6 +14,7 @@ pub mod text;
 mod time;
 
 pub use causes::causes;
+pub use glob::Glob;
 pub use id::{BootId, ClusterId, Epoch, LogIndex, NodeId, OpId, RequestId, Seen};
 pub use pause::Pause;
 pub use secret::Secret;

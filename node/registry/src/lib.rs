@@ -5,7 +5,6 @@ pub mod access;
 pub mod cache_rule;
 pub mod document;
 pub mod event;
-mod glob;
 pub mod image;
 pub mod lifecycle;
 pub mod mapping;
@@ -22,7 +21,7 @@ mod settings;
 pub mod template;
 pub mod upstream;
 
-pub use glob::Glob;
+pub use flotilla_base::Glob;
 pub use node::{Member, NodeRecord, NodeState};
 pub use prefix::{InvalidPrefix, Prefix};
 pub use quota::Quota;

@@ -1,6 +1,7 @@
 //! From an upstream's names to the cache's, and back, by the rules of a cluster.
 
 use flotilla_aws::{ecr::PullThroughCacheRule, flotilla::CacheRuleOptions, validate::is_repository_name};
+use flotilla_base::Glob;
 use serde::Deserialize;
 
 use super::reference::{DOCKER_HUB, Reference};
@@ -22,8 +23,8 @@ pub(super) struct Rule {
     host: String,
     /// Upstream; empty when every name is covered.
     upstream_prefix: String,
-    allow: Vec<String>,
-    deny: Vec<String>,
+    allow: Vec<Glob>,
+    deny: Vec<Glob>,
 }
 
 /// What `flotilla rule list --json` prints, or `aws ecr describe-pull-through-cache-rules`.
@@ -41,8 +42,8 @@ impl From<CacheRuleOptions> for Rule {
             prefix: bare(&options.ecr_repository_prefix),
             host: options.upstream_host,
             upstream_prefix: bare(&options.upstream_prefix.unwrap_or_default()),
-            allow: options.allow,
-            deny: options.deny,
+            allow: options.allow.into_iter().map(Glob).collect(),
+            deny: options.deny.into_iter().map(Glob).collect(),
         }
     }
 }
@@ -74,7 +75,7 @@ impl Rule {
 
     /// The name here; `None` when the rule does not lead to it.
     fn forward(&self, reference: &Reference) -> Option<String> {
-        let admits = |globs: &[String]| globs.iter().any(|glob| matches(glob, &reference.name));
+        let admits = |globs: &[Glob]| globs.iter().any(|glob| glob.matches(&reference.name));
         let is_open = !admits(&self.deny) && (self.allow.is_empty() || admits(&self.allow));
         let rest = below(&self.upstream_prefix, &reference.name).filter(|_| is_open && self.host == reference.host)?;
         let name = joined(&self.prefix, rest);
@@ -121,19 +122,6 @@ fn joined(prefix: &str, rest: &str) -> String {
 
 fn below<'a>(prefix: &str, name: &'a str) -> Option<&'a str> {
     if prefix.is_empty() { Some(name) } else { name.strip_prefix(prefix)?.strip_prefix('/') }
-}
-
-/// `*` is any text.
-fn matches(glob: &str, name: &str) -> bool {
-    let Some((first, rest)) = glob.split_once('*') else { return glob == name };
-    let Some(mut name) = name.strip_prefix(first) else { return false };
-    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
-    for piece in middle.split('*') {
-        // The first place leaves most for the others.
-        let Some(at) = name.find(piece) else { return false };
-        name = &name[at + piece.len()..];
-    }
-    name.ends_with(last)
 }
 
 #[cfg(test)]
@@ -211,7 +199,7 @@ pub(super) mod tests {
             ("*", "", true),
             ("**", "x", true),
         ] {
-            assert_eq!(matches(glob, name), is_match, "{glob} {name}");
+            assert_eq!(Glob(glob.into()).matches(name), is_match, "{glob} {name}");
         }
     }
 }
