@@ -8,7 +8,7 @@ use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
 use flotilla_runtime::{Blocking, Host, Published, Publisher};
-use flotilla_state::{CLUSTER_VERSION, Founding, IdempotencyKey, Op, Outcome, View};
+use flotilla_state::{CLUSTER_VERSION, Founding, IdempotencyKey, Op, OpProperties, Outcome, View};
 use openraft::{EmptyNode, error::InitializeError, error::RaftError};
 use prometheus_client::registry::Registry;
 use tokio::{
@@ -192,14 +192,14 @@ impl Consensus {
         idempotency: Option<IdempotencyKey>,
         op: Op,
     ) -> Result<Outcome, ProposeError> {
-        let (is_obeyed_at_once, is_relied_on) = (op.is_obeyed_at_once(), op.is_relied_on());
+        let OpProperties { level: needed, is_obeyed_at_once, is_relied_on } = op.properties();
         if is_relied_on {
             self.lease.hold().await.map_err(|apart| self.apart(apart))?;
         }
         let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
         let view = self.view.load();
-        let (needed, cluster) = (op.level(), view.meta.cluster_version);
+        let cluster = view.meta.cluster_version;
         // It is never lowered: what may be proposed here may be everywhere.
         if view.is_founded() && needed > cluster {
             return Err(ProposeError::Level { needed, cluster });

@@ -128,7 +128,7 @@ impl Inner {
 fn is_obeyed_at_once(entry: &Entry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else { return false };
     let batch = CommandBatch::decode(&proposal.0);
-    batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.is_obeyed_at_once()))
+    batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().is_obeyed_at_once))
 }
 
 /// A new generation with the rows of a snapshot, durable, not yet pointed at.

@@ -335,7 +335,7 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<Change> {
                 log_index: index.0,
                 time: time.clone(),
                 principal: command.by.0.clone(),
-                change: command.op.name(),
+                change: command.op.name().to_owned(),
                 resource,
                 digest: digest.map(Digest::to_string),
                 replay: None,

@@ -76,7 +76,7 @@ pub fn apply_speaking(overlay: &mut Overlay<'_>, entry: &[u8], speaks: u16) -> R
         Err(error) => return Err(ApplyError::Undecodable(error)),
     };
     for command in &batch.commands {
-        check_level(command.op.level(), speaks)?;
+        check_level(command.op.properties().level, speaks)?;
     }
     let (meta, counters) = (overlay.tables().meta()?, overlay.tables().counters()?);
     let mut applier = Applier { overlay, meta, counters, speaks };

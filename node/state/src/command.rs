@@ -84,7 +84,7 @@ pub struct IdempotencyKey {
     pub body: [u8; 32],
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Op {
     /// The first command of a cluster, once.
     Found(Box<Founding>),

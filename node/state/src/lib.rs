@@ -46,6 +46,7 @@ pub use known_row::KnownRow;
 pub use lifecycle::{DueImage, LIFECYCLE_MAX, LifecycleRun, tags_mark, text_mark};
 pub use membership::{Authority, Join, JoinRequest, JoinToken};
 pub use meta::{CLUSTER_VERSION, Meta};
+pub use op::OpProperties;
 pub use overlay::{Changes, Overlay};
 pub use promotion::Promotion;
 pub use recent_blobs::RecentBlobs;

@@ -1,276 +1,117 @@
 //! What is true of each operation, whoever proposes it. Without a wildcard: a new one does not compile before it is said.
 
-use std::fmt::{self, Write};
-
 use flotilla_registry::{NodeState, document::Family, event::Happening};
 
 use crate::Op;
 
-/// Takes the first word of what is written, and ends the writing with it.
-struct FirstWord(String);
-
-impl Write for FirstWord {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        let end = text.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(text.len());
-        self.0.push_str(&text[..end]);
-        if end == text.len() { Ok(()) } else { Err(fmt::Error) }
-    }
+/// How consensus must treat an operation. [`Op::properties`] has one row for each operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OpProperties {
+    /// The cluster version that brought it: below it some node may not know it, so that it must not be proposed
+    /// (`protocols.md` §2.2).
+    pub level: u16,
+    /// Whether its proposer waits until every node that answers has applied it: what was allowed a moment ago must not be
+    /// allowed on another node after the call returned (`protocols.md` §3.1). What a node does not know yet needs none:
+    /// a miss asks the leader.
+    pub is_obeyed_at_once: bool,
+    /// Whether who asked for it counts on it, so that it must not go with his region: then it is acknowledged only as the
+    /// regions for disaster recovery allow (`protocols.md` §2.6). The rest is what nodes do by themselves, and would do
+    /// again, and what is said about nodes that do not answer.
+    pub is_relied_on: bool,
 }
 
 impl Op {
     /// `PushImage`, `DeleteRepository`, …: nothing of what is in it.
-    pub fn name(&self) -> String {
-        let mut name = FirstWord(String::new());
-        // An error is the end of the word.
-        let _ = write!(name, "{self:?}");
-        name.0
+    pub fn name(&self) -> &'static str {
+        self.into()
     }
 
-    /// The cluster version that brought it: below it some node may not know it, so that it must not be proposed
-    /// (`protocols.md` §2.2).
-    pub fn level(&self) -> u16 {
-        match self {
-            Self::Found(_)
-            | Self::Tick
-            | Self::AdvanceTime { .. }
-            | Self::RaiseClusterVersion { .. }
-            | Self::PutNode(_)
-            | Self::PutAccessKey(_)
-            | Self::PutAccountSetting { .. }
-            | Self::CreateCacheRule(_)
-            | Self::UpdateCacheRule(_)
-            | Self::DeleteCacheRule { .. }
-            | Self::CreateTemplate(_)
-            | Self::UpdateTemplate(_)
-            | Self::DeleteTemplate { .. }
-            | Self::CreateRepository { .. }
-            | Self::DeleteRepository { .. }
-            | Self::PutMutability { .. }
-            | Self::PutScanOnPush { .. }
-            | Self::TagRepository { .. }
-            | Self::PutManifestPart { .. }
-            | Self::ImportImage(_)
-            | Self::LinkBlob(_)
-            | Self::DeleteImages { .. }
-            | Self::RecordUse(_) => 1,
-            Self::PutCacheRuleOptions { .. }
-            | Self::PutSecret { .. }
-            | Self::DeleteSecret { .. }
-            | Self::CreateRobot { .. }
-            | Self::DeleteRobot { .. }
-            | Self::DeleteAccessKey { .. }
-            | Self::CreateCacheRuleWithOptions { .. } => 2,
-            Self::PutAuthority(_)
-            | Self::RetireAuthority { .. }
-            | Self::PutJoinToken(_)
-            | Self::RevokeJoinToken { .. }
-            | Self::RequestJoin(_)
-            | Self::RefuseJoin { .. }
-            | Self::Join(_)
-            | Self::Rejoin { .. }
-            | Self::PutCertificate { .. }
-            | Self::Announce { .. }
-            | Self::SetNodeState { .. }
-            | Self::SetMaintenance { .. }
-            | Self::SetWeight { .. }
-            | Self::Placed { .. }
-            | Self::DesiredVoters { .. }
-            | Self::RecordRoots(_)
-            | Self::PlaceBlobs(_)
-            | Self::Condemn(_)
-            | Self::ForgetCached(_) => 3,
-            Self::ImportNewTag { .. } => 4,
-            Self::PutDocument { document, .. } if document.id().family == Family::CacheRulePrefetch => 6,
-            Self::DeleteDocument { id, .. } if id.family == Family::CacheRulePrefetch => 6,
-            Self::RecordEvents(events) if events.iter().any(|what| matches!(what, Happening::BlobIntegrity { .. })) => {
-                7
-            }
-            Self::PutDocument { .. }
-            | Self::DeleteDocument { .. }
-            | Self::PutRepositoryPolicy { .. }
-            | Self::PutLifecyclePolicy { .. }
-            | Self::RunLifecycle(_)
-            | Self::ArchiveImage { .. }
-            | Self::CreateRepositoryOnPush { .. }
-            | Self::PushBlob(_)
-            | Self::PushImage(_)
-            | Self::RecordEvents(_)
-            | Self::DeliverEvents { .. }
-            | Self::RecordKeyUses(_)
-            | Self::UnlinkBlobs { .. }
-            | Self::RecordReplication(_)
-            | Self::StartBackfill { .. }
-            | Self::StopBackfill { .. }
-            | Self::ExtendBackfill(_)
-            | Self::Promote(_)
-            | Self::RestoreImage { .. }
-            | Self::ReplicateListed(_) => 5,
-            Self::DeleteTag { .. } | Self::RecordReferrers(_) => 6,
-        }
-    }
-
-    /// Whether its proposer waits until every node that answers has applied it: what was allowed a moment ago must not be
-    /// allowed on another node after the call returned (`protocols.md` §3.1). What a node does not know yet needs none:
-    /// a miss asks the leader.
-    pub fn is_obeyed_at_once(&self) -> bool {
-        match self {
-            Self::ImportImage(import) => import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0),
-            Self::SetNodeState { state, .. } => state.is_gone(),
-            Self::PutNode(node) => matches!(node.state, NodeState::Removed | NodeState::Lost),
-            Self::PutAccessKey(_)
-            | Self::DeleteAccessKey { .. }
-            | Self::CreateRobot { .. }
-            | Self::DeleteRobot { .. }
-            | Self::PutSecret { .. }
-            | Self::DeleteSecret { .. }
-            | Self::PutAccountSetting { .. }
-            | Self::CreateCacheRule(_)
-            | Self::CreateCacheRuleWithOptions { .. }
-            | Self::UpdateCacheRule(_)
-            | Self::PutCacheRuleOptions { .. }
-            | Self::DeleteCacheRule { .. }
-            | Self::CreateTemplate(_)
-            | Self::UpdateTemplate(_)
-            | Self::DeleteTemplate { .. }
-            | Self::DeleteRepository { .. }
-            | Self::PutMutability { .. }
-            | Self::DeleteImages { .. }
-            | Self::DeleteTag { .. }
-            | Self::RetireAuthority { .. }
-            | Self::RevokeJoinToken { .. }
-            | Self::Rejoin { .. }
-            | Self::PutRepositoryPolicy { .. }
+    pub fn properties(&self) -> OpProperties {
+        let of_document = |family: Family| {
+            let level = if family == Family::CacheRulePrefetch { 6 } else { 5 };
+            let is_of_people = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
+            (level, family.is_watched(), is_of_people)
+        };
+        let is_integrity_event = |event: &Happening| matches!(event, Happening::BlobIntegrity { .. });
+        let (level, is_obeyed_at_once, is_relied_on) = match self {
+            Self::Found(_) => (1, false, false),
+            Self::Tick => (1, false, false),
+            Self::AdvanceTime { .. } => (1, false, false),
+            Self::RaiseClusterVersion { .. } => (1, false, false),
+            Self::PutNode(node) => (1, matches!(node.state, NodeState::Removed | NodeState::Lost), false),
+            Self::PutAccessKey(_) => (1, true, true),
+            Self::PutAccountSetting { .. } => (1, true, true),
+            Self::CreateCacheRule(_) => (1, true, true),
+            Self::UpdateCacheRule(_) => (1, true, true),
+            Self::DeleteCacheRule { .. } => (1, true, true),
+            Self::CreateTemplate(_) => (1, true, true),
+            Self::UpdateTemplate(_) => (1, true, true),
+            Self::DeleteTemplate { .. } => (1, true, true),
+            Self::CreateRepository { .. } => (1, false, true),
+            Self::DeleteRepository { .. } => (1, true, true),
+            Self::PutMutability { .. } => (1, true, true),
+            Self::PutScanOnPush { .. } => (1, false, true),
             // Policies ask for them.
-            | Self::TagRepository { .. }
-            | Self::ArchiveImage { .. }
-            | Self::UnlinkBlobs { .. } => true,
-            Self::RunLifecycle(run) => !run.images.is_empty(),
-            // A new tag is asked for with a barrier; which of them moves one is not known before it is applied.
-            Self::PushImage(push) => push.tag.is_some(),
-            Self::RestoreImage { tag, .. } => tag.is_some(),
-            Self::PutDocument { document, .. } => document.id().family.is_watched(),
-            Self::DeleteDocument { id, .. } => id.family.is_watched(),
-            Self::Found(_)
-            | Self::Tick
-            | Self::AdvanceTime { .. }
-            | Self::RaiseClusterVersion { .. }
-            | Self::CreateRepository { .. }
-            | Self::PutScanOnPush { .. }
-            | Self::PutManifestPart { .. }
-            | Self::LinkBlob(_)
-            | Self::RecordUse(_)
-            | Self::PutAuthority(_)
-            | Self::PutJoinToken(_)
-            | Self::RequestJoin(_)
-            | Self::RefuseJoin { .. }
-            | Self::Join(_)
-            | Self::PutCertificate { .. }
-            | Self::Announce { .. }
-            | Self::SetMaintenance { .. }
-            | Self::SetWeight { .. }
-            | Self::Placed { .. }
-            | Self::DesiredVoters { .. }
-            | Self::RecordRoots(_)
-            | Self::PlaceBlobs(_)
-            | Self::Condemn(_)
-            | Self::ForgetCached(_)
-            | Self::ImportNewTag { .. }
-            | Self::PutLifecyclePolicy { .. }
-            | Self::CreateRepositoryOnPush { .. }
-            | Self::PushBlob(_)
-            | Self::RecordEvents(_)
-            | Self::DeliverEvents { .. }
-            | Self::RecordKeyUses(_)
-            | Self::RecordReplication(_)
-            | Self::StartBackfill { .. }
-            | Self::StopBackfill { .. }
-            | Self::ExtendBackfill(_)
-            | Self::Promote(_)
-            | Self::RecordReferrers(_)
-            | Self::ReplicateListed(_) => false,
-        }
-    }
-
-    /// Whether who asked for it counts on it, so that it must not go with his region: then it is acknowledged only as the
-    /// regions for disaster recovery allow (`protocols.md` §2.6). The rest is what nodes do by themselves, and would do
-    /// again, and what is said about nodes that do not answer.
-    pub fn is_relied_on(&self) -> bool {
-        let is_of_people = |family| !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
-        match self {
-            Self::PutDocument { document, .. } => is_of_people(document.id().family),
-            Self::DeleteDocument { id, .. } => is_of_people(id.family),
-            Self::PutAccessKey(_)
-            | Self::PutAccountSetting { .. }
-            | Self::CreateCacheRule(_)
-            | Self::CreateCacheRuleWithOptions { .. }
-            | Self::UpdateCacheRule(_)
-            | Self::PutCacheRuleOptions { .. }
-            | Self::DeleteCacheRule { .. }
-            | Self::CreateTemplate(_)
-            | Self::UpdateTemplate(_)
-            | Self::DeleteTemplate { .. }
-            | Self::CreateRepository { .. }
-            | Self::CreateRepositoryOnPush { .. }
-            | Self::DeleteRepository { .. }
-            | Self::PutMutability { .. }
-            | Self::PutScanOnPush { .. }
-            | Self::TagRepository { .. }
-            | Self::PutRepositoryPolicy { .. }
-            | Self::PutLifecyclePolicy { .. }
-            | Self::PushBlob(_)
-            | Self::PushImage(_)
-            | Self::DeleteImages { .. }
-            | Self::DeleteTag { .. }
-            | Self::ArchiveImage { .. }
-            | Self::RestoreImage { .. }
-            | Self::UnlinkBlobs { .. }
-            | Self::StartBackfill { .. }
-            | Self::StopBackfill { .. }
-            | Self::PutSecret { .. }
-            | Self::DeleteSecret { .. }
-            | Self::CreateRobot { .. }
-            | Self::DeleteRobot { .. }
-            | Self::DeleteAccessKey { .. }
-            | Self::PutAuthority(_)
-            | Self::RetireAuthority { .. }
-            | Self::PutJoinToken(_)
-            | Self::RevokeJoinToken { .. }
+            Self::TagRepository { .. } => (1, true, true),
+            Self::PutManifestPart { .. } => (1, false, false),
+            Self::ImportImage(import) => (1, import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0), false),
+            Self::LinkBlob(_) => (1, false, false),
+            Self::DeleteImages { .. } => (1, true, true),
+            Self::RecordUse(_) => (1, false, false),
+            Self::PutCacheRuleOptions { .. } => (2, true, true),
+            Self::PutSecret { .. } => (2, true, true),
+            Self::DeleteSecret { .. } => (2, true, true),
+            Self::CreateRobot { .. } => (2, true, true),
+            Self::DeleteRobot { .. } => (2, true, true),
+            Self::DeleteAccessKey { .. } => (2, true, true),
+            Self::CreateCacheRuleWithOptions { .. } => (2, true, true),
+            Self::PutAuthority(_) => (3, false, true),
+            Self::RetireAuthority { .. } => (3, true, true),
+            Self::PutJoinToken(_) => (3, false, true),
+            Self::RevokeJoinToken { .. } => (3, true, true),
             // Also since those who come to a region change how many of it must be heard.
-            | Self::RequestJoin(_)
-            | Self::RefuseJoin { .. }
-            | Self::Join(_) => true,
-            Self::Found(_)
-            | Self::Tick
-            | Self::AdvanceTime { .. }
-            | Self::RaiseClusterVersion { .. }
-            | Self::PutNode(_)
-            | Self::PutManifestPart { .. }
-            | Self::ImportImage(_)
-            | Self::ImportNewTag { .. }
-            | Self::LinkBlob(_)
-            | Self::RecordUse(_)
-            | Self::RecordKeyUses(_)
-            | Self::Rejoin { .. }
-            | Self::PutCertificate { .. }
-            | Self::Announce { .. }
-            | Self::SetNodeState { .. }
-            | Self::SetMaintenance { .. }
-            | Self::SetWeight { .. }
-            | Self::Placed { .. }
-            | Self::DesiredVoters { .. }
-            | Self::RecordRoots(_)
-            | Self::PlaceBlobs(_)
-            | Self::Condemn(_)
-            | Self::ForgetCached(_)
-            | Self::RunLifecycle(_)
-            | Self::RecordEvents(_)
-            | Self::DeliverEvents { .. }
-            | Self::RecordReplication(_)
-            | Self::ExtendBackfill(_)
-            | Self::ReplicateListed(_)
-            | Self::RecordReferrers(_)
-            | Self::Promote(_) => false,
-        }
+            Self::RequestJoin(_) => (3, false, true),
+            Self::RefuseJoin { .. } => (3, false, true),
+            Self::Join(_) => (3, false, true),
+            Self::Rejoin { .. } => (3, true, false),
+            Self::PutCertificate { .. } => (3, false, false),
+            Self::Announce { .. } => (3, false, false),
+            Self::SetNodeState { state, .. } => (3, state.is_gone(), false),
+            Self::SetMaintenance { .. } => (3, false, false),
+            Self::SetWeight { .. } => (3, false, false),
+            Self::Placed { .. } => (3, false, false),
+            Self::DesiredVoters { .. } => (3, false, false),
+            Self::RecordRoots(_) => (3, false, false),
+            Self::PlaceBlobs(_) => (3, false, false),
+            Self::Condemn(_) => (3, false, false),
+            Self::ForgetCached(_) => (3, false, false),
+            Self::ImportNewTag { .. } => (4, false, false),
+            Self::PutDocument { document, .. } => of_document(document.id().family),
+            Self::DeleteDocument { id, .. } => of_document(id.family),
+            Self::PutRepositoryPolicy { .. } => (5, true, true),
+            Self::PutLifecyclePolicy { .. } => (5, false, true),
+            Self::RunLifecycle(run) => (5, !run.images.is_empty(), false),
+            Self::ArchiveImage { .. } => (5, true, true),
+            Self::CreateRepositoryOnPush { .. } => (5, false, true),
+            Self::PushBlob(_) => (5, false, true),
+            // A new tag is asked for with a barrier; which of them moves one is not known before it is applied.
+            Self::PushImage(push) => (5, push.tag.is_some(), true),
+            Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
+            Self::RecordEvents(_) => (5, false, false),
+            Self::DeliverEvents { .. } => (5, false, false),
+            Self::RecordKeyUses(_) => (5, false, false),
+            Self::UnlinkBlobs { .. } => (5, true, true),
+            Self::RecordReplication(_) => (5, false, false),
+            Self::StartBackfill { .. } => (5, false, true),
+            Self::StopBackfill { .. } => (5, false, true),
+            Self::ExtendBackfill(_) => (5, false, false),
+            Self::Promote(_) => (5, false, false),
+            Self::RestoreImage { tag, .. } => (5, tag.is_some(), true),
+            Self::ReplicateListed(_) => (5, false, false),
+            Self::DeleteTag { .. } => (6, true, true),
+            Self::RecordReferrers(_) => (6, false, false),
+        };
+        OpProperties { level, is_obeyed_at_once, is_relied_on }
     }
 }
 

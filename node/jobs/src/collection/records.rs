@@ -41,7 +41,7 @@ impl Collection {
         let (mut after, mut ended) = (None, 0);
         loop {
             let view = self.view.load();
-            if view.meta.cluster_version < (Op::UnlinkBlobs { links: Vec::new(), older_than }).level() {
+            if view.meta.cluster_version < (Op::UnlinkBlobs { links: Vec::new(), older_than }).properties().level {
                 return Ok(());
             }
             let page = view.tables().links_page(after.as_ref(), PAGE)?;
@@ -74,7 +74,7 @@ impl Collection {
         loop {
             let view = self.view.load();
             // An older program among the others knows no such change.
-            if view.meta.cluster_version < Op::Condemn(Vec::new()).level() {
+            if view.meta.cluster_version < Op::Condemn(Vec::new()).properties().level {
                 return Ok(());
             }
             let page = view.tables().blobs_page(after.as_ref(), PAGE)?;

@@ -234,7 +234,7 @@ fn records_are_read_and_written_as_ever() {
     let pulled = [("linux/arm64".to_owned(), START)].into();
     let prefetch = Document::from(CacheRulePrefetch { prefix: prefix("hub"), mode: PrefetchMode::All, pulled });
     fixtures.record("prefetch", &prefetch);
-    assert_eq!(Op::PutDocument { expect_revision: 0, document: Box::new(prefetch) }.level(), 6);
+    assert_eq!(Op::PutDocument { expect_revision: 0, document: Box::new(prefetch) }.properties().level, 6);
     let what = Happening::BlobIntegrity {
         state: CopyState::Unrecoverable,
         digest: blob(1),
@@ -243,7 +243,7 @@ fn records_are_read_and_written_as_ever() {
         images: vec!["a:v1".into()],
     };
     fixtures.record("event-integrity", &Event { at: START, what: what.clone() });
-    assert_eq!(Op::RecordEvents(vec![image_pushed(), what]).level(), 7);
+    assert_eq!(Op::RecordEvents(vec![image_pushed(), what]).properties().level, 7);
     for op in cluster_ops().iter().chain(&[import_new_tag()]).chain(&document_ops()).chain(&push_ops()) {
         fixtures.operation(op);
     }
@@ -293,7 +293,7 @@ fn operations_keep_their_numbers() {
             50..70 => 5,
             _ => 6,
         };
-        assert_eq!(op.level(), level, "{op:?}");
+        assert_eq!(op.properties().level, level, "{op:?}");
     }
 }
 

@@ -73,6 +73,6 @@ fn what_takes_something_away_is_obeyed_at_once() {
         (Op::Tick, false),
         (Op::Condemn(vec![]), false),
     ] {
-        assert_eq!(op.is_obeyed_at_once(), expected, "{op:?}");
+        assert_eq!(op.properties().is_obeyed_at_once, expected, "{op:?}");
     }
 }
