@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_consensus::Consensus;
 use flotilla_registry::access::PrincipalArn;
-use flotilla_runtime::Host;
+use flotilla_runtime::{Backoff, Host};
 use flotilla_state::{Op, View};
 use tokio::time::{sleep, timeout};
 
@@ -14,8 +14,7 @@ use tokio::time::{sleep, timeout};
 const AWAY: Duration = Duration::from_secs(15 * 60);
 /// What a stop waits for it, at most: without a majority nobody hears it.
 const TOLD_WITHIN: Duration = Duration::from_secs(1);
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
 /// Tells the others that this node will be back, unless an operator has told them so for longer.
 pub(crate) async fn leave(host: &Host, consensus: &Consensus, node: NodeId) {
@@ -37,13 +36,13 @@ pub(crate) fn come_back(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
     let (consensus, drain) = (consensus.clone(), host.tasks.drain());
     host.tasks.spawn("back", async move {
         let work = async {
-            let mut pause = RETRY_MIN;
+            let mut pause = RETRY.first;
             while told(&consensus.view().load(), node) == Some(left) {
                 let op = Op::SetMaintenance { node, until: None };
                 if let Err(error) = consensus.propose(&PrincipalArn::system(), None, op).await {
                     tracing::debug!(%error, "the cluster does not know yet that this node is back");
                     sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_MAX);
+                    pause = RETRY.next(pause);
                 }
             }
         };

@@ -4,22 +4,21 @@ use std::time::Duration;
 
 use flotilla_aws::Operation;
 use flotilla_cli::{CliError, Client};
+use flotilla_runtime::Backoff;
 
 const TRIES: u32 = 6;
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::MAX };
 
 /// For calls that come to the same when they are made twice: made again while that may help.
 ///
 /// # Errors
 /// Those of the last attempt.
 pub(crate) async fn ask<O: Operation>(node: &Client, input: &O::Input) -> Result<O::Output, CliError> {
-    let mut pause = FIRST_PAUSE;
-    for _ in 1..TRIES {
+    for retries in 0..TRIES - 1 {
         match node.call::<O>(input).await.map_err(CliError::from) {
-            Err(error) if error.may_pass() => tokio::time::sleep(pause).await,
+            Err(error) if error.may_pass() => tokio::time::sleep(RETRY.delay(retries)).await,
             answer => return answer,
         }
-        pause *= 2;
     }
     node.call::<O>(input).await.map_err(CliError::from)
 }

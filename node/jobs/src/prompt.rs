@@ -10,6 +10,7 @@ use std::{
 use flotilla_base::{NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
+use flotilla_runtime::Backoff;
 use flotilla_state::Placement;
 use tokio::{
     task::JoinSet,
@@ -104,7 +105,7 @@ impl Replicas {
                     schedule.make_all_due(Instant::now());
                 }
                 Some(Ok((digest, failures, is_done))) = running.join_next() => if !is_done {
-                    let wait = FIRST_RETRY.saturating_mul(1 << failures.min(16)).min(longest_wait);
+                    let wait = Backoff { first: FIRST_RETRY, max: longest_wait }.delay(failures.min(16));
                     schedule.add(digest, Instant::now() + wait, failures + 1);
                     if failures + 1 >= ATTEMPTS_AWAITED {
                         self.damage.mark_stuck(&digest);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use flotilla_base::NodeId;
-use flotilla_runtime::{Host, Published, Publisher, Throttle};
+use flotilla_runtime::{Backoff, Host, Published, Publisher, Throttle};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
@@ -152,7 +152,7 @@ impl Replicas {
                 true
             });
             let every = Duration::from_secs(self.config.every_seconds.max(1));
-            wait = if left { RETRY.saturating_mul(1 << tries.min(10)).min(every) } else { every };
+            wait = if left { Backoff { first: RETRY, max: every }.delay(tries.min(10)) } else { every };
             tries = if left { tries + 1 } else { 0 };
         }
     }

@@ -1,6 +1,7 @@
 //! What a node takes from its machine: time, randomness, threads, disk, tasks. One [`Host`] carries them all, so that
 //! a simulated node differs from a real one in a single value.
 
+mod backoff;
 mod blocking;
 mod clock;
 mod disk;
@@ -18,6 +19,7 @@ mod tasks;
 mod throttle;
 mod trail;
 
+pub use backoff::Backoff;
 pub use blocking::Blocking;
 pub use clock::Clock;
 pub use disk::{Disk, Fault, File, MemoryDisk, RealDisk, Stat, Usage};

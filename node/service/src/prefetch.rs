@@ -17,7 +17,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, causes};
 use flotilla_oci::{Descriptor, Digest, Name};
 use flotilla_registry::{cache_rule::Target, document::PrefetchMode};
-use flotilla_runtime::{Flight, Host, Published, Recent, SingleFlight};
+use flotilla_runtime::{Backoff, Flight, Host, Published, Recent, SingleFlight};
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
 use flotilla_transfer::{Transfer, TransferError};
@@ -40,7 +40,7 @@ const PER_IMAGE: usize = 24;
 /// Blobs of all images that are open at once. Each takes one of the fills that clients need too.
 const MAX_BLOBS: usize = 48;
 /// The pause before the second attempt. It doubles with each further one, for about eight minutes in all.
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };
 const ATTEMPTS: u32 = 9;
 /// How long the sweep leaves an image alone after its prefetch has ended.
 const REST: Duration = Duration::from_secs(3600);
@@ -169,7 +169,7 @@ impl Prefetch {
             match self.attempt(caller, repository, digest).await {
                 Err(error) if !error.is_final() => {
                     tracing::debug!(%repository, %digest, error = causes(&error), "a prefetch will be tried again");
-                    tokio::time::sleep(FIRST_PAUSE * (1 << attempt)).await;
+                    tokio::time::sleep(RETRY.delay(attempt)).await;
                 }
                 outcome => return outcome,
             }

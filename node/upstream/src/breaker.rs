@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
+use flotilla_runtime::Backoff;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
 /// Failures in a row that open the circuit.
 const FAILURES: u32 = 5;
-const FIRST_PERIOD: Duration = Duration::from_secs(10);
-const LONGEST_PERIOD: Duration = Duration::from_secs(60);
+const PERIOD: Backoff = Backoff { first: Duration::from_secs(10), max: Duration::from_secs(60) };
 /// What callers are told to wait while the one trial request is under way.
 const TRIAL: Duration = Duration::from_secs(1);
 
@@ -122,13 +122,13 @@ impl Pass {
         state.failures = state.failures.saturating_add(1);
         match &mut state.open {
             Some(open) if was_trial => {
-                let period = (open.period * 2).min(LONGEST_PERIOD);
+                let period = PERIOD.next(open.period);
                 *open = Open { until: now + period, period, trial: false };
             }
             // A request from before the circuit opened.
             Some(_) => {}
             None if state.failures >= FAILURES => {
-                state.open = Some(Open { until: now + FIRST_PERIOD, period: FIRST_PERIOD, trial: false });
+                state.open = Some(Open { until: now + PERIOD.first, period: PERIOD.first, trial: false });
                 self.breaker.gauge.set(1);
                 tracing::warn!(upstream = %self.breaker.upstream, "upstream failed repeatedly, leaving it alone for a while");
             }
@@ -170,8 +170,8 @@ mod tests {
         assert!(!breaker.is_open());
         fail(&breaker, 1);
         assert_eq!((breaker.is_open(), breaker.gauge.get()), (true, 1));
-        assert_eq!(breaker.admit().err(), Some(FIRST_PERIOD));
-        tokio::time::advance(FIRST_PERIOD).await;
+        assert_eq!(breaker.admit().err(), Some(PERIOD.first));
+        tokio::time::advance(PERIOD.first).await;
         let mut trial = breaker.admit().ok().unwrap();
         assert_eq!(breaker.admit().err(), Some(TRIAL), "one trial at a time");
         trial.success();
@@ -183,7 +183,7 @@ mod tests {
         let breaker = breaker();
         fail(&breaker, FAILURES);
         for period in [20, 40, 60, 60].map(Duration::from_secs) {
-            tokio::time::advance(LONGEST_PERIOD).await;
+            tokio::time::advance(PERIOD.max).await;
             drop(breaker.admit().ok().unwrap());
             fail(&breaker, 1);
             assert_eq!(breaker.admit().err(), Some(period));

@@ -6,6 +6,7 @@ use std::{
 };
 
 use flotilla_oci::Name;
+use flotilla_runtime::Backoff;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +24,7 @@ use crate::{
 
 /// Requests in all for one call that keeps failing in ways that may pass.
 const ATTEMPTS: u32 = 3;
-const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
 
 /// What is asked of an upstream. Always a GET or HEAD: all of this may be repeated.
 pub(crate) struct Ask {
@@ -217,8 +218,7 @@ impl Session {
 
     /// 100 ms doubled with each attempt up to 5 s, half of it by chance.
     pub(crate) fn backoff(&self, attempt: u32) -> Duration {
-        let full = FIRST_BACKOFF.saturating_mul(1 << attempt.saturating_sub(1).min(10)).min(Duration::from_secs(5));
-        full.mul_f64(0.5 + self.shared.entropy.unit() / 2.0)
+        Backoff::jitter(RETRY.delay(attempt.saturating_sub(1)), &self.shared.entropy)
     }
 }
 

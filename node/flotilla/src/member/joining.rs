@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flotilla_aws::flotilla::JoinTokenText;
 use flotilla_base::{ByteLen, Secret, causes, text};
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
-use flotilla_runtime::{Host, read_file};
+use flotilla_runtime::{Backoff, Host, read_file};
 use flotilla_service::{Admitted, EnrolAnswer, EnrolRequest, JoinAsk};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
 use tokio::time::{Instant, sleep, timeout};
@@ -22,7 +22,7 @@ use crate::data_folder::DataFolder;
 const ASK_EVERY: Duration = Duration::from_secs(10);
 /// After the first "wait for an operator", who may be sitting there; doubled from then on.
 const APPROVED_MIN: Duration = Duration::from_secs(2);
-const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: ASK_EVERY };
 /// A founder does not wait long for those who are not there.
 const SEED_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 /// A token is a line of less than a hundred letters.
@@ -42,7 +42,7 @@ pub(super) async fn join(
     let seeds = &wish.config.cluster.join;
     tracing::info!(?seeds, "joining a cluster");
     let mut said = Said::new();
-    let mut pause = RETRY_MIN;
+    let mut pause = RETRY.first;
     let admitted = loop {
         let request = request(folder, wish, &key, token.secret())?;
         match enrol::join(host, seeds, token.authority, &key, request).await {
@@ -62,7 +62,7 @@ pub(super) async fn join(
             Err(error) => said.again(&format!("waiting for a node of the cluster: {}", causes(&error))),
         }
         sleep(pause).await;
-        pause = (pause * 2).min(ASK_EVERY);
+        pause = RETRY.next(pause);
     };
     check_level(&admitted, wish.speaks)?;
     let (writer, dir, keys) = (host.clone(), folder.join("keyring"), admitted.keys.clone());

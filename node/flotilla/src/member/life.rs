@@ -7,7 +7,7 @@ use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, Quic, Refusal};
 use flotilla_registry::access::PrincipalArn;
-use flotilla_runtime::Host;
+use flotilla_runtime::{Backoff, Host};
 use flotilla_service::Authorities;
 use flotilla_state::{Op, View};
 use tokio::{
@@ -19,8 +19,7 @@ use super::{Addresses, MemberError, Told, bootstrap, founding, rejoining};
 use crate::PeerPort;
 
 /// Between attempts of what must be done some day.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 /// Certificates are looked at this often, and whenever the cluster's authorities change.
 const LOOK_EVERY: Duration = Duration::from_secs(3600);
 /// A node that hears no leader looks this often whether it is the only one.
@@ -42,7 +41,7 @@ impl Life {
         let speaks = consensus.speaks();
         host.tasks.spawn("announce", async move {
             let work = async {
-                let mut pause = RETRY_MIN;
+                let mut pause = RETRY.first;
                 while !is_known(&consensus.view().load(), node, &addresses, speaks) {
                     let op = Op::Announce {
                         node,
@@ -55,7 +54,7 @@ impl Life {
                         Err(error) => tracing::debug!(%error, "the cluster does not know yet where this node is"),
                     }
                     sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_MAX);
+                    pause = RETRY.next(pause);
                 }
             };
             tokio::select! {
@@ -111,19 +110,19 @@ struct Keeper {
 impl Keeper {
     async fn run(&self) {
         let mut view = self.consensus.view();
-        let mut pause = RETRY_MIN;
+        let mut pause = RETRY.first;
         let mut told = Vec::new();
         loop {
             let seen = view.load();
             self.keep_told(&mut told, &seen).await;
             let wait = match self.look(&seen).await {
                 Ok(()) => {
-                    pause = RETRY_MIN;
+                    pause = RETRY.first;
                     LOOK_EVERY
                 }
                 Err(error) => {
                     tracing::warn!(error = causes(&error), "this node's certificate could not be renewed");
-                    pause = (pause * 2).min(RETRY_MAX);
+                    pause = RETRY.next(pause);
                     pause
                 }
             };
@@ -194,7 +193,7 @@ impl Keeper {
                 pause = HEARS_NOBODY_EVERY;
                 continue;
             }
-            pause = (pause * 2).min(RETRY_MAX);
+            pause = RETRY.next(pause);
             let told = bootstrap::of(&self.consensus.view().load(), self.node);
             let identity = self.quic.identity();
             let refusal = match rejoining::ask_for_papers(&identity, &told, &[]).await {

@@ -9,13 +9,13 @@ use std::{
 };
 
 use flotilla_registry::event::Event;
+use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
 /// Events that wait together. Those of other repositories go on while some are tried again.
 const WAITING_MOST: usize = 64;
 
-const FIRST_BACKOFF: Duration = Duration::from_secs(1);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
 pub(super) struct Window {
     waiting: BTreeMap<u64, Waiting>,
@@ -83,7 +83,7 @@ impl Window {
 
     pub(super) fn failed(&mut self, number: u64, now: Instant) {
         if let Some(waiting) = self.waiting.get_mut(&number) {
-            let wait = FIRST_BACKOFF.saturating_mul(1 << waiting.failures.min(10)).min(LONGEST_BACKOFF);
+            let wait = RETRY.delay(waiting.failures);
             waiting.failures = waiting.failures.saturating_add(1);
             waiting.state = State::From(now + wait);
         }
@@ -130,8 +130,8 @@ mod tests {
         assert_eq!((started(&mut window, now), window.position()), (vec![15], 10));
         window.done(15);
         window.failed(10, now);
-        assert_eq!((started(&mut window, now), window.starts_at()), (vec![], Some(now + FIRST_BACKOFF)));
-        let now = now + FIRST_BACKOFF;
+        assert_eq!((started(&mut window, now), window.starts_at()), (vec![], Some(now + RETRY.first)));
+        let now = now + RETRY.first;
         assert_eq!(started(&mut window, now), [10]);
         window.done(10);
         assert_eq!((started(&mut window, now), window.position()), (vec![11], 11));

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{BootId, NodeId};
+use flotilla_runtime::Backoff;
 use quinn::{Connection, ConnectionError};
 use tokio::{sync::watch, time::Instant};
 
@@ -14,9 +15,8 @@ use super::{
 };
 use crate::{Class, PeerError, Refusal, identity::Proof, metrics::Direction};
 
-/// After a failure: doubled with each further one, up to `LONGEST`. Until then exchanges fail at once.
-const FIRST: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_secs(2);
+/// After a failure: doubled with each further one, up to `max`. Until then exchanges fail at once.
+const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// Who refuses for a reason that stays says so again.
 const REFUSED: Duration = Duration::from_secs(10);
 
@@ -94,10 +94,10 @@ impl Link {
             Err(unlinked) => {
                 let pause = match unlinked.refusal {
                     Some(refusal) if refusal.stays() => REFUSED,
-                    _ => FIRST.saturating_mul(1 << failures.min(10)).min(LONGEST),
+                    _ => RETRY.delay(failures),
                 };
                 // Spread: many nodes may have lost the same one at once.
-                let pause = pause.mul_f64(0.5 + shared.host.entropy.unit() / 2.0);
+                let pause = Backoff::jitter(pause, &shared.host.entropy);
                 self.down(pause, failures.saturating_add(1), &unlinked.reason);
                 return;
             }

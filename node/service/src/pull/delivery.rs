@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::{Origin, Target};
-use flotilla_runtime::{BoxFuture, ByteStream, Flight, Lead, StreamError, Trail};
+use flotilla_runtime::{Backoff, BoxFuture, ByteStream, Flight, Lead, StreamError, Trail};
 use flotilla_transfer::{Blob, HeldBy, LeaseGuard, LeaseKey, TransferError, Wanted};
 use flotilla_upstream::Class;
 use futures_util::{TryStreamExt, stream};
@@ -27,8 +27,7 @@ const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
 /// been silent for a minute.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
 /// The pause between two looks at the lease doubles from the first to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
 /// The right to have one host deliver one blob. It is held until the link is recorded or the download has failed.
 pub(super) struct Delivery {
@@ -201,7 +200,7 @@ impl Pull {
         can_follow: bool,
     ) -> Result<Wait, Failure> {
         let (host, deadline) = (self.origins.resolve(origin)?.host, Instant::now() + patience);
-        let (digest, mut pause) = (&wanted.digest, FIRST_PAUSE);
+        let (digest, mut pause) = (&wanted.digest, POLL.first);
         loop {
             let claim = self.claim_delivery(&host, digest).await;
             if self.link(&target.repository, digest)?.is_some()
@@ -228,7 +227,7 @@ impl Pull {
                 return Ok(Wait::TimedOut);
             }
             sleep(pause).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            pause = POLL.next(pause);
         }
     }
 

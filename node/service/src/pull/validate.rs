@@ -10,7 +10,7 @@ use flotilla_registry::{
     document::{CacheRuleContent, OnUpstreamMissing},
     image::Provenance,
 };
-use flotilla_runtime::{Recent, Trail};
+use flotilla_runtime::{Backoff, Recent, Trail};
 use flotilla_state::{TagRecord, View};
 use flotilla_upstream::{Class, Turn};
 
@@ -94,8 +94,8 @@ impl Checks {
 
     fn wait(&self, repository: &Name, tag: &Tag, ttl: Duration, at_least: Duration) {
         let key = (repository.clone(), tag.clone());
-        let first = RECHECK.min(ttl.max(RECHECK_LEAST));
-        let wait = self.waits.get(&key).map_or(first, |wait| wait.saturating_mul(2)).min(RECHECK_MOST).max(at_least);
+        let backoff = Backoff { first: RECHECK.min(ttl.max(RECHECK_LEAST)), max: RECHECK_MOST };
+        let wait = self.waits.get(&key).map_or(backoff.first, |wait| backoff.next(wait)).max(at_least);
         self.early.put(key.clone(), (), wait);
         self.waits.put(key, wait, wait.saturating_mul(2));
     }
