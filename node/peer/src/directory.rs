@@ -61,8 +61,10 @@ pub trait Greeting: Send + Sync + 'static {
 }
 
 /// Says nothing and accepts everything.
+#[cfg(any(test, feature = "test-support"))]
 pub struct NoMarks;
 
+#[cfg(any(test, feature = "test-support"))]
 impl Greeting for NoMarks {
     fn own(&self) -> Bytes {
         Bytes::new()

@@ -11,6 +11,7 @@ mod directory;
 pub mod enrol;
 mod error;
 mod health;
+#[cfg(any(test, feature = "test-support"))]
 mod hub;
 mod identity;
 mod metrics;
@@ -25,10 +26,13 @@ mod router;
 mod tests;
 
 pub use detector::{Detector, Own, Ping, PingRequest};
-pub use directory::{Directory, Gone, Greeting, Known, NoMarks};
+#[cfg(any(test, feature = "test-support"))]
+pub use directory::NoMarks;
+pub use directory::{Directory, Gone, Greeting, Known};
 pub use enrol::{Enrol, EnrolError, Proven};
 pub use error::{Fault, FaultKind, PeerError};
 pub use health::{Health, PAUSES_MOST, PeerHealth, Sample};
+#[cfg(any(test, feature = "test-support"))]
 pub use hub::Hub;
 pub use identity::{
     ClusterAuthority, IDENTITY_FOLDER, IdentityError, Issued, NodeIdentity, NodeKey, ServerAuthority,
@@ -38,6 +42,8 @@ pub use metrics::PeerMetrics;
 pub use network::{PeerNetwork, Request, Response};
 pub use peers::Peers;
 pub use protocol::{Answer, Class, Kind, Peer, Protocol, Serve};
-pub use quic::{BindError, CheckError, Checked, PeerConfig, Quic, QuicParts, rewrite_frames};
+#[cfg(any(test, feature = "test-support"))]
+pub use quic::rewrite_frames;
+pub use quic::{BindError, CheckError, Checked, PeerConfig, Quic, QuicParts};
 pub use refusal::Refusal;
 pub use router::Router;

@@ -43,6 +43,7 @@ pub use check::{CheckError, Checked};
 pub use config::PeerConfig;
 pub(crate) use config::bind;
 pub(crate) use dial::SERVER_NAME;
+#[cfg(any(test, feature = "test-support"))]
 pub use frame::rewrite_frames;
 pub(crate) use gate::who;
 use shared::{Context, Shared};

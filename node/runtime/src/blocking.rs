@@ -2,6 +2,7 @@
 #[derive(Clone, Copy, Debug)]
 pub enum Blocking {
     Pool,
+    #[cfg(any(test, feature = "test-support"))]
     Inline,
 }
 
@@ -13,6 +14,7 @@ impl Blocking {
     #[expect(clippy::disallowed_methods, reason = "this is the pool")]
     pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
         match self {
+            #[cfg(any(test, feature = "test-support"))]
             Self::Inline => work(),
             Self::Pool => match tokio::task::spawn_blocking(work).await {
                 Ok(value) => value,

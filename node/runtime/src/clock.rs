@@ -1,10 +1,9 @@
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+#[cfg(any(test, feature = "test-support"))]
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flotilla_base::Timestamp;
 
@@ -13,6 +12,7 @@ use flotilla_base::Timestamp;
 pub enum Clock {
     System,
     /// Milliseconds since the Unix epoch, moved by the test.
+    #[cfg(any(test, feature = "test-support"))]
     Simulated(Arc<AtomicU64>),
 }
 
@@ -25,6 +25,7 @@ impl Clock {
                 let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
                 Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
             }
+            #[cfg(any(test, feature = "test-support"))]
             Self::Simulated(ms) => Timestamp(ms.load(Ordering::Relaxed)),
         }
     }

@@ -9,8 +9,10 @@ use std::{
 use flotilla_base::Timestamp;
 use rustix::io::{Errno, ReadWriteFlags};
 
+#[cfg(any(test, feature = "test-support"))]
 mod memory;
 
+#[cfg(any(test, feature = "test-support"))]
 pub use memory::{Fault, MemoryDisk};
 
 /// The file system as stores and durable files use it. Called inside [`crate::Blocking`] only, but for the start of a

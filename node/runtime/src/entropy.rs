@@ -1,3 +1,4 @@
+#[cfg(any(test, feature = "test-support"))]
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -7,6 +8,7 @@ use std::sync::{
 #[derive(Clone, Debug)]
 pub enum Entropy {
     System,
+    #[cfg(any(test, feature = "test-support"))]
     Seeded(Arc<AtomicU64>),
 }
 
@@ -16,6 +18,7 @@ impl Entropy {
     pub fn fill(&self, out: &mut [u8]) {
         match self {
             Self::System => aws_lc_rs::rand::fill(out).expect("the operating system gives randomness"),
+            #[cfg(any(test, feature = "test-support"))]
             Self::Seeded(state) => {
                 for chunk in out.chunks_mut(8) {
                     chunk.copy_from_slice(&splitmix(state).to_le_bytes()[..chunk.len()]);
@@ -45,6 +48,7 @@ impl Entropy {
 }
 
 /// SplitMix64: small, and good enough for tests.
+#[cfg(any(test, feature = "test-support"))]
 fn splitmix(state: &AtomicU64) -> u64 {
     let mut z = state.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed).wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

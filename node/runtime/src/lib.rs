@@ -7,6 +7,7 @@ mod clock;
 mod disk;
 mod durable;
 mod entropy;
+#[cfg(any(test, feature = "test-support"))]
 mod gate;
 mod host;
 mod join;
@@ -22,9 +23,12 @@ mod trail;
 pub use backoff::Backoff;
 pub use blocking::Blocking;
 pub use clock::Clock;
-pub use disk::{Disk, Fault, File, MemoryDisk, RealDisk, Stat, Usage};
+pub use disk::{Disk, File, RealDisk, Stat, Usage};
+#[cfg(any(test, feature = "test-support"))]
+pub use disk::{Fault, MemoryDisk};
 pub use durable::{read_file, write_file, write_private_file};
 pub use entropy::Entropy;
+#[cfg(any(test, feature = "test-support"))]
 pub use gate::Gate;
 pub use host::Host;
 pub use join::join;

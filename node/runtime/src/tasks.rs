@@ -3,7 +3,9 @@ use std::{future::Future, time::Duration};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-use crate::{Gate, Trail};
+#[cfg(any(test, feature = "test-support"))]
+use crate::Gate;
+use crate::Trail;
 
 /// Named tasks that are told to finish and waited for. The only way to spawn.
 #[derive(Clone, Debug, Default)]
@@ -11,6 +13,7 @@ pub struct Tasks {
     tracker: TaskTracker,
     drain: Drain,
     /// Of a simulated node.
+    #[cfg(any(test, feature = "test-support"))]
     gate: Option<Gate>,
 }
 
@@ -31,6 +34,7 @@ impl Drain {
 
 impl Tasks {
     /// Of a simulated node: its tasks live and stand still as `gate` says.
+    #[cfg(any(test, feature = "test-support"))]
     pub fn behind(gate: Gate) -> Self {
         Self { gate: Some(gate), ..Self::default() }
     }
@@ -39,10 +43,12 @@ impl Tasks {
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let task = Trail::current().scope(task);
         let task = task.instrument(tracing::debug_span!("task", name));
-        match &self.gate {
-            None => self.tracker.spawn(task),
-            Some(gate) => self.tracker.spawn(gate.guard(task)),
-        };
+        #[cfg(any(test, feature = "test-support"))]
+        if let Some(gate) = &self.gate {
+            self.tracker.spawn(gate.guard(task));
+            return;
+        }
+        self.tracker.spawn(task);
     }
 
     pub fn drain(&self) -> Drain {

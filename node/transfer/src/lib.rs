@@ -33,6 +33,7 @@ mod replicate;
 mod resume;
 mod secure;
 mod shares;
+#[cfg(any(test, feature = "test-support"))]
 mod simulation;
 mod supplier;
 #[cfg(test)]
@@ -57,6 +58,7 @@ pub use records::{NoRecords, Records};
 pub use refetch::Refetch;
 pub use secure::Kept;
 pub use shares::Site;
+#[cfg(any(test, feature = "test-support"))]
 pub use simulation::{Bug, SimulatedParts};
 pub use supplier::Supplier;
 pub use transfer::{Blob, Delivered, Parts, Presence, Proof, Transfer, Wanted};

@@ -125,6 +125,7 @@ fn decode<T: DeserializeOwned>(body: &[u8], limit: usize) -> Result<T, FrameErro
 
 /// What `bytes` say as a greeting, as the header of a request and as that of a response, each written anew; `None` where they
 /// are none. For fuzzing, which has bytes and no stream.
+#[cfg(any(test, feature = "test-support"))]
 pub fn rewrite_frames(bytes: &[u8]) -> [Option<Bytes>; 3] {
     fn rewrite<T: Serialize + DeserializeOwned>(bytes: &[u8], limit: usize) -> Option<Bytes> {
         let (len, rest) = bytes.split_first_chunk()?;

@@ -99,6 +99,7 @@ impl Members {
         Self { me, started: now, map, former: VecDeque::new(), slots: HashMap::new(), sweep_at: 1_024, rules }
     }
 
+    #[cfg(any(test, feature = "test-support"))]
     pub(crate) fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
     }
@@ -108,6 +109,7 @@ impl Members {
     }
 
     /// Leases that are held by this table.
+    #[cfg(any(test, feature = "test-support"))]
     pub(crate) fn held(&self, now: Instant) -> usize {
         self.slots.values().filter(|slot| slot.held.is_some_and(|(_, expires)| expires > now)).count()
     }
