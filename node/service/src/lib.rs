@@ -9,6 +9,7 @@ mod access;
 mod audit;
 mod authorities;
 mod backups;
+mod batch;
 mod blocks;
 mod caller;
 mod cluster;

@@ -76,7 +76,10 @@ pub use self::{
     served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
     tag_list::ListedTags,
 };
-use crate::{Parts, Permit, ServiceError, Sought, access::CREATE, blocks::Blocks, limits::Limits, proposer::Proposer};
+use crate::{
+    Parts, Permit, ServiceError, Sought, access::CREATE, batch::flush_periodically, blocks::Blocks, limits::Limits,
+    proposer::Proposer,
+};
 
 /// Absences, proofs and lengths that are remembered, each; one that is forgotten is asked for again.
 const REMEMBERED: usize = 16_384;
@@ -194,14 +197,7 @@ impl Pull {
     }
 
     async fn record_usage(&self) {
-        let drain = self.host.tasks.drain();
-        while !drain.is_begun() {
-            tokio::select! {
-                () = drain.begun() => {}
-                () = tokio::time::sleep(usage::ROUND) => {}
-            }
-            self.flush().await;
-        }
+        flush_periodically(self.host.tasks.drain(), usage::ROUND, || self.flush()).await;
     }
 
     /// Records the pulls and validations of the last minute now, and tells what failed.

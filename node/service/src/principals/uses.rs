@@ -1,17 +1,16 @@
 //! When keys were used last, on its way into the replicated state, where nobody waits for it: one round a minute. A crash
 //! loses the last round.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_runtime::Host;
 use flotilla_state::{KeyUse, Op};
 
-use crate::proposer::Proposer;
+use crate::{
+    batch::{Batch, flush_periodically},
+    proposer::Proposer,
+};
 
 /// At most one round per node and minute.
 const ROUND: Duration = Duration::from_secs(60);
@@ -26,7 +25,7 @@ const AT_ONCE: usize = 256;
 const REGION_BYTES: usize = 25;
 
 #[derive(Default)]
-pub struct KeyUses(Mutex<HashMap<String, KeyUse>>);
+pub struct KeyUses(Batch<String, KeyUse, ROUND_MOST>);
 
 impl KeyUses {
     /// Records what is noted until the node stops.
@@ -34,41 +33,30 @@ impl KeyUses {
         let uses = Arc::new(Self::default());
         let (drain, recorder) = (host.tasks.drain(), uses.clone());
         host.tasks.spawn("key uses", async move {
-            while !drain.is_begun() {
-                tokio::select! {
-                    () = drain.begun() => {}
-                    () = tokio::time::sleep(ROUND) => {}
-                }
-                recorder.flush(&proposer).await;
-            }
+            flush_periodically(drain, ROUND, || recorder.flush(&proposer)).await;
         });
         uses
     }
 
     /// `id` was found good for a call of `service`.
     pub fn note(&self, id: &str, service: &str, region: &str, at: Timestamp) {
-        let mut round = self.lock();
-        if let Some(held) = round.get_mut(id) {
-            held.at = held.at.max(at);
-        } else if round.len() < ROUND_MOST && region.len() <= REGION_BYTES {
-            round.insert(id.to_owned(), KeyUse { at, service: service.to_owned(), region: region.to_owned() });
-        }
+        let first_use = || KeyUse { at, service: service.to_owned(), region: region.to_owned() };
+        self.0.update_or_insert(
+            id,
+            |held| held.at = held.at.max(at),
+            || (region.len() <= REGION_BYTES).then(first_use),
+        );
     }
 
     /// What cannot be proposed is dropped: the next use says more.
     pub(crate) async fn flush(&self, proposer: &Proposer) {
-        let round: Vec<_> = std::mem::take(&mut *self.lock()).into_iter().collect();
+        let round: Vec<_> = self.0.take().into_iter().collect();
         for uses in round.chunks(AT_ONCE) {
             if let Err(error) = proposer.propose_as_node(Op::RecordKeyUses(uses.to_vec())).await {
                 tracing::debug!(%error, "uses of keys not recorded");
                 return;
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, KeyUse>> {
-        // Whole after a panic: each holder makes one call of a map.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -87,7 +75,7 @@ mod tests {
             uses.note(&format!("{n:A>128}"), "secretsmanager", &"r".repeat(REGION_BYTES), Timestamp(u64::MAX));
         }
         uses.note("AKIA", "ecr", &"r".repeat(REGION_BYTES + 1), Timestamp(0));
-        let round: Vec<_> = uses.lock().clone().into_iter().collect();
+        let round: Vec<_> = uses.0.take().into_iter().collect();
         assert_eq!(round.len(), ROUND_MOST);
         let command = Command {
             id: OpId::default(),
@@ -106,6 +94,6 @@ mod tests {
         for at in [5, 9, 7] {
             uses.note("AKIA", "ecr", "local", Timestamp(at));
         }
-        assert_eq!(uses.lock()["AKIA"].at, Timestamp(9));
+        assert_eq!(uses.0.take()["AKIA"].at, Timestamp(9));
     }
 }

@@ -2,10 +2,7 @@
 //! image once and few of them: an upstream that is away fails every pull of a fleet, and must not push what else happened out
 //! of memory. A crash loses the last round.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use flotilla_oci::{Name, Reference};
 use flotilla_registry::event::{self, Happening};
@@ -13,7 +10,7 @@ use flotilla_state::Op;
 use flotilla_upstream::UpstreamError;
 
 use super::{Pull, failure::Failure, import::Read};
-use crate::proposer::Proposer;
+use crate::{batch::Batch, proposer::Proposer};
 
 /// Of all nodes of a large cluster together, an hour of them is a part of the events that are kept.
 const ROUND_MOST: usize = 16;
@@ -21,7 +18,7 @@ const ROUND_MOST: usize = 16;
 const REASON_CHARACTERS: usize = 200;
 
 #[derive(Default)]
-pub(super) struct Unserved(Mutex<BTreeMap<(Name, String), Happening>>);
+pub(super) struct Unserved(Batch<(Name, String), Happening, ROUND_MOST>);
 
 impl Pull {
     /// Will be told when the upstream was asked.
@@ -42,22 +39,15 @@ impl Pull {
             digest,
             failure: Some(event::Failure { code: code.to_owned(), reason }),
         };
-        self.unserved.put((repository.clone(), reference.to_string()), happening);
+        self.unserved.0.put((repository.clone(), reference.to_string()), happening);
     }
 }
 
 impl Unserved {
-    fn put(&self, image: (Name, String), happening: Happening) {
-        // Whole after a panic: each holder makes one call of a map.
-        let mut round = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if round.len() < ROUND_MOST || round.contains_key(&image) {
-            round.insert(image, happening);
-        }
-    }
-
     /// Proposes what came since the last round. What cannot be proposed is dropped.
     pub(super) async fn flush(&self, proposer: &Proposer) {
-        let round = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        // The events are recorded in the order of their repositories and references.
+        let round: BTreeMap<_, _> = self.0.take().into_iter().collect();
         if round.is_empty() {
             return;
         }

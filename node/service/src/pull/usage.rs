@@ -1,18 +1,13 @@
 //! Pulls and validations on their way into the replicated state, where nobody waits for them: one round a minute.
 //! A crash loses the last round: tags are then validated once more, and `lastRecordedPullTime` is a minute older.
 
-use std::{
-    collections::HashMap,
-    hash::Hash,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_state::{COMMAND_LIMIT, Op, Use};
 
-use crate::proposer::Proposer;
+use crate::{batch::Batch, proposer::Proposer};
 
 /// At most one round per node and minute (`protocols.md` §3.5).
 pub(super) const ROUND: Duration = Duration::from_secs(60);
@@ -27,33 +22,24 @@ const COMMAND_BYTES: usize = (COMMAND_LIMIT.0 as usize) / 8 * 7;
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]
-pub(super) struct Usage(Mutex<Round>);
-
-#[derive(Default)]
-struct Round {
+pub(super) struct Usage {
     /// Tag version, when upstream confirmed it.
-    validated: HashMap<(Name, Tag), (u64, Timestamp)>,
-    pulled: HashMap<(Name, Digest), Timestamp>,
+    validated: Batch<(Name, Tag), (u64, Timestamp), ROUND_MOST>,
+    pulled: Batch<(Name, Digest), Timestamp, ROUND_MOST>,
 }
 
 impl Usage {
-    fn lock(&self) -> MutexGuard<'_, Round> {
-        // Whole after a panic: each holder makes one call of a map.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn pulled(&self, repository: &Name, digest: Digest, at: Timestamp) {
-        put(&mut self.lock().pulled, (repository.clone(), digest), at);
+        self.pulled.put((repository.clone(), digest), at);
     }
 
     pub(super) fn validated(&self, repository: &Name, tag: &Tag, version: u64, at: Timestamp) {
-        put(&mut self.lock().validated, (repository.clone(), tag.clone()), (version, at));
+        self.validated.put((repository.clone(), tag.clone()), (version, at));
     }
 
     /// Proposes what came since the last round. What cannot be proposed is dropped: it is of no use later.
     pub(super) async fn flush(&self, proposer: &Proposer) {
-        let round = std::mem::take(&mut *self.lock());
-        for uses in batches(round) {
+        for uses in take_batches(self) {
             if let Err(error) = proposer.propose_as_node(Op::RecordUse(uses)).await {
                 tracing::debug!(error = %error, "pulls and validations not recorded");
                 return;
@@ -62,14 +48,8 @@ impl Usage {
     }
 }
 
-fn put<K: Eq + Hash, V>(map: &mut HashMap<K, V>, key: K, value: V) {
-    if map.len() < ROUND_MOST || map.contains_key(&key) {
-        map.insert(key, value);
-    }
-}
-
 /// As few commands as their limit allows.
-fn batches(round: Round) -> Vec<Use> {
+fn take_batches(usage: &Usage) -> Vec<Use> {
     let mut batches = Vec::new();
     let (mut batch, mut bytes) = (Use::default(), 0);
     let mut room = |batch: &mut Use, len: usize| {
@@ -79,11 +59,11 @@ fn batches(round: Round) -> Vec<Use> {
         }
         bytes += len;
     };
-    for ((name, tag), (version, at)) in round.validated {
+    for ((name, tag), (version, at)) in usage.validated.take() {
         room(&mut batch, ENTRY_BYTES + name.as_str().len() + tag.as_str().len());
         batch.validated.push((name, tag, version, at));
     }
-    for ((name, digest), at) in round.pulled {
+    for ((name, digest), at) in usage.pulled.take() {
         room(&mut batch, ENTRY_BYTES + name.as_str().len());
         batch.pulled.push((name, digest, at));
     }
@@ -111,7 +91,7 @@ mod tests {
             let digest = Digest::from_hash(flotilla_oci::Algorithm::Sha512, &n.to_be_bytes().repeat(16)).unwrap();
             usage.pulled(&name, digest, Timestamp(u64::MAX));
         }
-        let batches = batches(std::mem::take(&mut *usage.lock()));
+        let batches = take_batches(&usage);
         assert!(batches.len() > 1);
         let count = |of: fn(&Use) -> usize| batches.iter().map(of).sum::<usize>();
         assert_eq!((count(|uses| uses.validated.len()), count(|uses| uses.pulled.len())), (ROUND_MOST, ROUND_MOST));
