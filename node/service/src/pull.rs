@@ -3,83 +3,70 @@
 //! Invariants: a blob or manifest is served through a repository only by its link, or a proof that becomes one (6);
 //! upstream trouble never fails a pull of what is held (4); "not found" is said only after a barrier and upstream's own
 //! word (13); a tag moves only from the version that was read before upstream was asked (14).
+//!
+//! [`Pull`] is the entry point. It maps names, falls back to aliases, and leaves the rest to these parts, each of which
+//! owns its caches and uses only parts that are listed after it:
+//!
+//! - [`ListFetcher`] lists tags and referrers.
+//! - [`ManifestResolver`] resolves tags and digests to manifests.
+//! - [`BlobProver`] opens blobs and proves that a repository may serve them. The two parts above do not use it.
+//! - [`Provisional`] keeps images and links in memory while there is no quorum.
+//! - [`Importer`] records an upstream's manifest in the replicated state.
+//! - [`PullContext`] holds the handles that all parts share.
 
 mod alias;
 mod blob;
 mod cache;
 mod config;
-mod delivery;
-mod elsewhere;
+mod context;
 mod examine;
 mod failure;
-mod feed;
 mod import;
-mod isolated;
-mod last_check;
-mod links;
 mod lists;
-mod lost;
 mod manifest;
 mod metrics;
+mod prefetching;
 mod provisional;
-mod referrers;
 mod refresh;
 mod served;
-mod tag_list;
 #[cfg(test)]
 mod tests;
 mod turns;
 mod typed_host;
-mod unserved;
-mod usage;
-mod validate;
 
-use std::{
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, store::StoreError};
 use flotilla_oci::{Digest, Name, Reference, Tag};
-use flotilla_peer::{Health, Peers};
+use flotilla_peer::Router;
 use flotilla_registry::{
-    Prefix, Refusal,
+    Refusal,
     access::Resource,
     cache_rule::Target,
     mapping::{Namespace, Unmapped},
 };
-use flotilla_runtime::{Host, Published, Recent, SingleFlight};
-use flotilla_state::View;
-use flotilla_transfer::{LeaseKey, Origins, Transfer, TransferError};
-use flotilla_upstream::Upstreams;
+use flotilla_runtime::Recent;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
 
-pub(crate) use self::feed::{PullEvent, PullEventKind};
-pub(crate) use self::referrers::tag_of;
 use self::{
-    blob::{Proven, Verdict},
-    cache::ManifestCache,
-    failure::Failure,
-    feed::Feed,
-    lists::ListCache,
-    metrics::{Kind, Metrics},
+    blob::BlobProver,
+    context::{PullContext, unless_offline},
+    import::Importer,
+    lists::ListFetcher,
+    manifest::ManifestResolver,
+    metrics::Kind,
     provisional::Provisional,
-    turns::Turns,
-    unserved::Unserved,
-    usage::Usage,
-    validate::{Checked, Checks},
 };
 pub use self::{
     config::{IsolatedPulls, PullConfig},
-    referrers::ListedReferrers,
+    lists::{ListedReferrers, ListedTags},
     served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
-    tag_list::ListedTags,
 };
-use crate::{
-    Parts, Permit, ServiceError, Sought, access::CREATE, batch::flush_periodically, blocks::Blocks, limits::Limits,
-    proposer::Proposer,
+pub(crate) use self::{
+    lists::tag_of,
+    manifest::{PullEvent, PullEventKind},
 };
+use crate::{Parts, Permit, ServiceError, Sought, blocks::Blocks, limits::Limits, proposer::Proposer};
 
 /// Absences, proofs and lengths that are remembered, each; one that is forgotten is asked for again.
 const REMEMBERED: usize = 16_384;
@@ -88,57 +75,12 @@ const REMEMBERED: usize = 16_384;
 const MISMAPPED: usize = 256;
 const MISMAPPED_SAID: Duration = Duration::from_secs(60);
 
-/// How long the end of a node waits for links: a blob that is whole needs a sync of the disk and a proposal.
-const SETTLE: Duration = Duration::from_secs(5);
-
 pub struct Pull {
-    config: PullConfig,
-    host: Host,
-    view: Published<View>,
-    transfer: Arc<Transfer>,
-    peers: Peers,
-    /// Who of the others lives.
-    health: Published<Health>,
-    origins: Arc<Origins>,
-    upstreams: Upstreams,
-    proposer: Proposer,
-    blocks: Arc<Blocks>,
-    manifests: ManifestCache,
-    lists: ListCache,
-    tags: SingleFlight<LeaseKey, Result<Checked, Failure>>,
-    digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
-    /// What another node is being asked about.
-    asking: SingleFlight<LeaseKey, ()>,
-    proofs: SingleFlight<(Name, Digest), Verdict>,
-    /// For whom the flights of tags and digests, and those of proofs, ask.
-    turns: Turns<LeaseKey>,
-    proof_turns: Turns<(Name, Digest)>,
-    limits: Limits,
-    /// Blobs that are proven by their bytes, until the last of them has come.
-    links: SingleFlight<(Name, Digest), ()>,
-    /// Blobs that an added host is proving by sending them to this node, by host.
-    deliveries: SingleFlight<(String, Digest), ()>,
-    /// Below level 6: links that an image of their repository was found to name.
-    named_links: Recent<(Name, Digest), ()>,
-    feed: Feed,
-    /// What upstream did not have, or did not give us.
-    /// With the version of the rule under which it was said.
-    noes: Recent<(Name, Reference), (u64, Failure)>,
-    proven: Recent<(Name, Digest), Proven>,
-    /// Lengths, with the rule under which they were told.
-    lens: Recent<(Name, Digest), (Proven, ByteLen)>,
-    checks: Checks,
-    /// Links that wait for their blob to be sealed, or for their record.
-    linking: watch::Sender<usize>,
-    provisional: Provisional,
-    usage: Usage,
-    unserved: Unserved,
+    context: Arc<PullContext>,
+    manifests: Arc<ManifestResolver>,
+    blobs: Arc<BlobProver>,
+    lists: Arc<ListFetcher>,
     mismapped: Recent<String, ()>,
-    /// Said once per outage of the replicated state.
-    keeps_nothing: AtomicBool,
-    /// It has heard what was taken away while it was off or isolated. Only looked at where isolated pulls are refused.
-    is_current: AtomicBool,
-    metrics: Metrics,
 }
 
 impl Pull {
@@ -149,113 +91,75 @@ impl Pull {
         proposer: Proposer,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let per_repository = config.repository_metrics;
-        let pull = Arc::new(Self {
-            config,
-            host: parts.host.clone(),
-            view: parts.view.clone(),
-            transfer: parts.transfer.clone(),
-            peers: parts.peers.clone(),
-            health: parts.health.clone(),
-            origins: parts.origins.clone(),
-            upstreams: parts.upstreams.clone(),
-            proposer,
-            blocks: Arc::new(Blocks::new(parts.host.clock.clone())),
-            manifests: ManifestCache::default(),
-            lists: ListCache::default(),
-            tags: SingleFlight::default(),
-            digests: SingleFlight::default(),
-            asking: SingleFlight::default(),
-            proofs: SingleFlight::default(),
-            turns: Turns::default(),
-            proof_turns: Turns::default(),
-            limits,
-            links: SingleFlight::default(),
-            deliveries: SingleFlight::default(),
-            named_links: Recent::new(REMEMBERED),
-            feed: Feed::default(),
-            noes: Recent::new(REMEMBERED),
-            proven: Recent::new(REMEMBERED),
-            lens: Recent::new(REMEMBERED),
-            checks: Checks::default(),
-            linking: watch::Sender::new(0),
-            provisional: Provisional::default(),
-            usage: Usage::default(),
-            unserved: Unserved::default(),
-            mismapped: Recent::new(MISMAPPED),
-            keeps_nothing: AtomicBool::new(false),
-            is_current: AtomicBool::new(false),
-            metrics: Metrics::register(registry, per_repository),
-        });
-        let recorder = pull.clone();
-        pull.host.tasks.spawn("usage", async move { recorder.record_usage().await });
-        if pull.config.isolated_pulls == IsolatedPulls::Refuse {
-            let listener = pull.clone();
-            pull.host.tasks.spawn("isolation", async move { listener.keep_current().await });
+        let context = Arc::new(PullContext::new(parts, config, limits, proposer, registry));
+        let importer = Arc::new(Importer::new(context.clone()));
+        let provisional = Arc::new(Provisional::new(context.clone(), importer.clone()));
+        let blobs = Arc::new(BlobProver::new(parts, context.clone(), provisional.clone()));
+        let manifests = ManifestResolver::start(parts, context.clone(), importer.clone(), provisional);
+        let lists = Arc::new(ListFetcher::new(context.clone(), importer, manifests.clone()));
+        if context.config.isolated_pulls == IsolatedPulls::Refuse {
+            let listener = context.clone();
+            context.host.tasks.spawn("isolation", async move { listener.keep_current().await });
         }
-        pull
+        Arc::new(Self { context, manifests, blobs, lists, mismapped: Recent::new(MISMAPPED) })
     }
 
-    async fn record_usage(&self) {
-        flush_periodically(self.host.tasks.drain(), usage::ROUND, || self.flush()).await;
+    pub(crate) fn mount(&self, router: Router) -> Router {
+        self.manifests.mount(router)
     }
 
-    /// Records the pulls and validations of the last minute now, and tells what failed.
-    async fn flush(&self) {
-        self.usage.flush(&self.proposer).await;
-        self.unserved.flush(&self.proposer).await;
+    /// Tells whether this node has heard no leader for so long that its state may be out of date.
+    pub fn is_isolated(&self) -> bool {
+        self.context.is_isolated()
+    }
+
+    /// Returns the blob's length if the repository may serve it.
+    pub(crate) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
+        self.blobs.link(repository, digest)
+    }
+
+    /// Tells whether the blob had to be kept and no copy of it is left.
+    pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
+        self.blobs.is_unrecoverable(target, digest).await
     }
 
     /// For the end of a node, when its tasks were asked to finish and before its consensus stops: what was pulled to the
-    /// last moment is linked, or the next start asks upstream about it again. Waits for at most [`SETTLE`].
+    /// last moment is linked, or the next start asks upstream about it again. Waits for at most [`blob::SETTLE`].
     pub async fn settle(&self) {
-        let mut linking = self.linking.subscribe();
-        if tokio::time::timeout(SETTLE, linking.wait_for(|linking| *linking == 0)).await.is_err() {
-            tracing::info!("blobs are still being sealed; the next pull proves them again");
-        }
-        self.flush().await;
+        self.blobs.wait_for_links().await;
+        self.manifests.flush().await;
     }
 
     /// For the end of a node, after its tasks were asked to finish: waits until no other node reads from it, or waits for
     /// a lease of its. Others that are cut off there would have to find out first, and fetch the rest of a blob again.
     pub async fn until_free(&self) {
-        self.transfer.until_free().await;
+        self.context.transfer.until_free().await;
     }
 
     /// For the audit log: somebody got nothing because he may not have it imported.
     fn note_withheld(&self, permit: Permit<'_>, target: &Target, error: Option<&ServiceError>) {
         if let Some(ServiceError::Withheld { action, .. }) = error {
-            self.proposer.refused(permit.caller(), *action, &Resource::Repository(target.repository.clone()));
+            self.context.proposer.refused(permit.caller(), *action, &Resource::Repository(target.repository.clone()));
         }
     }
 
     pub(crate) fn blocks(&self) -> &Arc<Blocks> {
-        &self.blocks
-    }
-
-    /// Whether nobody may pull it, whatever policies say.
-    ///
-    /// # Errors
-    /// `Blocked`.
-    pub(crate) fn check_blocked(&self, repository: &Name, reference: &Reference) -> Result<(), ServiceError> {
-        let digest = if let Reference::Digest(digest) = reference { Some(digest) } else { None };
-        self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
+        &self.context.blocks
     }
 
     /// Counts a pull whose name leads nowhere; `kind` as for [`Pull::count_denied`].
     pub fn count_unmapped(&self, kind: &'static str) {
-        self.metrics.unmapped(kind);
+        self.context.metrics.unmapped(kind);
     }
 
     /// Counts a pull that was denied before it came here; `kind` is `manifest` or `blob`.
     pub fn count_denied(&self, kind: &'static str) {
-        self.metrics.denied(kind);
+        self.context.metrics.denied(kind);
     }
 
     /// What one of our own repositories is and where it comes from.
     pub fn target(&self, name: &Name) -> Target {
-        let view = self.view.load();
-        unless_offline(&view, view.rules.resolve(name))
+        self.context.target(name)
     }
 
     /// Maps what a client asked for to exactly one repository. The only function that does; no handler sees the raw name
@@ -264,7 +168,7 @@ impl Pull {
     /// # Errors
     /// `Unmapped`, at once and without asking anybody. What only who made the rules can change is warned of.
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, ServiceError> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let mapped = view.rules.map(namespace, name);
         let mapped = match (namespace, mapped) {
             (Namespace::Of(host), Ok(target)) => {
@@ -308,70 +212,35 @@ impl Pull {
         (is_absence && !was_covered).then(|| self.target(&target.repository)).filter(|now| now.origin.is_some())
     }
 
-    /// Says why something is missing: a rule keeps its name from the upstream; or it can come from nowhere, and there is no such
-    /// repository; or it is just not there.
-    fn missing(&self, target: &Target, absence: ServiceError) -> ServiceError {
-        let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
-        let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
-        match &target.filtered_by {
-            Some(rule) if is_absence || is_lost && self.view.load().is_offline(rule) => {
-                return self.kept_away(target, rule);
-            }
-            _ if !is_absence || target.origin.is_some() => return absence,
-            _ => {}
-        }
-        // Who may create it and lacks another permission is told that there is no such image (`ecr-api.md` §5.1).
-        let withheld = target.withheld.as_ref();
-        let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
-        let absence = match self.view.load().tables().repository(&target.repository) {
-            Ok(None) if lacks_repository => Refusal::NoRepository(target.repository.clone()).into(),
-            Ok(_) => absence,
-            Err(error) => return error.into(),
-        };
-        match withheld {
-            Some(withheld) => ServiceError::Withheld { absence: Box::new(absence), action: withheld.action },
-            None => absence,
-        }
-    }
-
-    /// Why the upstream of `rule` is not asked for what is not here.
-    fn kept_away(&self, target: &Target, rule: &Prefix) -> ServiceError {
-        let (repository, rule) = (target.repository.clone(), rule.clone());
-        match self.view.load().is_offline(&rule) {
-            true => ServiceError::Offline { repository, rule },
-            false => ServiceError::Filtered { repository, rule },
-        }
-    }
-
     /// # Errors
     /// `NoManifest` only when every source of this repository said so (13); upstream trouble never fails what is held
     /// (4). `Limited` only for what is not held.
     pub async fn manifest(
-        self: &Arc<Self>,
+        &self,
         permit: Permit<'_>,
         target: &Target,
         reference: &Reference,
     ) -> Result<ServedManifest, ServiceError> {
         let served = match self.alias_holding(target, Sought::Manifest(reference))? {
-            None => self.serve_manifest(permit.caller(), target, reference).await,
+            None => self.manifests.serve_manifest(permit.caller(), target, reference).await,
             Some(alias) => {
-                let own = self.serve_manifest(permit.caller(), target, reference);
+                let own = self.manifests.serve_manifest(permit.caller(), target, reference);
                 let of_alias = async {
-                    let served = self.serve_manifest(permit.caller(), &alias, reference).await?;
+                    let served = self.manifests.serve_manifest(permit.caller(), &alias, reference).await?;
                     Ok(ServedManifest { freshness: Freshness::Stale, ..served })
                 };
                 Box::pin(self.own_or_alias(target, own, of_alias)).await
             }
         };
         if let Ok(ServedManifest { digest, freshness: Freshness::Miss, .. }) = &served {
-            self.record_cached_referrers(target, digest);
+            self.lists.record_cached_referrers(target, digest);
         }
         self.note_withheld(permit, target, served.as_ref().err());
-        self.metrics.pulled(Kind::Manifest, served.as_ref().map(|served| served.freshness));
+        self.context.metrics.pulled(Kind::Manifest, served.as_ref().map(|served| served.freshness));
         if served.is_ok() {
-            self.metrics.pulled_from(&target.repository);
+            self.context.metrics.pulled_from(&target.repository);
             if let Reference::Digest(digest) = reference {
-                self.feed.pulled(permit.caller(), target, digest);
+                self.manifests.report_pull(permit.caller(), target, digest);
             }
         }
         served
@@ -381,20 +250,15 @@ impl Pull {
     ///
     /// # Errors
     /// `NoBlob` only when the repository's own upstream said so, or after a barrier (13).
-    pub async fn blob(
-        self: &Arc<Self>,
-        permit: Permit<'_>,
-        target: &Target,
-        digest: &Digest,
-    ) -> Result<ServedBlob, ServiceError> {
+    pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
         let alias = self.alias_holding(target, Sought::Blob(digest))?;
-        let serve = |target| self.serve_blob(permit.caller(), target, digest);
+        let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
         let served = match &alias {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,
         };
         self.note_withheld(permit, target, served.as_ref().err());
-        self.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
+        self.context.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
         served
     }
 
@@ -403,17 +267,45 @@ impl Pull {
     /// # Errors
     /// As [`Pull::blob`].
     pub async fn blob_len(
-        self: &Arc<Self>,
+        &self,
         permit: Permit<'_>,
         target: &Target,
         digest: &Digest,
     ) -> Result<ByteLen, ServiceError> {
         let alias = self.alias_holding(target, Sought::Blob(digest))?;
-        let serve = |target| self.serve_blob_len(permit.caller(), target, digest);
+        let serve = |target| self.blobs.serve_blob_len(permit.caller(), target, digest);
         match &alias {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,
         }
+    }
+
+    /// Lists at most `limit` tags after `after`. Tags of archived images are left out, because they cannot be pulled.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`. The upstream's failure or `Limited`, if the repository does not exist here.
+    pub async fn tag_list(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        after: Option<&Tag>,
+        limit: usize,
+    ) -> Result<ListedTags, ServiceError> {
+        self.lists.tag_list(permit, target, after, limit).await
+    }
+
+    /// Returns the upstream's referrers of `subject`. The index is empty for a repository that has no upstream.
+    ///
+    /// # Errors
+    /// The upstream's failure, `Limited` or `Filtered`, if nothing is known about the subject's referrers. An empty index
+    /// would tell the client that the image is not signed.
+    pub async fn referrers(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        subject: &Digest,
+    ) -> Result<ListedReferrers, ServiceError> {
+        self.lists.referrers(permit, target, subject).await
     }
 
     /// Validates one tag, or every tag of the repository, against upstream now.
@@ -421,20 +313,11 @@ impl Pull {
     /// # Errors
     /// `Invalid` when no rule covers the repository; what upstream said is in each tag's place.
     pub async fn refresh(
-        self: &Arc<Self>,
+        &self,
         permit: Permit<'_>,
         target: &Target,
         tag: Option<&Tag>,
     ) -> Result<Vec<Refreshed>, ServiceError> {
         self.refresh_tags(permit.caller(), target, tag).await
-    }
-}
-
-/// Nobody who holds the target of a rule that is offline can ask its upstream.
-fn unless_offline(view: &View, target: Target) -> Target {
-    let rule = target.origin.as_ref().map(|origin| &origin.rule).filter(|rule| view.is_offline(rule)).cloned();
-    match rule {
-        Some(rule) => Target { origin: None, filtered_by: Some(rule), ..target },
-        None => target,
     }
 }

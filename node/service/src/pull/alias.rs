@@ -6,36 +6,23 @@
 use std::time::Duration;
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Name, Reference};
-use flotilla_registry::{cache_rule::Target, image::Provenance};
-use flotilla_state::Tables;
+use flotilla_oci::Reference;
+use flotilla_registry::cache_rule::Target;
 
-use super::Pull;
+use super::{Pull, context::shares};
 use crate::{ServiceError, Sought};
 
 impl Pull {
-    /// Returns the alias if it may stand in for the upstream. A caller who may not import gets nothing from it, as that
-    /// caller would get nothing from a healthy upstream either.
-    fn alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
-        let is_offline = || target.filtered_by.as_ref().is_some_and(|rule| self.view.load().is_offline(rule));
-        target.alias.as_ref().filter(|_| target.origin.is_some() || is_offline())
-    }
-
-    /// Returns the alias for a listing, unless one of the two repositories is blocked.
-    pub(super) fn usable_alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
-        let is_open = |repository: &Name| self.blocks.check(&self.view.load(), repository, None, None).is_ok();
-        self.alias(target).filter(|alias| is_open(alias) && is_open(&target.repository))
-    }
-
     /// Returns the alias as a target without an upstream, if it holds `sought` and the repository itself does not.
     pub(super) fn alias_holding(&self, target: &Target, sought: Sought<'_>) -> Result<Option<Target>, StoreError> {
-        let Some(alias) = self.alias(target) else { return Ok(None) };
-        let (view, own) = (self.view.load(), &target.repository);
+        let Some(alias) = self.context.alias(target) else { return Ok(None) };
+        let (view, own) = (self.context.view.load(), &target.repository);
         let tables = view.tables();
         let only_alias_holds = match sought {
             Sought::Manifest(Reference::Tag(tag)) => match (tables.tag(own, tag)?, tables.tag(alias, tag)?) {
                 (None, Some(record)) => {
-                    !self.is_hidden(target, alias, tag, &record) && shares(&tables, own, alias, &record.digest)?
+                    !self.manifests.is_hidden(target, alias, tag, &record)
+                        && shares(&tables, own, alias, &record.digest)?
                 }
                 _ => false,
             },
@@ -57,8 +44,8 @@ impl Pull {
         own: impl Future<Output = Result<T, ServiceError>>,
         of_alias: impl Future<Output = Result<T, ServiceError>>,
     ) -> Result<T, ServiceError> {
-        let is_down = target.origin.as_ref().is_some_and(|origin| self.is_circuit_open(origin));
-        let wait = Duration::from_secs(if is_down { 0 } else { self.config.revalidate_wait_seconds });
+        let is_down = target.origin.as_ref().is_some_and(|origin| self.context.is_circuit_open(origin));
+        let wait = Duration::from_secs(if is_down { 0 } else { self.context.config.revalidate_wait_seconds });
         let mut own = std::pin::pin!(own);
         // The first poll checks the blocks of the repository, however short the wait is.
         let failure = match tokio::time::timeout(wait, &mut own).await {
@@ -73,17 +60,6 @@ impl Pull {
             (Err(_), Some(failure)) => Err(failure),
         }
     }
-}
-
-/// Tells whether the alias has an image that `own` may serve: it came from the upstream, and neither repository has
-/// archived it. An image that was pushed to the alias is not the upstream's.
-pub(super) fn shares(tables: &Tables<'_>, own: &Name, alias: &Name, digest: &Digest) -> Result<bool, StoreError> {
-    for repository in [own, alias] {
-        if tables.archive(repository, digest)?.is_some_and(|record| record.archived) {
-            return Ok(false);
-        }
-    }
-    Ok(tables.image(alias, digest)?.is_some_and(|image| image.provenance == Provenance::Cached))
 }
 
 /// Tells whether the pull would have succeeded if the repository held the content.

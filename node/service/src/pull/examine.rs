@@ -1,7 +1,5 @@
 //! What the steps of a pull would find now, for `explain`.
 
-use std::sync::Arc;
-
 use flotilla_base::causes;
 use flotilla_oci::{Manifest, Reference};
 use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template::Scenario};
@@ -36,12 +34,12 @@ impl Held {
 impl Pull {
     /// Every step but the mapping and the decision.
     pub(crate) async fn examine(
-        self: &Arc<Self>,
+        &self,
         target: &Target,
         reference: &Reference,
         live: bool,
     ) -> Result<Explained, ServiceError> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let held = self.held_for(&view, target, reference).map_err(Failure::into_error)?;
         let mut steps = vec![
             self.examine_rule(&view, target, held.manifest().is_some()),
@@ -64,7 +62,7 @@ impl Pull {
 
     /// Whether something is served for it without an upstream.
     pub(crate) fn holds(&self, target: &Target, reference: &Reference) -> Result<bool, ServiceError> {
-        let held = self.held_for(&self.view.load(), target, reference).map_err(Failure::into_error)?;
+        let held = self.held_for(&self.context.view.load(), target, reference).map_err(Failure::into_error)?;
         Ok(held.manifest().is_some())
     }
 
@@ -73,8 +71,8 @@ impl Pull {
     /// # Errors
     /// `Blocked`.
     pub(crate) fn check_held(&self, target: &Target, reference: &Reference) -> Result<(), ServiceError> {
-        self.check_blocked(&target.repository, reference)?;
-        let view = self.view.load();
+        self.context.check_blocked(&target.repository, reference)?;
+        let view = self.context.view.load();
         let held = self.held_for(&view, target, reference).map_err(Failure::into_error)?;
         self.blocks().check(
             &view,
@@ -90,12 +88,12 @@ impl Pull {
             Reference::Tag(tag) => match view.tables().tag(&target.repository, tag)? {
                 None => return Ok(Held::Nothing),
                 Some(record) => {
-                    let fresh = |origin| self.is_fresh(view, origin, &target.repository, tag, &record);
+                    let fresh = |origin| self.manifests.is_fresh(view, origin, &target.repository, tag, &record);
                     (record.digest, target.origin.as_ref().is_none_or(fresh))
                 }
             },
         };
-        match self.held(view, &target.repository, &digest, Freshness::Hit) {
+        match self.manifests.held(view, &target.repository, &digest, Freshness::Hit) {
             Ok(manifest) if is_fresh => Ok(Held::Fresh(manifest)),
             Ok(manifest) => Ok(Held::Due(manifest)),
             Err(Failure::Absent) => Ok(Held::Nothing),
@@ -131,7 +129,7 @@ impl Pull {
             Some(secret) => format!("with secret {secret}"),
         };
         let text = format!("rule '{}' fetches '{}' from {} {account}", rule.prefix, origin.name, rule.upstream_host);
-        match self.origins.resolve(origin) {
+        match self.context.origins.resolve(origin) {
             Ok(_) => ExplainedStep::ok(Step::Rule, text),
             Err(error) => {
                 let hint = "`flotilla rule validate` and `flotilla secret show` say more";
@@ -151,7 +149,7 @@ impl Pull {
         if !live {
             return ExplainedStep::skipped(Step::Upstream, "not asked; --live asks");
         }
-        let resolved = match self.origins.resolve(origin) {
+        let resolved = match self.context.origins.resolve(origin) {
             Ok(resolved) => resolved,
             Err(error) => return ExplainedStep::skipped(Step::Upstream, causes(&error)),
         };
@@ -183,14 +181,14 @@ impl Pull {
         };
         let mut blobs = Vec::with_capacity(parsed.blobs.len() + parsed.children.len());
         for child in parsed.children {
-            let is_held = self.view.load().tables().image(&target.repository, &child.digest)?.is_some();
+            let is_held = self.context.view.load().tables().image(&target.repository, &child.digest)?.is_some();
             let state = if is_held { BlobState::Held } else { absent(target) };
             blobs.push(ExplainedBlob { digest: child.digest, size: child.size, state });
         }
-        let nowhere = self.transfer.stored_nowhere(parsed.blobs.iter().map(|blob| blob.digest).collect()).await;
+        let nowhere = self.context.transfer.stored_nowhere(parsed.blobs.iter().map(|blob| blob.digest).collect()).await;
         let nowhere = nowhere.map_err(ServiceError::Transfer)?;
         for blob in parsed.blobs {
-            let state = match self.transfer.presence(&blob.digest).await.map_err(ServiceError::Transfer)? {
+            let state = match self.context.transfer.presence(&blob.digest).await.map_err(ServiceError::Transfer)? {
                 _ if !nowhere.contains(&blob.digest) => BlobState::Held,
                 Presence::Sealed => BlobState::Held,
                 Presence::Growing => BlobState::Growing,

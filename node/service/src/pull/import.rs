@@ -1,6 +1,9 @@
 //! From a manifest that upstream gave to an image of a repository.
 
-use std::sync::atomic::Ordering;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
@@ -13,7 +16,7 @@ use flotilla_state::{ImportImage, Op, Outcome, PART_LIMIT, TagRecord, TagUpdate}
 use flotilla_transfer::Resolved;
 use flotilla_upstream::{FetchedManifest, UpstreamError};
 
-use super::{Pull, failure::Failure};
+use super::{context::PullContext, failure::Failure};
 use crate::ServiceError;
 
 /// A manifest whose bytes are its digest's, and which is one.
@@ -47,19 +50,30 @@ pub(super) enum Import {
     NotKept,
 }
 
-impl Pull {
+/// Records manifests from an upstream in the replicated state.
+pub(super) struct Importer {
+    context: Arc<PullContext>,
+    /// Said once per outage of the replicated state.
+    keeps_nothing: AtomicBool,
+}
+
+impl Importer {
+    pub(super) fn new(context: Arc<PullContext>) -> Self {
+        Self { context, keeps_nothing: AtomicBool::new(false) }
+    }
+
     /// # Errors
     /// `Origin` when upstream cannot be asked.
     pub(super) fn read(&self, target: &Target, tag: Option<&Tag>) -> Result<Read, Failure> {
         let origin = target.origin.clone().ok_or(Failure::Absent)?;
-        let view = self.view.load();
+        let view = self.context.view.load();
         let tables = view.tables();
         // The target may be older than the rule's filters.
         if !view.rules.options(&origin.rule).admits(&origin.name) {
             return Err(Failure::Filtered(origin.rule));
         }
         // The rule first: one that changes from here on refuses the import.
-        let resolved = self.origins.resolve(&origin)?;
+        let resolved = self.context.origins.resolve(&origin)?;
         let repository = tables.repository(&target.repository)?;
         let held = match tag {
             Some(tag) => tables.tag(&target.repository, tag)?,
@@ -94,14 +108,14 @@ impl Pull {
         tag: Option<&Tag>,
         image: &Image,
     ) -> Result<Import, Failure> {
-        self.blocks.check(&self.view.load(), &target.repository, tag, Some(&image.digest))?;
+        self.context.blocks.check(&self.context.view.load(), &target.repository, tag, Some(&image.digest))?;
         if !read.in_touch {
             self.tell_of_records(false);
             return Ok(Import::NotKept);
         }
         let expect_version = read.tag.as_ref().map_or(0, |held| held.version);
         let fits = image.bytes.len() as u64 <= PART_LIMIT.0;
-        let held = self.view.load().tables().manifest(&image.digest)?.is_some();
+        let held = self.context.view.load().tables().manifest(&image.digest)?.is_some();
         let import = ImportImage {
             repository: target.repository.clone(),
             expect_incarnation: read.repository.as_ref().map(|repository| repository.incarnation),
@@ -151,7 +165,7 @@ impl Pull {
     /// `None` when there is no answer: the client is served, the image perhaps not kept. A majority has answered a moment ago,
     /// so that what takes long now is a busy disk or an election, and both end: it is waited for as long as a proposal lives.
     async fn propose(&self, op: Op) -> Option<Result<Outcome, Refusal>> {
-        let answer = match self.proposer.propose_as_node(op).await {
+        let answer = match self.context.proposer.propose_as_node(op).await {
             Ok(outcome) => Some(Ok(outcome)),
             Err(ServiceError::Refused(refusal)) => Some(Err(refusal)),
             Err(error) => {

@@ -1,5 +1,8 @@
 //! Fetches lists from an upstream, once for all callers on this node, and keeps them in memory.
 
+mod referrers;
+mod tag_list;
+
 use std::{sync::Arc, time::Duration};
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -14,7 +17,16 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{Pull, REMEMBERED, cache::ManifestCache, failure::Failure, validate::CLOCK_SKEW};
+pub(crate) use self::referrers::tag_of;
+pub use self::{referrers::ListedReferrers, tag_list::ListedTags};
+use super::{
+    REMEMBERED,
+    cache::ManifestCache,
+    context::{CLOCK_SKEW, PullContext},
+    failure::Failure,
+    import::Importer,
+    manifest::ManifestResolver,
+};
 use crate::Caller;
 
 /// Maximum time to fetch all pages of a list.
@@ -32,22 +44,22 @@ pub(super) enum ListKey {
 
 /// An upstream's complete answer.
 #[derive(Clone, Debug)]
-pub(super) struct List {
+struct List {
     /// Sorted tags, one on each line, or an index of referrers.
-    pub bytes: Bytes,
+    bytes: Bytes,
     /// The digest of `bytes`.
-    pub digest: Digest,
-    pub listed_at: Timestamp,
-    pub rule_version: u64,
+    digest: Digest,
+    listed_at: Timestamp,
+    rule_version: u64,
 }
 
 /// The terms on which a caller waits for a list.
 #[derive(Clone, Copy)]
-pub(super) struct Terms {
+struct Terms {
     /// The request is charged and queued as a revalidation, not as a miss.
-    pub is_revalidation: bool,
+    is_revalidation: bool,
     /// The longest wait for the next page, if the caller has something else to answer with.
-    pub page_wait: Option<Duration>,
+    page_wait: Option<Duration>,
 }
 
 #[derive(Clone)]
@@ -57,7 +69,7 @@ enum Progress {
     Done(Result<List, Failure>),
 }
 
-pub(super) struct ListCache {
+struct ListCache {
     /// Each list without its bytes.
     entries: Recent<ListKey, List>,
     /// The bytes are kept apart because this cache is bounded by size, not by count.
@@ -66,7 +78,7 @@ pub(super) struct ListCache {
     failures: Recent<ListKey, (u64, Timestamp, Failure)>,
     fetches: SingleFlight<ListKey, Progress>,
     /// Lists of referrers on their way into the replicated state.
-    pub recordings: SingleFlight<ListKey, ()>,
+    recordings: SingleFlight<ListKey, ()>,
 }
 
 impl Default for ListCache {
@@ -83,12 +95,12 @@ impl Default for ListCache {
 
 impl ListCache {
     /// Returns a list only for the rule version that fetched it: another version may have another credential.
-    pub(super) fn get(&self, key: &ListKey, rule_version: u64) -> Option<List> {
+    fn get(&self, key: &ListKey, rule_version: u64) -> Option<List> {
         let entry = self.entries.get(key).filter(|entry| entry.rule_version == rule_version)?;
         Some(List { bytes: self.contents.get(&entry.digest)?, ..entry })
     }
 
-    pub(super) fn forget(&self, key: &ListKey) {
+    fn forget(&self, key: &ListKey) {
         self.entries.remove(key);
         self.failures.remove(key);
     }
@@ -99,20 +111,37 @@ impl ListCache {
     }
 }
 
-impl Pull {
-    pub(super) fn validation_period(&self, origin: &Origin) -> Duration {
-        let of_rule = self.view.load().rules.get(&origin.rule).and_then(|rule| rule.revalidate_after);
-        of_rule.unwrap_or(Duration::from_secs(self.config.revalidate_after_seconds))
+/// Answers requests for tag lists and referrers from the upstream's lists and the replicated state.
+pub(super) struct ListFetcher {
+    context: Arc<PullContext>,
+    importer: Arc<Importer>,
+    manifests: Arc<ManifestResolver>,
+    lists: ListCache,
+}
+
+impl ListFetcher {
+    pub(super) fn new(context: Arc<PullContext>, importer: Arc<Importer>, manifests: Arc<ManifestResolver>) -> Self {
+        Self { context, importer, manifests, lists: ListCache::default() }
+    }
+
+    /// Drops a list from memory, together with any remembered failure to fetch it.
+    pub(super) fn forget(&self, key: &ListKey) {
+        self.lists.forget(key);
+    }
+
+    fn validation_period(&self, origin: &Origin) -> Duration {
+        let of_rule = self.context.view.load().rules.get(&origin.rule).and_then(|rule| rule.revalidate_after);
+        of_rule.unwrap_or(Duration::from_secs(self.context.config.revalidate_after_seconds))
     }
 
     /// Tells whether `at` is less than `age` ago. A time in the future comes from a clock that has been set back since.
-    pub(super) fn is_within(&self, at: Timestamp, age: Duration) -> bool {
-        let now = self.host.clock.now();
+    fn is_within(&self, at: Timestamp, age: Duration) -> bool {
+        let now = self.context.host.clock.now();
         at <= now.plus(CLOCK_SKEW) && now.since(at) < age
     }
 
     /// Fetches a list, or joins the fetch that is running. The fetch continues when the caller stops waiting.
-    pub(super) async fn fetch_list(
+    async fn fetch_list(
         self: &Arc<Self>,
         caller: &Caller,
         target: &Target,
@@ -122,8 +151,8 @@ impl Pull {
         let mut may_retry = true;
         loop {
             if let Some((rule_version, at, failure)) = self.lists.failures.get(key)
-                && rule_version == self.rule_version(target)
-                && self.is_within(at, Duration::from_secs(self.config.negative_seconds))
+                && rule_version == self.context.rule_version(target)
+                && self.is_within(at, Duration::from_secs(self.context.config.negative_seconds))
             {
                 return Err(failure);
             }
@@ -149,12 +178,12 @@ impl Pull {
 
     /// Charges the caller's limits, and returns the priority of the request.
     fn pay_for_list(&self, caller: &Caller, terms: Terms) -> Result<Class, Failure> {
-        let payer = self.limits.payer(caller);
+        let payer = self.context.limits.payer(caller);
         if terms.is_revalidation {
-            self.limits.revalidation(&payer)?;
+            self.context.limits.revalidation(&payer)?;
             return Ok(Class::Revalidation);
         }
-        self.limits.miss(&payer, false)?;
+        self.context.limits.miss(&payer, false)?;
         Ok(caller.class())
     }
 
@@ -166,19 +195,20 @@ impl Pull {
     ) -> watch::Receiver<Option<Progress>> {
         lead.publish(Progress::Active(Instant::now()));
         let progress = lead.follow();
-        let (pull, target) = (self.clone(), target.clone());
-        self.host.tasks.spawn("list", async move {
-            let (key, drain, rule_version) = (lead.key(), pull.host.tasks.drain(), pull.rule_version(&target));
+        let (fetcher, target) = (self.clone(), target.clone());
+        self.context.host.tasks.spawn("list", async move {
+            let (key, drain, rule_version) =
+                (lead.key(), fetcher.context.host.tasks.drain(), fetcher.context.rule_version(&target));
             let on_page = || lead.publish(Progress::Active(Instant::now()));
             let outcome = tokio::select! {
-                outcome = pull.read_list(&target, key, class, &on_page) => outcome,
+                outcome = fetcher.read_list(&target, key, class, &on_page) => outcome,
                 () = drain.begun() => return,
             };
             match &outcome {
                 Ok(list) => {
-                    pull.lists.put(key, list);
+                    fetcher.lists.put(key, list);
                     if let ListKey::Referrers(_, subject) = key {
-                        pull.record_fetched_referrers(&target, subject, list).await;
+                        fetcher.record_fetched_referrers(&target, subject, list).await;
                     }
                 }
                 Err(failure) if concerns_one_caller(failure) => {}
@@ -187,8 +217,12 @@ impl Pull {
                         let (repository, error) = (&target.repository, failure.explain());
                         tracing::info!(%repository, error, "failed to fetch a list from the upstream");
                     }
-                    let entry = (rule_version, pull.host.clock.now(), failure.clone());
-                    pull.lists.failures.put(key.clone(), entry, Duration::from_secs(pull.config.negative_seconds));
+                    let entry = (rule_version, fetcher.context.host.clock.now(), failure.clone());
+                    fetcher.lists.failures.put(
+                        key.clone(),
+                        entry,
+                        Duration::from_secs(fetcher.context.config.negative_seconds),
+                    );
                 }
             }
             lead.publish(Progress::Done(outcome));
@@ -203,14 +237,12 @@ impl Pull {
         class: Class,
         on_page: &(impl Fn() + Sync),
     ) -> Result<List, Failure> {
-        let (resolved, listed_at) = (self.read(target, None)?.resolved, self.host.clock.now());
+        let (resolved, listed_at) = (self.importer.read(target, None)?.resolved, self.context.host.clock.now());
         let upstream = resolved.upstream.on_behalf_of(class);
         let read = async {
             match key {
-                ListKey::Tags(_) => super::tag_list::fetch(&upstream, &resolved.name, on_page).await,
-                ListKey::Referrers(_, subject) => {
-                    super::referrers::fetch(&upstream, &resolved.name, subject, on_page).await
-                }
+                ListKey::Tags(_) => tag_list::fetch(&upstream, &resolved.name, on_page).await,
+                ListKey::Referrers(_, subject) => referrers::fetch(&upstream, &resolved.name, subject, on_page).await,
             }
         };
         let bytes = timeout(FETCH_TIMEOUT, read).await.map_err(|_| {

@@ -1,42 +1,134 @@
 //! Manifests: from what is held, else from upstream, once for all who ask.
 
+mod elsewhere;
+mod feed;
+mod last_check;
+#[cfg(test)]
+mod test_access;
+mod unserved;
+mod usage;
+mod validate;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_oci::{Digest, Manifest, MediaType, Name, Reference, Tag};
+use flotilla_peer::{Health, Peers};
 use flotilla_registry::{
     Refusal,
     cache_rule::{Origin, Target},
 };
-use flotilla_runtime::{Flight, Lead, SingleFlight};
+use flotilla_runtime::{Flight, Lead, Published, Recent, SingleFlight};
 use flotilla_state::{TagRecord, View};
 use flotilla_transfer::LeaseKey;
 use flotilla_upstream::{Turn, UpstreamError};
+use tokio::sync::mpsc;
 
-use super::{
-    Freshness, Pull, ServedManifest, Source, Validation,
+#[cfg(test)]
+pub(super) use self::elsewhere::ToldFailure;
+pub(crate) use self::feed::{PullEvent, PullEventKind};
+use self::{
     elsewhere::Turned,
-    failure::Failure,
-    import::{Image, Import, Read},
-    turns::Standing,
-    validate::Checked,
+    feed::Feed,
+    unserved::Unserved,
+    usage::Usage,
+    validate::{Checked, Checks},
 };
-use crate::{Caller, ServiceError};
+use super::{
+    Freshness, REMEMBERED, ServedManifest, Source, Validation,
+    cache::ManifestCache,
+    context::PullContext,
+    failure::Failure,
+    import::{Image, Import, Importer, Read},
+    provisional::Provisional,
+    turns::{Standing, Turns},
+};
+use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
 /// What an upstream says with a manifest, or when it confirms one.
 const ANSWERED: u16 = 200;
 /// Circles of other callers that one looks beyond.
 const CIRCLES_MOST: usize = 3;
 
-impl Pull {
+/// Resolves tags and digests to manifests, and revalidates tags against their upstream.
+pub(super) struct ManifestResolver {
+    context: Arc<PullContext>,
+    importer: Arc<Importer>,
+    provisional: Arc<Provisional>,
+    peers: Peers,
+    /// Who of the others lives.
+    health: Published<Health>,
+    manifests: ManifestCache,
+    tags: SingleFlight<LeaseKey, Result<Checked, Failure>>,
+    digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
+    /// What another node is being asked about.
+    asking: SingleFlight<LeaseKey, ()>,
+    /// The upstream priority of each flight in `tags` and `digests`.
+    turns: Turns<LeaseKey>,
+    /// What upstream did not have, or did not give us.
+    /// With the version of the rule under which it was said.
+    noes: Recent<(Name, Reference), (u64, Failure)>,
+    checks: Checks,
+    feed: Feed,
+    usage: Usage,
+    unserved: Unserved,
+}
+
+impl ManifestResolver {
+    /// Creates the resolver and starts the task that records its pulls, validations and failures.
+    pub(super) fn start(
+        parts: &Parts,
+        context: Arc<PullContext>,
+        importer: Arc<Importer>,
+        provisional: Arc<Provisional>,
+    ) -> Arc<Self> {
+        let resolver = Arc::new(Self {
+            context,
+            importer,
+            provisional,
+            peers: parts.peers.clone(),
+            health: parts.health.clone(),
+            manifests: ManifestCache::default(),
+            tags: SingleFlight::default(),
+            digests: SingleFlight::default(),
+            asking: SingleFlight::default(),
+            turns: Turns::default(),
+            noes: Recent::new(REMEMBERED),
+            checks: Checks::default(),
+            feed: Feed::default(),
+            usage: Usage::default(),
+            unserved: Unserved::default(),
+        });
+        let (drain, recorder) = (parts.host.tasks.drain(), resolver.clone());
+        parts.host.tasks.spawn("usage", async move {
+            flush_periodically(drain, usage::ROUND, || recorder.flush()).await;
+        });
+        resolver
+    }
+
+    /// Records the pulls and validations of the last minute now, and tells what failed.
+    pub(super) async fn flush(&self) {
+        self.usage.flush(&self.context.proposer).await;
+        self.unserved.flush(&self.context.proposer).await;
+    }
+
+    pub(super) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
+        self.feed.subscribe()
+    }
+
+    /// Tells the prefetcher that a client has pulled a manifest by its digest.
+    pub(super) fn report_pull(&self, caller: &Caller, target: &Target, digest: &Digest) {
+        self.feed.pulled(caller, target, digest);
+    }
+
     pub(super) async fn serve_manifest(
         self: &Arc<Self>,
         caller: &Caller,
         target: &Target,
         reference: &Reference,
     ) -> Result<ServedManifest, ServiceError> {
-        self.check_isolated()?;
-        self.check_blocked(&target.repository, reference)?;
+        self.context.check_isolated()?;
+        self.context.check_blocked(&target.repository, reference)?;
         let served = match reference {
             Reference::Tag(tag) => self.by_tag(caller, target, tag).await,
             Reference::Digest(digest) => self.by_digest(caller, target, digest).await,
@@ -49,11 +141,11 @@ impl Pull {
             {
                 self.remember(target, reference.clone(), failure.clone());
             }
-            self.missing(target, failure.of_manifest(&target.repository, reference))
+            self.context.missing(target, failure.of_manifest(&target.repository, reference))
         })?;
-        let view = self.view.load();
+        let view = self.context.view.load();
         // Of a tag it is known only now.
-        self.blocks.check(&view, &target.repository, reference.tag(), Some(&served.digest))?;
+        self.context.blocks.check(&view, &target.repository, reference.tag(), Some(&served.digest))?;
         // Whatever upstream still has: who put it into the archive wants it out of the way.
         if view.tables().archive(&target.repository, &served.digest)?.is_some_and(|record| record.archived) {
             return Err(ServiceError::NoManifest {
@@ -62,13 +154,13 @@ impl Pull {
             });
         }
         if served.freshness != Freshness::Passthrough && !view.documents.ignores_pulls_of(&caller.principal) {
-            self.usage.pulled(&target.repository, served.digest, self.host.clock.now());
+            self.usage.pulled(&target.repository, served.digest, self.context.host.clock.now());
         }
         Ok(served)
     }
 
     async fn by_tag(self: &Arc<Self>, caller: &Caller, target: &Target, tag: &Tag) -> Result<ServedManifest, Failure> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let held = view.tables().tag(&target.repository, tag)?;
         match (&held, &target.origin) {
             (Some(record), None) => self.held(&view, &target.repository, &record.digest, Freshness::Hit),
@@ -82,7 +174,7 @@ impl Pull {
             (None, Some(_)) => {
                 let reference = Reference::Tag(tag.clone());
                 drop(view);
-                if let Some(passed) = self.passed(target, &reference) {
+                if let Some(passed) = self.provisional.passed(target, &reference) {
                     return Ok(passed);
                 }
                 if let Some(no) = self.known_no(target, reference) {
@@ -92,8 +184,8 @@ impl Pull {
             }
             (None, None) => {
                 drop(view);
-                self.barrier().await?;
-                let view = self.view.load();
+                self.context.barrier().await?;
+                let view = self.context.view.load();
                 let held = view.tables().tag(&target.repository, tag)?.ok_or(Failure::Absent)?;
                 self.held(&view, &target.repository, &held.digest, Freshness::Hit)
             }
@@ -110,7 +202,7 @@ impl Pull {
         record: &TagRecord,
     ) -> Result<ServedManifest, Failure> {
         let stale = || {
-            let view = self.view.load();
+            let view = self.context.view.load();
             self.held(&view, &target.repository, &record.digest, Freshness::Stale)
         };
         if self.checks.is_early(&target.repository, tag) {
@@ -118,7 +210,8 @@ impl Pull {
             return if is_gone && self.hides_missing(origin) { Err(Failure::Absent) } else { stale() };
         }
         // An upstream that failed of late is not waited for, but asked: one of these questions finds it well again.
-        let seconds = if self.is_circuit_open(origin) { 0 } else { self.config.revalidate_wait_seconds };
+        let seconds =
+            if self.context.is_circuit_open(origin) { 0 } else { self.context.config.revalidate_wait_seconds };
         let patience = Duration::from_secs(seconds);
         match tokio::time::timeout(patience, self.check(caller, target, tag, false)).await {
             Ok(Ok(checked)) if checked.validation == Validation::MissingUpstream && self.hides_missing(origin) => {
@@ -139,19 +232,19 @@ impl Pull {
     ) -> Result<Checked, Failure> {
         let key = LeaseKey::Tag(target.repository.clone(), tag.clone());
         let pay = || {
-            let view = self.view.load();
+            let view = self.context.view.load();
             match view.tables().tag(&target.repository, tag)? {
-                Some(_) => Ok(self.limits.revalidation(&self.limits.payer(caller))?),
+                Some(_) => Ok(self.context.limits.revalidation(&self.context.limits.payer(caller))?),
                 None => self.pay_for_miss(caller, target),
             }
         };
         let lead = |lead: Lead<LeaseKey, _>, standing: Arc<Standing<LeaseKey>>| {
-            let (pull, caller, target, tag) = (self.clone(), caller.clone(), target.clone(), tag.clone());
-            self.host.tasks.spawn("tag", async move {
-                let outcome = match pull.lease_tag(lead.key(), &target, &tag, forced, &standing.turn()).await {
-                    Turned::Elsewhere(outcome) => pull.or_despite(&target, &tag, outcome),
+            let (resolver, caller, target, tag) = (self.clone(), caller.clone(), target.clone(), tag.clone());
+            self.context.host.tasks.spawn("tag", async move {
+                let outcome = match resolver.lease_tag(lead.key(), &target, &tag, forced, &standing.turn()).await {
+                    Turned::Elsewhere(outcome) => resolver.or_despite(&target, &tag, outcome),
                     Turned::Here(lease) => {
-                        let outcome = pull.check_now(&target, &tag, forced, &standing.turn()).await;
+                        let outcome = resolver.check_now(&target, &tag, forced, &standing.turn()).await;
                         if let (Some(lease), Ok(_)) = (&lease, &outcome) {
                             lease.done();
                         }
@@ -159,7 +252,7 @@ impl Pull {
                     }
                 };
                 if let Ok(checked @ Checked { validation: Validation::Moved, .. }) = &outcome {
-                    pull.feed.fetched(&caller, &target, &checked.served);
+                    resolver.feed.fetched(&caller, &target, &checked.served);
                 }
                 lead.publish(outcome);
             });
@@ -209,8 +302,8 @@ impl Pull {
 
     /// The repository comes with the first image; whether upstream has one is not known yet.
     fn pay_for_miss(&self, caller: &Caller, target: &Target) -> Result<(), Failure> {
-        let makes_repository = self.view.load().tables().repository(&target.repository)?.is_none();
-        Ok(self.limits.miss(&self.limits.payer(caller), makes_repository)?)
+        let makes_repository = self.context.view.load().tables().repository(&target.repository)?.is_none();
+        Ok(self.context.limits.miss(&self.context.limits.payer(caller), makes_repository)?)
     }
 
     pub(super) async fn by_digest(
@@ -223,10 +316,10 @@ impl Pull {
             return Ok(held);
         }
         if target.origin.is_none() {
-            self.barrier().await?;
+            self.context.barrier().await?;
             return self.linked(&target.repository, digest)?.ok_or(Failure::Absent);
         }
-        if let Some(passed) = self.passed(target, &Reference::Digest(*digest)) {
+        if let Some(passed) = self.provisional.passed(target, &Reference::Digest(*digest)) {
             return Ok(passed);
         }
         if let Some(no) = self.known_no(target, Reference::Digest(*digest)) {
@@ -234,12 +327,12 @@ impl Pull {
         }
         let key = LeaseKey::Manifest(target.repository.clone(), *digest);
         let lead = |lead: Lead<LeaseKey, _>, standing: Arc<Standing<LeaseKey>>| {
-            let (pull, caller, target, digest) = (self.clone(), caller.clone(), target.clone(), *digest);
-            self.host.tasks.spawn("manifest", async move {
-                let outcome = match pull.lease_digest(lead.key(), &target, &digest, &standing.turn()).await {
+            let (resolver, caller, target, digest) = (self.clone(), caller.clone(), target.clone(), *digest);
+            self.context.host.tasks.spawn("manifest", async move {
+                let outcome = match resolver.lease_digest(lead.key(), &target, &digest, &standing.turn()).await {
                     Turned::Elsewhere(outcome) => outcome,
                     Turned::Here(lease) => {
-                        let outcome = pull.fetch_digest(&target, &digest, &standing.turn()).await;
+                        let outcome = resolver.fetch_digest(&target, &digest, &standing.turn()).await;
                         if let (Some(lease), Ok(_)) = (&lease, &outcome) {
                             lease.done();
                         }
@@ -247,7 +340,7 @@ impl Pull {
                     }
                 };
                 if let Ok(served) = &outcome {
-                    pull.feed.fetched(&caller, &target, served);
+                    resolver.feed.fetched(&caller, &target, served);
                 }
                 lead.publish(outcome);
             });
@@ -263,13 +356,13 @@ impl Pull {
         turn: &Turn,
     ) -> Result<ServedManifest, Failure> {
         // Without a quorum we go on: upstream says what is right, and the image passes through.
-        let barrier = self.barrier().await;
+        let barrier = self.context.barrier().await;
         if let Some(held) = self.linked(&target.repository, digest)? {
             return Ok(held);
         }
         let mut moved = 0;
         loop {
-            let read = Read { in_touch: barrier.is_ok(), ..self.read(target, None)? };
+            let read = Read { in_touch: barrier.is_ok(), ..self.importer.read(target, None)? };
             let reference = Reference::Digest(*digest);
             let upstream = read.resolved.upstream.on_behalf_of(turn.clone());
             let fetched = upstream.manifest(&read.resolved.name, &reference).await;
@@ -280,11 +373,11 @@ impl Pull {
                 Err(error) if error.is_definite_absence() => return Err(self.absence(target, reference, barrier)),
                 fetched => fetched?,
             };
-            let image = Self::judge(&read, fetched)?;
-            match self.import(target, &read, None, &image).await {
+            let image = Importer::judge(&read, fetched)?;
+            match self.importer.import(target, &read, None, &image).await {
                 Ok(Import::Done | Import::Frozen) => return Ok(self.fetched(image, Freshness::Miss)),
                 Ok(Import::NotKept) => {
-                    self.keep_image(target, None, &read, &image);
+                    self.provisional.keep_image(target, None, &read, &image);
                     return Ok(self.fetched(image, Freshness::Passthrough));
                 }
                 Err(Failure::Refused(Refusal::Moved)) if moved == 0 => moved += 1,
@@ -295,7 +388,7 @@ impl Pull {
     }
 
     /// Upstream's "no" is one only after a barrier (13); then it is remembered for a few seconds.
-    pub(super) fn absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
+    fn absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
         match barrier {
             Ok(()) => {
                 self.remember(target, reference, Failure::Absent);
@@ -308,24 +401,18 @@ impl Pull {
     fn remember(&self, target: &Target, reference: Reference, no: Failure) {
         // What is repeated from here must not live on by being repeated.
         if self.known_no(target, reference.clone()).is_none() {
-            let (key, version) = ((target.repository.clone(), reference), self.rule_version(target));
-            self.noes.put(key, (version, no), Duration::from_secs(self.config.negative_seconds));
+            let (key, version) = ((target.repository.clone(), reference), self.context.rule_version(target));
+            self.noes.put(key, (version, no), Duration::from_secs(self.context.config.negative_seconds));
         }
     }
 
     /// What was said of late under the rule as it is: another rule, or another credential, may open what was closed.
     fn known_no(&self, target: &Target, reference: Reference) -> Option<Failure> {
         let (version, no) = self.noes.get(&(target.repository.clone(), reference))?;
-        (version == self.rule_version(target)).then_some(no)
+        (version == self.context.rule_version(target)).then_some(no)
     }
 
-    pub(super) fn rule_version(&self, target: &Target) -> u64 {
-        let view = self.view.load();
-        let rule = target.origin.as_ref().and_then(|origin| view.rules.get(&origin.rule));
-        rule.map_or(0, |rule| rule.version)
-    }
-
-    pub(super) fn fetched(&self, image: Image, freshness: Freshness) -> ServedManifest {
+    fn fetched(&self, image: Image, freshness: Freshness) -> ServedManifest {
         let Image { digest, media_type, bytes } = image;
         self.manifests.put(digest, bytes.clone());
         self.look_ahead(&media_type, &bytes);
@@ -335,7 +422,7 @@ impl Pull {
 
     /// An image of the repository.
     fn linked(&self, repository: &Name, digest: &Digest) -> Result<Option<ServedManifest>, Failure> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         match self.held(&view, repository, digest, Freshness::Hit) {
             Err(Failure::Absent) => Ok(None),
             held => held.map(Some),
@@ -370,13 +457,9 @@ impl Pull {
     }
 
     fn look_ahead(&self, media_type: &MediaType, bytes: &Bytes) {
-        self.transfer.look_ahead(|| match Manifest::parse(Some(&media_type.0), bytes) {
+        self.context.transfer.look_ahead(|| match Manifest::parse(Some(&media_type.0), bytes) {
             Ok(manifest) => manifest.blobs.into_iter().map(|blob| blob.digest).collect(),
             Err(_) => Vec::new(),
         });
-    }
-
-    pub(super) async fn barrier(&self) -> Result<(), Failure> {
-        self.proposer.barrier().await.map(|_| ()).map_err(Failure::from)
     }
 }

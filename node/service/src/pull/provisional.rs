@@ -16,9 +16,10 @@ use flotilla_registry::{Refusal, cache_rule::Target};
 use flotilla_state::{LinkBlob, Op};
 
 use super::{
-    Freshness, Pull, ServedManifest, Source,
+    Freshness, ServedManifest, Source,
+    context::PullContext,
     failure::Failure,
-    import::{Image, Import, Read},
+    import::{Image, Import, Importer, Read},
 };
 use crate::ServiceError;
 
@@ -42,23 +43,34 @@ pub(super) struct Passed {
     at: Timestamp,
 }
 
-#[derive(Default)]
-pub(super) struct Provisional(Mutex<Kept>);
+/// Is called if the replicated state refuses a queued link.
+type OnRefused = Arc<dyn Fn(&LinkBlob, &Refusal) + Send + Sync>;
+
+/// Queues images and links while there is no quorum. One task records both, the images first.
+pub(super) struct Provisional {
+    context: Arc<PullContext>,
+    importer: Arc<Importer>,
+    kept: Mutex<Kept>,
+}
 
 #[derive(Default)]
 struct Kept {
     images: VecDeque<Arc<Passed>>,
     /// Of their manifests.
     bytes: u64,
-    links: VecDeque<LinkBlob>,
+    links: VecDeque<(LinkBlob, OnRefused)>,
     /// A task records them.
     is_tended: bool,
 }
 
 impl Provisional {
+    pub(super) fn new(context: Arc<PullContext>, importer: Arc<Importer>) -> Self {
+        Self { context, importer, kept: Mutex::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Kept> {
         // Whole after a panic: a count that is off costs room.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn find(&self, name: &Name, reference: &Reference) -> Option<Arc<Passed>> {
@@ -77,7 +89,7 @@ impl Provisional {
         self.lock().images.front().cloned()
     }
 
-    fn first_link(&self) -> Option<LinkBlob> {
+    fn first_link(&self) -> Option<(LinkBlob, OnRefused)> {
         self.lock().links.front().cloned()
     }
 
@@ -87,32 +99,30 @@ impl Provisional {
         kept.is_tended = !(kept.images.is_empty() && kept.links.is_empty());
         !kept.is_tended
     }
-}
 
-impl Pull {
     /// Keeps an image that a client got and no majority recorded.
     pub(super) fn keep_image(self: &Arc<Self>, target: &Target, tag: Option<&Tag>, read: &Read, image: &Image) {
-        let at = self.host.clock.now();
+        let at = self.context.host.clock.now();
         let passed = Passed { target: target.clone(), tag: tag.cloned(), read: read.clone(), image: image.clone(), at };
-        let mut kept = self.provisional.lock();
+        let mut kept = self.lock();
         let bytes = kept.bytes + image.bytes.len() as u64;
         if kept.images.len() >= IMAGES_MOST || bytes > MANIFESTS_MOST.0 {
             return;
         }
         kept.bytes = bytes;
         kept.images.push_back(Arc::new(passed));
-        self.metrics.unrecorded.inc();
+        self.context.metrics.unrecorded.inc();
         self.tend(kept);
     }
 
     /// Keeps the link of a blob whose proof nobody could record. `false` when there are too many.
-    pub(super) fn keep_link(self: &Arc<Self>, link: LinkBlob) -> bool {
-        let mut kept = self.provisional.lock();
+    pub(super) fn keep_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
+        let mut kept = self.lock();
         if kept.links.len() >= LINKS_MOST {
             return false;
         }
-        kept.links.push_back(link);
-        self.metrics.unrecorded.inc();
+        kept.links.push_back((link, on_refused));
+        self.context.metrics.unrecorded.inc();
         self.tend(kept);
         true
     }
@@ -120,7 +130,7 @@ impl Pull {
     /// Whether there is somebody who records what is kept.
     #[cfg(test)]
     pub(super) fn set_recording(self: &Arc<Self>, is_on: bool) {
-        let mut kept = self.provisional.lock();
+        let mut kept = self.lock();
         kept.is_tended = !is_on;
         self.tend(kept);
     }
@@ -130,11 +140,11 @@ impl Pull {
             return;
         }
         drop(kept);
-        let pull = self.clone();
-        self.host.tasks.spawn("provisional records", async move {
-            let drain = pull.host.tasks.drain();
+        let provisional = self.clone();
+        self.context.host.tasks.spawn("provisional records", async move {
+            let drain = provisional.context.host.tasks.drain();
             let recording = async {
-                while !(pull.record_kept().await && pull.provisional.is_done()) {
+                while !(provisional.record_kept().await && provisional.is_done()) {
                     tokio::time::sleep(AGAIN).await;
                 }
             };
@@ -148,9 +158,9 @@ impl Pull {
 
     /// What passed by here a while ago, as if upstream had been asked again.
     pub(super) fn passed(&self, target: &Target, reference: &Reference) -> Option<ServedManifest> {
-        let passed = self.provisional.find(&target.repository, reference)?;
+        let passed = self.find(&target.repository, reference)?;
         let is_its = target.origin.as_ref() == Some(&passed.read.origin);
-        let is_same_rule = self.rule_version(target) == passed.read.resolved.rule_version;
+        let is_same_rule = self.context.rule_version(target) == passed.read.resolved.rule_version;
         let is_due = matches!(reference, Reference::Tag(tag) if !self.is_young(&passed, tag));
         if !is_its || !is_same_rule || is_due {
             return None;
@@ -161,36 +171,35 @@ impl Pull {
     }
 
     fn is_young(&self, passed: &Passed, tag: &Tag) -> bool {
-        let ttl = self.ttl(&self.view.load(), &passed.read.origin, &passed.target.repository, tag);
-        self.host.clock.now().since(passed.at) < ttl
+        let ttl = self.context.ttl(&self.context.view.load(), &passed.read.origin, &passed.target.repository, tag);
+        self.context.host.clock.now().since(passed.at) < ttl
     }
 
     /// `false` when there is no majority, or none any more.
     async fn record_kept(&self) -> bool {
-        if self.provisional.first_image().is_none() && self.provisional.first_link().is_none() {
+        if self.first_image().is_none() && self.first_link().is_none() {
             return true;
         }
-        if self.barrier().await.is_err() {
+        if self.context.barrier().await.is_err() {
             return false;
         }
-        while let Some(passed) = self.provisional.first_image() {
+        while let Some(passed) = self.first_image() {
             if !self.record_image(&passed).await {
                 return false;
             }
-            let mut kept = self.provisional.lock();
+            let mut kept = self.lock();
             kept.images.pop_front();
             kept.bytes = kept.bytes.saturating_sub(passed.image.bytes.len() as u64);
-            self.metrics.unrecorded.dec();
+            self.context.metrics.unrecorded.dec();
         }
-        while let Some(link) = self.provisional.first_link() {
-            let (repository, digest) = (link.repository.clone(), link.digest);
-            match self.proposer.propose_as_node(Op::LinkBlob(link)).await {
+        while let Some((link, on_refused)) = self.first_link() {
+            match self.context.proposer.propose_as_node(Op::LinkBlob(link.clone())).await {
                 Ok(_) => {}
-                Err(ServiceError::Refused(refusal)) => self.link_refused(&repository, &digest, &refusal),
+                Err(ServiceError::Refused(refusal)) => on_refused(&link, &refusal),
                 Err(_) => return false,
             }
-            self.provisional.lock().links.pop_front();
-            self.metrics.unrecorded.dec();
+            self.lock().links.pop_front();
+            self.context.metrics.unrecorded.dec();
         }
         true
     }
@@ -210,11 +219,11 @@ impl Pull {
                 Err(_) => return true,
             };
             let tag = passed.tag.as_ref().filter(|tag| self.is_young(passed, tag));
-            match self.import(&passed.target, &read, tag, &passed.image).await {
+            match self.importer.import(&passed.target, &read, tag, &passed.image).await {
                 Ok(Import::NotKept) => return false,
                 Ok(Import::Done | Import::Frozen) => return true,
                 Err(Failure::Refused(Refusal::Moved)) => {
-                    if self.barrier().await.is_err() {
+                    if self.context.barrier().await.is_err() {
                         return false;
                     }
                 }
@@ -230,7 +239,7 @@ impl Pull {
 
     /// What was read then, if it still counts.
     fn read_again(&self, passed: &Passed) -> Result<Option<Read>, StoreError> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let repository = view.tables().repository(&passed.target.repository)?;
         let is_same = match (&passed.read.repository, &repository) {
             (Some(then), Some(now)) => then.incarnation == now.incarnation,

@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use flotilla_oci::Tag;
 use flotilla_registry::cache_rule::Target;
 
@@ -11,13 +9,13 @@ const PAGE: usize = 100;
 
 impl Pull {
     pub(super) async fn refresh_tags(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         target: &Target,
         tag: Option<&Tag>,
     ) -> Result<Vec<Refreshed>, ServiceError> {
         if let Some(rule) = &target.filtered_by {
-            return Err(self.kept_away(target, rule));
+            return Err(self.context.kept_away(target, rule));
         }
         if target.origin.is_none() {
             let why = "no pull through cache rule covers it".to_owned();
@@ -30,7 +28,7 @@ impl Pull {
         let mut refreshed = Vec::new();
         let mut after: Option<Tag> = None;
         loop {
-            let page = self.view.load().tables().tags(&target.repository, after.as_ref(), PAGE)?;
+            let page = self.context.view.load().tables().tags(&target.repository, after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(refreshed) };
             after = Some(last.clone());
             // One by one: whoever asks for all tags has time, and the upstream's limits are for pulls.
@@ -40,12 +38,12 @@ impl Pull {
         }
     }
 
-    async fn refresh_tag(self: &Arc<Self>, caller: &Caller, target: &Target, tag: &Tag) -> Refreshed {
+    async fn refresh_tag(&self, caller: &Caller, target: &Target, tag: &Tag) -> Refreshed {
         let refreshed = |digest, previous, validation| Refreshed { tag: tag.clone(), digest, previous, validation };
-        match self.check(caller, target, tag, true).await {
+        match self.manifests.check(caller, target, tag, true).await {
             Ok(checked) => {
                 if !matches!(checked.validation, Validation::UpstreamFailed(_)) {
-                    self.refresh_referrers(caller, target, &checked.served.digest).await;
+                    self.lists.refresh_referrers(caller, target, &checked.served.digest).await;
                 }
                 refreshed(Some(checked.served.digest), checked.previous, checked.validation)
             }

@@ -108,7 +108,7 @@ async fn an_unchanged_tag_costs_one_head_and_is_fresh_again() {
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Hit);
     let asked = bench.upstream.asked();
     assert!(asked.len() == 1 && asked[0].starts_with("HEAD"), "{asked:?}");
-    bench.pull.flush().await;
+    bench.pull.manifests.flush().await;
     let view = bench.consensus.view().load();
     let tag = view.tables().tag(&"dh/nginx".parse().unwrap(), &"1".parse().unwrap()).unwrap().unwrap();
     assert!(tag.validated_at > tag.moved_at, "and known to the cluster");
@@ -307,7 +307,7 @@ async fn a_manifest_is_what_the_own_upstream_calls_it_and_gone_when_it_is_delete
     let images = vec![ImageId { digest: Some(digest), tag: None }];
     bench.propose(Op::DeleteImages { repository: "dh/some/app".parse().unwrap(), images }).await;
     let view = bench.consensus.view().load();
-    let held = bench.pull.held(&view, &"dh/some/app".parse().unwrap(), &digest, Freshness::Stale);
+    let held = bench.pull.manifests.held(&view, &"dh/some/app".parse().unwrap(), &digest, Freshness::Stale);
     assert!(matches!(held, Err(super::failure::Failure::Absent)), "{held:?}");
 }
 
@@ -351,7 +351,7 @@ async fn a_proven_blob_is_told_the_length_of_whatever_its_upstream_says() {
     bench.upstream.put_blob(TRUSTED, "some/app", digest, &bytes);
     bench.consensus.stop().await;
     drained(bench.blob("dh/some/app", &digest).await.unwrap()).await.unwrap();
-    assert!(bench.pull.transfer.sealed(&digest).await);
+    assert!(bench.pull.context.transfer.sealed(&digest).await);
     bench.upstream.answer_all_with(Some(403));
     assert_eq!(drained(bench.blob("dh/some/app", &digest).await.unwrap()).await.unwrap(), bytes);
     assert_eq!(bench.blob_len("dh/some/app", &digest).await.unwrap().0, bytes.len() as u64);
@@ -438,10 +438,10 @@ async fn a_filter_holds_also_for_pulls_that_were_mapped_before_it() {
     bench.set_options("dh", options).await;
     bench.advance(EXPIRED);
     for reference in ["1".to_owned(), digest.to_string()] {
-        let refused = bench.pull.serve_manifest(&puller, &target, &reference.parse().unwrap()).await;
+        let refused = bench.pull.manifests.serve_manifest(&puller, &target, &reference.parse().unwrap()).await;
         assert!(matches!(refused, Err(ServiceError::Filtered { .. })), "{reference}: {refused:?}");
     }
-    let served = bench.pull.serve_manifest(&puller, &of_held, &"1".parse().unwrap()).await.unwrap();
+    let served = bench.pull.manifests.serve_manifest(&puller, &of_held, &"1".parse().unwrap()).await.unwrap();
     assert_eq!((served.digest, served.freshness), (held, Freshness::Stale));
     assert!(matches!(
         bench.pull.refresh_tags(&puller, &bench.target("dh/held"), None).await,

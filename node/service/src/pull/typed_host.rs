@@ -18,7 +18,7 @@ impl Pull {
     /// # Errors
     /// If the state cannot be read.
     pub fn is_other_registry(&self, host: &str, name: &Name) -> Result<bool, ServiceError> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         // A cluster can take over the name of an Amazon ECR registry (`http.ecr_hosts`).
         let is_public = upstream::is_built_in(host) && !upstream::HostPattern::Ecr.matches(host);
         if is_public || view.rules.iter().any(|rule| rule.upstream_host == host) {

@@ -300,7 +300,7 @@ impl Bench {
         let mut view = self.consensus.view();
         let waited = view.wait_until(|view| view.tables().link(&name, digest).unwrap().is_some());
         tokio::time::timeout(PATIENCE, waited).await.unwrap().unwrap();
-        self.pull.transfer.sealed(digest).await;
+        self.pull.context.transfer.sealed(digest).await;
     }
 }
 

@@ -16,7 +16,7 @@ async fn pulls_of_an_excluded_principal_leave_no_trace() {
     let exclusion = PullTimeExclusion { principal: scanner.principal.clone() };
     bench.propose(Op::PutDocument { expect_revision: 0, document: Box::new(exclusion.into()) }).await;
     let last_pulled_at = async || {
-        bench.pull.flush().await;
+        bench.pull.manifests.flush().await;
         let view = bench.consensus.view().load();
         view.tables().image(&"dh/nginx".parse().unwrap(), &digest).unwrap().unwrap().last_pulled_at
     };

@@ -25,13 +25,13 @@ async fn an_image_that_failed_is_told_once_in_a_round_and_a_storm_is_cut_short()
     for _ in 0..3 {
         assert!(bench.manifest("dh/bad", "1").await.is_err());
     }
-    bench.pull.flush().await;
+    bench.pull.manifests.flush().await;
     let denied = Some("UpstreamAccessDenied".to_owned());
     assert_eq!(told(&bench), [("dh/good".to_owned(), None), ("dh/bad".to_owned(), denied)]);
     for n in 0..50 {
         assert!(bench.manifest(&format!("dh/bad{n}"), "1").await.is_err());
     }
-    bench.pull.flush().await;
-    bench.pull.flush().await;
+    bench.pull.manifests.flush().await;
+    bench.pull.manifests.flush().await;
     assert_eq!(told(&bench).len(), 2 + 16);
 }

@@ -7,7 +7,7 @@ use flotilla_oci::MediaType;
 use flotilla_upstream::UpstreamError;
 
 use super::{
-    super::{elsewhere::ToldFailure, failure::Failure},
+    super::{failure::Failure, manifest::ToldFailure},
     EXPIRED,
     bench::{Bench, TRUSTED, digest_of, manifest},
 };

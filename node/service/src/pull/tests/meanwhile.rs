@@ -17,10 +17,13 @@ use crate::{
 /// As another node does it that heard of `bytes`.
 async fn import(bench: &Bench, name: &str, tag: &str, bytes: &Bytes) {
     let (target, tag) = (bench.target(name), tag.parse().unwrap());
-    let read = bench.pull.read(&target, Some(&tag)).unwrap();
+    let read = bench.pull.manifests.importer().read(&target, Some(&tag)).unwrap();
     let media_type = MediaType(MediaType::OCI_MANIFEST.into());
     let image = Image { digest: digest_of(bytes), media_type, bytes: bytes.clone() };
-    assert!(matches!(bench.pull.import(&target, &read, Some(&tag), &image).await.unwrap(), Import::Done));
+    assert!(matches!(
+        bench.pull.manifests.importer().import(&target, &read, Some(&tag), &image).await.unwrap(),
+        Import::Done
+    ));
 }
 
 #[tokio::test]

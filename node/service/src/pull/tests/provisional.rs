@@ -13,9 +13,9 @@ use crate::pull::{Freshness, Source, import::Read};
 /// Pulls the tag as when the barrier of the pull was not answered.
 async fn pass(bench: &Bench, name: &str, tag: &str) {
     let (target, tag) = (bench.target(name), tag.parse().unwrap());
-    let read = Read { in_touch: false, ..bench.pull.read(&target, Some(&tag)).unwrap() };
+    let read = Read { in_touch: false, ..bench.pull.manifests.importer().read(&target, Some(&tag)).unwrap() };
     let turn = Class::Authenticated.into();
-    let checked = bench.pull.first_pull(&target, &tag, &read, &turn).await.unwrap();
+    let checked = bench.pull.manifests.first_pull(&target, &tag, &read, &turn).await.unwrap();
     assert_eq!(checked.served.freshness, Freshness::Passthrough);
 }
 
@@ -27,7 +27,7 @@ async fn recorded(bench: &Bench, is: impl Fn(&View) -> bool) {
 #[tokio::test]
 async fn what_passed_by_is_served_without_an_upstream_and_recorded_when_there_is_a_majority() {
     let bench = Bench::new().await;
-    bench.pull.set_recording(false);
+    bench.pull.manifests.provisional().set_recording(false);
     let (one, other) = (manifest("one", &[]), manifest("other", &[]));
     for (tag, bytes) in [("1", &one), ("2", &other)] {
         bench.upstream.put_manifest(TRUSTED, "library/nginx", tag, bytes);
@@ -40,7 +40,7 @@ async fn what_passed_by_is_served_without_an_upstream_and_recorded_when_there_is
         assert_eq!((&served.bytes, served.freshness, served.source), (bytes, Freshness::Passthrough, Source::Local));
     }
     assert!(!bench.is_repository("dh/nginx") && bench.metric("flotilla_pulls_unrecorded 2"));
-    bench.pull.set_recording(true);
+    bench.pull.manifests.provisional().set_recording(true);
     let name = "dh/nginx".parse().unwrap();
     recorded(&bench, |view| {
         ["1", "2"].iter().all(|tag| view.tables().tag(&name, &tag.parse().unwrap()).unwrap().is_some())
@@ -63,14 +63,14 @@ async fn a_link_that_nobody_could_record_is_recorded_later() {
         size: flotilla_base::ByteLen(5),
         copies: Vec::new(),
     };
-    assert!(bench.pull.keep_link(link));
+    assert!(bench.pull.blobs.keep_link(link));
     bench.linked("dh/nginx", &digest).await;
 }
 
 #[tokio::test]
 async fn what_passed_by_is_given_for_its_time_and_under_its_rule() {
     let bench = Bench::new().await;
-    bench.pull.set_recording(false);
+    bench.pull.manifests.provisional().set_recording(false);
     bench.upstream.put_manifest(TRUSTED, "some/app", "1", &manifest("old", &[]));
     pass(&bench, "dh/some/app", "1").await;
     pass(&bench, "dh2/some/app", "1").await;

@@ -37,12 +37,12 @@ async fn two_nodes_that_ask_each_other_do_not_wait_for_each_other() {
         let (repository, other) = (target.repository.clone(), NodeId(8));
         // Whoever asks does so for callers of its own, who wait for it.
         let _flights = match &reference {
-            Reference::Tag(tag) => (Some(bench.pull.tags.claim(LeaseKey::Tag(repository, tag.clone()))), None),
+            Reference::Tag(tag) => (Some(bench.pull.manifests.claim_tag(LeaseKey::Tag(repository, tag.clone()))), None),
             Reference::Digest(digest) => {
-                (None, Some(bench.pull.digests.claim(LeaseKey::Manifest(repository, *digest))))
+                (None, Some(bench.pull.manifests.claim_digest(LeaseKey::Manifest(repository, *digest))))
             }
         };
-        let answer = bench.pull.ask(other, &target, &reference, Class::Authenticated);
+        let answer = bench.pull.manifests.ask(other, &target, &reference, Class::Authenticated);
         let answer = timeout(PATIENCE, answer).await.expect("an answer");
         assert!(answer.is_none(), "it has to claim the lease again: {answer:?}");
     }

@@ -18,13 +18,11 @@ use flotilla_upstream::{Upstream, UpstreamError};
 use serde::{Deserialize, de::IgnoredAny};
 use tokio::{sync::watch, time::timeout};
 
-use super::{
-    Freshness, Pull,
-    failure::Failure,
-    import::Image,
-    lists::{List, ListKey, Terms},
+use super::{List, ListFetcher, ListKey, Terms};
+use crate::{
+    Caller, Permit, ServiceError,
+    pull::{Freshness, failure::Failure, import::Image},
 };
-use crate::{Caller, Permit, ServiceError};
 
 /// The index of a subject without referrers (distribution spec 1.1, "Listing Referrers").
 const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
@@ -50,13 +48,9 @@ struct Index {
     manifests: Vec<IgnoredAny>,
 }
 
-impl Pull {
-    /// Returns the upstream's referrers of `subject`. The index is empty for a repository that has no upstream.
-    ///
-    /// # Errors
-    /// The upstream's failure, `Limited` or `Filtered`, if nothing is known about the subject's referrers. An empty index
-    /// would tell the client that the image is not signed.
-    pub async fn referrers(
+impl ListFetcher {
+    /// Implements [`crate::Pull::referrers`].
+    pub(in crate::pull) async fn referrers(
         self: &Arc<Self>,
         permit: Permit<'_>,
         target: &Target,
@@ -68,21 +62,23 @@ impl Pull {
         }
         let Some(origin) = &target.origin else {
             return match (self.fallback_referrers(target, subject)?, &target.filtered_by) {
-                (None, Some(rule)) if !self.view.load().is_offline(rule) => Err(self.kept_away(target, rule)),
+                (None, Some(rule)) if !self.context.view.load().is_offline(rule) => {
+                    Err(self.context.kept_away(target, rule))
+                }
                 (index, _) => answer(index.unwrap_or(Bytes::from_static(EMPTY)), Freshness::Hit),
             };
         };
-        let stored = self.view.load().tables().referrer_list(&target.repository, subject)?;
+        let stored = self.context.view.load().tables().referrer_list(&target.repository, subject)?;
         let is_stored = stored.is_some();
         if let Some(list) = self.newest_referrers(target, subject, stored)
-            && list.rule_version == self.rule_version(target)
+            && list.rule_version == self.context.rule_version(target)
             && self.is_within(list.listed_at, self.referrers_fresh_for(origin, &list, is_stored))
         {
             self.record_cached_referrers(target, subject);
             return answer(list.bytes, Freshness::Hit);
         }
         let has_fallback = self.fallback_referrers(target, subject)?.is_some();
-        let page_wait = has_fallback.then_some(Duration::from_secs(self.config.revalidate_wait_seconds));
+        let page_wait = has_fallback.then_some(Duration::from_secs(self.context.config.revalidate_wait_seconds));
         let key = ListKey::Referrers(target.repository.clone(), *subject);
         let terms = Terms { is_revalidation: is_stored, page_wait };
         let failure = match self.fetch_list(permit.caller(), target, &key, terms).await {
@@ -91,7 +87,7 @@ impl Pull {
         };
         if !has_fallback && !matches!(failure, Failure::Limited(_)) {
             // Another node may have stored the list a moment ago.
-            let _ = timeout(STATE_WAIT, self.barrier()).await;
+            let _ = timeout(STATE_WAIT, self.context.barrier()).await;
         }
         match self.fallback_referrers(target, subject)? {
             Some(index) => answer(index, Freshness::Stale),
@@ -100,8 +96,13 @@ impl Pull {
     }
 
     /// Fetches a stored list again, however fresh it is. The stored list stays if that fails.
-    pub(super) async fn refresh_referrers(self: &Arc<Self>, caller: &Caller, target: &Target, subject: &Digest) {
-        if matches!(self.view.load().tables().referrer_list(&target.repository, subject), Ok(Some(_))) {
+    pub(in crate::pull) async fn refresh_referrers(
+        self: &Arc<Self>,
+        caller: &Caller,
+        target: &Target,
+        subject: &Digest,
+    ) {
+        if matches!(self.context.view.load().tables().referrer_list(&target.repository, subject), Ok(Some(_))) {
             let key = ListKey::Referrers(target.repository.clone(), *subject);
             self.lists.forget(&key);
             let _ = self.fetch_list(caller, target, &key, Terms { is_revalidation: true, page_wait: None }).await;
@@ -112,7 +113,7 @@ impl Pull {
         let period = self.validation_period(origin);
         if list.bytes == EMPTY {
             // An image is signed after it is pushed, so an empty list expires as quickly as a missing tag.
-            period.min(Duration::from_secs(self.config.negative_seconds))
+            period.min(Duration::from_secs(self.context.config.negative_seconds))
         } else if is_stored {
             period
         } else {
@@ -123,15 +124,15 @@ impl Pull {
     /// Chooses the newer of the stored list and the one in memory.
     fn newest_referrers(&self, target: &Target, subject: &Digest, stored: Option<ReferrerList>) -> Option<List> {
         let key = ListKey::Referrers(target.repository.clone(), *subject);
-        let rule_version = self.view.load().rules.rule_of(&target.repository).map_or(0, |rule| rule.version);
+        let rule_version = self.context.view.load().rules.rule_of(&target.repository).map_or(0, |rule| rule.version);
         stored.map(List::from).into_iter().chain(self.lists.get(&key, rule_version)).max_by_key(|list| list.listed_at)
     }
 
     /// Returns the best index that can be given without the upstream, or `None` if nothing is known about the subject.
     fn fallback_referrers(&self, target: &Target, subject: &Digest) -> Result<Option<Bytes>, StoreError> {
-        let (view, repository) = (self.view.load(), &target.repository);
+        let (view, repository) = (self.context.view.load(), &target.repository);
         let tables = view.tables();
-        let alias = self.usable_alias(target);
+        let alias = self.context.usable_alias(target);
         let own = self.newest_referrers(target, subject, tables.referrer_list(repository, subject)?);
         let of_alias = alias.map(|alias| tables.referrer_list(alias, subject)).transpose()?.flatten();
         if let Some(list) = of_alias.map(List::from).into_iter().chain(own).max_by_key(|list| list.listed_at) {
@@ -150,9 +151,9 @@ impl Pull {
 
     /// Stores the list that is in memory, if the replicated state lacks it. An admission check lists the referrers of an
     /// image before the first pull, when the list cannot be stored yet.
-    pub(super) fn record_cached_referrers(self: &Arc<Self>, target: &Target, subject: &Digest) {
+    pub(in crate::pull) fn record_cached_referrers(self: &Arc<Self>, target: &Target, subject: &Digest) {
         let key = ListKey::Referrers(target.repository.clone(), *subject);
-        if let Some(list) = self.lists.get(&key, self.rule_version(target))
+        if let Some(list) = self.lists.get(&key, self.context.rule_version(target))
             && self.needs_recording(target, subject, &list).unwrap_or(false)
         {
             self.spawn_recording(target, subject, list);
@@ -172,9 +173,9 @@ impl Pull {
             Flight::Lead(lead) => lead,
         };
         let recording = lead.follow();
-        let (pull, target, subject) = (self.clone(), target.clone(), *subject);
-        self.host.tasks.spawn("referrers", async move {
-            if let Err(error) = pull.record_referrers(&target, subject, list).await {
+        let (fetcher, target, subject) = (self.clone(), target.clone(), *subject);
+        self.context.host.tasks.spawn("referrers", async move {
+            if let Err(error) = fetcher.record_referrers(&target, subject, list).await {
                 tracing::debug!(repository = %target.repository, %subject, %error, "failed to store a list of referrers");
             }
             drop(lead);
@@ -183,7 +184,7 @@ impl Pull {
     }
 
     fn needs_recording(&self, target: &Target, subject: &Digest, list: &List) -> Result<bool, StoreError> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let Some(origin) = target.origin.as_ref().filter(|_| view.meta.stores_referrer_lists()) else {
             return Ok(false);
         };
@@ -197,31 +198,32 @@ impl Pull {
     }
 
     async fn record_referrers(&self, target: &Target, subject: Digest, list: List) -> Result<(), ServiceError> {
-        if self.is_isolated() {
+        if self.context.is_isolated() {
             return Ok(());
         }
         let repository = target.repository.clone();
-        if self.view.load().tables().image(&repository, &subject)?.is_none() {
+        if self.context.view.load().tables().image(&repository, &subject)?.is_none() {
             // Another node may have imported the subject a moment ago.
-            self.proposer.barrier().await?;
+            self.context.proposer.barrier().await?;
         }
         if !self.needs_recording(target, &subject, &list)? {
             return Ok(());
         }
         let List { bytes, digest, listed_at, rule_version } = list;
         let len = ByteLen(bytes.len() as u64);
-        let stored = self.view.load().tables().referrer_list(&repository, &subject)?;
+        let stored = self.context.view.load().tables().referrer_list(&repository, &subject)?;
         let index = if stored.is_some_and(|stored| stored.digest == digest) {
             None
         } else if len <= PART_LIMIT {
             Some(bytes)
         } else {
-            let staged = self.stage(&Image { digest, media_type: MediaType(MediaType::OCI_INDEX.into()), bytes }).await;
+            let staged =
+                self.importer.stage(&Image { digest, media_type: MediaType(MediaType::OCI_INDEX.into()), bytes }).await;
             staged.ok_or(ServiceError::Unavailable { retry_after: STATE_WAIT })?;
             None
         };
         let record = RecordReferrers { repository, subject, rule_version, listed_at, digest, len, index };
-        self.proposer.propose_as_node(Op::RecordReferrers(Box::new(record))).await?;
+        self.context.proposer.propose_as_node(Op::RecordReferrers(Box::new(record))).await?;
         Ok(())
     }
 }

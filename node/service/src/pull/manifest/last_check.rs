@@ -9,10 +9,8 @@ use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::ByteStream;
 
-use super::{
-    Freshness, Pull, Validation,
-    validate::{CLOCK_SKEW, Checked},
-};
+use super::{ManifestResolver, validate::Checked};
+use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
 
 /// Which version of a tag upstream has confirmed last, and when. Waits for nothing: the asker holds the tag's lease.
 pub(super) struct LastCheck;
@@ -27,18 +25,18 @@ impl Protocol for LastCheck {
     type Response = Option<(u64, Timestamp)>;
 }
 
-impl Serve<LastCheck> for Pull {
+impl Serve<LastCheck> for ManifestResolver {
     async fn serve(
         self: Arc<Self>,
         _: Peer,
         (repository, tag): (Name, Tag),
         _: ByteStream,
     ) -> Result<Answer<Option<(u64, Timestamp)>>, Fault> {
-        Ok(Answer::head(self.confirmed_here(&self.view.load(), &repository, &tag)))
+        Ok(Answer::head(self.confirmed_here(&self.context.view.load(), &repository, &tag)))
     }
 }
 
-impl Pull {
+impl ManifestResolver {
     /// The held image, if a check by `node` is fresh for a request that came at `asked_at`. Cancel safe.
     pub(super) async fn checked_by(
         &self,
@@ -52,10 +50,10 @@ impl Pull {
             return None;
         }
         let (version, at) = self.peers.call::<LastCheck>(node, &(repository.clone(), tag.clone())).await.ok()?.head?;
-        let view = self.view.load();
+        let view = self.context.view.load();
         let held = view.tables().tag(repository, tag).ok()??;
-        let is_past = at <= self.host.clock.now().plus(CLOCK_SKEW);
-        let is_fresh = is_past && asked_at < at.plus(self.ttl(&view, origin, repository, tag));
+        let is_past = at <= self.context.host.clock.now().plus(CLOCK_SKEW);
+        let is_fresh = is_past && asked_at < at.plus(self.context.ttl(&view, origin, repository, tag));
         if held.version != version || !is_fresh {
             return None;
         }

@@ -2,21 +2,21 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use super::{IsolatedPulls, Pull};
-use crate::ServiceError;
+use super::PullContext;
+use crate::{IsolatedPulls, ServiceError};
 
 /// When to ask an isolated node again that refuses pulls: its way back may take seconds or hours.
 const RETRY: Duration = Duration::from_secs(10);
 /// Between two looks at whether it is isolated, which it is after 10 s.
 const LOOK: Duration = Duration::from_secs(1);
 
-impl Pull {
+impl PullContext {
     /// No leader was heard for so long that what this node serves may be old.
-    pub fn is_isolated(&self) -> bool {
+    pub(in crate::pull) fn is_isolated(&self) -> bool {
         self.proposer.is_isolated()
     }
 
-    pub(super) fn check_isolated(&self) -> Result<(), ServiceError> {
+    pub(in crate::pull) fn check_isolated(&self) -> Result<(), ServiceError> {
         match self.config.isolated_pulls {
             IsolatedPulls::Refuse if self.is_isolated() => Err(ServiceError::Unavailable { retry_after: RETRY }),
             IsolatedPulls::Refuse if !self.is_current.load(Ordering::Relaxed) => {
@@ -28,7 +28,7 @@ impl Pull {
 
     /// Until the node stops: sees to it that after a start, and when it was isolated, it has heard what it missed before it
     /// serves.
-    pub(super) async fn keep_current(&self) {
+    pub(in crate::pull) async fn keep_current(&self) {
         let drain = self.host.tasks.drain();
         while !drain.is_begun() {
             let was_current = self.is_current.load(Ordering::Relaxed);

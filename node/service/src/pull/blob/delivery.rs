@@ -16,8 +16,8 @@ use flotilla_upstream::Class;
 use futures_util::{TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{Pull, blob::Verdict, failure::Failure};
-use crate::Caller;
+use super::{BlobProver, Verdict};
+use crate::{Caller, pull::failure::Failure};
 
 /// Longest wait for the lease's holder to start a fill that can be followed.
 const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ enum Wait {
     TimedOut,
 }
 
-impl Pull {
+impl BlobProver {
     /// Starts or follows a fill with the host's bytes, for all of this node's clients of the repository. Returns `None` if
     /// that has become unnecessary.
     pub(super) async fn prove_by_bytes(
@@ -110,11 +110,11 @@ impl Pull {
         wanted: Wanted,
         len: ByteLen,
     ) -> ByteStream {
-        let (pull, repository, digest) = (self.clone(), target.repository.clone(), wanted.digest);
+        let (prover, repository, digest) = (self.clone(), target.repository.clone(), wanted.digest);
         let open = Box::pin(async move {
             let blob = match opening.await? {
                 Some(blob) => blob,
-                None => pull.find_blob(&caller, wanted.class, &target, &digest).await?,
+                None => prover.find_blob(&caller, wanted.class, &target, &digest).await?,
             };
             if blob.len() != len {
                 return Err(Failure::Transfer(TransferError::Mismatch(digest)));
@@ -146,7 +146,7 @@ impl Pull {
                 Wait::Ready { source, delivery } => {
                     if let Some(blob) = self.open_fill(&target, &origin, &wanted, &source, delivery.clone()).await? {
                         if delivery.is_some() {
-                            self.owe(&self.limits.payer(&caller), &blob);
+                            self.owe(&self.context.limits.payer(&caller), &blob);
                         }
                         return Ok(Some(blob));
                     }
@@ -157,8 +157,9 @@ impl Pull {
                 }
             }
         };
-        let blob = self.transfer.through(&wanted, &self.delivered(&target, &origin, &wanted.digest, delivery)).await?;
-        self.owe(&self.limits.payer(&caller), &blob);
+        let blob =
+            self.context.transfer.through(&wanted, &self.delivered(&target, &origin, &wanted.digest, delivery)).await?;
+        self.owe(&self.context.limits.payer(&caller), &blob);
         Ok(Some(blob))
     }
 
@@ -175,7 +176,7 @@ impl Pull {
         let (digest, proven) = (wanted.digest, self.proven(origin)?);
         let standing = self.proof_turns.join(&(target.repository.clone(), digest), wanted.class);
         if source != origin {
-            self.transfer.prove(&digest, origin, standing.turn()).await?;
+            self.context.transfer.prove(&digest, origin, standing.turn()).await?;
         }
         let done = self.delivered(target, origin, &digest, delivery.clone());
         let from_source = Wanted { origin: Some(source.clone()), ..wanted.clone() };
@@ -199,13 +200,13 @@ impl Pull {
         patience: Duration,
         can_follow: bool,
     ) -> Result<Wait, Failure> {
-        let (host, deadline) = (self.origins.resolve(origin)?.host, Instant::now() + patience);
+        let (host, deadline) = (self.context.origins.resolve(origin)?.host, Instant::now() + patience);
         let (digest, mut pause) = (&wanted.digest, POLL.first);
         loop {
             let claim = self.claim_delivery(&host, digest).await;
             if self.link(&target.repository, digest)?.is_some()
                 || self.is_proven(target, origin, digest)
-                || self.transfer.is_trusted(origin, digest)
+                || self.context.transfer.is_trusted(origin, digest)
             {
                 return Ok(Wait::Settled);
             }
@@ -213,11 +214,11 @@ impl Pull {
                 Ok(delivery) => {
                     // The fill of an earlier holder goes on after that holder has died or left.
                     let source =
-                        self.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
+                        self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
                     return Ok(Wait::Ready { source, delivery: Some(Arc::new(delivery)) });
                 }
                 Err(holder) if can_follow => {
-                    if let Some(source) = self.transfer.fill_origin(digest, origin, holder).await {
+                    if let Some(source) = self.context.transfer.fill_origin(digest, origin, holder).await {
                         return Ok(Wait::Ready { source, delivery: None });
                     }
                 }
@@ -234,14 +235,14 @@ impl Pull {
     /// Fails with the other node that holds the right, or with `None` if another request of this node holds or claims it.
     async fn claim_delivery(&self, host: &str, digest: &Digest) -> Result<Delivery, Option<NodeId>> {
         let Flight::Lead(lead) = self.deliveries.claim((host.to_owned(), *digest)) else { return Err(None) };
-        if !self.view.load().meta.has_strict_proofs() {
+        if !self.context.view.load().meta.has_strict_proofs() {
             return Ok(Delivery { _on_this_node: lead, lease: None });
         }
         let key = LeaseKey::Delivery(host.to_owned(), *digest);
-        let lease = self.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
+        let lease = self.context.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
         if lease.last_holder().is_some() {
             // If the barrier fails, the cost is one more download.
-            let _ = self.barrier().await;
+            let _ = self.context.barrier().await;
         }
         Ok(Delivery { _on_this_node: lead, lease: Some(lease) })
     }

@@ -1,6 +1,6 @@
 //! Tags against their upstream: when it is time, what the answer means, and what to do when there is none.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Reference, Tag};
@@ -14,10 +14,12 @@ use flotilla_runtime::{Backoff, Recent, Trail};
 use flotilla_state::{TagRecord, View};
 use flotilla_upstream::{Class, Turn};
 
-use super::{
-    Freshness, Pull, ServedManifest, Validation,
+use super::ManifestResolver;
+use crate::pull::{
+    Freshness, ServedManifest, Validation,
+    context::CLOCK_SKEW,
     failure::Failure,
-    import::{Import, Read},
+    import::{Import, Importer, Read},
 };
 
 /// After a check that failed; doubled with each further one up to the longest (`protocols.md` §3.5). A tag that is to be
@@ -29,9 +31,6 @@ const RECHECK_MOST: Duration = Duration::from_secs(600);
 /// A held tag that upstream does not know any more is asked for again after this (`protocols.md` §3.4).
 const RECHECK_GONE: Duration = Duration::from_secs(600);
 
-/// How far the state's time may be ahead of this node's clock (design, invariant 19).
-pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
-
 /// How long a check counts for who was told that this node makes it: a lease outlives its end by no more, and his own would
 /// have joined it, had he come a moment earlier.
 const HANDED_ON: Duration = Duration::from_secs(3);
@@ -41,7 +40,7 @@ const TAGS_MOST: usize = 65_536;
 
 /// How a tag stands after upstream was asked, for all who waited.
 #[derive(Clone, Debug)]
-pub(super) struct Checked {
+pub(in crate::pull) struct Checked {
     pub served: ServedManifest,
     pub validation: Validation,
     pub previous: Option<Digest>,
@@ -107,9 +106,9 @@ fn is_pushed(view: &View, repository: &Name, digest: &Digest) -> bool {
     image.is_ok_and(|image| image.is_some_and(|image| image.provenance == Provenance::Pushed))
 }
 
-impl Pull {
+impl ManifestResolver {
     /// Validated within its time, as the replicated state or this node knows.
-    pub(super) fn is_fresh(
+    pub(in crate::pull) fn is_fresh(
         &self,
         view: &View,
         origin: &Origin,
@@ -117,7 +116,7 @@ impl Pull {
         tag: &Tag,
         record: &TagRecord,
     ) -> bool {
-        let (now, ttl) = (self.host.clock.now(), self.ttl(view, origin, repository, tag));
+        let (now, ttl) = (self.context.host.clock.now(), self.context.ttl(view, origin, repository, tag));
         // A time ahead of ours was stamped by a clock that has been set back since: it would count until then.
         let is_past = record.validated_at <= now.plus(CLOCK_SKEW);
         is_past && now.since(record.validated_at) < ttl
@@ -125,44 +124,38 @@ impl Pull {
             || is_pushed(view, repository, &record.digest)
     }
 
-    /// Spread by ±10 % with the tag's name, so that tags that came together do not fall due together.
-    pub(super) fn ttl(&self, view: &View, origin: &Origin, repository: &Name, tag: &Tag) -> Duration {
-        let rule = view.rules.get(&origin.rule).and_then(|rule| rule.revalidate_after);
-        let ttl = rule.unwrap_or(Duration::from_secs(self.config.revalidate_after_seconds));
-        ttl.mul_f64(spread(repository, tag))
-    }
-
     /// Whether a held tag is to be as absent as it is upstream.
-    pub(super) fn hides_missing(&self, origin: &Origin) -> bool {
-        let view = self.view.load();
+    pub(in crate::pull) fn hides_missing(&self, origin: &Origin) -> bool {
+        let view = self.context.view.load();
         let content = view.documents.get::<CacheRuleContent>(origin.rule.as_str());
         content.is_some_and(|content| content.on_upstream_missing == OnUpstreamMissing::Hide)
     }
 
-    pub(super) fn is_circuit_open(&self, origin: &Origin) -> bool {
-        let view = self.view.load();
-        view.rules.get(&origin.rule).is_some_and(|rule| self.upstreams.circuit_open(&rule.upstream_host))
+    /// Tells whether the upstream has deleted a held tag, and the rule hides such tags.
+    pub(in crate::pull) fn is_hidden(&self, target: &Target, repository: &Name, tag: &Tag, record: &TagRecord) -> bool {
+        self.checks.is_gone(repository, tag, record.version)
+            && target.origin.as_ref().is_some_and(|origin| self.hides_missing(origin))
     }
 
     /// The work of the one who leads.
     pub(super) async fn check_now(
-        self: &Arc<Self>,
+        &self,
         target: &Target,
         tag: &Tag,
         forced: bool,
         turn: &Turn,
     ) -> Result<Checked, Failure> {
         // Without a quorum we go on: what is held is served whatever upstream says, what is not passes through.
-        let barrier = self.barrier().await;
+        let barrier = self.context.barrier().await;
         let mut again = true;
         loop {
-            let read = match self.read(target, Some(tag)) {
+            let read = match self.importer.read(target, Some(tag)) {
                 Ok(read) => Read { in_touch: barrier.is_ok(), ..read },
                 Err(failure) => return self.despite(target, tag, failure),
             };
             let checked = match &read.tag {
                 Some(held) => {
-                    let view = self.view.load();
+                    let view = self.context.view.load();
                     // Another one may have asked while we came to lead.
                     let is_fresh = || self.is_fresh(&view, &read.origin, &target.repository, tag, held);
                     if is_pushed(&view, &target.repository, &held.digest) || !forced && is_fresh() {
@@ -180,7 +173,7 @@ impl Pull {
                 Err(Failure::Refused(Refusal::Moved)) if again => {
                     again = false;
                     // Its outcome changes nothing: the import is refused again if this read is old, too.
-                    let _ = self.barrier().await;
+                    let _ = self.context.barrier().await;
                 }
                 Err(Failure::Refused(Refusal::Moved)) => return self.despite(target, tag, Failure::Busy),
                 Err(Failure::Absent) if read.tag.is_none() => {
@@ -194,9 +187,10 @@ impl Pull {
 
     /// Upstream trouble never fails a pull of what is held (4).
     fn despite(&self, target: &Target, tag: &Tag, failure: Failure) -> Result<Checked, Failure> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let Some(held) = view.tables().tag(&target.repository, tag)? else { return Err(failure) };
-        let ttl = target.origin.as_ref().map_or(RECHECK, |origin| self.ttl(&view, origin, &target.repository, tag));
+        let ttl =
+            target.origin.as_ref().map_or(RECHECK, |origin| self.context.ttl(&view, origin, &target.repository, tag));
         let validation = match &failure {
             Failure::Absent => {
                 self.checks.wait(&target.repository, tag, ttl, RECHECK_GONE);
@@ -233,7 +227,7 @@ impl Pull {
     /// Upstream confirmed what the tag names so lately that it counts for who was waiting for this node.
     pub(super) fn is_just_checked(&self, view: &View, repository: &Name, tag: &Tag) -> bool {
         let confirmed = self.confirmed_here(view, repository, tag);
-        confirmed.is_some_and(|(_, at)| self.host.clock.now().since(at) < HANDED_ON)
+        confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < HANDED_ON)
     }
 
     /// What this node knows of a tag's last confirmation.
@@ -253,8 +247,8 @@ impl Pull {
         version: u64,
         at: Timestamp,
     ) {
-        let ttl = self.ttl(view, origin, repository, tag);
-        self.checks.confirm(repository, tag, version, at.min(self.host.clock.now()), ttl);
+        let ttl = self.context.ttl(view, origin, repository, tag);
+        self.checks.confirm(repository, tag, version, at.min(self.context.host.clock.now()), ttl);
     }
 
     pub(super) fn as_held(
@@ -264,13 +258,13 @@ impl Pull {
         freshness: Freshness,
         validation: Validation,
     ) -> Result<Checked, Failure> {
-        let view = self.view.load();
+        let view = self.context.view.load();
         let served = self.held(&view, &target.repository, &digest, freshness)?;
         Ok(Checked { served, validation, previous: Some(digest) })
     }
 
-    pub(super) async fn first_pull(
-        self: &Arc<Self>,
+    pub(in crate::pull) async fn first_pull(
+        &self,
         target: &Target,
         tag: &Tag,
         read: &Read,
@@ -278,11 +272,11 @@ impl Pull {
     ) -> Result<Checked, Failure> {
         let reference = Reference::Tag(tag.clone());
         let upstream = read.resolved.upstream.on_behalf_of(turn.clone());
-        let image = Self::judge(read, upstream.manifest(&read.resolved.name, &reference).await?)?;
-        let freshness = match self.import(target, read, Some(tag), &image).await? {
+        let image = Importer::judge(read, upstream.manifest(&read.resolved.name, &reference).await?)?;
+        let freshness = match self.importer.import(target, read, Some(tag), &image).await? {
             Import::Done => Freshness::Miss,
             Import::NotKept => {
-                self.keep_image(target, Some(tag), read, &image);
+                self.provisional.keep_image(target, Some(tag), read, &image);
                 Freshness::Passthrough
             }
             // Not possible for a tag that did not exist; what we have is right either way.
@@ -321,12 +315,12 @@ impl Pull {
             // HEAD named no digest, or one under which the upstream serves nothing.
             _ => upstream.manifest(name, &Reference::Tag(tag.clone())).await?,
         };
-        let image = Self::judge(read, fetched)?;
+        let image = Importer::judge(read, fetched)?;
         if image.digest == held.digest {
             self.confirm(target, tag, read, held);
             return self.as_held(target, held.digest, Freshness::Miss, Validation::Unchanged);
         }
-        match self.import(target, read, Some(tag), &image).await? {
+        match self.importer.import(target, read, Some(tag), &image).await? {
             Import::Done => {
                 let served = self.fetched(image, Freshness::Miss);
                 Ok(Checked { served, validation: Validation::Moved, previous: Some(held.digest) })
@@ -338,8 +332,8 @@ impl Pull {
 
     /// Fresh here at once, and for the cluster with the next round.
     fn confirm(&self, target: &Target, tag: &Tag, read: &Read, held: &TagRecord) {
-        let (view, now) = (self.view.load(), self.host.clock.now());
-        let ttl = self.ttl(&view, &read.origin, &target.repository, tag);
+        let (view, now) = (self.context.view.load(), self.context.host.clock.now());
+        let ttl = self.context.ttl(&view, &read.origin, &target.repository, tag);
         self.checks.confirm(&target.repository, tag, held.version, now, ttl);
         self.usage.validated(&target.repository, tag, held.version, now);
     }
@@ -351,15 +345,4 @@ fn retry_after(failure: &Failure) -> Duration {
         _ => Duration::ZERO,
     };
     told.min(RECHECK_MOST)
-}
-
-/// 0.9 to 1.1, the same for a tag on every node.
-fn spread(repository: &Name, tag: &Tag) -> f64 {
-    let mut hasher = blake3::Hasher::new();
-    for part in [repository.as_str(), ":", tag.as_str()] {
-        hasher.update(part.as_bytes());
-    }
-    let bytes = hasher.finalize();
-    let [a, b, c, d, ..] = *bytes.as_bytes();
-    0.9 + 0.2 * f64::from(u32::from_be_bytes([a, b, c, d])) / f64::from(u32::MAX)
 }

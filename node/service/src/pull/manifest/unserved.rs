@@ -9,8 +9,12 @@ use flotilla_registry::event::{self, Happening};
 use flotilla_state::Op;
 use flotilla_upstream::UpstreamError;
 
-use super::{Pull, failure::Failure, import::Read};
-use crate::{batch::Batch, proposer::Proposer};
+use super::ManifestResolver;
+use crate::{
+    batch::Batch,
+    proposer::Proposer,
+    pull::{failure::Failure, import::Read},
+};
 
 /// Of all nodes of a large cluster together, an hour of them is a part of the events that are kept.
 const ROUND_MOST: usize = 16;
@@ -20,11 +24,11 @@ const REASON_CHARACTERS: usize = 200;
 #[derive(Default)]
 pub(super) struct Unserved(Batch<(Name, String), Happening, ROUND_MOST>);
 
-impl Pull {
+impl ManifestResolver {
     /// Will be told when the upstream was asked.
     pub(super) fn note_failure(&self, repository: &Name, read: &Read, reference: &Reference, failure: &Failure) {
         let Some((code, reason)) = told(failure) else { return };
-        let view = self.view.load();
+        let view = self.context.view.load();
         let upstream = view.rules.get(&read.origin.rule).map(|rule| rule.upstream_url.clone()).unwrap_or_default();
         let (tag, digest) = match reference {
             Reference::Tag(tag) => (Some(tag.clone()), None),

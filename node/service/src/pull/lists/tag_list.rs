@@ -16,12 +16,12 @@ use flotilla_registry::{
 use flotilla_state::{Tables, TagRecord};
 use flotilla_upstream::{Upstream, UpstreamError};
 
-use super::{
-    Freshness, Pull,
-    failure::Failure,
-    lists::{List, ListKey, Terms},
+use super::{List, ListFetcher, ListKey, Terms};
+use crate::{
+    Caller, Permit, ServiceError,
+    pull::{Freshness, context::shares, failure::Failure},
+    repositories,
 };
-use crate::{Caller, Permit, ServiceError, repositories};
 
 /// How long a tag list is fresh, unless the rule's validation period is shorter.
 const FRESH: Duration = Duration::from_secs(10);
@@ -35,12 +35,9 @@ pub struct ListedTags {
     pub freshness: Freshness,
 }
 
-impl Pull {
-    /// Lists at most `limit` tags after `after`. Tags of archived images are left out, because they cannot be pulled.
-    ///
-    /// # Errors
-    /// `Refused(NoRepository)`. The upstream's failure or `Limited`, if the repository does not exist here.
-    pub async fn tag_list(
+impl ListFetcher {
+    /// Implements [`crate::Pull::tag_list`].
+    pub(in crate::pull) async fn tag_list(
         self: &Arc<Self>,
         permit: Permit<'_>,
         target: &Target,
@@ -48,7 +45,7 @@ impl Pull {
         limit: usize,
     ) -> Result<ListedTags, ServiceError> {
         let repository = &target.repository;
-        let is_blocked = self.blocks.check(&self.view.load(), repository, None, None).is_err();
+        let is_blocked = self.context.blocks.check(&self.context.view.load(), repository, None, None).is_err();
         let failure = match target.origin.as_ref().filter(|_| !is_blocked) {
             Some(origin) => match self.upstream_tags(permit.caller(), target, origin, after.is_some()).await {
                 Ok((list, freshness)) => {
@@ -61,24 +58,24 @@ impl Pull {
             },
             None => None,
         };
-        let alias = self.usable_alias(target).filter(|_| !matches!(failure, Some(Failure::Absent)));
+        let alias = self.context.usable_alias(target).filter(|_| !matches!(failure, Some(Failure::Absent)));
         let freshness = if failure.is_some() { Freshness::Stale } else { Freshness::Hit };
         if alias.is_none()
-            && let Err(no_repository) = repositories::find(&self.view, &self.proposer, repository).await
+            && let Err(no_repository) = repositories::find(&self.context.view, &self.context.proposer, repository).await
         {
             let failure = failure.filter(|failure| !matches!(failure, Failure::Absent | Failure::Filtered(_)));
             return Err(failure.map_or(no_repository, Failure::into_error));
         }
-        let view = self.view.load();
+        let view = self.context.view.load();
         let tables = view.tables();
         let mut tags = held_tags(&tables, repository, after, limit, |tag, record| {
-            Ok(!self.is_hidden(target, repository, tag, record))
+            Ok(!self.manifests.is_hidden(target, repository, tag, record))
         })?;
         if let Some(alias) = alias {
             tags.extend(held_tags(&tables, alias, after, limit, |tag, record| {
                 let is_own = tables.tag(repository, tag)?.is_some();
-                let is_hidden = self.is_hidden(target, alias, tag, record);
-                Ok(!is_own && !is_hidden && super::alias::shares(&tables, repository, alias, &record.digest)?)
+                let is_hidden = self.manifests.is_hidden(target, alias, tag, record);
+                Ok(!is_own && !is_hidden && shares(&tables, repository, alias, &record.digest)?)
             })?);
         }
         Ok(ListedTags { tags: tags.into_iter().take(limit).collect(), freshness })
@@ -93,16 +90,17 @@ impl Pull {
     ) -> Result<(List, Freshness), Failure> {
         let key = ListKey::Tags(target.repository.clone());
         let fresh_for = self.validation_period(origin).min(FRESH) + PAGING * u32::from(is_later_page);
-        let cached = self.lists.get(&key, self.rule_version(target)).filter(|_| !self.is_circuit_open(origin));
+        let cached =
+            self.lists.get(&key, self.context.rule_version(target)).filter(|_| !self.context.is_circuit_open(origin));
         if let Some(list) = cached.filter(|list| self.is_within(list.listed_at, fresh_for)) {
             return Ok((list, Freshness::Hit));
         }
         let mut holds_tags = false;
-        for repository in [&target.repository].into_iter().chain(self.usable_alias(target)) {
-            holds_tags |= !self.view.load().tables().tags(repository, None, 1)?.is_empty();
+        for repository in [&target.repository].into_iter().chain(self.context.usable_alias(target)) {
+            holds_tags |= !self.context.view.load().tables().tags(repository, None, 1)?.is_empty();
         }
         // Registries take longer for a page of tags than for the HEAD that validates one.
-        let page_wait = Duration::from_secs(self.config.revalidate_wait_seconds).saturating_mul(2);
+        let page_wait = Duration::from_secs(self.context.config.revalidate_wait_seconds).saturating_mul(2);
         let terms = Terms { is_revalidation: holds_tags, page_wait: holds_tags.then_some(page_wait) };
         Ok((self.fetch_list(caller, target, &key, terms).await?, Freshness::Miss))
     }
@@ -116,7 +114,7 @@ impl Pull {
         after: Option<&Tag>,
         limit: usize,
     ) -> Result<Vec<Tag>, StoreError> {
-        let (view, hides_missing) = (self.view.load(), self.hides_missing(origin));
+        let (view, hides_missing) = (self.context.view.load(), self.manifests.hides_missing(origin));
         let tables = view.tables();
         let mut tags = held_tags(&tables, repository, after, limit, |_, record| {
             let image = tables.image(repository, &record.digest)?;
@@ -136,12 +134,6 @@ impl Pull {
             }
         }
         Ok(tags.into_iter().take(limit).collect())
-    }
-
-    /// Tells whether the upstream has deleted a held tag, and the rule hides such tags.
-    pub(super) fn is_hidden(&self, target: &Target, repository: &Name, tag: &Tag, record: &TagRecord) -> bool {
-        self.checks.is_gone(repository, tag, record.version)
-            && target.origin.as_ref().is_some_and(|origin| self.hides_missing(origin))
     }
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::Digest;
-use flotilla_registry::NodeState;
+use flotilla_registry::{NodeState, cache_rule::Target};
 use flotilla_state::ClusterNode;
 use tokio::time::{Instant, sleep};
 
-use super::{Pull, Target};
+use super::BlobProver;
 use crate::rules::content::allows_push;
 
 /// For how long after a promotion the other nodes of its region are expected back. They restart and join under new ids, which
@@ -18,18 +18,18 @@ const REJOIN_WITHIN: Duration = Duration::from_secs(60);
 const MAX_WAIT: Duration = Duration::from_secs(25);
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-impl Pull {
+impl BlobProver {
     /// Returns whether the blob had to be kept, and it is certain that no copy is left. Clients are then told that the
     /// repository lacks it: one that pushes the image again would skip it otherwise. That does not apply to a repository that
     /// takes no pushes, whose upstream can send the blob again.
-    pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
-        let view = self.view.load();
+    pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
+        let view = self.context.view.load();
         let is_promised = view.tables().blob(digest)?.is_some_and(|record| record.is_promised());
         if !is_promised || !target.origin.as_ref().map_or(Ok(true), |origin| allows_push(&view, &origin.rule))? {
             return Ok(false);
         }
         drop(view);
-        Ok(Box::pin(self.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
+        Ok(Box::pin(self.context.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
     }
 
     /// Right after a promotion, waits for a node with the blob to join again. Returns whether one has.
@@ -39,9 +39,9 @@ impl Pull {
         while is_expected && Instant::now() < deadline {
             sleep(ASK_EVERY).await;
             is_expected = self.expects_nodes_back()?;
-            let surveyed = self.transfer.survey_everybody(&[*digest]).await;
+            let surveyed = self.context.transfer.survey_everybody(&[*digest]).await;
             if surveyed.iter().any(|found| !found.holders.is_empty())
-                || self.transfer.holds(digest).await.unwrap_or(false)
+                || self.context.transfer.holds(digest).await.unwrap_or(false)
             {
                 return Ok(true);
             }
@@ -50,8 +50,8 @@ impl Pull {
     }
 
     fn expects_nodes_back(&self) -> Result<bool, StoreError> {
-        let (view, health) = (self.view.load(), self.health.load());
-        let is_recent = |at| self.host.clock.now().since(at) < REJOIN_WITHIN;
+        let (view, health) = (self.context.view.load(), self.health.load());
+        let is_recent = |at| self.context.host.clock.now().since(at) < REJOIN_WITHIN;
         let promotion = view.tables().promotion()?.filter(|promotion| is_recent(promotion.at));
         let Some(promoted) = promotion.and_then(|promotion| view.cluster.get(promotion.node)) else { return Ok(false) };
         let is_back = |former: &ClusterNode| {

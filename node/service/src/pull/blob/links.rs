@@ -15,42 +15,37 @@ use flotilla_transfer::{Delivered, Sealing};
 use flotilla_upstream::UpstreamError;
 use tokio::time::timeout;
 
-use super::{
-    Pull,
-    blob::{PROVEN, Proven},
-    delivery::Delivery,
-    failure::Failure,
-};
-use crate::ServiceError;
+use super::{BlobProver, PROVEN, Proven, delivery::Delivery};
+use crate::{ServiceError, pull::failure::Failure};
 
 /// From a blob's last byte at another node to its link here, also when a leader has just been elected.
 const LINKED_WITHIN: Duration = Duration::from_secs(2);
 
 /// A link on its way: the end of a node waits for it.
-struct Pending(Arc<Pull>);
+struct Pending(Arc<BlobProver>);
 
 impl Pending {
-    fn of(pull: Arc<Pull>) -> Self {
-        pull.linking.send_modify(|linking| *linking += 1);
-        pull.metrics.unrecorded.inc();
-        Self(pull)
+    fn of(prover: Arc<BlobProver>) -> Self {
+        prover.linking.send_modify(|linking| *linking += 1);
+        prover.context.metrics.unrecorded.inc();
+        Self(prover)
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
         self.0.linking.send_modify(|linking| *linking = linking.saturating_sub(1));
-        self.0.metrics.unrecorded.dec();
+        self.0.context.metrics.unrecorded.dec();
     }
 }
 
-impl Pull {
+impl BlobProver {
     /// Returns the blob's length if the repository may serve it.
     ///
     /// Below level 6 a redirect may have proven a link of a pull-through repository, so such a link counts only if an image
     /// of the repository names the blob. The step to level 6 deletes the others (`state/apply/unproven_links.rs`).
-    pub(crate) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
-        let view = self.view.load();
+    pub(in crate::pull) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
+        let view = self.context.view.load();
         let tables = view.tables();
         let Some(link) = tables.link(repository, digest)? else { return Ok(None) };
         if view.meta.has_strict_proofs() || self.named_links.get(&(repository.clone(), *digest)).is_some() {
@@ -72,10 +67,10 @@ impl Pull {
         digest: &Digest,
         delivery: Option<Arc<Delivery>>,
     ) -> Delivered {
-        let (pull, target, proven, digest) = (self.clone(), target.clone(), self.proven(origin).ok(), *digest);
+        let (prover, target, proven, digest) = (self.clone(), target.clone(), self.proven(origin).ok(), *digest);
         Arc::new(move |len| {
             if let Some(proven) = &proven {
-                pull.spawn_link(&target, proven.clone(), digest, len, None, delivery.clone());
+                prover.spawn_link(&target, proven.clone(), digest, len, None, delivery.clone());
             }
         })
     }
@@ -92,7 +87,7 @@ impl Pull {
         delivery: Option<Arc<Delivery>>,
     ) {
         // Read now: a repository that is deleted and made again meanwhile is another one.
-        let incarnation = self.view.load().tables().repository(&target.repository);
+        let incarnation = self.context.view.load().tables().repository(&target.repository);
         let Ok(incarnation) = incarnation else { return };
         let link = LinkBlob {
             repository: target.repository.clone(),
@@ -104,21 +99,21 @@ impl Pull {
         };
         let Flight::Lead(lead) = self.links.claim((target.repository.clone(), digest)) else { return };
         let pending = Pending::of(self.clone());
-        self.host.tasks.spawn("link", async move {
-            let pull = &pending.0;
+        self.context.host.tasks.spawn("link", async move {
+            let prover = &pending.0;
             if let Some(sealing) = sealing
                 && !sealing.matched().await
             {
                 return;
             }
             // By another rule of this prefix, or with another credential, it might not have come.
-            if !pull.proven(&proven.origin).is_ok_and(|now| now == proven) {
+            if !prover.proven(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
             // From here on the bytes themselves are the proof, also of an upstream that is not believed without them.
-            pull.proven.put((link.repository.clone(), digest), proven, PROVEN);
+            prover.proven.put((link.repository.clone(), digest), proven, PROVEN);
             drop(lead);
-            pull.record_link(link).await;
+            prover.record_link(link).await;
             delivery.iter().for_each(|delivery| delivery.linked());
         });
     }
@@ -151,39 +146,51 @@ impl Pull {
         if !says_nothing && !matches!(failure, Failure::Absent) {
             return Ok(false);
         }
-        let barrier = self.barrier().await;
+        let barrier = self.context.barrier().await;
         if self.link(&target.repository, digest)?.is_some() {
             return Ok(true);
         }
         if !says_nothing {
             return barrier.map(|()| false);
         }
-        let mut view = self.view.clone();
+        let mut view = self.context.view.clone();
         let is_linked = |_: &View| self.link(&target.repository, digest).is_ok_and(|link| link.is_some());
         Ok(timeout(LINKED_WITHIN, view.wait_until(is_linked)).await.is_ok_and(|view| view.is_some()))
     }
 
     async fn record_link(self: &Arc<Self>, link: LinkBlob) {
-        match self.proposer.propose_as_node(Op::LinkBlob(link.clone())).await {
+        match self.context.proposer.propose_as_node(Op::LinkBlob(link.clone())).await {
             Ok(_) => {}
             Err(ServiceError::Refused(refusal)) => self.link_refused(&link.repository, &link.digest, &refusal),
             // Nobody could record it now.
             Err(error) => {
                 tracing::debug!(repository = %link.repository, digest = %link.digest, error = %error, "link not recorded");
                 if !self.keep_link(link) {
-                    self.metrics.links_failed.inc();
+                    self.context.metrics.links_failed.inc();
                 }
             }
         }
     }
 
+    /// Queues a link until there is a quorum. Returns `false` if the queue is full.
+    pub(in crate::pull) fn keep_link(self: &Arc<Self>, link: LinkBlob) -> bool {
+        // The prover owns the queue, so a strong reference would leak both if the node stopped with queued links.
+        let prover = Arc::downgrade(self);
+        let on_refused = move |link: &LinkBlob, refusal: &Refusal| {
+            if let Some(prover) = prover.upgrade() {
+                prover.link_refused(&link.repository, &link.digest, refusal);
+            }
+        };
+        self.provisional.keep_link(link, Arc::new(on_refused))
+    }
+
     /// The next pull proves it again, so losing one costs a HEAD.
-    pub(super) fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
+    fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
         // The repository is another one by now: what was proven for it counts no more.
         if *refusal == Refusal::Moved {
             self.proven.remove(&(repository.clone(), *digest));
         }
         tracing::info!(%repository, %digest, %refusal, "link of a blob refused");
-        self.metrics.links_failed.inc();
+        self.context.metrics.links_failed.inc();
     }
 }

@@ -16,9 +16,8 @@ use flotilla_upstream::{Class, Turn, UpstreamError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{
-    Freshness, Pull, ServedManifest, Source, Validation, failure::Failure, last_check::LastCheck, validate::Checked,
-};
+use super::{ManifestResolver, last_check::LastCheck, validate::Checked};
+use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
 
 /// How often a node that finds another one in charge asks it, or claims again: for longer than a lease outlives its holder.
 /// Then it goes on without the lease: a tag moves from the version that was read, whoever moves it.
@@ -119,8 +118,8 @@ pub(super) enum Turned<T> {
     Elsewhere(T),
 }
 
-impl Pull {
-    pub(crate) fn mount(self: &Arc<Self>, router: Router) -> Router {
+impl ManifestResolver {
+    pub(in crate::pull) fn mount(self: &Arc<Self>, router: Router) -> Router {
         router.mount::<Ask>(self).mount::<LastCheck>(self)
     }
 
@@ -133,7 +132,7 @@ impl Pull {
         forced: bool,
         turn: &Turn,
     ) -> Turned<Result<Checked, Failure>> {
-        let asked_at = self.host.clock.now();
+        let asked_at = self.context.host.clock.now();
         let turned = self.lease(key, target, &Reference::Tag(tag.clone()), turn).await;
         if !forced
             && let Turned::Here(Some(lease)) = &turned
@@ -167,7 +166,7 @@ impl Pull {
         turn: &Turn,
     ) -> Turned<Result<Checked, Failure>> {
         for _ in 0..ROUNDS {
-            match self.transfer.lease().claim(key).await {
+            match self.context.transfer.lease().claim(key).await {
                 Ok(guard) => return Turned::Here(Some(guard)),
                 Err(HeldBy(node)) => {
                     if let Some(outcome) = self.ask(node, target, reference, turn.class()).await {
@@ -182,7 +181,7 @@ impl Pull {
     }
 
     /// `None` when that node cannot be had, or is done.
-    pub(super) async fn ask(
+    pub(in crate::pull) async fn ask(
         self: &Arc<Self>,
         node: NodeId,
         target: &Target,
@@ -238,10 +237,10 @@ impl Pull {
             };
             return Some(Ok(Checked { served, validation, previous: told.previous }));
         }
-        let mut view = self.view.clone();
+        let mut view = self.context.view.clone();
         let applied = timeout(APPLY, view.wait_until(|view| view.applied >= told.applied)).await;
         applied.ok().flatten()?;
-        let view = self.view.load();
+        let view = self.context.view.load();
         if let (Reference::Tag(tag), Some((version, at)), Some(origin)) = (reference, told.confirmed, &target.origin) {
             self.confirmed_elsewhere(&view, origin, &target.repository, tag, version, at);
         }
@@ -269,8 +268,8 @@ impl Pull {
                     let ended = flight.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
                     return ended.ok_or(None)?.map_err(Some);
                 }
-                let view = self.view.load();
-                let target = self.target(repository);
+                let view = self.context.view.load();
+                let target = self.context.target(repository);
                 let held = view.tables().tag(repository, tag).map_err(|error| Some(error.into()))?;
                 let (Some(held), Some(origin)) = (held, &target.origin) else { return Err(None) };
                 let is_known = self.is_fresh(&view, origin, repository, tag, &held)
@@ -286,7 +285,7 @@ impl Pull {
                     let served = ended.ok_or(None)?.map_err(Some)?;
                     return Ok(Checked { served, validation: Validation::Moved, previous: None });
                 }
-                let view = self.view.load();
+                let view = self.context.view.load();
                 let served = self.held(&view, repository, digest, Freshness::Hit).map_err(|_| None)?;
                 Ok(Checked { served, validation: Validation::Unchanged, previous: None })
             }
@@ -294,14 +293,14 @@ impl Pull {
     }
 }
 
-impl Serve<Ask> for Pull {
+impl Serve<Ask> for ManifestResolver {
     async fn serve(self: Arc<Self>, _: Peer, request: AskRequest, _: ByteStream) -> Result<Answer<AskAnswer>, Fault> {
         let checked = match self.answer(&request).await {
             Ok(checked) => checked,
             Err(None) => return Ok(Answer::head(AskAnswer::Idle)),
             Err(Some(failure)) => return Ok(Answer::head(AskAnswer::Failed(failure.into()))),
         };
-        let view = self.view.load();
+        let view = self.context.view.load();
         let confirmed = match &request.reference {
             Reference::Tag(tag) => self.confirmed_here(&view, &request.repository, tag),
             Reference::Digest(_) => None,

@@ -1,0 +1,157 @@
+//! The handles that all parts of the pull path share, and the queries on them that several parts need. It has no caches.
+
+mod alias;
+mod isolated;
+
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+use flotilla_oci::{Name, Reference, Tag};
+use flotilla_registry::{
+    Prefix, Refusal,
+    cache_rule::{Origin, Target},
+};
+use flotilla_runtime::{Host, Published};
+use flotilla_state::View;
+use flotilla_transfer::{Origins, Transfer, TransferError};
+use flotilla_upstream::Upstreams;
+use prometheus_client::registry::Registry;
+
+pub(super) use self::alias::shares;
+use super::{PullConfig, failure::Failure, metrics::Metrics};
+use crate::{Parts, ServiceError, access::CREATE, blocks::Blocks, limits::Limits, proposer::Proposer};
+
+/// How far the state's time may be ahead of this node's clock (design, invariant 19).
+pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
+
+pub(super) struct PullContext {
+    pub config: PullConfig,
+    pub host: Host,
+    pub view: Published<View>,
+    pub transfer: Arc<Transfer>,
+    pub origins: Arc<Origins>,
+    pub proposer: Proposer,
+    pub blocks: Arc<Blocks>,
+    pub limits: Limits,
+    pub metrics: Metrics,
+    upstreams: Upstreams,
+    /// It has heard what was taken away while it was off or isolated. Only looked at where isolated pulls are refused.
+    is_current: AtomicBool,
+}
+
+impl PullContext {
+    pub(super) fn new(
+        parts: &Parts,
+        config: PullConfig,
+        limits: Limits,
+        proposer: Proposer,
+        registry: &mut Registry,
+    ) -> Self {
+        Self {
+            metrics: Metrics::register(registry, config.repository_metrics),
+            config,
+            host: parts.host.clone(),
+            view: parts.view.clone(),
+            transfer: parts.transfer.clone(),
+            origins: parts.origins.clone(),
+            proposer,
+            blocks: Arc::new(Blocks::new(parts.host.clock.clone())),
+            limits,
+            upstreams: parts.upstreams.clone(),
+            is_current: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn target(&self, name: &Name) -> Target {
+        let view = self.view.load();
+        unless_offline(&view, view.rules.resolve(name))
+    }
+
+    pub(super) async fn barrier(&self) -> Result<(), Failure> {
+        self.proposer.barrier().await.map(|_| ()).map_err(Failure::from)
+    }
+
+    pub(super) fn rule_version(&self, target: &Target) -> u64 {
+        let view = self.view.load();
+        let rule = target.origin.as_ref().and_then(|origin| view.rules.get(&origin.rule));
+        rule.map_or(0, |rule| rule.version)
+    }
+
+    /// Spread by ±10 % with the tag's name, so that tags that came together do not fall due together.
+    pub(super) fn ttl(&self, view: &View, origin: &Origin, repository: &Name, tag: &Tag) -> Duration {
+        let rule = view.rules.get(&origin.rule).and_then(|rule| rule.revalidate_after);
+        let ttl = rule.unwrap_or(Duration::from_secs(self.config.revalidate_after_seconds));
+        ttl.mul_f64(spread(repository, tag))
+    }
+
+    pub(super) fn is_circuit_open(&self, origin: &Origin) -> bool {
+        let view = self.view.load();
+        view.rules.get(&origin.rule).is_some_and(|rule| self.upstreams.circuit_open(&rule.upstream_host))
+    }
+
+    /// Whether nobody may pull it, whatever policies say.
+    ///
+    /// # Errors
+    /// `Blocked`.
+    pub(super) fn check_blocked(&self, repository: &Name, reference: &Reference) -> Result<(), ServiceError> {
+        let digest = if let Reference::Digest(digest) = reference { Some(digest) } else { None };
+        self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
+    }
+
+    /// Says why something is missing: a rule keeps its name from the upstream; or it can come from nowhere, and there is no such
+    /// repository; or it is just not there.
+    pub(super) fn missing(&self, target: &Target, absence: ServiceError) -> ServiceError {
+        let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
+        let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
+        match &target.filtered_by {
+            Some(rule) if is_absence || is_lost && self.view.load().is_offline(rule) => {
+                return self.kept_away(target, rule);
+            }
+            _ if !is_absence || target.origin.is_some() => return absence,
+            _ => {}
+        }
+        // Who may create it and lacks another permission is told that there is no such image (`ecr-api.md` §5.1).
+        let withheld = target.withheld.as_ref();
+        let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
+        let absence = match self.view.load().tables().repository(&target.repository) {
+            Ok(None) if lacks_repository => Refusal::NoRepository(target.repository.clone()).into(),
+            Ok(_) => absence,
+            Err(error) => return error.into(),
+        };
+        match withheld {
+            Some(withheld) => ServiceError::Withheld { absence: Box::new(absence), action: withheld.action },
+            None => absence,
+        }
+    }
+
+    /// Why the upstream of `rule` is not asked for what is not here.
+    pub(super) fn kept_away(&self, target: &Target, rule: &Prefix) -> ServiceError {
+        let (repository, rule) = (target.repository.clone(), rule.clone());
+        match self.view.load().is_offline(&rule) {
+            true => ServiceError::Offline { repository, rule },
+            false => ServiceError::Filtered { repository, rule },
+        }
+    }
+}
+
+/// Nobody who holds the target of a rule that is offline can ask its upstream.
+pub(super) fn unless_offline(view: &View, target: Target) -> Target {
+    let rule = target.origin.as_ref().map(|origin| &origin.rule).filter(|rule| view.is_offline(rule)).cloned();
+    match rule {
+        Some(rule) => Target { origin: None, filtered_by: Some(rule), ..target },
+        None => target,
+    }
+}
+
+/// 0.9 to 1.1, the same for a tag on every node.
+fn spread(repository: &Name, tag: &Tag) -> f64 {
+    let mut hasher = blake3::Hasher::new();
+    for part in [repository.as_str(), ":", tag.as_str()] {
+        hasher.update(part.as_bytes());
+    }
+    let bytes = hasher.finalize();
+    let [a, b, c, d, ..] = *bytes.as_bytes();
+    0.9 + 0.2 * f64::from(u32::from_be_bytes([a, b, c, d])) / f64::from(u32::MAX)
+}

@@ -1,0 +1,75 @@
+//! Reports imports and pulls to the prefetcher.
+
+use std::{sync::OnceLock, time::Duration};
+
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::cache_rule::Target;
+use flotilla_runtime::{Recent, Trail};
+use tokio::sync::mpsc;
+
+use crate::{
+    Caller,
+    pull::{Freshness, REMEMBERED, ServedManifest},
+};
+
+/// Most events that wait for the prefetcher. An import beyond that is left to its periodic sweep.
+const MAX_EVENTS: usize = 1_024;
+/// Pulls of one image are reported once in this time.
+const REPORT_EVERY: Duration = Duration::from_secs(3600);
+
+pub(crate) struct PullEvent {
+    pub kind: PullEventKind,
+    pub caller: Caller,
+    pub repository: Name,
+    pub digest: Digest,
+    pub trail: Trail,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum PullEventKind {
+    /// The manifest has just come from the upstream.
+    Imported,
+    /// A client asked for the manifest by digest, as it does after choosing a platform from an index.
+    PulledByDigest,
+}
+
+pub(super) struct Feed {
+    sender: OnceLock<mpsc::Sender<PullEvent>>,
+    reported: Recent<(Name, Digest), ()>,
+}
+
+impl Default for Feed {
+    fn default() -> Self {
+        Self { sender: OnceLock::new(), reported: Recent::new(REMEMBERED) }
+    }
+}
+
+impl Feed {
+    pub(super) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
+        let (sender, receiver) = mpsc::channel(MAX_EVENTS);
+        let _ = self.sender.set(sender);
+        receiver
+    }
+
+    pub(super) fn fetched(&self, caller: &Caller, target: &Target, manifest: &ServedManifest) {
+        if manifest.freshness == Freshness::Miss {
+            self.send(PullEventKind::Imported, caller, target, &manifest.digest);
+        }
+    }
+
+    pub(super) fn pulled(&self, caller: &Caller, target: &Target, digest: &Digest) {
+        if target.origin.is_none() {
+            return;
+        }
+        let key = (target.repository.clone(), *digest);
+        if self.reported.get(&key).is_none() && self.send(PullEventKind::PulledByDigest, caller, target, digest) {
+            self.reported.put(key, (), REPORT_EVERY);
+        }
+    }
+
+    fn send(&self, kind: PullEventKind, caller: &Caller, target: &Target, digest: &Digest) -> bool {
+        let (caller, repository) = (caller.clone(), target.repository.clone());
+        let event = PullEvent { kind, caller, repository, digest: *digest, trail: Trail::current() };
+        self.sender.get().is_some_and(|sender| sender.try_send(event).is_ok())
+    }
+}

@@ -1,0 +1,59 @@
+//! The pull path's side of prefetching: it reports imports and pulls, and fetches on the prefetcher's behalf.
+
+use flotilla_base::RequestId;
+use flotilla_oci::{Digest, Reference};
+use flotilla_registry::{access::PrincipalArn, cache_rule::Target};
+use flotilla_transfer::Blob;
+use flotilla_upstream::Class;
+use tokio::sync::mpsc;
+
+use super::{Pull, PullEvent};
+use crate::{Caller, ServiceError, limits::Limits};
+
+impl Pull {
+    /// Returns the events from now on. Only the first subscriber gets any.
+    pub(crate) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
+        self.manifests.subscribe()
+    }
+
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.context.limits
+    }
+
+    /// Returns the caller to charge for a prefetch whose importer is not known any more. It has the lowest limits under
+    /// which the image can have been imported, so that waiting for the sweep is no way around them.
+    pub(crate) fn unknown_importer(&self) -> Caller {
+        let principal = if self.context.limits.allows_anonymous_misses() {
+            PrincipalArn::anonymous()
+        } else {
+            PrincipalArn::system()
+        };
+        Caller::within(principal, RequestId(self.context.host.entropy.u128()))
+    }
+
+    /// Imports a manifest at the caller's expense, without counting it as a pull.
+    pub(crate) async fn prefetch_manifest(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        digest: &Digest,
+    ) -> Result<(), ServiceError> {
+        let reference = Reference::Digest(*digest);
+        self.context.check_blocked(&target.repository, &reference)?;
+        let imported = self.manifests.by_digest(caller, target, digest).await;
+        imported.map(drop).map_err(|failure| failure.of_manifest(&target.repository, &reference))
+    }
+
+    /// Opens a blob at the caller's expense and at the lowest priority, without counting it as a pull.
+    pub(crate) async fn prefetch_blob(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        digest: &Digest,
+    ) -> Result<Blob, ServiceError> {
+        let class = if self.context.view.load().meta.knows_prefetch() { Class::Background } else { Class::Anonymous };
+        self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;
+        let blob = self.blobs.find_blob(caller, class, target, digest).await;
+        blob.map_err(|failure| failure.of_blob(&target.repository, digest))
+    }
+}
