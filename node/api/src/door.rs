@@ -3,6 +3,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use flotilla_admin::Admin;
 use flotilla_registry::{access::PrincipalArn, upstream};
 use flotilla_runtime::{Host, Trail};
 use flotilla_service::{Caller, Services};
@@ -41,6 +42,7 @@ pub(crate) const LAYER_TOKEN: &str = "flotilla-layer";
 /// What a handler may reach.
 pub struct Door {
     pub(crate) services: Arc<Services>,
+    pub(crate) admin: Admin,
     pub(crate) host: Host,
     /// Everything that the node counts; complete when the door is made.
     pub(crate) registry: Registry,
@@ -61,12 +63,13 @@ pub struct Door {
 
 impl Door {
     /// `registry` holds what the floors below have registered; the doors add their own and show it at `/metrics`.
-    pub fn new(services: Arc<Services>, host: Host, config: DoorsConfig, mut registry: Registry) -> Self {
+    pub fn new(services: Arc<Services>, admin: Admin, host: Host, config: DoorsConfig, mut registry: Registry) -> Self {
         let metrics = ApiMetrics::register(&mut registry);
-        let node = services.cluster.node();
+        let node = admin.cluster.node();
         let observer = Observer { node: node.name.clone(), region: node.region.clone(), metrics };
         Self {
             services,
+            admin,
             host,
             registry,
             allow_plaintext: config.http.allow_plaintext,
@@ -98,7 +101,7 @@ impl Door {
         if !headers.contains_key(HOP_HEADER) {
             return Some(Trail::default());
         }
-        let own = self.services.cluster.node().cluster.to_string();
+        let own = self.admin.cluster.node().cluster.to_string();
         let lines = headers.get_all(HOP_HEADER).iter();
         let hops: Vec<_> =
             lines.flat_map(|line| line.as_bytes().split(|c| *c == b',')).map(<[u8]>::trim_ascii).collect();
@@ -113,7 +116,7 @@ impl Door {
 
     /// Brings the figures up to date that change without a request.
     pub(crate) fn measure(&self) {
-        if let Some(ends_at) = self.services.cluster.certificate_ends_at() {
+        if let Some(ends_at) = self.admin.cluster.certificate_ends_at() {
             let ends_unix_seconds = i64::try_from(ends_at.0 / 1000).unwrap_or(i64::MAX);
             let of_peers = CertificateLabels { purpose: "peer" };
             self.observer.metrics.certificate_expiry.get_or_create(&of_peers).set(ends_unix_seconds);
@@ -122,7 +125,7 @@ impl Door {
 
     /// The 12 digits of the one account.
     pub(crate) fn account_id(&self) -> String {
-        self.services.cluster.account_id()
+        self.admin.cluster.account_id()
     }
 }
 
@@ -135,7 +138,7 @@ impl Bound {
     pub async fn serve(self, door: Door) -> Server {
         let (host, observer) = (door.host.clone(), door.observer.clone());
         // Boxed: few nodes need it, and whoever starts one would carry it along.
-        let certified = Box::pin(self.certified_by(&door.services.authorities, &host)).await;
+        let certified = Box::pin(self.certified_by(&door.admin.authorities, &host)).await;
         Server::start(certified, Arc::new(door), host, observer)
     }
 }

@@ -44,7 +44,7 @@ fn is_verbose(parameter: &str) -> bool {
 /// Says whether this node has caught up since its start or is isolated, and can serve what it holds.
 fn ready(door: &Door, verbose: bool) -> Response<Body> {
     let not_ready =
-        if door.draining.load(Ordering::Relaxed) { Some("stopping") } else { door.services.cluster.ready().err() };
+        if door.draining.load(Ordering::Relaxed) { Some("stopping") } else { door.admin.cluster.ready().err() };
     let status = if not_ready.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !verbose {
         let mut response = plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
@@ -53,8 +53,8 @@ fn ready(door: &Door, verbose: bool) -> Response<Body> {
         }
         return response;
     }
-    let raft = door.services.cluster.raft();
-    let node = door.services.cluster.node();
+    let raft = door.admin.cluster.raft();
+    let node = door.admin.cluster.node();
     let fields = json!({
         "ready": not_ready.is_none(),
         "reason": not_ready,

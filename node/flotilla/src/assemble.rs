@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
+use flotilla_admin::{Admin, AskWork, Moving, Work};
 use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
@@ -11,7 +12,7 @@ use flotilla_jobs::{
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn, upstream as upstream_table};
 use flotilla_runtime::{Host, Publisher};
-use flotilla_service::{AskWork, LimitsConfig, Moving, NodeIdentity, Rate, Services, ServicesConfig, Work};
+use flotilla_service::{LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring};
 use flotilla_transfer::{Origins, Refetch, Transfer};
@@ -72,6 +73,7 @@ pub enum StartError {
 pub struct Assembled {
     pub consensus: Arc<Consensus>,
     pub services: Arc<Services>,
+    pub admin: Admin,
     pub blobs: BlobStore,
     /// `None` for a node without a peer port. Answers already.
     pub port: Option<PeerPort>,
@@ -246,21 +248,22 @@ pub async fn assemble(
         audit_dir: Some(folder.join("audit")),
     };
     let services = Services::new(&parts, services_config, &mut registry);
+    let admin = Admin::new(&parts, &services.audit, &mut registry);
     obey_lifecycles(host, consensus.clone(), services.lifecycle.clone());
     fetch_ahead(host, consensus.clone(), services.warmings.clone());
-    services.cluster.follow_work(ask_work(host, &replicas));
-    services.cluster.follow_integrity(Scrub::start(replicas, folder.join("scrub.json")).await);
+    admin.cluster.follow_work(ask_work(host, &replicas));
+    admin.cluster.follow_integrity(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
-        port.quic().enrol_by(services.enrolment.clone());
-        port.serve(services.mount(transfer.mount(consensus.mount(router))), view);
+        port.quic().enrol_by(admin.enrolment.clone());
+        port.serve(services.mount(admin.cluster.mount(transfer.mount(consensus.mount(router)))), view);
         let life = Life { host: host.clone(), node, consensus: consensus.clone() };
         life.announce(own);
         away::come_back(host, &consensus, node);
-        life.keep_papers(port, services.authorities.clone(), folder.path().to_owned());
+        life.keep_papers(port, admin.authorities.clone(), folder.path().to_owned());
         life.tell_lost(port);
     }
-    Ok(Assembled { consensus, services, blobs, port, registry, storage_max, founded })
+    Ok(Assembled { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
 /// Lets eviction look again at the blobs that it had to keep while the node was catching up.

@@ -16,17 +16,24 @@ mod telling;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use flotilla_admin::Authorities;
 use flotilla_aws::flotilla::InvalidJoinToken;
 use flotilla_base::{NodeId, codec};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, IdentityError, NodeIdentity, NodeKey};
 use flotilla_registry::Refusal;
 use flotilla_runtime::{Host, Published};
-use flotilla_service::{Authorities, ServiceError};
+use flotilla_service::ServiceError;
 use flotilla_state::View;
 use flotilla_storage::KeyringError;
 use prometheus_client::registry::Registry;
 use tokio::time::timeout;
+
+use crate::{
+    Config, StartError, assemble,
+    data_folder::{DataFolder, FolderError},
+    node::TASKS_DEADLINE,
+};
 
 pub(crate) use bootstrap::Told;
 pub(crate) use directory::Members;
@@ -34,12 +41,6 @@ pub(crate) use joining::token as join_token;
 pub(crate) use life::Life;
 pub(crate) use place::warn_if_moved;
 pub(crate) use rejoining::{others, rejoin};
-
-use crate::{
-    Config, StartError, assemble,
-    data_folder::{DataFolder, FolderError},
-    node::TASKS_DEADLINE,
-};
 
 /// What somebody who watches a start wants to hear again.
 const SAY_EVERY: Duration = Duration::from_secs(30);

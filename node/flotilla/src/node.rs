@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_admin::Admin;
 use flotilla_api::{BindError, Bound, Door};
 use flotilla_base::ByteLen;
 use flotilla_cli::{DoctorOptions, Verdict};
@@ -20,7 +21,6 @@ use flotilla_service::Services;
 use rustix::process::DumpableBehavior;
 use tokio::sync::watch;
 
-pub(crate) use self::alone::Alone;
 use self::ending::{End, after_turn, close_doors, end, refused_for_good};
 use crate::{
     Addresses, Assembled, Beginning, Config, ConfigError, PeerPort, StartError, Surroundings, assemble, away,
@@ -33,6 +33,8 @@ use crate::{
     signals::{Asked, Signals},
     telemetry::{self, LogLevel},
 };
+
+pub(crate) use self::alone::Alone;
 
 /// Until fills have put down what they hold and the counters are proposed. Partials survive a harder end too.
 pub(crate) const TASKS_DEADLINE: Duration = Duration::from_secs(10);
@@ -99,6 +101,7 @@ pub struct Ready<'a> {
     /// Without TLS.
     pub admin_addresses: &'a [SocketAddr],
     pub services: &'a Services,
+    pub admin: &'a Admin,
     pub host: &'a Host,
     pub folder: &'a DataFolder,
     pub storage_max: ByteLen,
@@ -250,7 +253,7 @@ async fn life(
     };
     let beginning = Beginning { credentials: &credentials, init, standing };
     let assembled = assemble(&config, host, folder, beginning, surroundings).await?;
-    let Assembled { consensus, services, port, registry, storage_max, .. } = assembled;
+    let Assembled { consensus, services, admin, port, registry, storage_max, .. } = assembled;
     let mut refused = port.as_ref().map(PeerPort::refused);
     let taken_over = async {
         if port.is_some() {
@@ -275,7 +278,7 @@ async fn life(
     if let Some(known) = consensus.view().load().cluster.get(folder.record.node) {
         member::warn_if_moved(&known.record, &config.node);
     }
-    let door = Door::new(services.clone(), host.clone(), config.doors(), registry);
+    let door = Door::new(services.clone(), admin.clone(), host.clone(), config.doors(), registry);
     let server = bound.with_socket(&folder.join("admin.sock")).serve(door).await;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -294,6 +297,7 @@ async fn life(
         mirror_addresses: server.mirror_addresses(),
         admin_addresses: server.admin_addresses(),
         services: &services,
+        admin: &admin,
         host,
         folder,
         storage_max,

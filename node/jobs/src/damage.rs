@@ -8,9 +8,9 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use flotilla_admin::{DamagedBlob, IntegrityReport};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
-use flotilla_service::{DamagedBlob, IntegrityReport};
 use flotilla_storage::BlobStore;
 use tokio::sync::Notify;
 

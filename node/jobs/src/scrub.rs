@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
+use flotilla_admin::{Integrity, IntegrityReport, ScrubProgress};
 use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_oci::Digest;
 use flotilla_runtime::{Throttle, read_file, write_file};
-use flotilla_service::{Integrity, IntegrityReport, ScrubProgress};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Notify,

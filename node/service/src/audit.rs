@@ -193,7 +193,7 @@ impl Audit {
     }
 
     /// A caller took away what others are to know of, as they do of changes.
-    pub(crate) fn took(&self, permit: Permit<'_>, what: &str) {
+    pub fn took(&self, permit: Permit<'_>, what: &str) {
         if self.logs.is_some() {
             let record = self.of_caller(permit.caller(), permit.action(), what.to_owned());
             self.note(Log::Changes, AuditRecord { outcome: AuditOutcome::Done, ..record });

@@ -64,4 +64,22 @@ impl Permit<'_> {
     pub fn action(&self) -> Action {
         self.action
     }
+
+    /// Copies the permit, for work that continues in a task of its own.
+    pub fn into_owned(self) -> OwnedPermit {
+        OwnedPermit { caller: self.caller.clone(), action: self.action }
+    }
+}
+
+/// A [`Permit`] that owns its caller. Only a permit can be turned into one, so it proves the same access check.
+#[derive(Debug)]
+pub struct OwnedPermit {
+    caller: Caller,
+    action: Action,
+}
+
+impl OwnedPermit {
+    pub fn as_permit(&self) -> Permit<'_> {
+        Permit { caller: &self.caller, action: self.action }
+    }
 }

@@ -1,4 +1,4 @@
-//! The use cases: pull, rules, secrets, templates, repositories, images, access, cluster. Every API and every job ends here.
+//! The use cases: pull, rules, secrets, templates, repositories, images, access. Every API and every job ends here.
 //!
 //! Invariant: a function that serves a caller takes a [`Permit`], which only [`Access`] makes; so no door can forget to
 //! ask. Denied is denied through every door (10), and an explicit no of the replicated state is never softened here.
@@ -7,14 +7,10 @@
 
 mod access;
 mod audit;
-mod authorities;
-mod backups;
 mod batch;
 mod blocks;
 mod caller;
-mod cluster;
 mod configuration;
-mod enrol;
 mod error;
 mod events;
 mod explain;
@@ -38,8 +34,8 @@ mod services;
 mod sessions;
 mod stacks;
 mod templates;
-#[cfg(test)]
-mod test_machine;
+#[cfg(any(test, feature = "test-support"))]
+pub mod test_machine;
 mod token;
 mod warm;
 mod warmings;
@@ -51,18 +47,8 @@ pub use access::{
 pub use audit::{
     AskAudit, Audit, AuditConfig, AuditOutcome, AuditPage, AuditPosition, AuditQuery, AuditRecord, subject_of,
 };
-pub use authorities::{Authorities, Papers};
-pub use backups::{BackupBlob, Backups, NewBackup};
-pub use caller::{Caller, Permit};
-pub use cluster::{
-    AskHoldings, AskKeys, AskReport, AskWork, AuthorityRotation, CacheReport, ChangeKeys, Cluster, Counts, DamagedBlob,
-    Evict, EvictionOrder, Exposed, Fence, Integrity, IntegrityReport, KeyChange, KeyRotation, Level, Levels, Moving,
-    NewJoinToken, NodeCache, NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Overview, Promoted,
-    PromotionWish, RecoveryStatus, RecoveryWish, RegionStatus, RuleCache, ScrubProgress, Theft, TokenWish,
-    UpstreamHealth, Work,
-};
+pub use caller::{Caller, OwnedPermit, Permit};
 pub use configuration::Configuration;
-pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinAsk, RejoinAsk};
 pub use error::ServiceError;
 pub use events::{EventRuleView, EventRuleWish, Events, HappenedPage};
 pub use explain::{BlobState, Explain, Explained, ExplainedBlob, ExplainedStep, Finding, Question, Step};
@@ -75,6 +61,7 @@ pub use parts::{NodeIdentity, Parts};
 pub use policies::PolicyTexts;
 pub use prefetch::Prefetch;
 pub use principals::{Entry, Holder, KeyUses, NewKey, Principals, RobotView, RoleUpdate, Tagged};
+pub use proposer::Proposer;
 pub use pull::{
     Freshness, IsolatedPulls, ListedReferrers, ListedTags, Pull, PullConfig, Refreshed, ServedBlob, ServedManifest,
     Source, Validation,

@@ -31,7 +31,7 @@ impl Proposer {
 
     /// Every change through it is noted there from now on.
     #[must_use]
-    pub(crate) fn noted_in(self, audit: &Arc<Audit>) -> Self {
+    pub fn noted_in(self, audit: &Arc<Audit>) -> Self {
         Self { audit: Some(audit.clone()), ..self }
     }
 
@@ -97,7 +97,7 @@ impl Proposer {
     }
 
     /// Notes what is decided here and proposed to nobody.
-    pub(crate) fn promoted(&self, permit: Permit<'_>, promotion: &Promotion) {
+    pub fn promoted(&self, permit: Permit<'_>, promotion: &Promotion) {
         if let Some(audit) = &self.audit {
             let op = Op::Promote(Box::new(promotion.clone()));
             audit.change(permit, &op).ended(&Ok::<_, ProposeError>(()));
@@ -105,7 +105,7 @@ impl Proposer {
     }
 
     /// Others went on without this node, as it was shown: it takes part no more.
-    pub(crate) async fn left_behind(&self, promotion: &Promotion) {
+    pub async fn left_behind(&self, promotion: &Promotion) {
         if let Err(error) = self.consensus.left_behind(promotion).await {
             tracing::error!(error = causes(&error), "this node may forget that others went on without it");
         }

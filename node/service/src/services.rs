@@ -4,10 +4,9 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, Authorities, Backups, Cluster, Configuration, Enrolment, Events, Explain,
-    Images, KeyUses, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, Push,
-    Replications, Repositories, Rules, RulesConfig, Secrets, Sessions, Stacks, Templates, Warm, Warmings,
-    limits::Limits, proposer::Proposer,
+    Access, AccessConfig, Audit, AuditConfig, Configuration, Events, Explain, Images, KeyUses, Lifecycle, LimitsConfig,
+    Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, Push, Replications, Repositories, Rules, RulesConfig,
+    Secrets, Sessions, Stacks, Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
 };
 
 /// All use cases of one node; no logic of its own.
@@ -32,10 +31,6 @@ pub struct Services {
     pub explain: Explain,
     pub warm: Arc<Warm>,
     pub warmings: Arc<Warmings>,
-    pub cluster: Arc<Cluster>,
-    pub backups: Arc<Backups>,
-    pub authorities: Authorities,
-    pub enrolment: Arc<Enrolment>,
     pub events: Events,
     pub audit: Arc<Audit>,
 }
@@ -56,8 +51,6 @@ impl Services {
     pub fn new(parts: &Parts, config: ServicesConfig, registry: &mut Registry) -> Arc<Self> {
         let audit = Audit::start(parts, &config.audit, config.audit_dir, registry);
         let proposer = Proposer::new(parts).noted_in(&audit);
-        let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
-        let authorities = Authorities { proposer: proposer.clone(), ..authorities };
         let limits = Limits::new(config.limits, registry);
         let pull = Pull::new(parts, config.pull, limits, proposer.clone(), registry);
         let prefetch = Prefetch::start(parts, pull.clone(), proposer.clone(), registry);
@@ -85,12 +78,8 @@ impl Services {
             replications: Replications::new(parts, proposer.clone()),
             stacks: Stacks::new(parts, proposer.clone()),
             policies: PolicyTexts::new(parts, access.clone(), proposer.clone()),
-            events: Events::new(parts, proposer.clone()),
-            backups: Backups::new(parts, &audit),
+            events: Events::new(parts, proposer),
             audit,
-            cluster: Arc::new(Cluster::new(parts, authorities.clone(), proposer)),
-            enrolment: Arc::new(Enrolment::new(authorities.clone(), registry)),
-            authorities,
             pull,
             access,
         })
@@ -98,6 +87,6 @@ impl Services {
 
     /// Lets other nodes ask what this one answers for.
     pub fn mount(&self, router: Router) -> Router {
-        self.audit.mount(self.push.mount(self.pull.mount(self.cluster.mount(router))))
+        self.audit.mount(self.push.mount(self.pull.mount(router)))
     }
 }

@@ -1,38 +1,39 @@
 //! What a node is made of in tests, before it meets others: a group of its own, its keys and its blobs.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp};
 use flotilla_consensus::{Consensus, ConsensusConfig, Parts};
+use flotilla_peer::{Health, Hub, PeerHealth, Peers};
 use flotilla_registry::{
     NodeRecord, NodeState,
-    access::{AccessKey, PrincipalArn},
+    access::{AccessKey, Action, PrincipalArn},
 };
-use flotilla_runtime::{Host, MemoryDisk};
+use flotilla_runtime::{Host, MemoryDisk, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Founding};
 use flotilla_storage::{BlobConfig, BlobStore, Everything, ExportedKeys, Keyring, Watermarks};
-use flotilla_transfer::Origins;
+use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::{UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
-use crate::{ACCESS_KEY_PURPOSE, NodeIdentity};
+use crate::{ACCESS_KEY_PURPOSE, Audit, AuditConfig, Caller, NodeIdentity, Permit};
 
-pub(crate) const ACCOUNT: &str = "123456789012";
+pub const ACCOUNT: &str = "123456789012";
 
-pub(crate) struct Machine {
-    pub(crate) host: Host,
-    pub(crate) registry: Registry,
-    pub(crate) consensus: Arc<Consensus>,
-    pub(crate) keyring: Arc<Keyring>,
-    pub(crate) blobs: BlobStore,
-    pub(crate) upstreams: Upstreams,
-    pub(crate) origins: Arc<Origins>,
-    pub(crate) dir: tempfile::TempDir,
+pub struct Machine {
+    pub host: Host,
+    pub registry: Registry,
+    pub consensus: Arc<Consensus>,
+    pub keyring: Arc<Keyring>,
+    pub blobs: BlobStore,
+    pub upstreams: Upstreams,
+    pub origins: Arc<Origins>,
+    pub dir: tempfile::TempDir,
 }
 
 impl Machine {
     /// With the keys of another one, if they shall open what it sealed.
-    pub(crate) async fn start(id: NodeId, keys: Option<&ExportedKeys>) -> Self {
+    pub async fn start(id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         // A busy machine takes seconds to sync its disk, and a proposal has five.
         let host = Host { disk: Arc::new(MemoryDisk::default()), ..Host::system() };
@@ -61,11 +62,61 @@ impl Machine {
     }
 }
 
-pub(crate) fn identity(id: NodeId) -> NodeIdentity {
+/// A [`Machine`] with an audit log and a port on an in-memory network. The test mounts the protocols that it needs.
+pub struct NetworkedMachine {
+    pub parts: crate::Parts,
+    pub audit: Arc<Audit>,
+    health: Publisher<Health>,
+    _dir: tempfile::TempDir,
+}
+
+impl NetworkedMachine {
+    pub async fn start(hub: &Hub, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
+        let machine = Machine::start(id, keys).await;
+        let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir } = machine;
+        let view = consensus.view();
+        let transfer = flotilla_transfer::Parts::alone(id, host.clone(), blobs.clone(), origins.clone(), view.clone());
+        let (health, heard) = Publisher::new(Health::default());
+        let parts = crate::Parts {
+            node: identity(id),
+            // The audit log asks when its files were written, which memory does not know.
+            host: Host { disk: Host::system().disk, ..host },
+            view: view.clone(),
+            consensus,
+            transfer: Transfer::new(transfer, &mut registry),
+            origins,
+            upstreams,
+            blobs,
+            keyring,
+            peers: Peers::new(hub.port(id), view),
+            health: heard,
+        };
+        let audit = Audit::start(&parts, &AuditConfig::default(), Some(dir.path().join("audit")), &mut registry);
+        Self { parts, audit, health, _dir: dir }
+    }
+
+    /// Reports every other node as healthy.
+    pub fn hears_all(&self) {
+        self.health.publish(Health::default());
+    }
+
+    /// What the failure detector would say.
+    pub fn hears_not(&self, id: NodeId) {
+        let silent = PeerHealth { suspect: true, ..PeerHealth::default() };
+        self.health.publish(Health::new(BTreeMap::from([(id, silent)])));
+    }
+}
+
+/// Makes a permit without an access check.
+pub fn unchecked_permit(caller: &Caller, action: Action) -> Permit<'_> {
+    Permit { caller, action }
+}
+
+pub fn identity(id: NodeId) -> NodeIdentity {
     NodeIdentity { node: id, name: name(id), cluster: ClusterId(1), region: "eu".into(), version: "0" }
 }
 
-pub(crate) fn record(id: NodeId) -> NodeRecord {
+pub fn record(id: NodeId) -> NodeRecord {
     NodeRecord {
         id,
         name: name(id),

@@ -20,10 +20,11 @@ const FLOORS: &[(&str, u8, bool)] = &[
     ("flotilla-consensus", 5, false),
     ("flotilla-transfer", 5, false),
     ("flotilla-service", 6, false),
-    ("flotilla-jobs", 7, false),
-    ("flotilla-api", 8, false),
-    ("flotilla-cli", 8, false),
-    ("flotilla", 9, false),
+    ("flotilla-admin", 7, false),
+    ("flotilla-jobs", 8, false),
+    ("flotilla-api", 9, false),
+    ("flotilla-cli", 9, false),
+    ("flotilla", 10, false),
 ];
 
 /// What reads a clock, a disk or a network; a pure crate has none of it, not even through a dependency of ours.

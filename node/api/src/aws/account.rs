@@ -17,7 +17,7 @@ impl Handle for GetAccountSetting {
     }
 
     async fn handle(call: Call<'_>, input: GetAccountSettingInput) -> Result<GetAccountSettingOutput, Failure> {
-        let value = call.services().cluster.setting(call.permit, &input.name);
+        let value = call.admin().cluster.setting(call.permit, &input.name);
         let value = value.ok_or_else(|| InvalidParameter::new("name", "is not the name of an account setting"))?;
         Ok(GetAccountSettingOutput { name: input.name, value })
     }
@@ -31,7 +31,7 @@ impl Handle for PutAccountSetting {
     }
 
     async fn handle(call: Call<'_>, input: PutAccountSettingInput) -> Result<PutAccountSettingOutput, Failure> {
-        call.services().cluster.put_setting(call.permit, &input.name, &input.value).await?;
+        call.admin().cluster.put_setting(call.permit, &input.name, &input.value).await?;
         Ok(PutAccountSettingOutput { name: input.name, value: input.value })
     }
 }

@@ -1,5 +1,6 @@
 use std::future::Future;
 
+use flotilla_admin::Admin;
 use flotilla_aws::{ErrorCode, Operation, validate::InvalidParameter};
 use flotilla_oci::Name;
 use flotilla_registry::{
@@ -82,10 +83,14 @@ impl<'a> Call<'a> {
         &self.door.services
     }
 
+    pub(super) fn admin(&self) -> &'a Admin {
+        &self.door.admin
+    }
+
     /// The region of the caller's signature: a label in replies (`requirements.md` A).
     pub(super) fn region(&self) -> String {
         let region = self.permit.caller().region.clone().filter(|region| !region.is_empty());
-        region.unwrap_or_else(|| self.services().cluster.home_region())
+        region.unwrap_or_else(|| self.admin().cluster.home_region())
     }
 
     /// The registry that the call is for, which is ours or none.

@@ -293,7 +293,7 @@ async fn run<O: Handle>(
     complete?;
     let resource = O::resource(&input)?;
     let refused = |error: &ServiceError| {
-        AwsError::from_denied(error, caller, &door.account_id(), &door.services.cluster.home_region())
+        AwsError::from_denied(error, caller, &door.account_id(), &door.admin.cluster.home_region())
     };
     let access = &door.services.access;
     let permit = match O::OPEN_TO {

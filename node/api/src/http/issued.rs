@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use flotilla_admin::Authorities;
 use flotilla_base::{Timestamp, causes};
 use flotilla_runtime::{Host, Published};
-use flotilla_service::Authorities;
 use tokio::time::sleep;
 
 use super::{Bound, live::Live, tls::Certificates};

@@ -1,5 +1,6 @@
 //! The cluster's own operations, on a cluster of one: the doors are the same for more.
 
+use flotilla_admin::{EnrolAnswer, EnrolRequest, JoinAsk};
 use flotilla_aws::{
     ecr::{CreateRepository, CreateRepositoryInput, GetAuthorizationToken, GetAuthorizationTokenInput},
     flotilla::{
@@ -19,7 +20,6 @@ use flotilla_aws::{
 use flotilla_base::NodeId;
 use flotilla_peer::{Enrol, NodeKey, Proven, fingerprint};
 use flotilla_registry::access::PrincipalArn;
-use flotilla_service::{EnrolAnswer, EnrolRequest, JoinAsk};
 use flotilla_state::{CLUSTER_VERSION, Op};
 use serde_json::json;
 
@@ -170,13 +170,13 @@ async fn without_a_peer_port_there_is_nothing_to_join() {
 
 /// As a node does that was given a peer port.
 async fn found_authority(world: &World) {
-    world.services.authorities.found().await.unwrap();
-    let node = world.services.cluster.node().node;
+    world.admin.authorities.found().await.unwrap();
+    let node = world.admin.cluster.node().node;
     let (peer_addresses, http_addresses) = (vec!["n1.example:7000".to_owned()], Vec::new());
     let announce = Op::Announce { node, peer_addresses, http_addresses, speaks: CLUSTER_VERSION };
     world.consensus.propose(&PrincipalArn::system(), None, announce).await.unwrap();
     let key = NodeKey::generate().unwrap();
-    world.services.authorities.certify(node, &key.request().unwrap()).await.unwrap();
+    world.admin.authorities.certify(node, &key.request().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
@@ -190,7 +190,7 @@ async fn the_end_of_a_nodes_certificate_can_be_watched() {
     };
     assert_eq!(shown().await, None, "it has none");
     found_authority(&world).await;
-    let node = world.services.cluster.node().node;
+    let node = world.admin.cluster.node().node;
     let ends_at =
         world.consensus.view().load().cluster.get(node).unwrap().member.as_ref().unwrap().certificate_not_after;
     assert_eq!(shown().await, Some(ends_at.0 / 1000));
@@ -218,7 +218,7 @@ async fn join_for(world: &World, key: &NodeKey, name: &str, node: u64, token: &J
     };
     let request = EnrolRequest::Join(Box::new(ask)).encode().unwrap();
     let proven = Proven { node: None, spki: key.pin() };
-    let answer = world.services.enrolment.enrol("10.0.0.9:4000".parse().unwrap(), proven, request).await.unwrap();
+    let answer = world.admin.enrolment.enrol("10.0.0.9:4000".parse().unwrap(), proven, request).await.unwrap();
     EnrolAnswer::decode(&answer).unwrap()
 }
 
@@ -319,8 +319,8 @@ async fn a_new_cluster_key_ends_tokens_and_leaves_keys_and_secrets_good() {
     let warnings = world.call::<GetStatus>(&GetStatusInput::default()).await.unwrap().warnings;
     assert_eq!(warnings, ["certificates of an old authority are still in use, by n1"]);
     let key = NodeKey::generate().unwrap();
-    let node = world.services.cluster.node().node;
-    let papers = world.services.authorities.certify(node, &key.request().unwrap()).await.unwrap();
+    let node = world.admin.cluster.node().node;
+    let papers = world.admin.authorities.certify(node, &key.request().unwrap()).await.unwrap();
     assert_eq!(hex::encode(fingerprint(&papers.authorities[0])), rotated.fingerprint);
     let rotated = world.call::<RotateAuthority>(&RotateAuthorityInput {}).await.unwrap();
     assert_eq!((rotated.retired, rotated.nodes_to_renew.len()), (1, 0));

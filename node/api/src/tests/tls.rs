@@ -32,7 +32,7 @@ fn doors(name: &str) -> DoorsConfig {
 async fn open(world: &World, name: &str) -> (SocketAddr, Server) {
     let config = doors(name);
     let bound = Bound::bind(config.clone()).unwrap();
-    let door = Door::new(world.services.clone(), world.host.clone(), config, Registry::default());
+    let door = Door::new(world.services.clone(), world.admin.clone(), world.host.clone(), config, Registry::default());
     let server = bound.serve(door).await;
     (server.addresses()[0], server)
 }

@@ -1,6 +1,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use flotilla_admin::Admin;
 use flotilla_aws::{ErrorBody, Operation, json, sigv4};
 use flotilla_base::{ByteLen, ClusterId, NodeId, Secret};
 use flotilla_consensus::{Consensus, ConsensusConfig};
@@ -41,6 +42,7 @@ pub(super) struct World {
     pub(super) server: Server,
     pub(super) consensus: Arc<Consensus>,
     pub(super) services: Arc<Services>,
+    pub(super) admin: Admin,
     dir: tempfile::TempDir,
 }
 
@@ -121,6 +123,7 @@ impl World {
         let audit_dir = Some(dir.path().join("audit"));
         let config = ServicesConfig { access, audit_dir, ..ServicesConfig::default() };
         let services = Services::new(&parts, config, &mut registry);
+        let admin = Admin::new(&parts, &services.audit, &mut registry);
         let http = HttpConfig {
             listen: vec!["127.0.0.1:0".parse().unwrap()],
             drain_delay_seconds: 0,
@@ -129,8 +132,8 @@ impl World {
         };
         let config = doors(DoorsConfig { http, ..DoorsConfig::default() });
         let bound = Bound::bind(config.clone()).unwrap();
-        let server = bound.serve(Door::new(services.clone(), host.clone(), config, registry)).await;
-        let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, dir };
+        let server = bound.serve(Door::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
+        let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, admin, dir };
         let rule = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
             ecr_repository_prefix: "quay".into(),
             upstream_registry_url: UPSTREAM.into(),

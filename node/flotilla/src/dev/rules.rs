@@ -5,8 +5,7 @@ use flotilla_registry::{
     Refusal,
     access::{Action, PrincipalArn, Resource},
 };
-use flotilla_runtime::Host;
-use flotilla_service::{CacheRuleOptionsUpdate, Caller, NewCacheRule, ServiceError, Services};
+use flotilla_service::{CacheRuleOptionsUpdate, Caller, NewCacheRule, ServiceError};
 
 use crate::{
     data_folder::write_private,
@@ -34,7 +33,7 @@ pub(crate) async fn make(ready: &Ready<'_>) -> Result<(), NodeError> {
         return Ok(());
     }
     for (prefix, upstream_host) in DEFAULT_RULES {
-        match create(ready.host, ready.services, prefix, upstream_host).await {
+        match create(ready, prefix, upstream_host).await {
             Ok(()) | Err(ServiceError::Refused(Refusal::RuleExists(_))) => {}
             Err(error) => return Err(NodeError::DefaultRules(error)),
         }
@@ -52,11 +51,11 @@ pub(crate) async fn import_by_rule(ready: &Ready<'_>) -> Result<(), NodeError> {
     if mark.exists() {
         return Ok(());
     }
-    let caller = root(ready.host, ready.services);
+    let caller = root(ready);
     let access = &ready.services.access;
     let set = async {
         let permit = access.allow(&caller, Action("ecr:PutAccountSetting"), &Resource::Registry).await?;
-        ready.services.cluster.put_setting(permit, "PULL_THROUGH_IMPORT_PERMISSION", "RULE").await
+        ready.admin.cluster.put_setting(permit, "PULL_THROUGH_IMPORT_PERMISSION", "RULE").await
     };
     match set.await {
         Ok(()) => Ok(write_private(ready.host, &mark, "set\n")?),
@@ -66,14 +65,14 @@ pub(crate) async fn import_by_rule(ready: &Ready<'_>) -> Result<(), NodeError> {
     }
 }
 
-fn root(host: &Host, services: &Services) -> Caller {
-    Caller::within(PrincipalArn::root(&services.cluster.account_id()), RequestId(host.entropy.u128()))
+fn root(ready: &Ready<'_>) -> Caller {
+    Caller::within(PrincipalArn::root(&ready.admin.cluster.account_id()), RequestId(ready.host.entropy.u128()))
 }
 
-async fn create(host: &Host, services: &Services, prefix: &str, upstream_host: &str) -> Result<(), ServiceError> {
-    let caller = root(host, services);
+async fn create(ready: &Ready<'_>, prefix: &str, upstream_host: &str) -> Result<(), ServiceError> {
+    let caller = root(ready);
     let action = Action("ecr:CreatePullThroughCacheRule");
-    let permit = services.access.allow(&caller, action, &Resource::Registry).await?;
+    let permit = ready.services.access.allow(&caller, action, &Resource::Registry).await?;
     let rule = NewCacheRule {
         prefix: prefix.parse().map_err(|_| ServiceError::Unexpected("a constant prefix"))?,
         upstream_url: upstream_host.to_owned(),
@@ -85,5 +84,5 @@ async fn create(host: &Host, services: &Services, prefix: &str, upstream_host: &
         // One for each host, so that a mirror's client finds it.
         options: CacheRuleOptionsUpdate { mirror: Some(true), ..CacheRuleOptionsUpdate::default() },
     };
-    services.rules.create(permit, rule).await.map(|_| ())
+    ready.services.rules.create(permit, rule).await.map(|_| ())
 }

@@ -2,12 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_admin::Authorities;
 use flotilla_base::NodeId;
 use flotilla_consensus::{Consensus, Health, ProposeError};
 use flotilla_peer::{IDENTITY_FOLDER, NodeIdentity, NodeKey};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Host;
-use flotilla_service::{Authorities, ServiceError};
+use flotilla_service::ServiceError;
 use flotilla_state::Op;
 use tokio::time::{Instant, sleep};
 

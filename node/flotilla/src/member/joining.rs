@@ -7,11 +7,11 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, JoinAsk};
 use flotilla_aws::flotilla::JoinTokenText;
 use flotilla_base::{ByteLen, Secret, causes, text};
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
 use flotilla_runtime::{Backoff, Host, read_file};
-use flotilla_service::{Admitted, EnrolAnswer, EnrolRequest, JoinAsk};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
 use tokio::time::{Instant, sleep, timeout};
 

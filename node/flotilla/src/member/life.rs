@@ -3,12 +3,12 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use flotilla_admin::Authorities;
 use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, Quic, Refusal};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Backoff, Host};
-use flotilla_service::Authorities;
 use flotilla_state::{Op, View};
 use tokio::{
     sync::watch,

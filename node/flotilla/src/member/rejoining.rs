@@ -6,11 +6,11 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
+use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, RejoinAsk};
 use flotilla_base::{Epoch, NodeId, causes};
 use flotilla_consensus::{Consensus, Turn};
 use flotilla_peer::{EnrolError, FaultKind, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
 use flotilla_runtime::Host;
-use flotilla_service::{Admitted, EnrolAnswer, EnrolRequest, RejoinAsk};
 use tokio::time::{sleep, timeout};
 
 use super::{Addresses, MemberError, Papers, Told, bootstrap, joining, parting};

@@ -5,12 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_admin::{EnrolAnswer, EnrolRequest};
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
 use flotilla_peer::{Quic, enrol, fingerprint};
 use flotilla_registry::NodeState;
 use flotilla_runtime::Host;
-use flotilla_service::{EnrolAnswer, EnrolRequest};
 use flotilla_state::{ClusterNode, View};
 use tokio::time::{sleep, timeout};
 

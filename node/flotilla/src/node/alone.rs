@@ -43,8 +43,8 @@ impl Alone {
             speaks,
         };
         let assembled = assemble(config, &host, &folder, beginning, surroundings).await?;
-        let Assembled { consensus, services, blobs, registry, .. } = assembled;
-        let door = Door::new(services.clone(), host.clone(), config.doors(), registry);
+        let Assembled { consensus, services, admin, blobs, registry, .. } = assembled;
+        let door = Door::new(services.clone(), admin, host.clone(), config.doors(), registry);
         let server = bound.with_socket(&folder.join("admin.sock")).serve(door).await;
         Ok(Self { host, consensus, blobs, address, services, server, _folder: folder })
     }

@@ -2,8 +2,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use flotilla_admin::Integrity;
 use flotilla_oci::Digest;
-use flotilla_service::Integrity;
 use flotilla_transfer::{Barrier, Removal};
 use tokio::time::{Instant, sleep, timeout};
 

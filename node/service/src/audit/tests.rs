@@ -1,13 +1,40 @@
 //! The logs of two nodes, searched from either.
 
-use flotilla_peer::Hub;
+use std::sync::Arc;
+
+use flotilla_base::{NodeId, RequestId};
+use flotilla_peer::{Hub, Router};
+use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_state::Op;
 
 use super::{Audit, AuditOutcome, AuditPage, AuditPosition, AuditQuery};
 use crate::{
-    ServiceError,
-    cluster::tests::{TWO, operator, permit, two},
+    Caller, Permit, ServiceError,
+    test_machine::{ACCOUNT, NetworkedMachine, record},
 };
+
+const ONE: NodeId = NodeId(1);
+const TWO: NodeId = NodeId(2);
+
+fn operator() -> Caller {
+    Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1))
+}
+
+fn permit(caller: &Caller) -> Permit<'_> {
+    Permit { caller, action: Action("flotilla:Test") }
+}
+
+/// Starts two nodes that know each other and answer searches of their audit logs.
+async fn two(hub: &Hub) -> (NetworkedMachine, NetworkedMachine) {
+    let start = async |id, other| {
+        let node = NetworkedMachine::start(hub, id, None).await;
+        let parts = &node.parts;
+        parts.peers.serve(Arc::new(node.audit.mount(Router::new(parts.view.clone()))));
+        parts.consensus.propose(&PrincipalArn::system(), None, Op::PutNode(Box::new(record(other)))).await.unwrap();
+        node
+    };
+    (start(ONE, TWO).await, start(TWO, ONE).await)
+}
 
 fn change(audit: &Audit, robot: &str) {
     let caller = operator();

@@ -1,5 +1,6 @@
 //! Whoever may call these may read everything there is, whatever the policies of repositories say.
 
+use flotilla_admin::BackupBlob;
 use flotilla_aws::{
     flotilla::{
         BackupBlobStatus, BackupPart, CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupBlob,
@@ -10,7 +11,6 @@ use flotilla_aws::{
 use flotilla_base::Secret;
 use flotilla_oci::Digest;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::BackupBlob;
 
 use super::super::{Call, Failure, Handle};
 
@@ -23,7 +23,7 @@ impl Handle for CreateBackup {
 
     async fn handle(call: Call<'_>, input: CreateBackupInput) -> Result<CreateBackupOutput, Failure> {
         let passphrase = input.passphrase.as_ref().map(|passphrase| Secret::new(passphrase.0.as_bytes()));
-        let new = call.services().backups.create(call.permit, passphrase).await?;
+        let new = call.admin().backups.create(call.permit, passphrase).await?;
         Ok(CreateBackupOutput {
             backup_id: new.id,
             size_in_bytes: new.len.0,
@@ -44,7 +44,7 @@ impl Handle for ReadBackup {
     }
 
     async fn handle(call: Call<'_>, input: ReadBackupInput) -> Result<ReadBackupOutput, Failure> {
-        let part = call.services().backups.read(call.permit, &input.backup_id, input.first_byte).await?;
+        let part = call.admin().backups.read(call.permit, &input.backup_id, input.first_byte).await?;
         Ok(ReadBackupOutput { part: BackupPart(part) })
     }
 }
@@ -60,7 +60,7 @@ impl Handle for ReadBackupBlob {
         let digest = input.layer_digest.parse::<Digest>();
         let digest = digest.map_err(|error| InvalidParameter::new("layerDigest", error.to_string()))?;
         let without = |status| ReadBackupBlobOutput { status, ..ReadBackupBlobOutput::default() };
-        Ok(match call.services().backups.read_blob(call.permit, &digest, input.first_byte).await? {
+        Ok(match call.admin().backups.read_blob(call.permit, &digest, input.first_byte).await? {
             BackupBlob::Held { len, part } => {
                 let status = BackupBlobStatus::Held;
                 ReadBackupBlobOutput { status, unreadable: false, size_in_bytes: len.0, part: BackupPart(part) }

@@ -1,5 +1,6 @@
 //! What the nodes hold, and its eviction on demand.
 
+use flotilla_admin::EvictionOrder;
 use flotilla_aws::{
     flotilla::{
         BlobAmount, DescribeCache, DescribeCacheInput, DescribeCacheOutput, EvictCache, EvictCacheInput,
@@ -9,7 +10,7 @@ use flotilla_aws::{
 };
 use flotilla_base::ByteLen;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::{self as service, EvictionOrder};
+use flotilla_service as service;
 use flotilla_storage::{self as storage, Amount, EvictionGoal};
 
 use super::super::{Call, Failure, Handle, shapes::prefix};
@@ -22,7 +23,7 @@ impl Handle for DescribeCache {
     }
 
     async fn handle(call: Call<'_>, input: DescribeCacheInput) -> Result<DescribeCacheOutput, Failure> {
-        let caches = call.services().cluster.caches(call.permit, input.by_rule).await;
+        let caches = call.admin().cluster.caches(call.permit, input.by_rule).await;
         Ok(DescribeCacheOutput { nodes: caches.into_iter().map(node_shape).collect() })
     }
 }
@@ -39,7 +40,7 @@ impl Handle for EvictCache {
         let freed = input.bytes.map(|bytes| EvictionGoal::Freed(ByteLen(bytes)));
         let goal = input.to_percent.map(EvictionGoal::Percent).or(freed);
         let order = EvictionOrder { goal, rule, is_rehearsal: input.dry_run };
-        let evicted = call.services().cluster.evict(call.permit, &input.node, order).await?;
+        let evicted = call.admin().cluster.evict(call.permit, &input.node, order).await?;
         Ok(EvictCacheOutput {
             edge_copies: amount_shape(evicted.edge_copies),
             replicas: amount_shape(evicted.replicas),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_admin::TokenWish;
 use flotilla_aws::{
     flotilla::{
         ApproveJoinRequest, ApproveJoinRequestInput, ApproveJoinRequestOutput, CreateJoinToken, CreateJoinTokenInput,
@@ -13,7 +14,7 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::{ServiceError, TokenWish};
+use flotilla_service::ServiceError;
 use flotilla_state as state;
 
 use super::super::{Call, Failure, Handle};
@@ -34,7 +35,7 @@ impl Handle for CreateJoinToken {
             uses: input.uses.unwrap_or(1),
             approve: input.approve,
         };
-        let made = call.services().cluster.create_join_token(call.permit, wish).await?;
+        let made = call.admin().cluster.create_join_token(call.permit, wish).await?;
         let secret = made.secret.expose().try_into().map_err(|_| ServiceError::Unexpected("a token's secret"))?;
         Ok(CreateJoinTokenOutput {
             token: JoinTokenText::new(made.authority, secret).tell(),
@@ -52,7 +53,7 @@ impl Handle for ListJoinTokens {
     }
 
     async fn handle(call: Call<'_>, _: ListJoinTokensInput) -> Result<ListJoinTokensOutput, Failure> {
-        let tokens = call.services().cluster.join_tokens(call.permit)?.into_iter();
+        let tokens = call.admin().cluster.join_tokens(call.permit)?.into_iter();
         Ok(ListJoinTokensOutput { join_tokens: tokens.map(|(token, expired)| token_shape(token, expired)).collect() })
     }
 }
@@ -65,7 +66,7 @@ impl Handle for RevokeJoinToken {
     }
 
     async fn handle(call: Call<'_>, input: RevokeJoinTokenInput) -> Result<RevokeJoinTokenOutput, Failure> {
-        call.services().cluster.revoke_join_token(call.permit, &input.token_id).await?;
+        call.admin().cluster.revoke_join_token(call.permit, &input.token_id).await?;
         Ok(RevokeJoinTokenOutput {})
     }
 }
@@ -78,7 +79,7 @@ impl Handle for ListJoinRequests {
     }
 
     async fn handle(call: Call<'_>, _: ListJoinRequestsInput) -> Result<ListJoinRequestsOutput, Failure> {
-        let requests = call.services().cluster.join_requests(call.permit)?.into_iter();
+        let requests = call.admin().cluster.join_requests(call.permit)?.into_iter();
         Ok(ListJoinRequestsOutput { join_requests: requests.map(request_shape).collect() })
     }
 }
@@ -91,7 +92,7 @@ impl Handle for ApproveJoinRequest {
     }
 
     async fn handle(call: Call<'_>, input: ApproveJoinRequestInput) -> Result<ApproveJoinRequestOutput, Failure> {
-        let node = call.services().cluster.approve_join(call.permit, &input.fingerprint).await?;
+        let node = call.admin().cluster.approve_join(call.permit, &input.fingerprint).await?;
         Ok(ApproveJoinRequestOutput { node_id: node.id().to_string(), node_name: node.record.name })
     }
 }
@@ -104,7 +105,7 @@ impl Handle for RefuseJoinRequest {
     }
 
     async fn handle(call: Call<'_>, input: RefuseJoinRequestInput) -> Result<RefuseJoinRequestOutput, Failure> {
-        let refused = call.services().cluster.refuse_join(call.permit, &input.fingerprint).await?;
+        let refused = call.admin().cluster.refuse_join(call.permit, &input.fingerprint).await?;
         Ok(RefuseJoinRequestOutput { node_name: refused.name })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_admin::{NodeView, Theft};
 use flotilla_aws::{
     flotilla::{
         ClusterNode, DrainNode, DrainNodeInput, DrainNodeOutput, ListNodes, ListNodesInput, ListNodesOutput,
@@ -16,7 +17,7 @@ use flotilla_registry::{
     self as registry,
     access::{Action, Resource},
 };
-use flotilla_service::{self as service, NodeView, Theft};
+use flotilla_service as service;
 
 use super::super::{Call, Failure, Handle};
 
@@ -28,7 +29,7 @@ impl Handle for ListNodes {
     }
 
     async fn handle(call: Call<'_>, input: ListNodesInput) -> Result<ListNodesOutput, Failure> {
-        let nodes = call.services().cluster.list_nodes(call.permit, input.include_gone).await;
+        let nodes = call.admin().cluster.list_nodes(call.permit, input.include_gone).await;
         Ok(ListNodesOutput { nodes: nodes.into_iter().map(node_shape).collect() })
     }
 }
@@ -42,7 +43,7 @@ impl Handle for SetMaintenance {
 
     async fn handle(call: Call<'_>, input: SetMaintenanceInput) -> Result<SetMaintenanceOutput, Failure> {
         let span = input.for_seconds.map(Duration::from_secs);
-        let node = call.services().cluster.set_maintenance(call.permit, &input.node, span).await?;
+        let node = call.admin().cluster.set_maintenance(call.permit, &input.node, span).await?;
         Ok(SetMaintenanceOutput { node: node_shape(node) })
     }
 }
@@ -55,7 +56,7 @@ impl Handle for DrainNode {
     }
 
     async fn handle(call: Call<'_>, input: DrainNodeInput) -> Result<DrainNodeOutput, Failure> {
-        let (node, warnings) = call.services().cluster.drain(call.permit, &input.node).await?;
+        let (node, warnings) = call.admin().cluster.drain(call.permit, &input.node).await?;
         Ok(DrainNodeOutput { node: node_shape(node), warnings })
     }
 }
@@ -68,7 +69,7 @@ impl Handle for RemoveNode {
     }
 
     async fn handle(call: Call<'_>, input: RemoveNodeInput) -> Result<RemoveNodeOutput, Failure> {
-        let cluster = &call.services().cluster;
+        let cluster = &call.admin().cluster;
         if !input.compromised {
             let (node, warnings) = cluster.remove(call.permit, &input.node, false).await?;
             return Ok(RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() });
@@ -105,7 +106,7 @@ impl Handle for ReweightNode {
 
     async fn handle(call: Call<'_>, input: ReweightNodeInput) -> Result<ReweightNodeOutput, Failure> {
         let weight = input.weight.ok_or_else(|| InvalidParameter::new("weight", "must not be null"))?;
-        let node = call.services().cluster.reweight(call.permit, &input.node, weight).await?;
+        let node = call.admin().cluster.reweight(call.permit, &input.node, weight).await?;
         Ok(ReweightNodeOutput { node: node_shape(node) })
     }
 }

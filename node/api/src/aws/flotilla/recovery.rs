@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_admin::{Fence, PromotionWish, RecoveryWish, RegionStatus};
 use flotilla_aws::{
     ErrorCode,
     flotilla::{
@@ -17,7 +18,6 @@ use flotilla_registry::{
     access::{Action, Resource},
     document::Recovery,
 };
-use flotilla_service::{Fence, PromotionWish, RecoveryWish, RegionStatus};
 use flotilla_state::Promotion;
 
 use super::super::{AwsError, Call, Failure, Handle};
@@ -31,7 +31,7 @@ impl Handle for GetRecoveryStatus {
     }
 
     async fn handle(call: Call<'_>, _: GetRecoveryStatusInput) -> Result<GetRecoveryStatusOutput, Failure> {
-        let cluster = &call.services().cluster;
+        let cluster = &call.admin().cluster;
         let status = cluster.recovery_status(call.permit).await?;
         Ok(GetRecoveryStatusOutput {
             node_name: cluster.node().name.clone(),
@@ -64,7 +64,7 @@ impl Handle for PromoteNode {
         by_socket(call)?;
         let PromoteNodeInput { nodes, region, force, by_lease } = input;
         let wish = PromotionWish { nodes, region, by_force: force, by_lease };
-        let promoted = call.services().cluster.promote(call.permit, wish).await?;
+        let promoted = call.admin().cluster.promote(call.permit, wish).await?;
         Ok(PromoteNodeOutput { promotion: promotion_shape(&promoted.promotion), agreed: promoted.agreed })
     }
 }
@@ -78,7 +78,7 @@ impl Handle for AbortPromotion {
 
     async fn handle(call: Call<'_>, _: AbortPromotionInput) -> Result<AbortPromotionOutput, Failure> {
         by_socket(call)?;
-        let node_name = call.services().cluster.abort_promotion(call.permit).await?;
+        let node_name = call.admin().cluster.abort_promotion(call.permit).await?;
         Ok(AbortPromotionOutput { node_name })
     }
 }
@@ -96,7 +96,7 @@ impl Handle for PutRecoverySettings {
             RecoveryFence::Lease => Fence::Lease(Duration::from_secs(input.lease_seconds.unwrap_or_default())),
         });
         let wish = RecoveryWish { fence, sync: input.sync, by_force: input.force };
-        let settings = call.services().cluster.put_recovery(call.permit, wish).await?;
+        let settings = call.admin().cluster.put_recovery(call.permit, wish).await?;
         Ok(PutRecoverySettingsOutput { settings: settings_shape(settings) })
     }
 }

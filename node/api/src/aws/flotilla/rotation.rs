@@ -19,7 +19,7 @@ impl Handle for RotateAuthority {
     }
 
     async fn handle(call: Call<'_>, _: RotateAuthorityInput) -> Result<RotateAuthorityOutput, Failure> {
-        let rotation = call.services().cluster.rotate_authority(call.permit).await?;
+        let rotation = call.admin().cluster.rotate_authority(call.permit).await?;
         Ok(RotateAuthorityOutput {
             fingerprint: hex::encode(rotation.fingerprint),
             nodes_to_renew: rotation.nodes_to_renew,
@@ -36,7 +36,7 @@ impl Handle for RotateClusterKey {
     }
 
     async fn handle(call: Call<'_>, _: RotateClusterKeyInput) -> Result<RotateClusterKeyOutput, Failure> {
-        let rotation = call.services().cluster.rotate_key(call.permit).await?;
+        let rotation = call.admin().cluster.rotate_key(call.permit).await?;
         Ok(RotateClusterKeyOutput {
             key_id: rotation.key_id.into(),
             resealed: rotation.resealed,
@@ -53,7 +53,7 @@ impl Handle for ExportHttpAuthority {
     }
 
     async fn handle(call: Call<'_>, _: ExportHttpAuthorityInput) -> Result<ExportHttpAuthorityOutput, Failure> {
-        let certificate = call.services().authorities.export_http_authority(call.permit).await?;
+        let certificate = call.admin().authorities.export_http_authority(call.permit).await?;
         Ok(ExportHttpAuthorityOutput { certificate })
     }
 }

@@ -17,12 +17,12 @@ impl Handle for StartScrub {
     }
 
     async fn handle(call: Call<'_>, _: StartScrubInput) -> Result<StartScrubOutput, Failure> {
-        let nodes = call.services().cluster.start_scrub(call.permit).await;
+        let nodes = call.admin().cluster.start_scrub(call.permit).await;
         Ok(StartScrubOutput { nodes: nodes.into_iter().map(integrity_shape).collect() })
     }
 }
 
-pub(super) fn integrity_shape(node: flotilla_service::NodeIntegrity) -> NodeIntegrity {
+pub(super) fn integrity_shape(node: flotilla_admin::NodeIntegrity) -> NodeIntegrity {
     let failure = node.report.as_ref().err().cloned();
     let report = node.report.unwrap_or_default();
     let blobs = report.blobs.into_iter().map(|blob| DamagedBlob {

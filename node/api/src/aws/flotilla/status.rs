@@ -1,5 +1,6 @@
 //! The node and the cluster at a glance.
 
+use flotilla_admin::{Moving, NodeRole, NodeView, UpstreamHealth};
 use flotilla_aws::{
     flotilla::{
         ClusterStatus, ContentSize, Counts, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, RaftStatus,
@@ -9,7 +10,7 @@ use flotilla_aws::{
 };
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::{Largest, Moving, NodeRole, NodeView, UpstreamHealth};
+use flotilla_service::Largest;
 use flotilla_upstream::Reachability;
 
 use super::{
@@ -26,7 +27,7 @@ impl Handle for GetStatus {
     }
 
     async fn handle(call: Call<'_>, input: GetStatusInput) -> Result<GetStatusOutput, Failure> {
-        let cluster = &call.services().cluster;
+        let cluster = &call.admin().cluster;
         let status = cluster.status(call.permit)?;
         let overview = cluster.overview(call.permit).await;
         let own = |node: &&NodeView| node.record.id == status.node.node;

@@ -1,5 +1,6 @@
 //! Levels of the state's format.
 
+use flotilla_admin::Level;
 use flotilla_aws::{
     flotilla::{
         FinalizeUpgrade, FinalizeUpgradeInput, FinalizeUpgradeOutput, GetUpgradeStatus, GetUpgradeStatusInput,
@@ -8,7 +9,6 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::Level;
 
 use super::super::{Call, Failure, Handle};
 
@@ -20,7 +20,7 @@ impl Handle for GetUpgradeStatus {
     }
 
     async fn handle(call: Call<'_>, _: GetUpgradeStatusInput) -> Result<GetUpgradeStatusOutput, Failure> {
-        let levels = call.services().cluster.levels(call.permit);
+        let levels = call.admin().cluster.levels(call.permit);
         let node = |level: Level| NodeLevel {
             node_id: level.node.to_string(),
             node_name: level.name,
@@ -44,7 +44,7 @@ impl Handle for FinalizeUpgrade {
     }
 
     async fn handle(call: Call<'_>, _: FinalizeUpgradeInput) -> Result<FinalizeUpgradeOutput, Failure> {
-        let (previous, level) = call.services().cluster.finalize_upgrade(call.permit).await?;
+        let (previous, level) = call.admin().cluster.finalize_upgrade(call.permit).await?;
         Ok(FinalizeUpgradeOutput { previous: previous.into(), level: level.into() })
     }
 }

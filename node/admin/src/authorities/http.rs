@@ -9,10 +9,10 @@ use flotilla_registry::{
     Refusal,
     document::{HTTP_AUTHORITY_PURPOSE, HttpAuthority},
 };
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::Op;
 
 use super::Authorities;
-use crate::{Permit, ServiceError};
 
 /// The authority is dated back by so much: the clock of a machine that has just begun may be that of another time zone, and what it
 /// dates is made once.

@@ -11,7 +11,7 @@ mod recovery;
 mod report;
 mod rotation;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod tokens;
 mod work;
 
@@ -25,13 +25,14 @@ use flotilla_consensus::{Consensus, Health};
 use flotilla_peer::{Peers, Router};
 use flotilla_registry::{RepositoryCreation, Settings};
 use flotilla_runtime::{Host, Published};
+use flotilla_service::{NodeIdentity, Parts, Permit, Proposer, ServiceError};
 use flotilla_state::{Op, View};
 use flotilla_storage::BlobStore;
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
 use tokio::sync::Semaphore;
 
-use crate::{Authorities, NodeIdentity, Parts, Permit, ServiceError, proposer::Proposer};
+use crate::Authorities;
 
 pub use cache::{AskHoldings, CacheReport, Evict, EvictionOrder, NodeCache, RuleCache};
 pub use fence::{Fence, RecoveryWish};

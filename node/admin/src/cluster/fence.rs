@@ -7,10 +7,10 @@ use flotilla_registry::{
     Refusal,
     document::{DocumentId, Recovery},
 };
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{Op, Outcome};
 
 use super::{Cluster, NodeView};
-use crate::{Permit, ServiceError};
 
 /// A shorter one would end with the restart of a node, and nobody waits for the end of a longer one.
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);

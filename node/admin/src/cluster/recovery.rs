@@ -11,11 +11,11 @@ use flotilla_base::{ByteLen, NodeId, Timestamp, causes, store::StoreError};
 use flotilla_consensus::{Consent, PromotionError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::document::Recovery;
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
 use tokio::time::sleep;
 
 use super::{Cluster, NodeIntegrity, NodeView, nodes::look_up};
-use crate::{Permit, ServiceError};
 
 /// Records that are read at once.
 const PAGE: usize = 1_000;
@@ -245,11 +245,13 @@ impl Cluster {
     /// # Errors
     /// `NotNow` says what is in the way, and what to do.
     pub async fn promote(self: &Arc<Self>, permit: Permit<'_>, wish: PromotionWish) -> Result<Promoted, ServiceError> {
-        let (cluster, caller, action) = (self.clone(), permit.caller().clone(), permit.action());
+        let (cluster, permit) = (self.clone(), permit.into_owned());
         self.to_the_end("promotion", async move {
             let promoted = cluster.go_on(&wish).await?;
             let (epoch, last) = (promoted.promotion.epoch.0, promoted.promotion.last.0);
-            cluster.proposer.promoted(Permit { caller: &caller, action }, &promoted.promotion);
+            let permit = permit.as_permit();
+            cluster.proposer.promoted(permit, &promoted.promotion);
+            let caller = permit.caller();
             tracing::warn!(principal = %caller.principal, epoch, last, "this node was told to go on without the others");
             Ok(promoted)
         })

@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{NodeId, causes};
 use flotilla_peer::PeerHealth;
 use flotilla_registry::{Member, NodeRecord, NodeState};
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 
 use super::{Cluster, Exposed, KeyRotation, NodeReport, overview::Membership};
-use crate::{Permit, ServiceError};
 
 /// A node as lists show it.
 #[derive(Clone, Debug)]
@@ -121,10 +121,10 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::remove`].
     pub async fn remove_stolen(self: &Arc<Self>, permit: Permit<'_>, node: &str) -> Result<Theft, ServiceError> {
-        let (cluster, caller, action) = (self.clone(), permit.caller().clone(), permit.action());
+        let (cluster, permit) = (self.clone(), permit.into_owned());
         let node = node.to_owned();
         self.to_the_end("removal", async move {
-            let permit = Permit { caller: &caller, action };
+            let permit = permit.as_permit();
             let (node, warnings) = cluster.remove(permit, &node, true).await?;
             let renewed = cluster.renew_after_theft(permit).await;
             if let Err(error) = &renewed {

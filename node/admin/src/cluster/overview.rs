@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_registry::NodeState;
+use flotilla_service::Permit;
 
 use super::{Cluster, NodeIntegrity, NodeView, Work, integrity, report::name_of};
-use crate::Permit;
 
 /// Renewal is due a month before the end; what is closer did not work.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);

@@ -8,11 +8,11 @@ use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
 use flotilla_registry::event::CopyState;
 use flotilla_runtime::ByteStream;
+use flotilla_service::Permit;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, NodeView};
-use crate::Permit;
 
 /// Both methods return at once.
 pub trait Integrity: Send + Sync {

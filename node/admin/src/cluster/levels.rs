@@ -1,10 +1,10 @@
 //! Levels of the state's format (`protocols.md` §2.2).
 
 use flotilla_base::NodeId;
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::Op;
 
 use super::Cluster;
-use crate::{Permit, ServiceError};
 
 #[derive(Clone, Debug)]
 pub struct Levels {

@@ -1,67 +1,45 @@
 //! Nodes that meet over a network in memory. Each has a state of its own, made to name the other: what is looked at here
 //! is what they say to each other, not how they agree.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, RequestId};
 use flotilla_consensus::Consensus;
-use flotilla_peer::{Health, Hub, PeerHealth, Peers, Router};
+use flotilla_peer::{Hub, Router};
 use flotilla_registry::{
     NodeState,
     access::{Action, PrincipalArn},
 };
-use flotilla_runtime::{Host, Publisher};
+use flotilla_service::{
+    ACCESS_KEY_PURPOSE, Caller, Permit, Proposer, ServiceError,
+    test_machine::{ACCOUNT, NetworkedMachine, record, unchecked_permit},
+};
 use flotilla_state::Op;
 use flotilla_storage::{ExportedKeys, Keyring};
-use flotilla_transfer::Transfer;
 
 use super::{AskKeys, Cluster, KeyChange, Moving, NodeRole, PromotionWish, TokenWish, Work};
-use crate::{
-    ACCESS_KEY_PURPOSE, Audit, AuditConfig, Authorities, Caller, Parts, Permit, ServiceError,
-    proposer::Proposer,
-    test_machine::{ACCOUNT, Machine, identity, record},
-};
+use crate::Authorities;
 
 const ONE: NodeId = NodeId(1);
-pub(crate) const TWO: NodeId = NodeId(2);
+const TWO: NodeId = NodeId(2);
 /// Long enough for a machine that builds something else meanwhile.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-pub(crate) struct Node {
+struct Node {
     cluster: Arc<Cluster>,
-    pub(crate) audit: Arc<Audit>,
     consensus: Arc<Consensus>,
     keyring: Arc<Keyring>,
-    health: Publisher<Health>,
-    _dir: tempfile::TempDir,
+    machine: NetworkedMachine,
 }
 
 impl Node {
     async fn new(hub: &Hub, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
-        let machine = Machine::start(id, keys).await;
-        let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir } = machine;
-        let view = consensus.view();
-        let transfer = flotilla_transfer::Parts::alone(id, host.clone(), blobs.clone(), origins.clone(), view.clone());
-        let (health, heard) = Publisher::new(Health::default());
-        let parts = Parts {
-            node: identity(id),
-            // The audit log asks when its files were written, which memory does not know.
-            host: Host { disk: Host::system().disk, ..host },
-            view: view.clone(),
-            consensus: consensus.clone(),
-            transfer: Transfer::new(transfer, &mut registry),
-            origins,
-            upstreams,
-            blobs,
-            keyring: keyring.clone(),
-            peers: Peers::new(hub.port(id), view.clone()),
-            health: heard,
-        };
-        let authorities = Authorities::new(&parts.host, &consensus, &keyring);
-        let audit = Audit::start(&parts, &AuditConfig::default(), Some(dir.path().join("audit")), &mut registry);
-        let cluster = Arc::new(Cluster::new(&parts, authorities, Proposer::new(&parts).noted_in(&audit)));
-        parts.peers.serve(Arc::new(audit.mount(cluster.mount(Router::new(view)))));
-        Self { cluster, audit, consensus, keyring, health, _dir: dir }
+        let machine = NetworkedMachine::start(hub, id, keys).await;
+        let parts = &machine.parts;
+        let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
+        let cluster = Arc::new(Cluster::new(parts, authorities, Proposer::new(parts).noted_in(&machine.audit)));
+        parts.peers.serve(Arc::new(cluster.mount(Router::new(parts.view.clone()))));
+        Self { cluster, consensus: parts.consensus.clone(), keyring: parts.keyring.clone(), machine }
     }
 
     async fn propose(&self, op: Op) {
@@ -79,24 +57,18 @@ impl Node {
             self.propose(Op::SetMaintenance { node: self.cluster.node.node, until: None }).await;
         }
     }
-
-    /// What the failure detector would say.
-    pub(crate) fn hears_not(&self, id: NodeId) {
-        let silent = PeerHealth { suspect: true, ..PeerHealth::default() };
-        self.health.publish(Health::new(BTreeMap::from([(id, silent)])));
-    }
 }
 
-pub(crate) fn operator() -> Caller {
+fn operator() -> Caller {
     Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1))
 }
 
-pub(crate) fn permit(caller: &Caller) -> Permit<'_> {
-    Permit { caller, action: Action("flotilla:Test") }
+fn permit(caller: &Caller) -> Permit<'_> {
+    unchecked_permit(caller, Action("flotilla:Test"))
 }
 
 /// Two nodes with one keyring that name each other.
-pub(crate) async fn two(hub: &Hub) -> (Node, Node) {
+async fn two(hub: &Hub) -> (Node, Node) {
     let one = Node::new(hub, ONE, None).await;
     let two = Node::new(hub, TWO, Some(&one.keyring.export())).await;
     one.knows(TWO).await;
@@ -130,7 +102,7 @@ async fn each_node_speaks_for_itself_and_silence_is_shown_as_such() {
     hub.cut(ONE, TWO);
     let overview = one.cluster.overview(permit(&caller)).await;
     assert!(overview.nodes[1].report.clone().unwrap().is_err(), "asked, and unreachable");
-    one.hears_not(TWO);
+    one.machine.hears_not(TWO);
     let overview = one.cluster.overview(permit(&caller)).await;
     assert_eq!(overview.nodes[1].report, Some(Err("it is not heard".into())));
     assert!(overview.warnings.contains(&"node 'n2' is not heard".to_owned()), "{:?}", overview.warnings);
@@ -199,7 +171,7 @@ async fn a_silent_node_and_a_stolen_one_are_removed_at_once() {
     for compromised in [false, true] {
         let (one, _two) = two(&hub).await;
         if !compromised {
-            one.hears_not(TWO);
+            one.machine.hears_not(TWO);
         }
         let (removed, _) = one.cluster.remove(permit(&caller), "n2", compromised).await.unwrap();
         assert_eq!(removed.record.state, NodeState::Removed);
@@ -327,9 +299,9 @@ async fn an_authority_is_trusted_until_all_nodes_are_heard_with_newer_papers() {
     let caller = operator();
     one.cluster.authorities.found().await.unwrap();
     one.cluster.rotate_authority(permit(&caller)).await.unwrap();
-    one.hears_not(TWO);
+    one.machine.hears_not(TWO);
     let rotation = one.cluster.rotate_authority(permit(&caller)).await.unwrap();
     assert_eq!((rotation.retired, rotation.nodes_to_renew), (0, vec!["n2".to_owned()]));
-    one.health.publish(Health::default());
+    one.machine.hears_all();
     assert_eq!(one.cluster.rotate_authority(permit(&caller)).await.unwrap().retired, 1);
 }

@@ -14,6 +14,7 @@ use flotilla_base::{ByteLen, ByteRange, LogIndex, Secret, causes, store::StoreEr
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
 use flotilla_runtime::{File, Host, Published};
+use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, View};
 use flotilla_storage::Keyring;
 use flotilla_transfer::{Blob, Reader, Transfer, TransferError, Wanted};
@@ -22,8 +23,6 @@ use tokio::{
     sync::Semaphore,
     time::{Instant, sleep_until},
 };
-
-use crate::{Audit, Parts, Permit, ServiceError};
 
 /// Of one answer, which is in memory three times as it is made.
 const PART_BYTES: u64 = 2 << 20;

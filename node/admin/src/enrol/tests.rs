@@ -17,12 +17,13 @@ use flotilla_registry::{
     access::{AccessKey, Action, PrincipalArn},
 };
 use flotilla_runtime::{Clock, Host, MemoryDisk};
+use flotilla_service::{Caller, Permit, test_machine::unchecked_permit};
 use flotilla_state::{CLUSTER_VERSION, ClusterNode, Founding, JoinToken, Op, Promotion};
 use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 
 use super::{Admitted, EnrolAnswer, EnrolRequest, Enrolment, JoinAsk, RejoinAsk, approve};
-use crate::{Authorities, Caller, Permit, cluster::sha256};
+use crate::{Authorities, cluster::sha256};
 
 const FOUNDER: NodeId = NodeId(7);
 const NEWCOMER: NodeId = NodeId(8);
@@ -175,7 +176,7 @@ fn operator() -> Caller {
 }
 
 fn permit(caller: &Caller) -> Permit<'_> {
-    Permit { caller, action: Action("flotilla:ApproveJoinRequest") }
+    unchecked_permit(caller, Action("flotilla:ApproveJoinRequest"))
 }
 
 #[tokio::test]

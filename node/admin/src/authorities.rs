@@ -14,10 +14,9 @@ use flotilla_consensus::Consensus;
 use flotilla_peer::{ClusterAuthority, IdentityError, Issued, is_signed};
 use flotilla_registry::Refusal;
 use flotilla_runtime::{Host, Published};
+use flotilla_service::{Proposer, ServiceError};
 use flotilla_state::{Authority, Op, Promotion, View};
 use flotilla_storage::{ExportedKeys, Keyring};
-
-use crate::{ServiceError, proposer::Proposer};
 
 /// What the keys of authorities are sealed under.
 pub(crate) const PURPOSE: &str = "authority";

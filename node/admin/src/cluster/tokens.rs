@@ -6,11 +6,12 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_registry::Refusal;
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, JoinRequest, JoinToken, Op};
 use ipnet::IpNet;
 
 use super::Cluster;
-use crate::{Permit, ServiceError, enrol};
+use crate::enrol;
 
 pub(crate) const SECRET_BYTES: usize = 16;
 

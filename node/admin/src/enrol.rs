@@ -16,13 +16,14 @@ use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_peer::{Enrol, Fault, FaultKind, Issued, Proven, request_pin};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_runtime::BoxFuture;
+use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Join, JoinRequest, JoinToken, Op, Outcome, Promotion, View};
 use ipnet::IpNet;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
 
 use crate::{
-    Authorities, Papers, Permit, ServiceError,
+    Authorities, Papers,
     authorities::is_bad_request,
     cluster::sha256,
     enrol::metrics::{Metrics, Told},

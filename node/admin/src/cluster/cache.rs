@@ -7,16 +7,13 @@ use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::{Prefix, Refusal};
 use flotilla_runtime::ByteStream;
+use flotilla_service::{Permit, ServiceError, blobs_of, budget_of};
 use flotilla_storage::{Amount, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome};
 use flotilla_transfer::Holdings;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::Cluster;
-use crate::{
-    Permit, ServiceError,
-    rules::budget::{blobs_of, budget_of},
-};
 
 /// Of one call: whoever wants more calls again.
 const GO: Duration = Duration::from_secs(10);

@@ -9,13 +9,14 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{NodeId, Secret, causes};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::ByteStream;
+use flotilla_service::ServiceError;
 use flotilla_state::{Authority, View};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::Cluster;
-use crate::{ServiceError, authorities::PURPOSE};
+use crate::authorities::PURPOSE;
 
 /// A file is written and synced.
 const DEADLINE: Duration = Duration::from_secs(5);

@@ -14,11 +14,11 @@ use flotilla_registry::{
     event::EventRule,
     secret,
 };
+use flotilla_service::{ACCESS_KEY_PURPOSE, Permit, ServiceError};
 use flotilla_state::Op;
 use tokio::sync::oneshot;
 
 use super::{Cluster, keys::KeyChange, report::name_of};
-use crate::{ACCESS_KEY_PURPOSE, Permit, ServiceError};
 
 /// How often a value is sealed again that somebody changed meanwhile.
 const ATTEMPTS: usize = 4;
@@ -90,12 +90,8 @@ impl Cluster {
     /// # Errors
     /// `NotNow` when the keyring cannot be written, and when the state cannot be read.
     pub async fn rotate_key(self: &Arc<Self>, permit: Permit<'_>) -> Result<KeyRotation, ServiceError> {
-        let (cluster, caller, action) = (self.clone(), permit.caller().clone(), permit.action());
-        self.to_the_end(
-            "key rotation",
-            async move { cluster.replace_key(Permit { caller: &caller, action }, false).await },
-        )
-        .await
+        let (cluster, permit) = (self.clone(), permit.into_owned());
+        self.to_the_end("key rotation", async move { cluster.replace_key(permit.as_permit(), false).await }).await
     }
 
     /// Does what must not stay half done when whoever asked for it goes away.

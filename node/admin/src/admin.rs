@@ -1,0 +1,30 @@
+use std::sync::Arc;
+
+use flotilla_service::{Audit, Parts, Proposer};
+use prometheus_client::registry::Registry;
+
+use crate::{Authorities, Backups, Cluster, Enrolment};
+
+/// The administrative use cases of one node. Clones share them.
+#[derive(Clone)]
+pub struct Admin {
+    pub cluster: Arc<Cluster>,
+    pub backups: Arc<Backups>,
+    pub authorities: Authorities,
+    pub enrolment: Arc<Enrolment>,
+}
+
+impl Admin {
+    /// Creates the use cases. They record their changes in `audit`.
+    pub fn new(parts: &Parts, audit: &Arc<Audit>, registry: &mut Registry) -> Self {
+        let proposer = Proposer::new(parts).noted_in(audit);
+        let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
+        let authorities = Authorities { proposer: proposer.clone(), ..authorities };
+        Self {
+            backups: Backups::new(parts, audit),
+            cluster: Arc::new(Cluster::new(parts, authorities.clone(), proposer)),
+            enrolment: Arc::new(Enrolment::new(authorities.clone(), registry)),
+            authorities,
+        }
+    }
+}

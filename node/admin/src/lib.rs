@@ -1,0 +1,25 @@
+//! Cluster administration: node status and membership, joining, certificate authorities, key rotation, promotion, and the
+//! server side of backups.
+//!
+//! Start at [`Admin`], which holds the four parts; [`Cluster`] has most of the operations. As in `flotilla-service`, a
+//! function that serves a caller takes a [`flotilla_service::Permit`].
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+
+mod admin;
+mod authorities;
+mod backups;
+mod cluster;
+mod enrol;
+
+pub use admin::Admin;
+pub use authorities::{Authorities, Papers};
+pub use backups::{BackupBlob, Backups, NewBackup};
+pub use cluster::{
+    AskHoldings, AskKeys, AskReport, AskWork, AuthorityRotation, CacheReport, ChangeKeys, Cluster, Counts, DamagedBlob,
+    Evict, EvictionOrder, Exposed, Fence, Integrity, IntegrityReport, KeyChange, KeyRotation, Level, Levels, Moving,
+    NewJoinToken, NodeCache, NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Overview, Promoted,
+    PromotionWish, RecoveryStatus, RecoveryWish, RegionStatus, RuleCache, ScrubProgress, Theft, TokenWish,
+    UpstreamHealth, Work,
+};
+pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinAsk, RejoinAsk};
