@@ -10,6 +10,10 @@ use crate::{
     transport::TransportError,
 };
 
+/// `EX_USAGE`: the configuration or the command line cannot be used, or the cluster refuses this node for good: starting
+/// again changes nothing.
+pub const EXIT_CONFIG: u8 = 64;
+
 /// Why a command did not do what it was asked.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {

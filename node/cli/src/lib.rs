@@ -70,7 +70,7 @@ pub use doctor::{Check, DoctorOptions, Verdict, examine_machine};
 pub use dr::{DrCommand, PromoteOptions};
 pub use drill::DrillOptions;
 pub use env::EnvCommand;
-pub use error::CliError;
+pub use error::{CliError, EXIT_CONFIG};
 pub use events::{AddEventRule, EventRuleCommand, EventsCommand, TailOptions};
 pub use flotilla_aws::sigv4::Credentials;
 pub use holder::HolderPolicyCommand;

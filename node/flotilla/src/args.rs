@@ -6,25 +6,24 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use flotilla_api::BindError;
-use flotilla_base::{ByteLen, causes};
-use flotilla_cli::{ClientCommand, ClientOptions, DrCommand};
+use flotilla_base::causes;
+use flotilla_cli::{ClientCommand, ClientOptions, DrCommand, EXIT_CONFIG};
+use flotilla_dev::{DevArguments, DevError};
+use flotilla_recovery::{
+    backup::{self, BackupArguments, RestoreArguments},
+    divergence,
+};
 use flotilla_state::CLUSTER_VERSION;
 
 use crate::{
-    Config, StartError,
-    backup::{self, BackupArguments, RestoreArguments},
-    config, dev, divergence,
-    node::NodeError,
+    Config, StartError, config, dev,
+    node::{NodeError, start_for_drill},
     peer_check,
     reload::LIVE_KEYS,
-    serve,
+    serve::{self, ServeArguments},
 };
-
-/// `EX_USAGE`: the configuration or the command line cannot be used, or the cluster refuses this node for good: starting
-/// again changes nothing.
-pub(crate) const EXIT_CONFIG: u8 = 64;
 
 /// A link to this program of this name is docker's helper `flotilla`.
 const DOCKER_HELPER: &str = "docker-credential-flotilla";
@@ -64,74 +63,6 @@ enum Command {
     Restore(RestoreArguments),
     #[command(flatten)]
     Client(ClientCommand),
-}
-
-#[derive(Args)]
-pub struct DevArguments {
-    /// Folder for everything: the node's data, credentials, endpoint
-    #[arg(long, value_name = "DIR", default_value = "flotilla-data")]
-    pub data: PathBuf,
-    /// Port on 127.0.0.1; further nodes use the ports after it. 0 takes any free ones
-    #[arg(long, default_value_t = 5000)]
-    pub port: u16,
-    /// How many nodes to run, each as a process; default: as many as the folder has, at first one
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
-    pub nodes: Option<u8>,
-    /// Regions for new nodes, which are assigned in turn
-    #[arg(long, value_name = "R1,R2", value_delimiter = ',')]
-    pub regions: Vec<String>,
-    /// Restart one of the nodes, in the `flotilla dev` that is running; if none is, the node runs here
-    #[arg(long, value_name = "NODE", conflicts_with_all = ["nodes", "regions"])]
-    pub restart: Option<String>,
-    /// Also serve as a mirror of Docker Hub on this port of 127.0.0.1, for docker's registry-mirrors; 0 takes any free
-    /// one
-    #[arg(long, value_name = "PORT")]
-    pub mirror_port: Option<u16>,
-    /// Send an upstream host to another base URL (repeatable), such as registry-1.docker.io=http://127.0.0.1:15000
-    #[arg(long, value_name = "HOST=URL")]
-    pub upstream: Vec<String>,
-    /// Do not create rules for the public registries
-    #[arg(long)]
-    pub no_default_rules: bool,
-    /// Most bytes of cached blobs
-    #[arg(long, value_name = "SIZE", default_value = "20GiB")]
-    pub max_bytes: ByteLen,
-    /// Log as one JSON object a line
-    #[arg(long)]
-    pub log_json: bool,
-    /// Seconds until a tag is validated against its upstream again
-    #[arg(long, value_name = "SECONDS", hide = true)]
-    pub tag_ttl_seconds: Option<u64>,
-}
-
-#[derive(Args)]
-pub struct ServeArguments {
-    /// The configuration file; `flotilla config default` prints one
-    #[arg(long, value_name = "FILE")]
-    pub config: PathBuf,
-    /// Found a cluster in an empty data folder; without it an empty folder joins one, or is refused
-    #[arg(long)]
-    pub init: bool,
-    /// Peer address (host:port) of a node of the cluster to join, if the folder is empty (repeatable); in addition to
-    /// the file's
-    #[arg(long, value_name = "ADDR")]
-    pub join: Vec<String>,
-    /// File with the join token, instead of the one that the configuration names
-    #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
-    /// File for root's keys when a cluster is founded: they are read from it if it exists, otherwise written to it;
-    /// default: `credentials` in the data folder
-    #[arg(long, value_name = "FILE")]
-    pub credentials: Option<PathBuf>,
-    /// Make the rules that `flotilla dev` makes
-    #[arg(long, hide = true)]
-    pub default_rules: bool,
-    /// Let who may pull what a rule covers also cause its import, as `flotilla dev` does
-    #[arg(long, hide = true)]
-    pub import_by_rule: bool,
-    /// Stop when standard input ends, as it does when the process that started this one is gone
-    #[arg(long, hide = true)]
-    pub until_stdin_ends: bool,
 }
 
 #[derive(Subcommand)]
@@ -196,7 +127,9 @@ pub fn main_speaking(speaks: u16) -> ExitCode {
         Command::Config(command) => configuration(&command),
         Command::Backup(arguments) => backup::run(&arguments, &client),
         Command::Restore(arguments) => backup::restore(&arguments, &client, speaks),
-        Command::Client(ClientCommand::Dr(DrCommand::Drill(options))) => backup::drill(&options, &client, speaks),
+        Command::Client(ClientCommand::Dr(DrCommand::Drill(options))) => {
+            backup::drill(&options, &client, speaks, start_for_drill)
+        }
         Command::Client(ClientCommand::Dr(DrCommand::Divergence(options))) => divergence::run(&options, &client),
         Command::Client(command) => flotilla_cli::main(command, &client),
     }
@@ -220,7 +153,9 @@ fn node_exit(result: Result<(), NodeError>) -> ExitCode {
 
 fn is_for_good(error: &NodeError) -> bool {
     match error {
-        NodeError::Config(_) | NodeError::Usage(_) | NodeError::NotLetIn(_) => true,
+        NodeError::Config(_) | NodeError::Usage(_) | NodeError::Dev(DevError::Usage(_)) | NodeError::NotLetIn(_) => {
+            true
+        }
         NodeError::Start(StartError::Member(error)) => error.needs_token(),
         // A file that is missing, or an address that is not up, may be there at the next attempt. These cannot.
         NodeError::Start(StartError::NoPeerPort(_))

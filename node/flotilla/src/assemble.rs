@@ -10,23 +10,27 @@ use flotilla_jobs::{
     Scrub, fetch_ahead, forget_abandoned, keep_budgets, keep_watermarks, obey_lifecycles,
 };
 use flotilla_peer::{Health, Peers, Router};
+use flotilla_recovery::{
+    divergence,
+    root_keys::{self, RootKeysError},
+};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn, upstream as upstream_table};
 use flotilla_runtime::{Host, Publisher};
 use flotilla_service::{LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
-use flotilla_storage::{BlobConfig, BlobStore, Keyring};
+use flotilla_storage::{
+    BlobConfig, BlobStore, Keyring,
+    data_folder::{DataFolder, FolderError},
+};
 use flotilla_transfer::{Origins, Refetch, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
 use crate::{
     Config, away, budget,
-    data_folder::{DataFolder, FolderError},
-    divergence,
     environment::EnvironmentProxies,
     member::{Addresses, Life, MemberError, Standing},
     port::PeerPort,
-    root_keys::{self, RootKeysError},
     roots::Roots,
 };
 

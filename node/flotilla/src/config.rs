@@ -25,7 +25,7 @@ use crate::{reload::Keys, toml_error};
 pub const DEFAULT_FILE: &str = include_str!("default.toml");
 
 /// Longest configuration file that is read.
-pub(crate) const FILE_LIMIT: ByteLen = ByteLen::mib(1);
+const FILE_LIMIT: ByteLen = ByteLen::mib(1);
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

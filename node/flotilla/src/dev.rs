@@ -1,73 +1,126 @@
-//! `flotilla dev`: a working registry for a newcomer with one command, or a cluster of several processes on this machine.
-//!
-//! Owns what lies beside the nodes' folders in `--data`: `credentials`, `endpoint`, `endpoints`, `control`. One node is
-//! this process itself ([`single`]); more are children of it ([`supervisor`]), each `flotilla serve` with a file that a
-//! person may read and run by hand ([`layout`]).
+//! Starts the node that `flotilla dev` runs in this process. `flotilla-dev` does the rest of the command.
 
-mod child;
-mod control;
-mod greeting;
-mod layout;
-mod rules;
-mod settled;
-mod single;
-mod supervisor;
-mod tokens;
+use std::net::Ipv4Addr;
 
-use std::path::Path;
+use flotilla_api::BindError;
+use flotilla_dev::{DevArguments, Next, layout, single};
 
 use crate::{
-    args::{DevArguments, ServeArguments},
-    node::NodeError,
-    serve,
+    Config,
+    config::LogFormat,
+    node::{self, NodeError, Plan},
+    serve::{self, ServeArguments},
 };
-
-pub(crate) use rules::{import_by_rule, make as default_rules};
 
 /// # Errors
 /// [`NodeError`].
 pub fn run(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
-    if let Some(name) = &arguments.restart {
-        return restart(&arguments.data, name, speaks);
-    }
-    let found = layout::nodes_found(&arguments.data);
-    match arguments.nodes.map_or(found.max(1), usize::from) {
-        wanted if wanted < found => Err(NodeError::Usage(format!(
-            "{} holds {found} nodes: run it with --nodes {found}, or remove nodes from the cluster first",
-            arguments.data.display()
-        ))),
-        1 if !arguments.regions.is_empty() => {
-            Err(NodeError::Usage("--regions is for several nodes: say how many with --nodes".to_owned()))
+    match flotilla_dev::run(arguments)? {
+        Next::Exit => Ok(()),
+        Next::RunSingle => run_single(arguments, speaks),
+        Next::Serve { config, credentials } => {
+            let arguments = ServeArguments {
+                config,
+                init: false,
+                join: vec![],
+                token_file: None,
+                credentials: Some(credentials),
+                default_rules: false,
+                import_by_rule: false,
+                until_stdin_ends: false,
+            };
+            serve::run(&arguments, speaks)
         }
-        1 => single::run(arguments, speaks),
-        wanted => supervisor::run(arguments, wanted),
     }
 }
 
-/// Starts a node again: by the `flotilla dev` that runs, or in this process when there is none.
-fn restart(data: &Path, name: &str, speaks: u16) -> Result<(), NodeError> {
-    let config = layout::config_file(data, name);
-    if !config.is_file() {
-        let data = data.display();
-        return Err(NodeError::Usage(format!("{data} has no node '{name}': was it started with --nodes?")));
+fn run_single(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
+    let config = config(arguments)?;
+    // Written anew when the node serves: an endpoint of an earlier run must not be believed meanwhile.
+    single::remove_endpoint(&arguments.data);
+    let plan = Plan { credentials: arguments.data.join("credentials"), init: true, ..Plan::of(config, speaks) };
+    let outcome = node::run(plan, async |ready| {
+        let url = ready.addresses.first().map(|address| ready.url(*address)).unwrap_or_default();
+        let mirror_urls: Vec<_> = ready.mirror_addresses.iter().map(|address| ready.url(*address)).collect();
+        Ok(single::announce(arguments, &ready.local_node(), &url, &mirror_urls, ready.storage_max).await?)
+    });
+    single::remove_endpoint(&arguments.data);
+    match outcome {
+        Err(NodeError::Bind(BindError::Busy(address))) => Err(NodeError::Usage(single::busy(address))),
+        outcome => outcome,
     }
-    if let Some(answer) = control::ask(data, &format!("restart {name}")) {
-        let url = answer.map_err(NodeError::Usage)?;
-        #[expect(clippy::print_stdout, reason = "the line that scripts wait for")]
-        {
-            println!("ready {url}");
+}
+
+fn config(arguments: &DevArguments) -> Result<Config, NodeError> {
+    let mut config = Config::for_folder(arguments.data.join("n1"));
+    config.http.listen = vec![(Ipv4Addr::LOCALHOST, arguments.port).into()];
+    config.http.drain_delay_seconds = 0;
+    config.mirror.listen = arguments.mirror_port.map(|port| (Ipv4Addr::LOCALHOST, port).into()).into_iter().collect();
+    config.storage.max_bytes = Some(arguments.max_bytes);
+    config.storage.reserve = Some(layout::RESERVE);
+    config.access.anonymous.pull = true;
+    if arguments.log_json {
+        config.log.format = LogFormat::Json;
+    }
+    if let Some(seconds) = arguments.tag_ttl_seconds {
+        config.pull.revalidate_after_seconds = seconds;
+    }
+    for (host, url) in layout::upstreams(&arguments.upstream)? {
+        config.rules.allowed_upstreams.push(host.clone());
+        config.upstream.hosts.entry(host).or_default().base_url = Some(url);
+    }
+    Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use clap::Parser;
+    use flotilla_dev::layout::{RESERVE, config_file, plan, write};
+    use flotilla_runtime::Host;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        dev: DevArguments,
+    }
+
+    fn arguments(data: &Path, more: &[&str]) -> DevArguments {
+        let data = data.display().to_string();
+        Line::parse_from(["dev", "--data", data.as_str()].iter().chain(more)).dev
+    }
+
+    #[test]
+    fn each_file_is_one_that_a_node_takes() {
+        let dir = tempfile::tempdir().unwrap();
+        let more = [
+            "--port",
+            "0",
+            "--mirror-port",
+            "0",
+            "--upstream",
+            "r.example:5=http://127.0.0.1:9/x",
+            "--regions",
+            "r1,r2",
+        ];
+        let arguments = arguments(dir.path(), &more);
+        let nodes = plan(&arguments, 3).unwrap();
+        write(&Host::system(), &arguments, &nodes).unwrap();
+        let places: Vec<(&str, &str)> = nodes.iter().map(|node| (node.region.as_str(), node.zone.as_str())).collect();
+        assert_eq!(places, [("r1", "a"), ("r2", "a"), ("r1", "b")]);
+        for node in &nodes {
+            let config = Config::read(&config_file(dir.path(), &node.name)).unwrap();
+            assert_eq!((&config.node.name, &config.http.listen), (&node.name, &vec![node.http]));
+            assert_eq!(config.cluster.join.len(), if node.name == "n1" { 0 } else { 2 });
+            assert_eq!(config.storage.max_bytes, Some(arguments.max_bytes));
+            assert_eq!(config.storage.reserve, Some(RESERVE));
+            assert_eq!(
+                config.upstream.hosts["r.example:5"].base_url.as_ref().unwrap().as_str(),
+                "http://127.0.0.1:9/x"
+            );
         }
-        return Ok(());
     }
-    let arguments = ServeArguments {
-        config,
-        init: false,
-        join: vec![],
-        token_file: None,
-        credentials: Some(data.join("credentials")),
-        default_rules: false,
-        import_by_rule: false,
-        until_stdin_ends: false,
-    };
-    serve::run(&arguments, speaks)
 }

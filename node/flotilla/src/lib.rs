@@ -4,26 +4,20 @@
 mod args;
 mod assemble;
 mod away;
-mod backup;
 mod budget;
 mod config;
-mod data_folder;
 mod dev;
-mod divergence;
 mod environment;
 mod member;
 mod node;
 mod notify;
 mod open_files;
 mod passphrase;
-mod patience;
 mod peer_check;
 mod port;
 mod reload;
-mod root_keys;
 mod roots;
 mod serve;
-mod signals;
 mod telemetry;
 mod toml_error;
 

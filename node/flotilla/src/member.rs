@@ -9,7 +9,6 @@ mod directory;
 mod founding;
 mod joining;
 mod life;
-pub(crate) mod parting;
 mod place;
 mod rejoining;
 mod telling;
@@ -22,18 +21,17 @@ use flotilla_base::{NodeId, codec};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, IdentityError, NodeIdentity, NodeKey};
 use flotilla_registry::Refusal;
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Published, TASKS_DEADLINE};
 use flotilla_service::ServiceError;
 use flotilla_state::View;
-use flotilla_storage::KeyringError;
+use flotilla_storage::{
+    KeyringError,
+    data_folder::{DataFolder, FolderError},
+};
 use prometheus_client::registry::Registry;
 use tokio::time::timeout;
 
-use crate::{
-    Config, StartError, assemble,
-    data_folder::{DataFolder, FolderError},
-    node::TASKS_DEADLINE,
-};
+use crate::{Config, StartError, assemble};
 
 pub(crate) use bootstrap::Told;
 pub(crate) use directory::Members;

@@ -15,29 +15,30 @@ use flotilla_api::{BindError, Bound, Door};
 use flotilla_base::ByteLen;
 use flotilla_cli::{DoctorOptions, Verdict};
 use flotilla_consensus::Consensus;
+use flotilla_dev::{DevError, LocalNode};
 use flotilla_peer::Refusal;
-use flotilla_runtime::Host;
+use flotilla_recovery::parting;
+use flotilla_runtime::{
+    Host,
+    signals::{Asked, Signals},
+};
 use flotilla_service::Services;
+use flotilla_storage::data_folder::{DataFolder, FolderError};
 use rustix::process::DumpableBehavior;
 use tokio::sync::watch;
 
 use self::ending::{End, after_turn, close_doors, end, refused_for_good};
 use crate::{
     Addresses, Assembled, Beginning, Config, ConfigError, PeerPort, StartError, Surroundings, assemble, away,
-    data_folder::{DataFolder, FolderError},
     environment::EnvironmentProxies,
     member::{self, Wish},
     notify, open_files,
     passphrase::{self, PassphraseError},
     reload::Reloader,
-    signals::{Asked, Signals},
     telemetry::{self, LogLevel},
 };
 
-pub(crate) use self::alone::Alone;
-
-/// Until fills have put down what they hold and the counters are proposed. Partials survive a harder end too.
-pub(crate) const TASKS_DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) use self::alone::start_for_drill;
 
 /// How long a node that lost its supervisor may take to stop.
 const LEFT_WITHIN: Duration = Duration::from_secs(30);
@@ -66,8 +67,8 @@ pub enum NodeError {
     PeerPort(#[source] std::io::Error),
     #[error("the cluster does not let this node in any more: {0}")]
     NotLetIn(Refusal),
-    #[error("cannot make the default rules")]
-    DefaultRules(#[source] flotilla_service::ServiceError),
+    #[error(transparent)]
+    Dev(#[from] DevError),
 }
 
 /// How a node is started.
@@ -113,6 +114,10 @@ impl Ready<'_> {
     pub fn url(&self, address: SocketAddr) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         format!("{scheme}://{address}")
+    }
+
+    pub fn local_node(&self) -> LocalNode<'_> {
+        LocalNode { host: self.host, services: self.services, admin: self.admin, folder: self.folder }
     }
 }
 
@@ -258,7 +263,7 @@ async fn life(
     let taken_over = async {
         if port.is_some() {
             member::until_taken_over(&mut consensus.view(), folder.record.node).await;
-            member::parting::end(host, folder.path(), &consensus.view().load()).await;
+            parting::end(host, folder.path(), &consensus.view().load()).await;
         }
     };
     tokio::select! {

@@ -1,13 +1,13 @@
-//! Passphrases of the keyring and of backups, from where the operator keeps them.
+//! Reads the passphrase of the keyring from the file or the command that the configuration names.
 
 use std::{io, path::PathBuf, process::Stdio, time::Duration};
 
-use flotilla_base::{Secret, text};
+use flotilla_base::Secret;
 use flotilla_runtime::Host;
-use flotilla_storage::{Keyring, KeyringError};
+use flotilla_storage::{Keyring, KeyringError, Passphrase, data_folder::DataFolder};
 use tokio::{io::AsyncReadExt, process::Command, time::timeout};
 
-use crate::{config::NodeConfig, data_folder::DataFolder};
+use crate::config::NodeConfig;
 
 /// Whoever asks a person, or a service that is away, must not hold up a start for ever.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,35 +25,6 @@ pub enum PassphraseError {
     Late(String),
     #[error("the keyring's passphrase is empty, or longer than 4 KiB")]
     Unfit,
-}
-
-/// A passphrase, with the other forms under which existing keys may be encrypted.
-///
-/// Earlier versions took the bytes of the file as the passphrase, including a byte order mark and carriage returns. Keyrings
-/// and backups that they wrote must open with that file, and also with a clean copy of it.
-#[derive(Debug)]
-pub(crate) struct Passphrase {
-    /// New keys are encrypted under this form.
-    pub(crate) current: Secret,
-    earlier: Vec<Secret>,
-}
-
-impl Passphrase {
-    /// Takes the content of a file. Content that is not text, such as random bytes, is used as it is.
-    pub(crate) fn of(bytes: &[u8]) -> Self {
-        let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
-        let undecoded = Secret::new(&bytes[..end]);
-        let Ok(decoded) = text::decode_secret(bytes) else { return Self { current: undecoded, earlier: Vec::new() } };
-        let marked = Secret::from(format!("{}{decoded}", text::BYTE_ORDER_MARK));
-        let current = Secret::from(decoded);
-        let is_another = ![current.expose(), marked.expose()].contains(&undecoded.expose());
-        Self { current, earlier: is_another.then_some(undecoded).into_iter().chain([marked]).collect() }
-    }
-
-    /// Returns the forms to try on existing keys, the current one first.
-    pub(crate) fn forms(&self) -> impl Iterator<Item = &Secret> {
-        [&self.current].into_iter().chain(&self.earlier)
-    }
 }
 
 /// Returns the form of the configured passphrase that opens the keyring of `folder`, or `None` if none is configured.
@@ -143,11 +114,6 @@ mod tests {
         assert_eq!(read(&node).await.unwrap().unwrap().current.expose(), b"battery staple");
         std::fs::write(&file, "\n").unwrap();
         assert!(matches!(read(&node).await, Err(PassphraseError::Unfit)));
-    }
-
-    #[test]
-    fn random_bytes_are_a_passphrase_as_they_are() {
-        assert_eq!(Passphrase::of(b"\x9c\r\0\xf1 \n").current.expose(), b"\x9c\r\0\xf1 ");
     }
 
     #[tokio::test]

@@ -2,13 +2,43 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::Args;
+
 use crate::{
     Config, ConfigError,
-    args::ServeArguments,
-    dev,
     node::{self, NodeError, Plan, Ready},
     reload::Reloader,
 };
+
+#[derive(Args)]
+pub struct ServeArguments {
+    /// The configuration file; `flotilla config default` prints one
+    #[arg(long, value_name = "FILE")]
+    pub config: PathBuf,
+    /// Found a cluster in an empty data folder; without it an empty folder joins one, or is refused
+    #[arg(long)]
+    pub init: bool,
+    /// Peer address (host:port) of a node of the cluster to join, if the folder is empty (repeatable); in addition to
+    /// the file's
+    #[arg(long, value_name = "ADDR")]
+    pub join: Vec<String>,
+    /// File with the join token, instead of the one that the configuration names
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// File for root's keys when a cluster is founded: they are read from it if it exists, otherwise written to it;
+    /// default: `credentials` in the data folder
+    #[arg(long, value_name = "FILE")]
+    pub credentials: Option<PathBuf>,
+    /// Make the rules that `flotilla dev` makes
+    #[arg(long, hide = true)]
+    pub default_rules: bool,
+    /// Let who may pull what a rule covers also cause its import, as `flotilla dev` does
+    #[arg(long, hide = true)]
+    pub import_by_rule: bool,
+    /// Stop when standard input ends, as it does when the process that started this one is gone
+    #[arg(long, hide = true)]
+    pub until_stdin_ends: bool,
+}
 
 /// # Errors
 /// [`NodeError`]; a bad configuration before any port is bound.
@@ -30,10 +60,10 @@ pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
     };
     node::run(plan, async |ready| {
         if arguments.import_by_rule {
-            dev::import_by_rule(&ready).await?;
+            flotilla_dev::import_by_rule(&ready.local_node()).await?;
         }
         if arguments.default_rules {
-            dev::default_rules(&ready).await?;
+            flotilla_dev::default_rules(&ready.local_node()).await?;
         }
         say(&ready);
         Ok(())

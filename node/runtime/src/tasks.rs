@@ -7,6 +7,9 @@ use tracing::Instrument;
 use crate::Gate;
 use crate::Trail;
 
+/// Until fills have put down what they hold and the counters are proposed. Partials survive a harder end too.
+pub const TASKS_DEADLINE: Duration = Duration::from_secs(10);
+
 /// Named tasks that are told to finish and waited for. The only way to spawn.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks {

@@ -7,8 +7,10 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
 
 pub mod blob;
+pub mod data_folder;
 mod keyring;
 mod metrics;
+mod passphrase;
 pub mod segment_log;
 mod sled;
 
@@ -18,6 +20,7 @@ pub use blob::{
     StorageError, Upload, UploadError, UploadId, Watermarks, WrongPiece,
 };
 pub use keyring::{ExportedKeys, Keyring, KeyringError, OpenError};
+pub use passphrase::Passphrase;
 pub use segment_log::{LogError, LogReader, SegmentLog, SegmentLogConfig, Slot};
 pub use sled::{Sled, lock_soon};
 

@@ -24,7 +24,9 @@ const FLOORS: &[(&str, u8, bool)] = &[
     ("flotilla-jobs", 8, false),
     ("flotilla-api", 9, false),
     ("flotilla-cli", 9, false),
-    ("flotilla", 10, false),
+    ("flotilla-dev", 10, false),
+    ("flotilla-recovery", 10, false),
+    ("flotilla", 11, false),
 ];
 
 /// What reads a clock, a disk or a network; a pure crate has none of it, not even through a dependency of ours.

@@ -6,12 +6,13 @@ use std::{env, error::Error, fs, io, path::Path};
 use flotilla_api::TlsConfig;
 use flotilla_base::causes;
 use flotilla_runtime::Host;
+use flotilla_storage::data_folder;
 use flotilla_upstream::Upstreams;
 use prometheus_client::registry::Registry;
 use rustix::fs::{Access, access};
 
 use super::Config;
-use crate::{data_folder, member, passphrase};
+use crate::{member, passphrase};
 
 impl Config {
     /// Returns one message for each key whose path cannot be used.

@@ -10,10 +10,10 @@ use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Host;
 use flotilla_service::ServiceError;
 use flotilla_state::Op;
+use flotilla_storage::data_folder::DataFolder;
 use tokio::time::{Instant, sleep};
 
 use super::{Addresses, MemberError};
-use crate::data_folder::DataFolder;
 
 /// As long as the first command of a cluster has: nobody else can take these either, and the disk may be busy with others.
 const CERTIFIED: Duration = Duration::from_secs(60);

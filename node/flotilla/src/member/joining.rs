@@ -12,11 +12,10 @@ use flotilla_aws::flotilla::JoinTokenText;
 use flotilla_base::{ByteLen, Secret, causes, text};
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
 use flotilla_runtime::{Backoff, Host, read_file};
-use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
+use flotilla_storage::{ExportedKeys, Keyring, KeyringError, data_folder::DataFolder};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{MemberError, Papers, SAY_EVERY, Told, Wish, bootstrap};
-use crate::data_folder::DataFolder;
 
 /// A node limits how often one address may ask.
 const ASK_EVERY: Duration = Duration::from_secs(10);

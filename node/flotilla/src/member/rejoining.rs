@@ -10,11 +10,12 @@ use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, RejoinAsk};
 use flotilla_base::{Epoch, NodeId, causes};
 use flotilla_consensus::{Consensus, Turn};
 use flotilla_peer::{EnrolError, FaultKind, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
+use flotilla_recovery::parting;
 use flotilla_runtime::Host;
+use flotilla_storage::data_folder::DataFolder;
 use tokio::time::{sleep, timeout};
 
-use super::{Addresses, MemberError, Papers, Told, bootstrap, joining, parting};
-use crate::data_folder::DataFolder;
+use super::{Addresses, MemberError, Papers, Told, bootstrap, joining};
 
 const ASK_EVERY: Duration = Duration::from_secs(10);
 const RENEWED_WITHIN: Duration = Duration::from_secs(60);

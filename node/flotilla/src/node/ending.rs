@@ -6,10 +6,10 @@ use flotilla_api::Server;
 use flotilla_base::{Epoch, NodeId};
 use flotilla_consensus::{Consensus, Turn};
 use flotilla_peer::Refusal;
-use flotilla_runtime::Host;
+use flotilla_runtime::{Host, TASKS_DEADLINE};
 use flotilla_service::Services;
 
-use super::{NodeError, TASKS_DEADLINE};
+use super::NodeError;
 use crate::{
     PeerPort,
     member::{self, Told},

@@ -16,10 +16,7 @@ use flotilla_state::UNDELETE_WINDOW;
 use flotilla_storage::BlobStore;
 
 use super::{error::DivergenceError, manifests::Parts};
-use crate::member::{
-    MemberError,
-    parting::{self, Ending, Parting},
-};
+use crate::parting::{self, Ending, Parting, PartingError};
 
 /// From when the log was put aside: as long as deleted images can be restored.
 pub(super) const KEPT_FOR: Duration = UNDELETE_WINDOW;
@@ -28,7 +25,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(3_600);
 
 /// Holds fast what the logs name that this node put aside lately. Before anything may remove blobs; then for as long as the node
 /// lives.
-pub(crate) async fn keep_replayable(host: &Host, folder: &Path, blobs: &BlobStore) {
+pub async fn keep_replayable(host: &Host, folder: &Path, blobs: &BlobStore) {
     let keeper = Keeper { host: host.clone(), folder: folder.to_owned(), blobs: blobs.clone() };
     if !keeper.look().await {
         return;
@@ -79,7 +76,7 @@ impl Keeper {
 }
 
 /// All that the images need which were pushed behind the back of the others; `None` when that is too long ago, or never was.
-fn replayable(disk: &Arc<dyn Disk>, folder: &Path, now: Timestamp) -> Result<Option<HashSet<Digest>>, MemberError> {
+fn replayable(disk: &Arc<dyn Disk>, folder: &Path, now: Timestamp) -> Result<Option<HashSet<Digest>>, PartingError> {
     let mut logs = parting::former_logs(folder)?;
     logs.retain(|log| parting::put_aside_at(log).is_some_and(|at| now.since(at) < KEPT_FOR));
     if logs.is_empty() {

@@ -10,9 +10,9 @@ use flotilla_base::{ByteLen, ClusterId, Timestamp};
 use flotilla_cli::{Progress, Step, facts};
 use flotilla_consensus::{Consensus, ConsensusConfig, Parts, RefoundError, SnapshotError, refound};
 use flotilla_registry::{NodeRecord, NodeState, access::AccessKey};
-use flotilla_runtime::{Host, Tasks};
+use flotilla_runtime::{Host, TASKS_DEADLINE, Tasks};
 use flotilla_state::Refounding;
-use flotilla_storage::{ExportedKeys, Keyring};
+use flotilla_storage::{ExportedKeys, Keyring, Passphrase, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ use super::{
     copy,
     folder::{BackupFolder, Kept},
 };
-use crate::{data_folder::DataFolder, node::TASKS_DEADLINE, passphrase::Passphrase, root_keys};
+use crate::root_keys;
 
 /// What the new node is.
 pub(super) struct Place<'a> {

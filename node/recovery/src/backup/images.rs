@@ -11,7 +11,7 @@ use flotilla_storage::Found;
 use serde::Serialize;
 
 use super::BackupError;
-use crate::node::Alone;
+use crate::RunningNode;
 
 /// Images that are read at once.
 const PAGE: usize = 256;
@@ -49,7 +49,7 @@ enum Standing {
 
 /// A walk through all images.
 struct Walk<'a> {
-    node: &'a Alone,
+    node: &'a RunningNode,
     tables: Tables<'a>,
     puller: &'a Puller,
     images: Images,
@@ -57,7 +57,7 @@ struct Walk<'a> {
 
 /// One after the other. `all`: how many images there are.
 pub(super) async fn pull_all(
-    node: &Alone,
+    node: &RunningNode,
     puller: &Puller,
     all: u64,
     progress: &mut Progress,

@@ -21,12 +21,10 @@ use flotilla_service::subject_of;
 use flotilla_state::{Command, CommandBatch, Op, Promotion, PushImage};
 use serde::Serialize;
 
-pub(crate) use self::keep::keep_replayable;
 use self::{error::DivergenceError, manifests::Manifests};
-use crate::member::{
-    MemberError,
-    parting::{self, Ending, Parting},
-};
+use crate::parting::{self, Ending, Parting, PartingError};
+
+pub use self::keep::keep_replayable;
 
 /// Changes of a log that are told of at once: some megabytes.
 const MOST: usize = 10_000;
@@ -120,7 +118,7 @@ struct Answer {
 }
 
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the answer of a command")]
-pub(crate) fn run(options: &DivergenceOptions, client: &ClientOptions) -> ExitCode {
+pub fn run(options: &DivergenceOptions, client: &ClientOptions) -> ExitCode {
     let folder = options.data.clone().unwrap_or_else(usual_folder);
     let outcome = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(answer(&folder, options, client)),
@@ -160,7 +158,7 @@ fn json(told: &impl Serialize) -> String {
     serde_json::to_string_pretty(told).expect("keys are text and nothing refuses to be written") + "\n"
 }
 
-fn look(folder: &Path, after: Option<u64>) -> Result<Divergence, MemberError> {
+fn look(folder: &Path, after: Option<u64>) -> Result<Divergence, PartingError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let logs = parting::former_logs(folder)?;
     Ok(Divergence { logs: logs.iter().map(|log| PartedLog::read(&disk, log, after)).collect() })

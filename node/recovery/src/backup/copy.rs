@@ -7,7 +7,7 @@ use flotilla_cli::{Progress, Step};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
 use flotilla_state::KnownRow;
-use flotilla_storage::{BlobConfig, BlobStore, Evictable, StorageError, Watermarks};
+use flotilla_storage::{BlobConfig, BlobStore, Evictable, StorageError, Watermarks, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
 
 use super::{
@@ -15,7 +15,6 @@ use super::{
     contents::{Contents, Holdings, State},
     folder::BackupFolder,
 };
-use crate::data_folder::DataFolder;
 
 const READ_BYTES: u64 = 1 << 20;
 /// More than any disk has: what is in a backup is not turned away.

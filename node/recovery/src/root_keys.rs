@@ -8,9 +8,10 @@ use flotilla_registry::access::{AccessKey, PrincipalArn};
 use flotilla_runtime::Host;
 use flotilla_service::ACCESS_KEY_PURPOSE;
 use flotilla_state::Tables;
-use flotilla_storage::{Keyring, OpenError};
-
-use crate::data_folder::{FolderError, write_private};
+use flotilla_storage::{
+    Keyring, OpenError,
+    data_folder::{FolderError, write_private},
+};
 
 /// A secret that was thought up by a person is refused, not made root's.
 const SECRET_LEAST: usize = 32;
@@ -36,14 +37,14 @@ pub enum RootKeysError {
     State(#[from] StoreError),
 }
 
-pub(crate) struct RootKeys {
+pub struct RootKeys {
     pub(crate) id: String,
     pub(crate) secret: Secret,
 }
 
 impl RootKeys {
     /// As a new cluster records them.
-    pub(crate) fn record(self, account_id: &str, keyring: &Keyring, now: Timestamp) -> AccessKey {
+    pub fn record(self, account_id: &str, keyring: &Keyring, now: Timestamp) -> AccessKey {
         AccessKey {
             id: self.id,
             principal: PrincipalArn::root(account_id),
@@ -60,7 +61,7 @@ impl RootKeys {
 ///
 /// # Errors
 /// [`RootKeysError`]; a file that is there is never written over.
-pub(crate) fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
+pub fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
     match read_credentials(file, "default") {
         Ok(Some(given)) => {
             let keys = RootKeys { id: given.access_key_id, secret: given.secret_access_key };

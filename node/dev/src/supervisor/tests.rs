@@ -4,7 +4,7 @@ use clap::Parser;
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::dev::control;
+use crate::control;
 
 #[derive(Parser)]
 struct Line {

@@ -4,14 +4,13 @@
 use std::{
     fs,
     io::{self, Write},
-    net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
 };
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_cli::{ClientOptions, DrillOptions, Progress, Puller, Step, connect, facts};
 use flotilla_runtime::{Host, Tasks};
-use flotilla_storage::Watermarks;
+use flotilla_storage::data_folder::DataFolder;
 use serde::Serialize;
 
 use super::{
@@ -22,7 +21,7 @@ use super::{
     restore::{self, Place, Restored, seconds},
     take,
 };
-use crate::{Config, data_folder::DataFolder, node::Alone, root_keys};
+use crate::{RunningNode, StartNode, root_keys};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -44,7 +43,7 @@ pub(super) struct Drilled {
 #[derive(Default)]
 pub(super) struct Scratch {
     folder: Option<PathBuf>,
-    node: Option<Alone>,
+    node: Option<RunningNode>,
 }
 
 impl Scratch {
@@ -58,7 +57,7 @@ impl Scratch {
     /// Stops the node.
     pub(super) async fn end(&mut self) {
         if let Some(node) = self.node.take() {
-            node.stop().await;
+            node.stop.await;
         }
     }
 }
@@ -105,6 +104,7 @@ pub(super) async fn drill(
     options: &DrillOptions,
     client: &ClientOptions,
     speaks: u16,
+    start_node: StartNode,
     scratch: &mut Scratch,
     progress: &mut Progress,
 ) -> Result<Drilled, BackupError> {
@@ -126,7 +126,7 @@ pub(super) async fn drill(
     let data = dir.join("data");
     let place = Place { data: &data, name: "drill", region: None, zone: "a", speaks };
     let restored = restore::restore(&folder, kept, passphrase.as_ref(), &place, progress).await?;
-    let images = serve(&data, &restored, speaks, scratch, progress).await?;
+    let images = serve(&data, &restored, speaks, start_node, scratch, progress).await?;
     let took = |until: Timestamp| seconds(until.since(begun));
     let (first, last) = images.served.unzip();
     Ok(Drilled {
@@ -144,6 +144,7 @@ pub(super) async fn serve(
     data: &Path,
     restored: &Restored,
     speaks: u16,
+    start_node: StartNode,
     scratch: &mut Scratch,
     progress: &mut Progress,
 ) -> Result<Images, BackupError> {
@@ -151,23 +152,9 @@ pub(super) async fn serve(
     let host = Host { tasks: Tasks::default(), ..Host::system() };
     let folder = DataFolder::take(&host, data)?;
     let keyring = folder.keyring(&host)()?;
-    let node = Box::pin(Alone::start(&config(data, &restored.region), host, folder, speaks)).await?;
+    let node = start_node(host, folder, restored.region.clone(), speaks).await.map_err(BackupError::Serve)?;
     let node = scratch.node.insert(node);
     let root = root_keys::of_state(node.consensus.view().load().tables(), &keyring)?;
     let puller = Puller::new(node.address, &root.id, &root.secret)?;
     images::pull_all(node, &puller, restored.images, progress).await
-}
-
-/// Of a node that is on a port of this machine which nobody was told of, and reaches nobody: in the state are rules, and
-/// receivers of events, of a cluster that may well be alive.
-fn config(data: &Path, region: &str) -> Config {
-    let mut config = Config::for_folder(data.to_owned());
-    config.node.region = region.to_owned();
-    config.http.listen = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))];
-    config.http.drain_delay_seconds = 0;
-    config.upstream.is_drill = true;
-    // What is to be pulled is not to make room first.
-    let Watermarks { high_percent, low_percent } = Watermarks::NONE;
-    (config.storage.high_watermark, config.storage.low_watermark) = (high_percent, low_percent);
-    config
 }

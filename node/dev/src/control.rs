@@ -21,7 +21,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::node::NodeError;
+use crate::DevError;
 
 /// Longest request and longest answer.
 const LINE_LIMIT_BYTES: u64 = 1024;
@@ -50,11 +50,11 @@ fn short(folder: &File) -> PathBuf {
 
 impl Control {
     /// # Errors
-    /// [`NodeError::Usage`] when another process runs the nodes of `data`.
-    pub(super) fn bind(data: &Path) -> Result<Self, NodeError> {
+    /// [`DevError::Usage`] when another process runs the nodes of `data`.
+    pub(super) fn bind(data: &Path) -> Result<Self, DevError> {
         let path = data.join("control");
         if connect(data).is_some() {
-            return Err(NodeError::Usage(format!("another `flotilla dev` runs the nodes of {}", data.display())));
+            return Err(DevError::Usage(format!("another `flotilla dev` runs the nodes of {}", data.display())));
         }
         let bound = (|| {
             let folder = File::open(data)?;
@@ -66,7 +66,7 @@ impl Control {
             fs::set_permissions(&path, Permissions::from_mode(0o600))?;
             Ok(listener)
         })();
-        let listener = bound.map_err(|error| NodeError::Usage(format!("cannot open {}: {error}", path.display())))?;
+        let listener = bound.map_err(|error| DevError::Usage(format!("cannot open {}: {error}", path.display())))?;
         Ok(Self { path, listener: Some(listener) })
     }
 
@@ -163,7 +163,7 @@ mod tests {
         let mut control = Control::bind(&data).unwrap();
         let (sender, mut requests) = mpsc::channel(1);
         control.serve(&host, sender);
-        assert!(matches!(Control::bind(&data), Err(NodeError::Usage(_))));
+        assert!(matches!(Control::bind(&data), Err(DevError::Usage(_))));
         for (given, expected) in [(Ok("u"), Ok("u")), (Err("no\nway"), Err("no way"))] {
             let asking = data.clone();
             let asked = host.clone().blocking.run(move || ask(&asking, "restart n2"));

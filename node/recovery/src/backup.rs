@@ -19,14 +19,16 @@ mod verify;
 use std::{future::Future, process::ExitCode};
 
 use flotilla_cli::{ClientOptions, DrillOptions, Progress, connect};
+use flotilla_runtime::signals::{Asked, Signals, outlives_terminal};
 use serde::Serialize;
 
-pub(crate) use arguments::{BackupArguments, BackupCommand, RestoreArguments};
+use crate::StartNode;
+use arguments::BackupCommand;
 use drill::Scratch;
 use error::BackupError;
 use folder::BackupFolder;
 
-use crate::signals::{Asked, Signals, outlives_terminal};
+pub use arguments::{BackupArguments, RestoreArguments};
 
 /// What a command found or did, for people and for programs.
 trait Told: Serialize {
@@ -39,7 +41,7 @@ trait Told: Serialize {
 }
 
 /// Makes a backup, or looks whether what is there is good.
-pub(crate) fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
+pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     let json = client.json;
     if let Some(BackupCommand::Verify { dir }) = &arguments.command {
         return finished(json, async { with_progress(async |progress| verify::verify(dir, progress)).await });
@@ -57,7 +59,7 @@ pub(crate) fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCo
 }
 
 /// `speaks`: the highest level of the state that this program applies.
-pub(crate) fn restore(arguments: &RestoreArguments, client: &ClientOptions, speaks: u16) -> ExitCode {
+pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, speaks: u16) -> ExitCode {
     finished(client.json, async {
         let folder = BackupFolder::open(&arguments.from)?;
         let place = restore::Place {
@@ -75,13 +77,13 @@ pub(crate) fn restore(arguments: &RestoreArguments, client: &ClientOptions, spea
 }
 
 /// Makes what a restore makes, serves it, and removes it; also when it is told to stop, for it may be all that was pushed.
-pub(crate) fn drill(options: &DrillOptions, client: &ClientOptions, speaks: u16) -> ExitCode {
+pub fn drill(options: &DrillOptions, client: &ClientOptions, speaks: u16, start_node: StartNode) -> ExitCode {
     let mut scratch = Scratch::default();
     let work = with_progress(async |progress| {
         // Also when its terminal is closed, unless it is to outlive that.
         let mut signals = Signals::listen(!outlives_terminal()).map_err(BackupError::Signals)?;
         let drilled = tokio::select! {
-            drilled = drill::drill(options, client, speaks, &mut scratch, progress) => drilled,
+            drilled = drill::drill(options, client, speaks, start_node, &mut scratch, progress) => drilled,
             asked = signals.next() => Err(BackupError::Stopped(match asked {
                 Asked::Stop(signal) => signal,
                 Asked::Reload => "SIGHUP",

@@ -13,7 +13,7 @@ use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Host, MemoryDisk};
 use flotilla_service::ACCESS_KEY_PURPOSE;
 use flotilla_state::{CLUSTER_VERSION, Op, PushBlob, PushImage};
-use flotilla_storage::Keyring;
+use flotilla_storage::{Keyring, Passphrase, data_folder::DataFolder};
 use tempfile::TempDir;
 
 use super::{
@@ -23,7 +23,7 @@ use super::{
     restore::{Place, Restored},
     *,
 };
-use crate::{Config, assemble, data_folder::DataFolder, passphrase::Passphrase};
+use crate::test_node;
 
 const PASSPHRASE: &str = "correct horse battery staple";
 /// Config and layer of the one image.
@@ -62,9 +62,7 @@ impl Site {
         // A busy machine takes seconds to sync its disk, and a proposal has five.
         let in_memory = Host { disk: Arc::new(MemoryDisk::default()), ..host.clone() };
         let consensus = restore::start(&in_memory, &data, CLUSTER_VERSION).await.unwrap();
-        let config = Config::for_folder(data.path().to_owned());
-        let credentials = data.join("credentials");
-        assemble::found(&config, &host, &data, &credentials, &keyring, &consensus).await.unwrap();
+        test_node::found(&host, &data, &keyring, &consensus).await;
         let site = Self { dir, host, consensus, keyring, _data: data };
         site.push().await;
         site
@@ -150,7 +148,8 @@ impl Site {
     /// What a drill finds there.
     async fn serve(&self, to: &str, restored: &Restored) -> Images {
         let (data, mut scratch) = (self.dir.path().join(to), Scratch::default());
-        let images = drill::serve(&data, restored, CLUSTER_VERSION, &mut scratch, &mut Progress::new()).await;
+        let images =
+            drill::serve(&data, restored, CLUSTER_VERSION, test_node::start, &mut scratch, &mut Progress::new()).await;
         scratch.end().await;
         images.unwrap()
     }

@@ -7,11 +7,11 @@ use flotilla_oci::MediaType;
 use flotilla_registry::image::ImageId;
 use flotilla_runtime::{Host, MemoryDisk, read_file};
 use flotilla_state::{CLUSTER_VERSION, View};
-use flotilla_storage::{BlobConfig, BlobStore, Everything, Keyring, Watermarks};
+use flotilla_storage::{BlobStore, Keyring, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
 
 use super::*;
-use crate::{Config, assemble, data_folder::DataFolder, member::parting::Found, node::Alone};
+use crate::{RunningNode, parting::Found, test_node};
 
 /// Of `abc`, which is all that the images are made of.
 const LAYER: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
@@ -59,8 +59,7 @@ async fn left_behind(host: &Host, dir: &Path) -> (Promotion, PathBuf) {
     let in_memory = Host { disk: Arc::new(disk.clone()), ..host.clone() };
     let parts = Parts::alone(folder.record.node, in_memory, dir.to_owned(), ConsensusConfig::default());
     let consensus = Consensus::start(parts, &mut Registry::default()).await.unwrap();
-    let config = Config::for_folder(dir.to_owned());
-    assemble::found(&config, host, &folder, &folder.join("credentials"), &keyring, &consensus).await.unwrap();
+    test_node::found(host, &folder, &keyring, &consensus).await;
     create(&consensus, "own/early").await;
     let promotion = Promotion {
         cluster: ClusterId(1),
@@ -97,15 +96,7 @@ async fn left_behind(host: &Host, dir: &Path) -> (Promotion, PathBuf) {
 
 /// As the push left it.
 async fn with_layer(host: &Host, dir: &Path) -> BlobStore {
-    let config = BlobConfig {
-        dir: dir.join("blobs"),
-        max_bytes: ByteLen::mib(1),
-        reserve: ByteLen(0),
-        verify_interval: Duration::from_secs(3600),
-        reuse_after: Duration::from_secs(60),
-        watermarks: Watermarks::default(),
-    };
-    let blobs = BlobStore::open(host.clone(), config, Arc::new(Everything), &mut Registry::default()).await.unwrap();
+    let blobs = test_node::open_blobs(host, &dir.join("blobs")).await;
     let mut writer = blobs.begin(&LAYER.parse().unwrap(), ByteLen(3)).await.unwrap();
     writer.write(Bytes::from_static(b"abc")).await.unwrap();
     drop(writer.publish().await.unwrap());
@@ -113,11 +104,9 @@ async fn with_layer(host: &Host, dir: &Path) -> BlobStore {
 }
 
 /// The folder's node when it is back: here in a cluster that knows nothing of before.
-async fn back(host: &Host, dir: &Path) -> Alone {
-    let mut config = Config::for_folder(dir.to_owned());
-    config.http.listen = vec!["127.0.0.1:0".parse().unwrap()];
+async fn back(host: &Host, dir: &Path) -> RunningNode {
     let folder = DataFolder::take(host, dir).unwrap();
-    Alone::start(&config, host.clone(), folder, CLUSTER_VERSION).await.unwrap()
+    test_node::start(host.clone(), folder, test_node::REGION.into(), CLUSTER_VERSION).await.unwrap()
 }
 
 #[tokio::test]

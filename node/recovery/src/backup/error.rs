@@ -3,9 +3,9 @@ use std::{io, path::PathBuf, process::ExitCode};
 use flotilla_base::{causes, store::StoreError};
 use flotilla_cli::CliError;
 use flotilla_consensus::{RefoundError, SnapshotError};
-use flotilla_storage::{KeyringError, StorageError};
+use flotilla_storage::{KeyringError, StorageError, data_folder::FolderError};
 
-use crate::{data_folder::FolderError, node::NodeError, root_keys::RootKeysError};
+use crate::{StartNodeError, root_keys::RootKeysError};
 
 /// Why there is no backup, or nothing came of one.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub(crate) enum BackupError {
     #[error("what was restored does not start")]
     Start(#[from] flotilla_consensus::StartError),
     #[error("what was restored is not served")]
-    Serve(#[source] Box<NodeError>),
+    Serve(#[source] StartNodeError),
     #[error("what was restored cannot be read")]
     Restored(#[from] StoreError),
     #[error("cannot start the runtime")]
@@ -68,12 +68,6 @@ pub(crate) enum BackupError {
 impl From<CliError> for BackupError {
     fn from(error: CliError) -> Self {
         Self::Node(Box::new(error))
-    }
-}
-
-impl From<NodeError> for BackupError {
-    fn from(error: NodeError) -> Self {
-        Self::Serve(Box::new(error))
     }
 }
 

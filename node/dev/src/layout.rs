@@ -12,24 +12,23 @@ use std::{
 use flotilla_base::ByteLen;
 use flotilla_registry::upstream;
 use flotilla_runtime::Host;
+use flotilla_storage::data_folder::{has_joined, write_private};
 use toml::{Table, Value};
 
-use crate::{
-    args::DevArguments,
-    data_folder::{has_joined, write_private},
-    node::NodeError,
-};
+use crate::{DevArguments, DevError};
 
 /// More are more than one machine is good for, and than the letters of zones.
 pub(super) const MOST_NODES: usize = 16;
 /// What blobs leave free: little, for the disk of a laptop is often nearly full, and a development cluster's state is small.
-pub(super) const RESERVE: ByteLen = ByteLen::mib(512);
+pub const RESERVE: ByteLen = ByteLen::mib(512);
+/// Maximum size of a configuration file that is read back from an earlier run.
+const FILE_LIMIT: ByteLen = ByteLen::mib(1);
 /// Of the first node when the command line says nothing, and of a folder that `flotilla dev` made alone.
 const REGION: &str = "us-east-1";
 
 /// One process to come.
 #[derive(Clone, Debug)]
-pub(super) struct DevNode {
+pub struct DevNode {
     pub name: String,
     pub region: String,
     pub zone: String,
@@ -41,7 +40,7 @@ pub(super) struct DevNode {
     pub founds: bool,
 }
 
-pub(super) fn config_file(data: &Path, name: &str) -> PathBuf {
+pub fn config_file(data: &Path, name: &str) -> PathBuf {
     data.join(name).join("flotilla.toml")
 }
 
@@ -78,12 +77,12 @@ fn first_founds(data: &Path) -> bool {
 /// `HOST=URL` pairs of the command line.
 ///
 /// # Errors
-/// [`NodeError::Usage`] with the pair that is none.
-pub(super) fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, NodeError> {
+/// [`DevError::Usage`] with the pair that is none.
+pub fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, DevError> {
     pairs
         .iter()
         .map(|pair| {
-            let wrong = |why: String| NodeError::Usage(format!("--upstream {pair}: {why}"));
+            let wrong = |why: String| DevError::Usage(format!("--upstream {pair}: {why}"));
             let (name, url) = pair.split_once('=').ok_or_else(|| wrong("want HOST=URL".to_owned()))?;
             let host = upstream::parse_url(name).map_err(|error| wrong(error.to_string()))?.host;
             let url = url::Url::parse(url).map_err(|error| wrong(error.to_string()))?;
@@ -99,13 +98,13 @@ pub(super) fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, Nod
 /// peers that a file names stay.
 ///
 /// # Errors
-/// [`NodeError::Usage`].
-pub(super) fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, NodeError> {
+/// [`DevError::Usage`].
+pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevError> {
     if count > MOST_NODES {
-        return Err(NodeError::Usage(format!("--nodes {count}: at most {MOST_NODES}")));
+        return Err(DevError::Usage(format!("--nodes {count}: at most {MOST_NODES}")));
     }
     let data = std::path::absolute(&arguments.data)
-        .map_err(|error| NodeError::Usage(format!("{}: {error}", arguments.data.display())))?;
+        .map_err(|error| DevError::Usage(format!("{}: {error}", arguments.data.display())))?;
     let regions: Vec<&str> = match arguments.regions.as_slice() {
         [] => vec![REGION],
         regions => regions.iter().map(String::as_str).collect(),
@@ -124,8 +123,7 @@ pub(super) fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode
         let zone = kept.zone.unwrap_or_else(|| char::from(b"abcdefghijklmnop"[peers_there % MOST_NODES]).to_string());
         let port = |base: u16, what: &str| {
             let offset = u16::try_from(index).unwrap_or(u16::MAX);
-            base.checked_add(offset)
-                .ok_or_else(|| NodeError::Usage(format!("{what} {base}: no room for {count} nodes")))
+            base.checked_add(offset).ok_or_else(|| DevError::Usage(format!("{what} {base}: no room for {count} nodes")))
         };
         let http = match arguments.port {
             0 => free_tcp(kept.http, &mut held)?,
@@ -156,7 +154,7 @@ enum HeldPort {
     Udp(#[expect(dead_code, reason = "held, not used")] UdpSocket),
 }
 
-fn free_tcp(wish: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<SocketAddr, NodeError> {
+fn free_tcp(wish: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
     let wished = wish.and_then(|address| TcpListener::bind(address).ok());
     let socket = wished.map_or_else(|| TcpListener::bind(local(0)), Ok);
     let address = socket.and_then(|socket| {
@@ -168,7 +166,7 @@ fn free_tcp(wish: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<Socket
 }
 
 /// The same number as the node's HTTP port where that is free: easy to remember.
-fn free_udp(wish: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, NodeError> {
+fn free_udp(wish: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
     let socket = UdpSocket::bind(local(wish)).or_else(|_| UdpSocket::bind(local(0)));
     let address = socket.and_then(|socket| {
         let address = socket.local_addr()?;
@@ -178,8 +176,8 @@ fn free_udp(wish: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, NodeError
     address.map_err(no_port)
 }
 
-fn no_port(error: std::io::Error) -> NodeError {
-    NodeError::Usage(format!("no free port on 127.0.0.1: {error}"))
+fn no_port(error: std::io::Error) -> DevError {
+    DevError::Usage(format!("no free port on 127.0.0.1: {error}"))
 }
 
 /// What a node's file of an earlier run says, as far as it can be read.
@@ -193,7 +191,7 @@ struct Kept {
 
 impl Kept {
     fn read(file: &Path) -> Self {
-        let read = fs::File::open(file).and_then(|file| flotilla_base::text::read(file, crate::config::FILE_LIMIT));
+        let read = fs::File::open(file).and_then(|file| flotilla_base::text::read(file, FILE_LIMIT));
         let Some(table) = read.ok().and_then(|text| text.parse::<Table>().ok()) else {
             return Self::default();
         };
@@ -212,16 +210,16 @@ impl Kept {
 /// Writes each node's file. Blocking.
 ///
 /// # Errors
-/// [`NodeError`].
-pub(super) fn write(host: &Host, arguments: &DevArguments, nodes: &[DevNode]) -> Result<(), NodeError> {
+/// [`DevError`].
+pub fn write(host: &Host, arguments: &DevArguments, nodes: &[DevNode]) -> Result<(), DevError> {
     let upstreams = upstreams(&arguments.upstream)?;
     for node in nodes {
         let text = toml::to_string(&file(arguments, &upstreams, nodes, node))
-            .map_err(|error| NodeError::Usage(format!("cannot write the file of {}: {error}", node.name)))?;
+            .map_err(|error| DevError::Usage(format!("cannot write the file of {}: {error}", node.name)))?;
         let head = "# Written by `flotilla dev`, each time it starts.\n\n";
         host.disk
             .create_private_dir(&node.folder)
-            .map_err(|error| NodeError::Usage(format!("cannot create {}: {error}", node.folder.display())))?;
+            .map_err(|error| DevError::Usage(format!("cannot create {}: {error}", node.folder.display())))?;
         write_private(host, &node.folder.join("flotilla.toml"), &format!("{head}{text}"))?;
     }
     Ok(())
@@ -286,7 +284,6 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::Config;
 
     #[derive(Parser)]
     struct Line {
@@ -297,37 +294,6 @@ mod tests {
     fn arguments(data: &Path, more: &[&str]) -> DevArguments {
         let data = data.display().to_string();
         Line::parse_from(["dev", "--data", data.as_str()].iter().chain(more)).dev
-    }
-
-    #[test]
-    fn each_file_is_one_that_a_node_takes() {
-        let dir = tempfile::tempdir().unwrap();
-        let more = [
-            "--port",
-            "0",
-            "--mirror-port",
-            "0",
-            "--upstream",
-            "r.example:5=http://127.0.0.1:9/x",
-            "--regions",
-            "r1,r2",
-        ];
-        let arguments = arguments(dir.path(), &more);
-        let nodes = plan(&arguments, 3).unwrap();
-        write(&Host::system(), &arguments, &nodes).unwrap();
-        let places: Vec<(&str, &str)> = nodes.iter().map(|node| (node.region.as_str(), node.zone.as_str())).collect();
-        assert_eq!(places, [("r1", "a"), ("r2", "a"), ("r1", "b")]);
-        for node in &nodes {
-            let config = Config::read(&config_file(dir.path(), &node.name)).unwrap();
-            assert_eq!((&config.node.name, &config.http.listen), (&node.name, &vec![node.http]));
-            assert_eq!(config.cluster.join.len(), if node.name == "n1" { 0 } else { 2 });
-            assert_eq!(config.storage.max_bytes, Some(arguments.max_bytes));
-            assert_eq!(config.storage.reserve, Some(RESERVE));
-            assert_eq!(
-                config.upstream.hosts["r.example:5"].base_url.as_ref().unwrap().as_str(),
-                "http://127.0.0.1:9/x"
-            );
-        }
     }
 
     #[test]
@@ -371,7 +337,8 @@ mod tests {
         begins("n3");
         assert_eq!((nodes_found(dir.path()), founds()), (3, vec![false; 3]));
         write(&Host::system(), &arguments, &plan(&arguments, 3).unwrap()).unwrap();
-        assert_eq!(Config::read(&config_file(dir.path(), "n1")).unwrap().cluster.join.len(), 2);
+        let file: Table = fs::read_to_string(config_file(dir.path(), "n1")).unwrap().parse().unwrap();
+        assert_eq!(file["cluster"]["join"].as_array().unwrap().len(), 2);
         fs::write(token_file(&dir.path().join("n1")), "").unwrap();
         begins("n1");
         assert_eq!(founds(), [false; 3], "nor does it found later");
@@ -383,7 +350,7 @@ mod tests {
     fn what_cannot_be_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         for (more, count) in [(["--port", "65535"], 2), (["--port", "0"], 17)] {
-            assert!(matches!(plan(&arguments(dir.path(), &more), count), Err(NodeError::Usage(_))));
+            assert!(matches!(plan(&arguments(dir.path(), &more), count), Err(DevError::Usage(_))));
         }
         for pair in ["x", "a b=http://x", "h=ftp://x"] {
             assert!(upstreams(&[pair.to_owned()]).is_err(), "{pair}");

@@ -7,10 +7,10 @@ use std::{
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_base::{ByteLen, Secret, text};
 use flotilla_state::BlobRecord;
+use flotilla_storage::Passphrase;
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
-use crate::passphrase::Passphrase;
 
 /// What the API takes, in letters.
 const PASSPHRASE_LEAST: usize = 12;
@@ -27,7 +27,7 @@ const PASSPHRASE_FILE_LIMIT: ByteLen = ByteLen::kib(64);
     Without a passphrase the backup does not contain the cluster's keys, and a restore lacks access keys, tokens and \
     the values of secrets. Only blobs that are not in the folder yet are copied."
 )]
-pub(crate) struct BackupArguments {
+pub struct BackupArguments {
     #[command(subcommand)]
     pub(super) command: Option<BackupCommand>,
     /// Folder for the backups of one cluster
@@ -63,7 +63,7 @@ pub(crate) enum BackupCommand {
     flotilla serve --config /etc/flotilla/flotilla.toml\n\n\
     No node has to be running. The new cluster has its own id and authority, so it does not accept nodes, certificates \
     and tokens of the old one. Other nodes join it as usual.")]
-pub(crate) struct RestoreArguments {
+pub struct RestoreArguments {
     /// Folder of the backups
     #[arg(long, value_name = "DIR")]
     pub(super) from: PathBuf,

@@ -9,13 +9,19 @@ use flotilla_runtime::{Disk, Host, read_file, write_file};
 use flotilla_state::{Promotion, View};
 use serde::{Deserialize, Serialize};
 
-use super::MemberError;
-
 /// Before the time of putting aside, in milliseconds.
 const FORMER_LOG: &str = "raft.former-";
 const FILE: &str = "parting";
 const FORMAT: u8 = 1;
 const LIMIT: ByteLen = ByteLen::kib(4);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PartingError {
+    #[error("cannot {operation} {}", path.display())]
+    Io { operation: &'static str, path: PathBuf, source: std::io::Error },
+    #[error("{} cannot be read: if a newer flotilla wrote the folder, run that one", path.display())]
+    Record { path: PathBuf, source: codec::CodecError },
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Parting {
@@ -59,14 +65,14 @@ impl Parting {
 }
 
 /// Before the log of `folder` is put aside. A node joins all the same when this fails. Blocks.
-pub(crate) fn begin(host: &Host, folder: &Path, epoch: Epoch) {
+pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     if let Err(error) = write(host, &folder.join("raft"), &Parting { epoch, found: None }) {
         tracing::warn!(error = causes(&error), "what is void in this node's log will not be known");
     }
 }
 
 /// After the node has taken over the cluster's state, as `view` has it.
-pub(crate) async fn end(host: &Host, folder: &Path, view: &View) {
+pub async fn end(host: &Host, folder: &Path, view: &View) {
     let promotion = match view.tables().promotion() {
         Ok(promotion) => promotion,
         // Whatever else needs the state says so louder.
@@ -85,8 +91,8 @@ pub(crate) async fn end(host: &Host, folder: &Path, view: &View) {
 /// All that are not complete yet. Blocks.
 ///
 /// # Errors
-/// [`MemberError`].
-pub(crate) fn complete(host: &Host, folder: &Path, found: &Found) -> Result<(), MemberError> {
+/// [`PartingError`].
+pub(crate) fn complete(host: &Host, folder: &Path, found: &Found) -> Result<(), PartingError> {
     for log in former_logs(folder)? {
         if let Some(Parting { epoch, found: None }) = read(&*host.disk, &log)? {
             write(host, &log, &Parting { epoch, found: Some(found.clone()) })?;
@@ -99,8 +105,8 @@ pub(crate) fn complete(host: &Host, folder: &Path, found: &Found) -> Result<(), 
 ///
 /// # Errors
 /// `Io`.
-pub(crate) fn former_logs(folder: &Path) -> Result<Vec<PathBuf>, MemberError> {
-    let failed = |source| MemberError::Io { operation: "list", path: folder.to_owned(), source };
+pub(crate) fn former_logs(folder: &Path) -> Result<Vec<PathBuf>, PartingError> {
+    let failed = |source| PartingError::Io { operation: "list", path: folder.to_owned(), source };
     let mut logs = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -122,19 +128,19 @@ pub(crate) fn put_aside_at(log: &Path) -> Option<Timestamp> {
 /// `None`: nobody wrote it down. Blocks.
 ///
 /// # Errors
-/// [`MemberError`].
-pub(crate) fn read(disk: &dyn Disk, log: &Path) -> Result<Option<Parting>, MemberError> {
+/// [`PartingError`].
+pub(crate) fn read(disk: &dyn Disk, log: &Path) -> Result<Option<Parting>, PartingError> {
     let path = log.join(FILE);
     let read = read_file(disk, &path, LIMIT.0);
-    let read = read.map_err(|source| MemberError::Io { operation: "read", path: path.clone(), source })?;
+    let read = read.map_err(|source| PartingError::Io { operation: "read", path: path.clone(), source })?;
     let parting = read.map(|bytes| codec::decode_version(FORMAT, LIMIT, &bytes)).transpose();
-    parting.map_err(|source| MemberError::Record { path, source })
+    parting.map_err(|source| PartingError::Record { path, source })
 }
 
-fn write(host: &Host, log: &Path, parting: &Parting) -> Result<(), MemberError> {
+fn write(host: &Host, log: &Path, parting: &Parting) -> Result<(), PartingError> {
     let path = log.join(FILE);
-    let bytes = codec::encode(FORMAT, parting).map_err(|source| MemberError::Record { path: path.clone(), source })?;
-    write_file(&*host.disk, &path, &bytes).map_err(|source| MemberError::Io { operation: "write", path, source })
+    let bytes = codec::encode(FORMAT, parting).map_err(|source| PartingError::Record { path: path.clone(), source })?;
+    write_file(&*host.disk, &path, &bytes).map_err(|source| PartingError::Io { operation: "write", path, source })
 }
 
 #[cfg(test)]

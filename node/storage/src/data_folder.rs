@@ -12,8 +12,9 @@ use std::{
 
 use flotilla_base::{ByteLen, NodeId, Secret, codec};
 use flotilla_runtime::{Host, read_file, write_file, write_private_file};
-use flotilla_storage::{Keyring, KeyringError};
 use serde::{Deserialize, Serialize};
+
+use crate::{Keyring, KeyringError};
 
 const FORMAT: u8 = 1;
 

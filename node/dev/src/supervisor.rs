@@ -7,22 +7,19 @@ mod tests;
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::ExitStatus, time::Duration};
 
-use flotilla_runtime::{Disk, Host, RealDisk};
+use flotilla_cli::EXIT_CONFIG;
+use flotilla_runtime::{Disk, Host, RealDisk, signals::Signals};
+use flotilla_storage::data_folder::{self, write_private};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     child::{self, Event, Launch, Said, Wish},
     control::{Control, Request},
-    greeting, layout,
-    layout::DevNode,
+    greeting,
+    layout::{self, DevNode},
     settled, tokens,
 };
-use crate::{
-    args::{DevArguments, EXIT_CONFIG},
-    data_folder::{self, write_private},
-    node::NodeError,
-    signals::Signals,
-};
+use crate::{DevArguments, DevError};
 
 /// Until the tasks that show what the nodes said last have shown it.
 const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
@@ -68,13 +65,13 @@ struct Supervisor<'a> {
 }
 
 /// # Errors
-/// [`NodeError`]; no process is left behind.
-pub(super) fn run(arguments: &DevArguments, count: usize) -> Result<(), NodeError> {
-    let program = std::env::current_exe().map_err(NodeError::Runtime)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
+/// [`DevError`]; no process is left behind.
+pub(super) fn run(arguments: &DevArguments, count: usize) -> Result<(), DevError> {
+    let program = std::env::current_exe().map_err(DevError::Runtime)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(DevError::Runtime)?;
     runtime.block_on(async {
         let host = Host::system();
-        let mut signals = Signals::listen(false).map_err(NodeError::Signals)?;
+        let mut signals = Signals::listen(false).map_err(DevError::Signals)?;
         let (stops, stopped) = mpsc::channel(2);
         let drain = host.tasks.drain();
         host.tasks.spawn("signals", async move {
@@ -95,10 +92,10 @@ async fn supervise(
     count: usize,
     program: PathBuf,
     mut stops: mpsc::Receiver<&'static str>,
-) -> Result<(), NodeError> {
+) -> Result<(), DevError> {
     RealDisk
         .create_dir(&arguments.data)
-        .map_err(|error| NodeError::Usage(format!("cannot create {}: {error}", arguments.data.display())))?;
+        .map_err(|error| DevError::Usage(format!("cannot create {}: {error}", arguments.data.display())))?;
     let mut control = Control::bind(&arguments.data)?;
     let nodes = layout::plan(arguments, count)?;
     layout::write(host, arguments, &nodes)?;
@@ -163,7 +160,7 @@ impl Supervisor<'_> {
         settles: &mut mpsc::Receiver<bool>,
         asked: &mut mpsc::Receiver<Request>,
         stops: &mut mpsc::Receiver<&'static str>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), DevError> {
         for index in 0..self.members.len() {
             // Who does not found needs a token before he can begin.
             let node = &self.members[index].node;
@@ -177,7 +174,7 @@ impl Supervisor<'_> {
                 Some(event) = heard.recv() => self.hear(event)?,
                 Some((index, join)) = joins.recv() => {
                     let name = &self.members[index].node.name;
-                    join.map_err(|why| NodeError::Usage(format!("{name} cannot join: {why}")))?;
+                    join.map_err(|why| DevError::Usage(format!("{name} cannot join: {why}")))?;
                     self.start(index)?;
                 }
                 Some(settled) = settles.recv() => {
@@ -207,7 +204,7 @@ impl Supervisor<'_> {
         });
     }
 
-    fn start(&mut self, index: usize) -> Result<(), NodeError> {
+    fn start(&mut self, index: usize) -> Result<(), DevError> {
         let width = self.members.iter().map(|member| member.node.name.len()).max().unwrap_or_default();
         let member = &mut self.members[index];
         let path = |path: PathBuf| path.display().to_string();
@@ -227,7 +224,7 @@ impl Supervisor<'_> {
         let prefix = (!self.arguments.log_json).then_some(prefix);
         let launch = Launch { program: self.program.clone(), arguments, index, run: member.run, prefix };
         let pid = launch.start(&self.host, member.wish.subscribe(), &self.events);
-        member.pid = pid.map_err(|error| NodeError::Usage(format!("cannot start {}: {error}", member.node.name)))?;
+        member.pid = pid.map_err(|error| DevError::Usage(format!("cannot start {}: {error}", member.node.name)))?;
         // Only now there is a process whose end somebody will tell.
         member.state = State::Starting;
         Ok(())
@@ -241,7 +238,7 @@ impl Supervisor<'_> {
         }
     }
 
-    fn hear(&mut self, Event { index, run, said }: Event) -> Result<(), NodeError> {
+    fn hear(&mut self, Event { index, run, said }: Event) -> Result<(), DevError> {
         let member = &mut self.members[index];
         if member.run != run {
             return Ok(());
@@ -281,7 +278,7 @@ impl Supervisor<'_> {
                     return Ok(());
                 }
                 if !self.complete {
-                    return Err(NodeError::Usage(format!("{name} ended before all nodes served: {how}")));
+                    return Err(DevError::Usage(format!("{name} ended before all nodes served: {how}")));
                 }
                 let flag = greeting::data_flag(&self.arguments.data);
                 say(&format!(
@@ -352,7 +349,7 @@ impl Supervisor<'_> {
     }
 
     /// Every node's URL, a line each, in `endpoints`; that of the first which serves in `endpoint`.
-    fn write_endpoints(&self) -> Result<(), NodeError> {
+    fn write_endpoints(&self) -> Result<(), DevError> {
         let serving = || self.members.iter().filter(|member| matches!(member.state, State::Ready));
         let all: String = self.members.iter().map(|member| format!("http://{}\n", member.node.http)).collect();
         write_private(&self.host, &self.arguments.data.join("endpoints"), &all)?;

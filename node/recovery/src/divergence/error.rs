@@ -5,13 +5,13 @@ use flotilla_cli::CliError;
 use flotilla_consensus::FormerLogError;
 use flotilla_oci::Digest;
 
-use crate::member::MemberError;
+use crate::parting::PartingError;
 
 /// Why nothing is listed, or no image was pushed again.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DivergenceError {
     #[error(transparent)]
-    Member(#[from] MemberError),
+    Parting(#[from] PartingError),
     #[error(transparent)]
     Log(#[from] FormerLogError),
     #[error(transparent)]

@@ -1,0 +1,78 @@
+//! `flotilla dev`: a working registry for a newcomer with one command, or a cluster of several processes on this machine.
+//!
+//! Owns what lies beside the nodes' folders in `--data`: `credentials`, `endpoint`, `endpoints`, `control`. One node is
+//! this process itself ([`single`]); more are children of it (`supervisor`), each `flotilla serve` with a file that a
+//! person may read and run by hand ([`layout`]).
+//!
+//! Start at [`run`]. This crate cannot assemble a node: where one has to run in this process, it returns a [`Next`] step
+//! for the binary.
+
+mod arguments;
+mod child;
+mod control;
+mod error;
+mod greeting;
+pub mod layout;
+mod rules;
+mod settled;
+pub mod single;
+mod supervisor;
+mod tokens;
+
+use std::path::{Path, PathBuf};
+
+pub use arguments::DevArguments;
+pub use error::DevError;
+pub use rules::{LocalNode, import_by_rule, make as default_rules};
+
+/// The step that the binary takes after [`run`].
+pub enum Next {
+    Exit,
+    /// Run the only node, with the steps in [`single`].
+    RunSingle,
+    /// Run one node of a stopped cluster, as `flotilla serve` does.
+    Serve {
+        config: PathBuf,
+        credentials: PathBuf,
+    },
+}
+
+/// Runs a cluster of child processes until it is stopped, or decides which node this process has to run.
+///
+/// # Errors
+/// [`DevError`].
+pub fn run(arguments: &DevArguments) -> Result<Next, DevError> {
+    if let Some(name) = &arguments.restart {
+        return restart(&arguments.data, name);
+    }
+    let found = layout::nodes_found(&arguments.data);
+    match arguments.nodes.map_or(found.max(1), usize::from) {
+        wanted if wanted < found => Err(DevError::Usage(format!(
+            "{} holds {found} nodes: run it with --nodes {found}, or remove nodes from the cluster first",
+            arguments.data.display()
+        ))),
+        1 if !arguments.regions.is_empty() => {
+            Err(DevError::Usage("--regions is for several nodes: say how many with --nodes".to_owned()))
+        }
+        1 => single::create_folder(arguments).map(|()| Next::RunSingle),
+        wanted => supervisor::run(arguments, wanted).map(|()| Next::Exit),
+    }
+}
+
+/// Starts a node again: by the `flotilla dev` that runs, or in this process when there is none.
+fn restart(data: &Path, name: &str) -> Result<Next, DevError> {
+    let config = layout::config_file(data, name);
+    if !config.is_file() {
+        let data = data.display();
+        return Err(DevError::Usage(format!("{data} has no node '{name}': was it started with --nodes?")));
+    }
+    if let Some(answer) = control::ask(data, &format!("restart {name}")) {
+        let url = answer.map_err(DevError::Usage)?;
+        #[expect(clippy::print_stdout, reason = "the line that scripts wait for")]
+        {
+            println!("ready {url}");
+        }
+        return Ok(Next::Exit);
+    }
+    Ok(Next::Serve { config, credentials: data.join("credentials") })
+}

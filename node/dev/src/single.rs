@@ -1,0 +1,69 @@
+//! The steps of `flotilla dev` before and after the binary starts a single node in this process.
+
+use std::{
+    fs,
+    net::{SocketAddr, TcpListener},
+    path::Path,
+};
+
+use flotilla_base::ByteLen;
+use flotilla_runtime::{Disk, RealDisk};
+use flotilla_storage::data_folder::write_private;
+
+use super::rules;
+use crate::{DevArguments, DevError, LocalNode};
+
+/// Creates the folder that `--data` names.
+///
+/// # Errors
+/// [`DevError::Usage`].
+pub(super) fn create_folder(arguments: &DevArguments) -> Result<(), DevError> {
+    RealDisk
+        .create_dir(&arguments.data)
+        .map_err(|error| DevError::Usage(format!("cannot create {}: {error}", arguments.data.display())))
+}
+
+/// Removes the `endpoint` file, so that no client uses the address of a node that does not serve.
+pub fn remove_endpoint(data: &Path) {
+    let _absent = fs::remove_file(data.join("endpoint"));
+}
+
+/// Creates the default rules, writes the `endpoint` file and prints the greeting.
+///
+/// # Errors
+/// [`DevError`].
+pub async fn announce(
+    arguments: &DevArguments,
+    node: &LocalNode<'_>,
+    url: &str,
+    mirror_urls: &[String],
+    storage_max: ByteLen,
+) -> Result<(), DevError> {
+    rules::import_by_rule(node).await?;
+    if !arguments.no_default_rules {
+        rules::make(node).await?;
+    }
+    write_private(node.host, &arguments.data.join("endpoint"), &format!("{url}\n"))?;
+    greet(url, &arguments.data, mirror_urls, storage_max);
+    Ok(())
+}
+
+/// Names the busy port, and the next one that is free.
+pub fn busy(address: SocketAddr) -> String {
+    let free = (address.port().saturating_add(1)..=u16::MAX)
+        .take(100)
+        .find(|port| TcpListener::bind((address.ip(), *port)).is_ok());
+    let other = free.map_or_else(|| "0".to_owned(), |port| port.to_string());
+    format!("{address} is in use by another process: stop that, or take another port with --port {other}")
+}
+
+#[expect(clippy::print_stdout, reason = "what the newcomer reads first, and the line that scripts wait for")]
+fn greet(url: &str, data: &Path, mirror_urls: &[String], storage_max: ByteLen) {
+    let host = url.trim_start_matches("http://");
+    println!("Flotilla {} keeps up to {} of images in {}", env!("CARGO_PKG_VERSION"), storage_max, data.display());
+    print!("{}", super::greeting::commands(host, data));
+    for url in mirror_urls {
+        println!("mirror {url}");
+    }
+    println!("ready {url}");
+}

@@ -1,0 +1,42 @@
+//! Decodes the passphrase that encrypts a keyring or the keys in a backup.
+
+use flotilla_base::{Secret, text};
+
+/// A passphrase, with the other forms under which existing keys may be encrypted.
+///
+/// Earlier versions took the bytes of the file as the passphrase, including a byte order mark and carriage returns. Keyrings
+/// and backups that they wrote must open with that file, and also with a clean copy of it.
+#[derive(Debug)]
+pub struct Passphrase {
+    /// New keys are encrypted under this form.
+    pub current: Secret,
+    earlier: Vec<Secret>,
+}
+
+impl Passphrase {
+    /// Takes the content of a file. Content that is not text, such as random bytes, is used as it is.
+    pub fn of(bytes: &[u8]) -> Self {
+        let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
+        let undecoded = Secret::new(&bytes[..end]);
+        let Ok(decoded) = text::decode_secret(bytes) else { return Self { current: undecoded, earlier: Vec::new() } };
+        let marked = Secret::from(format!("{}{decoded}", text::BYTE_ORDER_MARK));
+        let current = Secret::from(decoded);
+        let is_another = ![current.expose(), marked.expose()].contains(&undecoded.expose());
+        Self { current, earlier: is_another.then_some(undecoded).into_iter().chain([marked]).collect() }
+    }
+
+    /// Returns the forms to try on existing keys, the current one first.
+    pub fn forms(&self) -> impl Iterator<Item = &Secret> {
+        [&self.current].into_iter().chain(&self.earlier)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn random_bytes_are_a_passphrase_as_they_are() {
+        assert_eq!(Passphrase::of(b"\x9c\r\0\xf1 \n").current.expose(), b"\x9c\r\0\xf1 ");
+    }
+}
