@@ -44,7 +44,6 @@ pub use overview::Overview;
 pub use recovery::{Promoted, PromotionWish, RecoveryStatus, RegionStatus};
 pub use report::{AskReport, NodeReport};
 pub use rotation::{AuthorityRotation, Exposed, KeyRotation};
-pub(crate) use tokens::sha256;
 pub use tokens::{NewJoinToken, TokenWish};
 pub use work::{AskWork, Moving, Work};
 

@@ -25,8 +25,8 @@ use subtle::ConstantTimeEq;
 use crate::{
     Authorities, Papers,
     authorities::is_bad_request,
-    cluster::sha256,
     enrol::metrics::{Metrics, Told},
+    sha256::sha256,
 };
 
 pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinAsk, RejoinAsk};

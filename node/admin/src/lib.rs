@@ -11,6 +11,7 @@ mod authorities;
 mod backups;
 mod cluster;
 mod enrol;
+mod sha256;
 
 pub use admin::Admin;
 pub use authorities::{Authorities, Papers};

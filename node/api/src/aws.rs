@@ -16,6 +16,7 @@ mod images;
 mod layers;
 mod lifecycle;
 mod page;
+mod payload;
 mod policies;
 mod protocol;
 mod quotas;
@@ -41,7 +42,8 @@ use hyper::body::Incoming;
 use self::{
     error::AwsError,
     handle::{Call, Failure, Handle, OpenTo, calls, repository, repository_resource},
-    protocol::{Payload, Protocol},
+    payload::Payload,
+    protocol::Protocol,
     signer::Signer,
     table::Row,
 };

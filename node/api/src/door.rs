@@ -1,21 +1,15 @@
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::{Arc, atomic::AtomicBool};
 
 use flotilla_admin::Admin;
 use flotilla_registry::{access::PrincipalArn, upstream};
 use flotilla_runtime::{Host, Trail};
 use flotilla_service::{Caller, Services};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
-use hyper::body::Incoming;
+use http::HeaderMap;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    aws,
-    http::{Answer, Arrival, Body, Bound, DoorsConfig, Entrance, Server, observe::Observer, request_body::Room},
+    http::{Arrival, DoorsConfig, observe::Observer, request_body::Room},
     metrics::{ApiMetrics, CertificateLabels},
-    oci, operations,
 };
 
 /// The clusters that a request has come through, which the upstream client of each appends.
@@ -58,7 +52,7 @@ pub struct Door {
     pub(crate) forms: Room,
     pub(crate) manifests: Room,
     pub(crate) parts: Room,
-    observer: Arc<Observer>,
+    pub(crate) observer: Arc<Observer>,
 }
 
 impl Door {
@@ -97,7 +91,7 @@ impl Door {
 
     /// The clusters that a request came through; `None` when we are one of them, through an upstream that is this cluster
     /// or leads to it, or when they are too many.
-    fn trail(&self, headers: &HeaderMap) -> Option<Trail> {
+    pub(crate) fn trail(&self, headers: &HeaderMap) -> Option<Trail> {
         if !headers.contains_key(HOP_HEADER) {
             return Some(Trail::default());
         }
@@ -131,56 +125,6 @@ impl Door {
 
 fn is_mark(hop: &[u8]) -> bool {
     (1..=MAX_HOP_BYTES).contains(&hop.len()) && hop.iter().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(c))
-}
-
-impl Bound {
-    /// Begins to accept, with a certificate where `http.tls` is `"internal"`.
-    pub async fn serve(self, door: Door) -> Server {
-        let (host, observer) = (door.host.clone(), door.observer.clone());
-        // Boxed: few nodes need it, and whoever starts one would carry it along.
-        let certified = Box::pin(self.certified_by(&door.admin.authorities, &host)).await;
-        Server::start(certified, Arc::new(door), host, observer)
-    }
-}
-
-impl Answer for Door {
-    async fn answer(&self, arrival: Arrival, request: Request<Incoming>) -> Response<Body> {
-        match self.trail(request.headers()) {
-            Some(trail) => Box::pin(trail.scope(self.route(arrival, request))).await,
-            None => oci::refuse_loop(&arrival),
-        }
-    }
-
-    fn drain(&self) {
-        self.draining.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Door {
-    async fn route(&self, arrival: Arrival, request: Request<Incoming>) -> Response<Body> {
-        let path = request.uri().path();
-        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-        let is_registry = !matches!(arrival.entrance, Entrance::Admin | Entrance::Socket);
-        if (path == "/v2" || path.starts_with("/v2/")) && is_registry {
-            return oci::serve(self, &arrival, request).await;
-        }
-        // Neither a mirror nor the admin listener has an AWS API.
-        if matches!(arrival.entrance, Entrance::Mirror | Entrance::Admin) && !is_read {
-            return operations::not_found(&arrival);
-        }
-        match *request.method() {
-            // The AWS clients keep the path of their endpoint URL, whatever it is.
-            Method::POST => Box::pin(aws::serve(self, &arrival, request)).await,
-            Method::GET | Method::HEAD => operations::serve(self, &arrival, &request),
-            _ => {
-                arrival.record.note(|facts| facts.api = "http");
-                let mut response = Response::new(Body::from("only GET, HEAD and POST mean something here\n"));
-                *response.status_mut() = http::StatusCode::METHOD_NOT_ALLOWED;
-                response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD, POST"));
-                response
-            }
-        }
-    }
 }
 
 impl Arrival {

@@ -1,5 +1,6 @@
 //! HTTP below the doors: listeners, TLS, connections, bodies, limits, one log line per request.
 
+mod bind_error;
 pub(crate) mod body;
 mod config;
 mod connection;
@@ -18,6 +19,7 @@ mod proxy_protocol;
 pub(crate) mod request_body;
 mod respond;
 mod server;
+mod shared;
 mod socket;
 #[cfg(test)]
 pub(crate) mod test_client;
@@ -31,13 +33,14 @@ use std::net::IpAddr;
 
 use flotilla_base::RequestId;
 
+pub use bind_error::BindError;
 pub(crate) use body::Body;
 pub use config::{AdminConfig, DoorsConfig, HttpConfig, MirrorConfig};
-pub use listener::{BindError, Bound};
+pub use listener::Bound;
 pub(crate) use ns::Ns;
 pub use origin::{InvalidHost, Origin};
-pub(crate) use server::Answer;
 pub use server::Server;
+pub(crate) use shared::Answer;
 pub use tls_config::{TlsConfig, TlsFiles};
 
 /// Which door a request came through.

@@ -13,6 +13,7 @@ mod http;
 mod metrics;
 mod oci;
 mod operations;
+mod routing;
 #[cfg(test)]
 mod tests;
 

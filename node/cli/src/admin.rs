@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Parser};
 
 use crate::{
-    command::{ClientCommand, ClientOptions},
+    command::ClientCommand,
     error::CliError,
+    options::ClientOptions,
     settings::{DATA_FOLDER, Environment},
 };
 

@@ -29,7 +29,6 @@ use std::{collections::BTreeMap, path::PathBuf};
 use clap::Args;
 use flotilla_aws::sts::{GetCallerIdentity, GetCallerIdentityInput};
 
-pub use self::error::TemplateError;
 use self::{
     evaluate::World,
     execute::Executor,
@@ -39,9 +38,11 @@ use self::{
 use crate::{
     error::CliError,
     progress::Progress,
-    run::{Report, Session},
+    session::{Report, Session},
     settings::Environment,
 };
+
+pub use self::error::TemplateError;
 
 /// Calls at once: enough for the nodes to collect them into few log entries, and far below a client's connections.
 const WIDTH: usize = 32;

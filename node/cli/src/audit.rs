@@ -8,7 +8,7 @@ use crate::{
     error::CliError,
     instant,
     output::table,
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 /// Most lines that a node gives at once.

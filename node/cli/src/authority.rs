@@ -11,7 +11,7 @@ use flotilla_aws::flotilla::{
 use crate::{
     error::CliError,
     output::facts,
-    run::{Report, Session},
+    session::{Report, Session},
     settings::Environment,
     whole_file,
 };

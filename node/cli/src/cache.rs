@@ -11,14 +11,14 @@ use flotilla_aws::flotilla::{
 use flotilla_base::ByteLen;
 use serde::Serialize;
 
-pub use self::{jobs::JobsOptions, warm::WarmOptions};
-
 use crate::{
     error::CliError,
     output::{plain, table},
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
 };
+
+pub use self::{jobs::JobsOptions, warm::WarmOptions};
 
 /// Goes of one eviction, ten seconds each: more than any disk takes for its files.
 const GOES_MAX: usize = 10_000;

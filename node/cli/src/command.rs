@@ -1,59 +1,14 @@
-use std::path::PathBuf;
-
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use crate::{
     admin::AdminOptions, apply::ApplyOptions, audit::AuditOptions, authority::CaCommand, cache::CacheCommand,
     credential_provider::CredentialProviderOptions, doctor::DoctorOptions, dr::DrCommand, env::EnvCommand,
-    error::CliError, events::EventsCommand, explain::ExplainCommand, image::ImageCommand, key::KeyCommand,
-    lifecycle::LifecycleCommand, mirror::MirrorCommand, node::NodeCommand, policy::PolicyCommand, quota::QuotaCommand,
+    events::EventsCommand, explain::ExplainCommand, image::ImageCommand, key::KeyCommand, lifecycle::LifecycleCommand,
+    mirror::MirrorCommand, node::NodeCommand, policy::PolicyCommand, quota::QuotaCommand,
     replication::ReplicationCommand, repository::RepositoryCommand, rewrite::RewriteOptions, role::RoleCommand,
     rule::RuleCommand, scrub::ScrubOptions, secret::SecretCommand, status::StatusOptions, template::TemplateCommand,
     token::TokenCommand, upgrade::UpgradeCommand, user::UserCommand,
 };
-
-/// How to reach the node, and how to answer. Every client command takes these.
-#[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Node")]
-pub struct ClientOptions {
-    /// Node to talk to, such as http://127.0.0.1:5000
-    ///
-    /// Without it: FLOTILLA_ENDPOINT, AWS_ENDPOINT_URL_ECR, AWS_ENDPOINT_URL, the file ./flotilla-data/endpoint that
-    /// `flotilla dev` writes, and last http://127.0.0.1:5000. `flotilla mirror` takes several, in the order in which
-    /// clients should try them.
-    #[arg(long, global = true, value_name = "URL")]
-    pub endpoint: Vec<String>,
-
-    /// Region to sign requests for, which is also the one in the ARNs of answers
-    ///
-    /// Without it: AWS_REGION, AWS_DEFAULT_REGION, and last us-east-1.
-    #[arg(long, global = true, value_name = "NAME")]
-    pub region: Option<String>,
-
-    /// Certificates (PEM) to trust besides the machine's own; without it AWS_CA_BUNDLE
-    #[arg(long, global = true, value_name = "FILE")]
-    pub ca_file: Option<PathBuf>,
-
-    /// Print the API's answer as JSON instead of text for people
-    #[arg(long, global = true)]
-    pub json: bool,
-
-    /// The socket of a node on this machine, in place of an endpoint and keys.
-    #[arg(skip)]
-    pub(crate) socket: Option<PathBuf>,
-}
-
-impl ClientOptions {
-    /// # Errors
-    /// When there are several, which only some commands have a use for.
-    pub(crate) fn one_endpoint(&self) -> Result<Option<&str>, CliError> {
-        match self.endpoint.as_slice() {
-            [] => Ok(None),
-            [endpoint] => Ok(Some(endpoint)),
-            _ => Err(CliError::Usage("this command talks to one node: give one --endpoint".into())),
-        }
-    }
-}
 
 /// Commands that ask a node.
 #[derive(Subcommand, Clone, Debug)]

@@ -14,7 +14,7 @@ use crate::{
     error::CliError,
     input,
     login::password,
-    run::{Report, Session, json},
+    session::{Report, Session, json},
 };
 
 /// What docker takes for "ask the user", and not for a failure (docker-credential-helpers, `credentials.go`).

@@ -9,10 +9,10 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::{
-    command::ClientOptions,
     error::CliError,
+    options::ClientOptions,
     output::table,
-    run::{Report, Session, json},
+    session::{Report, Session, json},
     settings::{DATA_FOLDER, Environment},
 };
 

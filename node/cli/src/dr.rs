@@ -17,13 +17,13 @@ use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{
     admin,
-    command::ClientOptions,
     divergence::DivergenceOptions,
     drill::DrillOptions,
     error::CliError,
+    options::ClientOptions,
     output::{age, duration, facts, plain, plain_lines, table, yes},
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
     settings::Environment,
 };
 

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     client,
-    command::ClientOptions,
     error::CliError,
-    run::Report,
+    options::ClientOptions,
+    session::Report,
     settings::{self, DATA_FOLDER, Environment},
     transport::{Endpoint, Transport},
 };

@@ -17,8 +17,8 @@ use flotilla_base::Timestamp;
 use crate::{
     error::CliError,
     output::{age, facts, plain, table},
-    run::{Report, Session},
     secret::read_file,
+    session::{Report, Session},
 };
 
 pub use tail::TailOptions;

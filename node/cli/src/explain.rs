@@ -5,7 +5,7 @@ use flotilla_base::ByteLen;
 use crate::{
     error::CliError,
     output::plain,
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 #[derive(Args, Clone, Debug)]

@@ -56,8 +56,8 @@ macro_rules! policy_commands {
     ($kind:ident: $put:ident $get:ident $delete:ident $list:ident $attach:ident $detach:ident $attached:ident) => {
         async fn run_policy(
             command: $crate::holder::HolderPolicyCommand,
-            session: &$crate::run::Session,
-        ) -> Result<$crate::run::Report, $crate::error::CliError> {
+            session: &$crate::session::Session,
+        ) -> Result<$crate::session::Report, $crate::error::CliError> {
             use flotilla_aws::iam::$kind as of;
 
             use $crate::{
@@ -101,7 +101,7 @@ macro_rules! policy_commands {
         /// Names of policies that were put, and ARNs of those that are attached.
         async fn policies(
             name: &str,
-            session: &$crate::run::Session,
+            session: &$crate::session::Session,
         ) -> Result<(Vec<String>, Vec<String>), $crate::error::CliError> {
             use flotilla_aws::iam::$kind as of;
 
@@ -112,7 +112,7 @@ macro_rules! policy_commands {
         }
 
         /// What must go before its holder can.
-        async fn strip(name: &str, session: &$crate::run::Session) -> Result<(), $crate::error::CliError> {
+        async fn strip(name: &str, session: &$crate::session::Session) -> Result<(), $crate::error::CliError> {
             use flotilla_aws::iam::$kind as of;
 
             let (put, attached) = policies(name, session).await?;

@@ -19,13 +19,14 @@ mod tar;
 
 use clap::Subcommand;
 
-pub(crate) use self::registry::ACCEPT;
-pub use self::{error::CopyError, export::ExportOptions, import::ImportOptions, pull::Puller};
 use crate::{
     error::CliError,
-    run::{Report, Session},
+    session::{Report, Session},
     settings::Environment,
 };
+
+pub(crate) use self::registry::ACCEPT;
+pub use self::{error::CopyError, export::ExportOptions, import::ImportOptions, pull::Puller};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ImageCommand {

@@ -18,7 +18,7 @@ use crate::{
     instant,
     output::{age, duration, facts, plain, table},
     private_file::PrivateFile,
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
 };
 
 #[derive(Subcommand, Clone, Debug)]

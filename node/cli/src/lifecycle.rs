@@ -14,7 +14,7 @@ use crate::{
     error::CliError,
     input,
     output::{age, short_digest, table},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
     settings::Environment,
 };
 

@@ -3,7 +3,7 @@ use flotilla_aws::ecr::{GetAuthorizationToken, GetAuthorizationTokenInput};
 
 use crate::{
     error::CliError,
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 pub(crate) async fn run(session: &Session) -> Result<Report, CliError> {

@@ -19,16 +19,17 @@ use clap::{Args, Subcommand};
 use flotilla_aws::flotilla::{ListNodes, ListNodesInput};
 use serde_json::json;
 
-pub use self::check::CheckOptions;
 use self::plan::{Engine, Plan, Wish};
 use crate::{
-    command::ClientOptions,
     error::CliError,
+    options::ClientOptions,
     rule,
-    run::{self, Report, Session, WARNING},
+    session::{self, Report, Session, WARNING},
     settings::Environment,
     transport::Endpoint,
 };
+
+pub use self::check::CheckOptions;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum MirrorCommand {
@@ -265,7 +266,7 @@ async fn ask<T>(
 fn report(options: &ClientOptions, lines: Vec<write::Done>, notes: Vec<String>) -> Report {
     let text = if options.json {
         let shown: Vec<_> = lines.iter().map(|done| json!({ "file": done.path, "outcome": done.outcome })).collect();
-        run::json(&json!({ "files": shown }))
+        session::json(&json!({ "files": shown }))
     } else {
         lines.iter().map(|done| format!("{} {}\n", done.outcome, done.path.display())).collect()
     };
@@ -277,7 +278,7 @@ fn show(options: &ClientOptions, engine: Engine, files: &[plan::File], notes: Ve
     let text = if options.json {
         let shown: Vec<_> =
             files.iter().map(|file| json!({ "file": at(file), "content": file.content.alone() })).collect();
-        run::json(&json!({ "files": shown }))
+        session::json(&json!({ "files": shown }))
     } else {
         let verb = if engine == Engine::Docker { "merge into " } else { "" };
         files.iter().map(|file| format!("# {verb}{}\n{}\n", at(file), file.content.alone())).collect()

@@ -10,14 +10,14 @@ use flotilla_aws::flotilla::{
 };
 use flotilla_base::{ByteLen, Timestamp};
 
-pub use drain::DrainOptions;
-
 use crate::{
     error::CliError,
     instant,
     output::{duration, plain, table},
-    run::{Report, Session},
+    session::{Report, Session},
 };
+
+pub use drain::DrainOptions;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeCommand {

@@ -7,7 +7,7 @@ use flotilla_aws::{
 use crate::{
     error::CliError,
     output::{facts, plain},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 #[derive(Subcommand, Clone, Debug)]

@@ -4,7 +4,7 @@ use flotilla_aws::flotilla::{DescribeQuotas, DescribeQuotasInput, PutQuota, PutQ
 use crate::{
     error::CliError,
     output::{plain, table},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 #[derive(Subcommand, Clone, Debug)]

@@ -7,7 +7,7 @@ use flotilla_base::Timestamp;
 use crate::{
     error::CliError,
     output::{age, plain, table},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
 };
 
 #[derive(Subcommand, Clone, Debug)]

@@ -15,7 +15,7 @@ mod rules;
 
 use std::{
     collections::BTreeSet,
-    fmt::Write,
+    fmt::Write as _,
     fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -25,22 +25,23 @@ use clap::Args;
 use flotilla_base::{ByteLen, text};
 use serde::Serialize;
 
-pub(crate) use self::reference::is_host;
 use self::{
     edit::{Direction, Edited, LeftAlone, Rewritten, edit},
     format::{Format, is_helm_template},
     rules::{Listing, Rule, Rules},
 };
 use crate::{
-    command::ClientOptions,
     error::CliError,
     input,
+    options::ClientOptions,
     output::plain,
     rule::describe,
-    run::{Report, Session, json},
+    session::{Report, Session, json},
     settings::{self, Environment},
     whole_file,
 };
+
+pub(crate) use self::reference::is_host;
 
 /// A bundle of custom resource definitions has a few.
 const FILE_LIMIT: ByteLen = ByteLen::mib(64);

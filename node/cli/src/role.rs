@@ -14,7 +14,7 @@ use crate::{
     error::CliError,
     holder::{self, HolderPolicyCommand, listed, policy_commands, read_document, tags_text},
     output::{age, duration, facts, plain, plain_lines, table},
-    run::{Paged, Report, Session},
+    session::{Paged, Report, Session},
 };
 
 #[derive(Subcommand, Clone, Debug)]

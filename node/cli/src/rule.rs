@@ -19,16 +19,16 @@ use flotilla_aws::{
 };
 use flotilla_base::Timestamp;
 
-pub use self::options::RuleOptions;
-pub(crate) use self::options::describe;
 use self::options::{RuleView, Rules};
 use crate::{
     error::CliError,
     output::{age, facts, plain, short_digest, table, yes},
-    policy,
-    run::{Report, Session, paged},
-    secret,
+    policy, secret,
+    session::{Report, Session, paged},
 };
+
+pub use self::options::RuleOptions;
+pub(crate) use self::options::describe;
 
 /// Prefixes whose upstream everybody means the same by.
 const WELL_KNOWN: &[(&str, &str)] = &[

@@ -10,7 +10,7 @@ use crate::{
     error::CliError,
     output::{age, table},
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
     status::Watcher,
 };
 

@@ -19,7 +19,7 @@ use crate::{
     error::CliError,
     input,
     output::{age, facts, plain, table},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
 };
 
 /// No registry has longer ones.

@@ -14,8 +14,8 @@ use crate::{
     error::CliError,
     node::nodes_table,
     output::{duration, facts, plain, table, yes},
-    run::{Report, Session},
     scrub,
+    session::{Report, Session},
 };
 
 /// A node would rather serve than be looked at more often.

@@ -13,7 +13,7 @@ use crate::{
     error::CliError,
     input,
     output::{age, plain, table},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
     settings::Environment,
 };
 

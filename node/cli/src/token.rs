@@ -14,7 +14,7 @@ use crate::{
     instant,
     output::{age, duration, facts, plain, table},
     private_file::PrivateFile,
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 #[derive(Subcommand, Clone, Debug)]

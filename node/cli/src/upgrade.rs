@@ -8,7 +8,7 @@ use flotilla_aws::flotilla::{
 use crate::{
     error::CliError,
     output::{facts, table},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 #[derive(Subcommand, Clone, Debug)]

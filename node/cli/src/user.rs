@@ -12,7 +12,7 @@ use crate::{
     error::CliError,
     holder::{self, HolderPolicyCommand, listed, policy_commands, tags_text},
     output::{age, facts, plain, table},
-    run::{Paged, Report, Session},
+    session::{Paged, Report, Session},
 };
 
 #[derive(Subcommand, Clone, Debug)]

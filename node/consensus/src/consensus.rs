@@ -9,7 +9,10 @@ use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
 use flotilla_runtime::{Blocking, Host, Published, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Founding, IdempotencyKey, Op, OpProperties, Outcome, View};
-use openraft::{EmptyNode, error::InitializeError, error::RaftError};
+use openraft::{
+    EmptyNode,
+    error::{InitializeError, RaftError},
+};
 use prometheus_client::registry::Registry;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
@@ -64,13 +67,6 @@ impl Parts {
         let health = Publisher::new(PeersHealth::default()).1;
         Self { node, host, dir, config, connect: Box::new(Peers::none), health, speaks: CLUSTER_VERSION }
     }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Health {
-    Healthy,
-    /// It applies nothing any more, and why: an operator must act.
-    Stopped(String),
 }
 
 /// The handle for all that must be agreed on.

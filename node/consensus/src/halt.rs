@@ -6,7 +6,12 @@ use std::{
 use flotilla_base::causes;
 use tokio::sync::watch;
 
-use crate::Health;
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Health {
+    Healthy,
+    /// It applies nothing any more, and why: an operator must act.
+    Stopped(String),
+}
 
 /// Why this node takes no further part: the first reason stays. openraft stops on any error of its storage and keeps only
 /// text of it; this keeps the words for the operator.

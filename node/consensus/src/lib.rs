@@ -64,11 +64,12 @@ mod word;
 mod writer;
 
 pub use config::{ConsensusConfig, Profile};
-pub use consensus::{Consensus, Health, Parts};
+pub use consensus::{Consensus, Parts};
 pub use error::{Apart, ProposeError, RefoundError, SnapshotError, StartError, Unavailable};
 pub use export::ExportedState;
 pub use fence::Turn;
 pub use former_log::{FormerLog, FormerLogError};
+pub use halt::Health;
 pub use promotion::{Consent, PromotionError};
 pub use refound::refound;
 pub use snapshot::{StateRows, TableRow};

@@ -10,26 +10,20 @@ use flotilla_jobs::{
     Scrub, fetch_ahead, forget_abandoned, keep_budgets, keep_watermarks, obey_lifecycles,
 };
 use flotilla_peer::{Health, Peers, Router};
-use flotilla_recovery::{
-    divergence,
-    root_keys::{self, RootKeysError},
-};
+use flotilla_recovery::{divergence, root_keys};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn, upstream as upstream_table};
 use flotilla_runtime::{Host, Publisher};
 use flotilla_service::{LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
-use flotilla_storage::{
-    BlobConfig, BlobStore, Keyring,
-    data_folder::{DataFolder, FolderError},
-};
+use flotilla_storage::{BlobConfig, BlobStore, Keyring, data_folder::DataFolder};
 use flotilla_transfer::{Origins, Refetch, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Config, away, budget,
+    Config, StartError, away, budget,
     environment::EnvironmentProxies,
-    member::{Addresses, Life, MemberError, Standing},
+    member::{Addresses, Life, Standing},
     port::PeerPort,
     roots::Roots,
 };
@@ -37,41 +31,6 @@ use crate::{
 /// Kept free for metadata: the larger of this share and of [`RESERVE_MIN`] (`requirements.md` A).
 const RESERVE_PERCENT: u64 = 5;
 const RESERVE_MIN: ByteLen = ByteLen::gib(4);
-
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(transparent)]
-    Folder(#[from] FolderError),
-    #[error("cannot open the keyring")]
-    Keyring(#[from] flotilla_storage::KeyringError),
-    #[error("cannot open the replicated state")]
-    Consensus(#[from] flotilla_consensus::StartError),
-    #[error(
-        "{} holds no cluster: found one with `serve --init`, or join one with `serve --join HOST:PORT --token-file FILE`",
-        .0.display()
-    )]
-    NotFounded(std::path::PathBuf),
-    #[error("{} is of a cluster of several nodes: it needs peer.listen to reach the others", .0.display())]
-    NoPeerPort(std::path::PathBuf),
-    #[error(transparent)]
-    Member(#[from] MemberError),
-    #[error(transparent)]
-    Peer(#[from] flotilla_peer::BindError),
-    #[error(transparent)]
-    RootKeys(#[from] RootKeysError),
-    #[error("cannot found a cluster")]
-    Found(#[source] ProposeError),
-    #[error("cannot raise the level of the replicated state")]
-    Raise(#[source] ProposeError),
-    #[error("cannot read the replicated state")]
-    State(#[from] flotilla_base::store::StoreError),
-    #[error("cannot open the blob store")]
-    Blobs(#[from] flotilla_storage::StorageError),
-    #[error("[upstream]")]
-    Upstream(#[from] flotilla_upstream::UpstreamConfigError),
-    #[error("cannot measure the disk of {}", path.display())]
-    Disk { path: std::path::PathBuf, source: std::io::Error },
-}
 
 /// A node that serves nobody yet.
 pub struct Assembled {

@@ -18,12 +18,14 @@ mod port;
 mod reload;
 mod roots;
 mod serve;
+mod start_error;
 mod telemetry;
 mod toml_error;
 
 pub use args::{main, main_speaking};
-pub use assemble::{Assembled, Beginning, StartError, Surroundings, assemble};
+pub use assemble::{Assembled, Beginning, Surroundings, assemble};
 pub use config::{Config, ConfigError};
 pub use environment::EnvironmentProxies;
 pub use member::{Addresses, MemberError, Standing};
 pub use port::PeerPort;
+pub use start_error::StartError;

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_transfer::Kept;
 
-use crate::{plan::Fate, replicas::Replicas, run::RunError, walk::Walk};
+use crate::{plan::Fate, replicas::Replicas, run_error::RunError, walk::Walk};
 
 /// Between a push and the walk for it, so that a series of pushes shares one.
 const GATHER: Duration = Duration::from_secs(5);

@@ -15,7 +15,7 @@ use flotilla_state::View;
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
 
-use crate::{CollectionConfig, Govern, metrics::Removed, run::RunError};
+use crate::{CollectionConfig, Govern, metrics::Removed, run_error::RunError};
 
 /// Blobs that are looked at together.
 const PAGE: usize = 256;

@@ -26,6 +26,7 @@ mod replication;
 mod retention;
 mod rounds;
 mod run;
+mod run_error;
 mod scrub;
 mod successors;
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tokio::{
 use crate::{
     Replicas,
     plan::{Fate, Missing},
-    run::RunError,
+    run_error::RunError,
 };
 
 /// Blobs that are repaired at once, so that a large one does not hold up the others.

@@ -17,7 +17,7 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, Tables, View};
 
-use crate::{Govern, Propose, rounds::Rounds, run::RunError};
+use crate::{Govern, Propose, rounds::Rounds, run_error::RunError};
 
 /// What is forgotten after weeks is not looked for more often.
 const EVERY: Duration = Duration::from_secs(3600);

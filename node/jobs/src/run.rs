@@ -4,8 +4,6 @@
 
 use std::time::Duration;
 
-use flotilla_base::store::StoreError;
-use flotilla_consensus::ProposeError;
 use flotilla_state::Op;
 use flotilla_transfer::TransferError;
 use tokio::{task::JoinSet, time::Instant};
@@ -14,6 +12,7 @@ use crate::{
     Moves, Phase, Progress,
     plan::{Fate, Missing, Tier, plan},
     replicas::Replicas,
+    run_error::RunError,
     walk::Walk,
 };
 
@@ -23,16 +22,6 @@ const CACHED_TRIES: u32 = 3;
 
 /// Lost blobs that one run names in the log.
 const TOLD_MOST: u64 = 10;
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RunError {
-    #[error("the state cannot be read")]
-    State(#[from] StoreError),
-    #[error("the blob store failed")]
-    Transfer(#[from] TransferError),
-    #[error("what this node has placed could not be recorded")]
-    Propose(#[from] ProposeError),
-}
 
 /// Why a run ends early, without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use flotilla_base::{NodeId, causes};
 use flotilla_registry::NodeState;
 use flotilla_runtime::Throttle;
 
-use crate::{Phase, Replicas, run::RunError, walk::Walk};
+use crate::{Phase, Replicas, run_error::RunError, walk::Walk};
 
 impl Replicas {
     /// Returns whether all those copies were read. A damaged one is missing from then on. This may take hours, so it comes

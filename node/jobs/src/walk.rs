@@ -7,7 +7,7 @@ use flotilla_placement::ClusterMap;
 use flotilla_state::{BlobRecord, Op, Placement, View};
 use flotilla_transfer::{COPIES, Owed, PROMISED_COPIES, Surveyed, TransferError, blob_key, keepers, owed};
 
-use crate::{plan::Missing, replicas::Replicas, run::RunError};
+use crate::{plan::Missing, replicas::Replicas, run_error::RunError};
 
 /// Blob records that are looked at together; also what one question about presence, or one command, may name.
 const PAGE: usize = 256;

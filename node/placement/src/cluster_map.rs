@@ -4,27 +4,14 @@ use std::{
 };
 
 use flotilla_base::NodeId;
-use serde::{Deserialize, Serialize};
 
-use crate::{Owners, RingKey, ring::Ring};
+use crate::{Owners, RingKey, RingNode, ring::Ring};
 
 /// What a key is asked for beyond its copies: an owner may be gone, and its successor not have the key yet.
 const READ_BEYOND: usize = 2;
 
 /// A majority of three outlives one of them.
 const LEASE_MEMBERS: usize = 3;
-
-/// What a ring knows of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RingNode {
-    pub id: NodeId,
-    pub region: String,
-    pub zone: String,
-    /// 0: no share. At most [`crate::WEIGHT_MAX`] counts.
-    pub weight: u32,
-    /// Of a region for disaster recovery: it decides for no other.
-    pub dr: bool,
-}
 
 /// The rings of the current epoch and of those before it that are not settled, with the last settled one among them:
 /// what was placed by it lies there until a newer one is settled. Newest first. The current one has all nodes that take

@@ -15,9 +15,10 @@ mod ring;
 mod tests;
 mod voters;
 
-pub use cluster_map::{ClusterMap, RingNode};
+pub use cluster_map::ClusterMap;
 pub use diff::{Move, moved_share, ring_diff};
 pub use leader::better_leaders;
 pub use owners::{OWNERS_MAX, Owners, RingKey};
+pub use ring::RingNode;
 pub use ring::{POINTS_PER_WEIGHT, WEIGHT_MAX};
 pub use voters::{Fate, VOTER_LAG_MAX, VoterCandidate, choose_voters};

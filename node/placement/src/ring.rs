@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, fmt};
 
 use flotilla_base::NodeId;
+use serde::{Deserialize, Serialize};
 
-use crate::{OWNERS_MAX, Owners, RingKey, RingNode};
+use crate::{OWNERS_MAX, Owners, RingKey};
 
 /// Virtual nodes per unit of weight: a node's share deviates by 1 ÷ √n of it, and a tenth is 4.5 times that. With the 1,024
 /// that two copies on one ring need (`protocols.md` §0), small zones are beyond a tenth now and then.
@@ -12,6 +13,18 @@ pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
 /// Largest weight that counts: a ring of 32 such nodes has a million points.
 pub const WEIGHT_MAX: u32 = 16;
+
+/// What a ring knows of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingNode {
+    pub id: NodeId,
+    pub region: String,
+    pub zone: String,
+    /// 0: no share. At most [`crate::WEIGHT_MAX`] counts.
+    pub weight: u32,
+    /// Of a region for disaster recovery: it decides for no other.
+    pub dr: bool,
+}
 
 /// Invariants: `points` is sorted and names every member; members are sorted by id.
 pub(crate) struct Ring {

@@ -40,6 +40,7 @@ mod supplier;
 mod tests;
 mod transfer;
 mod verified;
+mod wanted;
 
 pub use cluster::{
     COPIES, Surveyed, blob_key,
@@ -61,4 +62,5 @@ pub use shares::Site;
 #[cfg(any(test, feature = "test-support"))]
 pub use simulation::{Bug, SimulatedParts};
 pub use supplier::Supplier;
-pub use transfer::{Blob, Delivered, Parts, Presence, Proof, Transfer, Wanted};
+pub use transfer::{Blob, Delivered, Parts, Presence, Proof, Transfer};
+pub use wanted::Wanted;

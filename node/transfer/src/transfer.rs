@@ -9,10 +9,9 @@ use flotilla_state::View;
 use flotilla_storage::{BlobReader, BlobStore, Found};
 use flotilla_upstream::{Class, Download, Turn};
 use prometheus_client::registry::Registry;
-use serde::{Deserialize, Serialize};
 
 use crate::{
-    Lease, NoRecords, Origins, Reader, Records, TransferError,
+    Lease, NoRecords, Origins, Reader, Records, TransferError, Wanted,
     census::Lengths,
     cluster::{
         Cluster,
@@ -39,17 +38,6 @@ const MAX_DELIVERED: usize = 4_096;
 
 /// How often an asker that met a fill in its last moment starts again.
 pub(crate) const ATTEMPTS: usize = 8;
-
-/// A blob that somebody needs, and where it comes from if nobody holds it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
-    pub digest: Digest,
-    pub len: Option<ByteLen>,
-    pub origin: Option<Origin>,
-    /// For whom, when an upstream has to be asked.
-    #[serde(default)]
-    pub class: Class,
-}
 
 /// What a node has of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,6 +19,7 @@ use flotilla_state::Op;
 use tokio::sync::oneshot;
 
 use super::{Cluster, keys::KeyChange, report::name_of};
+use crate::sha256::sha256;
 
 /// How often a value is sealed again that somebody changed meanwhile.
 const ATTEMPTS: usize = 4;
@@ -296,7 +297,7 @@ impl Cluster {
         let view = self.view.load();
         let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
         let newest = newest.ok_or(ServiceError::Unexpected("no authority after a rotation"))?;
-        let fingerprint = super::sha256(&newest.certificate);
+        let fingerprint = sha256(&newest.certificate);
         Ok(AuthorityRotation { fingerprint, nodes_to_renew: self.not_renewed(newest.id), retired })
     }
 

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_registry::Refusal;
 use flotilla_service::{Permit, ServiceError};
@@ -11,7 +10,7 @@ use flotilla_state::{ClusterNode, JoinRequest, JoinToken, Op};
 use ipnet::IpNet;
 
 use super::Cluster;
-use crate::enrol;
+use crate::{enrol, sha256::sha256};
 
 pub(crate) const SECRET_BYTES: usize = 16;
 
@@ -144,10 +143,4 @@ impl Cluster {
     pub(super) fn now(&self, state_time: Timestamp) -> Timestamp {
         self.host.clock.now().max(state_time)
     }
-}
-
-pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.copy_from_slice(digest(&SHA256, bytes).as_ref());
-    out
 }

@@ -23,7 +23,7 @@ use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 
 use super::{Admitted, EnrolAnswer, EnrolRequest, Enrolment, JoinAsk, RejoinAsk, approve};
-use crate::{Authorities, cluster::sha256};
+use crate::{Authorities, sha256::sha256};
 
 const FOUNDER: NodeId = NodeId(7);
 const NEWCOMER: NodeId = NodeId(8);

@@ -5,7 +5,7 @@ use flotilla_aws::{ErrorCode, Service, query};
 use flotilla_base::RequestId;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request};
 
-use super::{AwsError, Row, handle::BODY_LIMIT_BYTES};
+use super::{AwsError, Payload, Row, handle::BODY_LIMIT_BYTES};
 use crate::http::Body;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.1");
@@ -14,12 +14,6 @@ const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.1")
 pub(super) enum Protocol {
     Json,
     Query,
-}
-
-/// An operation's input, not yet decoded.
-pub(super) enum Payload {
-    Json(Bytes),
-    Query(query::Request),
 }
 
 const METRICS: &str = "CloudWatch is not served here: /metrics has what AWS/ECR RepositoryPullCount counts, as \

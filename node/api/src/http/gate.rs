@@ -1,15 +1,18 @@
 //! From a connection that was accepted to its requests: who it comes from, whether it may stay, and how long.
 
 use std::{
+    io,
     net::{IpAddr, SocketAddr},
     pin::pin,
     sync::Arc,
+    time::Duration,
 };
 
 use flotilla_base::{RequestId, causes};
 use http::{Request, Version};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -18,23 +21,18 @@ use tokio::{
 use super::{
     Answer, Entrance,
     connection::{Activity, Overdue, Reporting},
-    forwarded, listener,
+    forwarded,
     live::Live,
     observe::Observation,
     proxy_protocol,
     respond::{finish, respond, restore_host},
-    server::{Shared, Stage, reached},
+    shared::{Peer, Shared, Stage, reached},
 };
 
-/// What is known of a connection.
-#[derive(Clone, Copy)]
-pub(super) struct Peer {
-    /// The other end, or whom a trusted proxy's header named; canonical.
-    pub(super) client: IpAddr,
-    pub(super) local: SocketAddr,
-    pub(super) tls: bool,
-    pub(super) listener: Entrance,
-}
+/// A peer that acknowledges nothing, or leaves its window shut, for this long is gone. Longer than any pause a client
+/// makes to unpack a layer that it reads from the wire.
+const DEAD_AFTER: Duration = Duration::from_secs(300);
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 
 /// Serves a connection to its end.
 pub(super) async fn connection<A: Answer>(
@@ -44,7 +42,7 @@ pub(super) async fn connection<A: Answer>(
     listener: Entrance,
 ) {
     let Ok(local) = stream.local_addr() else { return };
-    if let Err(error) = listener::tune(&stream) {
+    if let Err(error) = tune(&stream) {
         tracing::debug!(%error, client = %from, "a client left while its connection was set up");
         return;
     }
@@ -172,4 +170,12 @@ fn unreadable(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
         _ if error.is_parse() => Some("head_malformed"),
         _ => None,
     }
+}
+
+/// Settings of an accepted connection.
+fn tune(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let socket = SockRef::from(stream);
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
+    socket.set_tcp_user_timeout(Some(DEAD_AFTER))
 }

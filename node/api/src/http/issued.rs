@@ -8,7 +8,7 @@ use flotilla_base::{Timestamp, causes};
 use flotilla_runtime::{Host, Published};
 use tokio::time::sleep;
 
-use super::{Bound, live::Live, tls::Certificates};
+use super::{live::Live, tls::Certificates};
 
 /// Of the 90 days that one is good for.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -31,23 +31,19 @@ struct Served {
     not_after: Timestamp,
 }
 
-impl Bound {
-    /// Where `http.tls` is `"internal"`: returns with the first certificate, or, when the cluster has no authority for clients
-    /// yet and no leader either, without one; then it is tried again for as long as the doors are open.
-    pub(crate) async fn certified_by(mut self, authorities: &Authorities, host: &Host) -> Self {
-        if let Some((certificates, _)) = &self.tls
-            && certificates.are_issued()
-        {
-            let (certificates, authorities, host) = (certificates.clone(), authorities.clone(), host.clone());
-            let mut issuer = Issuer { certificates, authorities, host, served: None };
-            issuer.look(&self.live.names).await;
-            self.issuer = Some(issuer);
-        }
-        self
-    }
-}
-
 impl Issuer {
+    /// Makes one attempt to issue the first certificate.
+    pub(super) async fn start(
+        certificates: Arc<Certificates>,
+        authorities: Authorities,
+        host: Host,
+        names: &BTreeSet<String>,
+    ) -> Self {
+        let mut issuer = Self { certificates, authorities, host, served: None };
+        issuer.look(names).await;
+        issuer
+    }
+
     /// Until the node stops.
     pub(super) async fn keep(mut self, mut live: Published<Live>) {
         let drain = self.host.tasks.drain();

@@ -2,53 +2,20 @@ use std::{
     collections::BTreeMap,
     io,
     net::{self, SocketAddr},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
-    time::Duration,
 };
 
-use flotilla_peer::IdentityError;
-use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpListener, TcpStream, UnixListener};
-
+use flotilla_admin::Authorities;
+use flotilla_runtime::Host;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::{TcpListener, UnixListener};
 use tokio_rustls::TlsAcceptor;
 
-use super::{
-    DoorsConfig, Entrance, HttpConfig, issued::Issuer, live::Live, origin::InvalidHost, socket, tls::Certificates,
-};
+use super::{BindError, DoorsConfig, Entrance, HttpConfig, issued::Issuer, live::Live, socket, tls::Certificates};
 
 /// Connections that the kernel completes while we are busy: a fleet that restarts at once must not see refusals.
 const BACKLOG: i32 = 1024;
-/// A peer that acknowledges nothing, or leaves its window shut, for this long is gone. Longer than any pause a client
-/// makes to unpack a layer that it reads from the wire.
-const DEAD_AFTER: Duration = Duration::from_secs(300);
-const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
-
-/// Why the doors cannot be opened. Names what an operator must change.
-#[derive(Debug, thiserror::Error)]
-pub enum BindError {
-    #[error("no address to listen on")]
-    NoAddress,
-    /// Each address keeps room for the connection that it waits for.
-    #[error("max_connections is {max}: it must be more than the {addresses} addresses to listen on")]
-    TooFewConnections { max: usize, addresses: usize },
-    #[error("{0} is in use by another process")]
-    Busy(SocketAddr),
-    #[error("cannot listen on {address}")]
-    Listen { address: SocketAddr, source: io::Error },
-    #[error("cannot read {}", path.display())]
-    ReadPem { path: PathBuf, source: rustls_pki_types::pem::Error },
-    #[error("{} holds no certificate", .0.display())]
-    NoCertificate(PathBuf),
-    #[error("the certificate and its key cannot be used")]
-    Tls(#[source] rustls::Error),
-    #[error("cannot make a certificate")]
-    Certificate(#[source] IdentityError),
-    #[error("http.tls cannot be switched on or off, or between files and \"internal\", without a restart")]
-    TlsSwitched,
-    #[error(transparent)]
-    Host(#[from] InvalidHost),
-}
 
 /// Addresses that are taken, and everything checked that configuration can get wrong; nothing is accepted yet.
 pub struct Bound {
@@ -117,6 +84,18 @@ impl Bound {
         Ok(Self { config, live, tls, issuer: None, listeners, socket: None })
     }
 
+    /// Where `http.tls` is `"internal"`: returns with the first certificate, or, when the cluster has no authority for clients
+    /// yet and no leader either, without one; then it is tried again for as long as the doors are open.
+    pub(crate) async fn certified_by(mut self, authorities: &Authorities, host: &Host) -> Self {
+        if let Some((certificates, _)) = &self.tls
+            && certificates.are_issued()
+        {
+            self.issuer =
+                Some(Issuer::start(certificates.clone(), authorities.clone(), host.clone(), &self.live.names).await);
+        }
+        self
+    }
+
     /// Also takes calls by the socket at `path`, in a folder that is this node's alone. Without it the node serves all the
     /// same.
     #[must_use]
@@ -159,14 +138,6 @@ fn listen(address: SocketAddr) -> io::Result<net::TcpListener> {
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
-}
-
-/// Settings of an accepted connection.
-pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let socket = SockRef::from(stream);
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
-    socket.set_tcp_user_timeout(Some(DEAD_AFTER))
 }
 
 #[cfg(test)]

@@ -7,12 +7,11 @@ use hyper::body::Incoming;
 use super::{
     Answer, Arrival, Body,
     forwarded::Sender,
-    gate::Peer,
     live::Live,
     ns::Ns,
     observe::{Observation, ObservedBody},
     origin::{HostPolicy, HostRefused},
-    server::Shared,
+    shared::{Peer, Shared},
 };
 
 /// Content of others is served under our name: a browser must neither guess a type, nor run it, nor frame it, nor tell

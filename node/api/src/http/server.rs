@@ -1,16 +1,13 @@
 //! Listeners, and the end of all connections.
 
 use std::{
-    future::Future,
     net::{SocketAddr, TcpListener},
     os::fd::AsFd,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use flotilla_runtime::{Host, Published, Publisher};
-use http::{Request, Response};
-use hyper::body::Incoming;
+use flotilla_runtime::{Host, Publisher};
 use hyper_util::{
     rt::{TokioExecutor, TokioTimer},
     server::conn::auto,
@@ -19,11 +16,15 @@ use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
 };
-use tokio_rustls::TlsAcceptor;
 
 use super::{
-    Arrival, BindError, Body, Bound, DoorsConfig, Entrance, gate, listener::Listening, live::Live, observe::Observer,
-    places::Places, socket, tls::Certificates,
+    Answer, BindError, Bound, DoorsConfig, Entrance, gate,
+    listener::Listening,
+    live::Live,
+    observe::Observer,
+    shared::{ACCEPT_PAUSE, Shared, Stage, reached},
+    socket,
+    tls::Certificates,
 };
 
 /// Streams of one h2 connection: more than any client opens, and a bound for what one connection may cost.
@@ -33,20 +34,10 @@ const PING_AFTER: Duration = Duration::from_secs(30);
 const PONG_WITHIN: Duration = Duration::from_secs(20);
 /// What a stream of h2 holds while its client does not read. A body is asked for more as soon as there is room here.
 const H2_SEND_BUFFER: usize = 64 << 10;
-/// After a failed accept (too many open files) the next would fail at once too.
-pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// hyper refuses a read buffer below it.
 const MIN_HEAD_BYTES: usize = 8 << 10;
 /// Connections to `[admin]`, which a crowd at the registry must not keep out.
 const ADMIN_CONNECTIONS: usize = 64;
-
-/// Who answers requests. Errors are responses already.
-pub(crate) trait Answer: Send + Sync + 'static {
-    fn answer(&self, arrival: Arrival, request: Request<Incoming>) -> impl Future<Output = Response<Body>> + Send;
-
-    /// From now on `/readyz` says no.
-    fn drain(&self);
-}
 
 /// The doors, open. Dropping it stops nothing; [`Server::drain`] does.
 pub struct Server {
@@ -63,27 +54,6 @@ pub struct Server {
     host: Host,
     delay: Duration,
     timeout: Duration,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
-    Open,
-    Finishing,
-    Cutting,
-}
-
-pub(super) struct Shared<A> {
-    pub(super) door: Arc<A>,
-    pub(super) host: Host,
-    pub(super) observer: Arc<Observer>,
-    pub(super) live: Published<Live>,
-    pub(super) tls: Option<TlsAcceptor>,
-    pub(super) proxy_protocol: bool,
-    pub(super) max_header_bytes: usize,
-    pub(super) places: Arc<Places>,
-    pub(super) http1: auto::Builder<TokioExecutor>,
-    pub(super) http2: auto::Builder<TokioExecutor>,
-    pub(super) stage: watch::Receiver<Stage>,
 }
 
 impl Server {
@@ -217,13 +187,6 @@ impl Server {
 /// Also when the accepting task is gone with its runtime: then there is nothing left to wait for.
 async fn ended(ended: &mut watch::Receiver<bool>) {
     let _ = ended.wait_for(|ended| *ended).await;
-}
-
-/// A server that is gone without a shutdown leaves its connections alone.
-pub(super) async fn reached(stage: &mut watch::Receiver<Stage>, wanted: Stage) {
-    if stage.wait_for(|stage| *stage >= wanted).await.is_err() {
-        std::future::pending::<()>().await;
-    }
 }
 
 fn protocol(max_header_bytes: usize, max_headers: usize) -> auto::Builder<TokioExecutor> {

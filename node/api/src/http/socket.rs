@@ -14,8 +14,8 @@ use tokio::{net::UnixListener, task::JoinSet};
 
 use super::{
     Answer, Entrance,
-    gate::{Peer, serve},
-    server::{ACCEPT_PAUSE, Shared, Stage, reached},
+    gate::serve,
+    shared::{ACCEPT_PAUSE, Peer, Shared, Stage, reached},
 };
 
 /// Connections at once: one operator has a few.

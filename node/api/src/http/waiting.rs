@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{Bound, server::ACCEPT_PAUSE};
+use super::{Bound, shared::ACCEPT_PAUSE};
 
 /// Connections of one address at a time; others wait in the kernel's queue.
 const CONNECTIONS: usize = 64;

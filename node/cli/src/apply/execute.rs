@@ -22,7 +22,7 @@ use super::{
 use crate::{
     error::CliError,
     progress::{self, Progress},
-    run::Session,
+    session::Session,
 };
 
 /// What became of a stack.

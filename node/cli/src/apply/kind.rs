@@ -24,7 +24,7 @@ use super::{
     evaluate::{Attributes, World},
     property::{Properties, Property},
 };
-use crate::{error::CliError, run::Session};
+use crate::{error::CliError, session::Session};
 
 pub(super) struct Kind {
     /// As templates name it.

@@ -17,7 +17,7 @@ use super::{
     thing::thing,
     validate::validate,
 };
-use crate::{error::CliError, run::Session};
+use crate::{error::CliError, session::Session};
 
 pub(super) struct Plan {
     pub(super) stacks: Vec<StackPlan>,

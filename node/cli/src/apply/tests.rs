@@ -13,11 +13,7 @@ use std::{
 use serde_json::{Value, json};
 
 use self::cluster::Cluster;
-use crate::{
-    error::CliError,
-    fake_node::FakeNode,
-    run::{Report, tests::execute_line},
-};
+use crate::{error::CliError, fake_node::FakeNode, run::tests::execute_line, session::Report};
 
 struct World {
     node: FakeNode,

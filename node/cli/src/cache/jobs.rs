@@ -13,7 +13,7 @@ use crate::{
     error::CliError,
     output::{age, plain, table},
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 /// In a row. A restart of the node that is asked takes less.

@@ -19,7 +19,7 @@ use crate::{
     input, instant,
     output::{short_digest, table},
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 /// Of each a few blobs come at once: more would only wait for the same upstream.

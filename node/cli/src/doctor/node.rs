@@ -3,7 +3,7 @@
 use flotilla_aws::flotilla::{ClusterNode, GetStatus, GetStatusInput, GetStatusOutput};
 
 use super::{Check, Verdict};
-use crate::{error::CliError, output::duration, run::Session};
+use crate::{error::CliError, output::duration, session::Session};
 
 /// Nodes renew a third of their time before the end, which is a month; what is closer did not work.
 const CERTIFICATE_GOOD_S: f64 = 14.0 * 86_400.0;

@@ -7,7 +7,7 @@ use crate::{
     error::CliError,
     instant,
     output::{facts, yes},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 #[derive(Args, Clone, Debug, Default)]

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::{
     error::CliError,
     output::{plain, short_digest},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 /// Between two questions of `--follow`.

@@ -8,7 +8,7 @@ use super::name::ImageName;
 use crate::{
     error::CliError,
     output::{age, plain, table},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
 };
 
 paged!(ListBlockedImages, blocked_images);

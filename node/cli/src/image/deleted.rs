@@ -7,7 +7,7 @@ use super::name::ImageName;
 use crate::{
     error::CliError,
     output::{age, duration, plain, table},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
 };
 
 paged!(ListDeletedImages, deleted_images);

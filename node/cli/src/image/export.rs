@@ -28,7 +28,7 @@ use crate::{
     error::CliError,
     output::plain,
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
     settings::Environment,
     whole_file,
 };

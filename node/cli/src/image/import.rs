@@ -23,7 +23,7 @@ use crate::{
     output::plain,
     progress::{Progress, Step},
     rewrite,
-    run::{Report, Session},
+    session::{Report, Session},
     settings::Environment,
 };
 

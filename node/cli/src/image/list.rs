@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::{
     error::CliError,
     output::{age, short_digest, table, yes},
-    run::{Report, Session, paged},
+    session::{Report, Session, paged},
 };
 
 paged!(DescribeImages, image_details);

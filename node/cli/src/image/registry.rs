@@ -13,7 +13,7 @@ use super::{
     error::CopyError,
     layout::{Descriptor, Manifest},
 };
-use crate::{error::CliError, login, output::plain, run::Session, transport::Transport};
+use crate::{error::CliError, login, output::plain, session::Session, transport::Transport};
 
 /// The forms of a manifest that every client takes.
 pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \

@@ -23,9 +23,9 @@ use super::{
     tar,
 };
 use crate::{
-    command::ClientOptions,
     error::CliError,
-    run::{Report, Session},
+    options::ClientOptions,
+    session::{Report, Session},
     settings::{Environment, tests::environment},
 };
 

@@ -10,10 +10,10 @@ use serde_json::json;
 
 use self::config::Target;
 use crate::{
-    command::ClientOptions,
     error::CliError,
+    options::ClientOptions,
     output::plain,
-    run::{self, Report},
+    session::{self, Report},
     settings::{self, Environment},
 };
 
@@ -99,7 +99,7 @@ pub(super) async fn run(
     let text = if options.json {
         let lines: Vec<_> =
             verdicts.0.iter().map(|(verdict, text)| json!({ "verdict": verdict.word(), "text": text })).collect();
-        run::json(&json!({ "checks": lines }))
+        session::json(&json!({ "checks": lines }))
     } else {
         verdicts.0.iter().map(|(verdict, text)| format!("{:7} {}\n", verdict.word(), plain(text))).collect()
     };

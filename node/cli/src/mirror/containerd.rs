@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use super::plan::{Content, File, MARK, Plan, Wish, host};
-use crate::{error::CliError, input, run::WARNING, transport::Endpoint};
+use crate::{error::CliError, input, session::WARNING, transport::Endpoint};
 
 pub(super) const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";

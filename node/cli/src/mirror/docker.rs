@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::plan::{Content, File, Plan, Wish};
-use crate::{error::CliError, run::WARNING};
+use crate::{error::CliError, session::WARNING};
 
 pub(super) const FILE: &str = "daemon.json";
 const KEY: &str = "registry-mirrors";

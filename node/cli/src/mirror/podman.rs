@@ -7,7 +7,7 @@ use super::{
     containerd::quoted,
     plan::{Content, Engine, File, MARK, Plan, Wish, host},
 };
-use crate::{error::CliError, run::WARNING};
+use crate::{error::CliError, session::WARNING};
 
 /// Late in the order of the folder, where later files win.
 pub(super) const FILE: &str = "90-flotilla-mirror.conf";

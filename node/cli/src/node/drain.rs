@@ -11,7 +11,7 @@ use crate::{
     instant,
     output::plain,
     progress::{Progress, Step},
-    run::{Report, Session},
+    session::{Report, Session},
     status::Watcher,
 };
 

@@ -8,7 +8,7 @@ use flotilla_aws::flotilla::{
 use crate::{
     error::CliError,
     output::{age, plain, table},
-    run::{Report, Session},
+    session::{Report, Session},
 };
 
 pub(super) async fn list(session: &Session) -> Result<Report, CliError> {

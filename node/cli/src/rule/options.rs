@@ -12,7 +12,7 @@ use super::secret_name;
 use crate::{
     error::CliError,
     output::{age, facts, yes},
-    run::{Session, paged},
+    session::{Session, paged},
 };
 
 #[derive(Args, Clone, Debug, Default)]

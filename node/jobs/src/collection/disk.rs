@@ -11,7 +11,7 @@ use flotilla_runtime::BoxFuture;
 use flotilla_transfer::{Barrier, REMOVALS_MOST, Removal, Surplus};
 
 use super::{Collection, PAGE, PAUSE};
-use crate::{Govern, run::RunError};
+use crate::{Govern, run_error::RunError};
 
 struct Gate<'a> {
     group: &'a dyn Govern,

@@ -8,7 +8,7 @@ use flotilla_oci::Digest;
 use flotilla_state::{BlobRecord, Op};
 
 use super::{Collection, PAGE, PAUSE};
-use crate::run::RunError;
+use crate::run_error::RunError;
 
 /// What is done next about a record that nothing refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{DeliveryError, Events, window::Window};
-use crate::{metrics::Lag, run::RunError};
+use crate::{metrics::Lag, run_error::RunError};
 
 /// Deliveries to one receiver that are under way together.
 const AT_ONCE: usize = 4;

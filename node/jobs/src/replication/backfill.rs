@@ -15,7 +15,7 @@ use flotilla_state::{
 };
 
 use super::{LOOK_AGAIN, LOOK_AT_LEAST, Replication, is_wanted};
-use crate::run::RunError;
+use crate::run_error::RunError;
 
 /// Repositories that are looked at together.
 const PAGE: usize = 100;

@@ -1,6 +1,6 @@
 //! What the nodes hold, and its eviction on demand.
 
-use flotilla_admin::EvictionOrder;
+use flotilla_admin::{self as admin, EvictionOrder};
 use flotilla_aws::{
     flotilla::{
         BlobAmount, DescribeCache, DescribeCacheInput, DescribeCacheOutput, EvictCache, EvictCacheInput,
@@ -10,7 +10,6 @@ use flotilla_aws::{
 };
 use flotilla_base::ByteLen;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service as service;
 use flotilla_storage::{self as storage, Amount, EvictionGoal};
 
 use super::super::{Call, Failure, Handle, shapes::prefix};
@@ -67,7 +66,7 @@ impl Handle for PutCacheBudget {
     }
 }
 
-fn node_shape(cache: service::NodeCache) -> NodeCache {
+fn node_shape(cache: admin::NodeCache) -> NodeCache {
     let known = NodeCache { node_id: cache.id.to_string(), node_name: cache.name, ..NodeCache::default() };
     match cache.report {
         Ok(report) => NodeCache {
@@ -87,7 +86,7 @@ fn amount_shape(amount: Amount) -> BlobAmount {
     BlobAmount { blobs: amount.blobs, bytes: amount.bytes }
 }
 
-fn rule_shape(cache: service::RuleCache) -> RuleCache {
+fn rule_shape(cache: admin::RuleCache) -> RuleCache {
     RuleCache {
         ecr_repository_prefix: cache.rule.to_string(),
         held: amount_shape(cache.held),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_admin::{NodeView, Theft};
+use flotilla_admin::{self as admin, NodeView, Theft};
 use flotilla_aws::{
     flotilla::{
         ClusterNode, DrainNode, DrainNodeInput, DrainNodeOutput, ListNodes, ListNodesInput, ListNodesOutput,
@@ -17,7 +17,6 @@ use flotilla_registry::{
     self as registry,
     access::{Action, Resource},
 };
-use flotilla_service as service;
 
 use super::super::{Call, Failure, Handle};
 
@@ -137,10 +136,10 @@ pub(super) fn node_shape(node: NodeView) -> ClusterNode {
             registry::NodeState::Lost => NodeState::Lost,
         },
         role: match node.role {
-            service::NodeRole::Leader => NodeRole::Leader,
-            service::NodeRole::Voter => NodeRole::Voter,
-            service::NodeRole::Learner => NodeRole::Learner,
-            service::NodeRole::None => NodeRole::None,
+            admin::NodeRole::Leader => NodeRole::Leader,
+            admin::NodeRole::Voter => NodeRole::Voter,
+            admin::NodeRole::Learner => NodeRole::Learner,
+            admin::NodeRole::None => NodeRole::None,
         },
         certificate_expires_at: certificate.map(|member| member.certificate_not_after.seconds()),
         maintenance_until: member.as_ref().and_then(|member| member.maintenance_until).map(Timestamp::seconds),
@@ -163,7 +162,7 @@ pub(super) fn node_shape(node: NodeView) -> ClusterNode {
     }
 }
 
-fn report_shape(report: service::NodeReport) -> NodeReport {
+fn report_shape(report: admin::NodeReport) -> NodeReport {
     NodeReport {
         version: report.version,
         uptime_seconds: report.now.since(report.started_at).as_secs(),

@@ -9,7 +9,7 @@ use super::{
     super::property::{Change, Shape, property},
     *,
 };
-use crate::run::paged;
+use crate::session::paged;
 
 pub(super) static KIND: Kind = Kind {
     name: "AWS::ECR::PullTimeUpdateExclusion",

@@ -17,7 +17,7 @@ macro_rules! holder {
             };
 
             use super::super::{Update, repository};
-            use crate::{error::CliError, run::Session};
+            use crate::{error::CliError, session::Session};
 
             /// Names of those that were put, and ARNs of those that are attached.
             pub(in crate::apply::kind) async fn policies(

@@ -13,7 +13,7 @@ use super::{
     principal::arn,
     *,
 };
-use crate::run::Paged;
+use crate::session::Paged;
 
 pub(super) static KIND: Kind = Kind {
     name: "AWS::IAM::ManagedPolicy",

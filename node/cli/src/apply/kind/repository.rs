@@ -17,7 +17,7 @@ use super::{
     super::property::{Change, Default as Otherwise, Shape, TAGS, property},
     *,
 };
-use crate::run::paged;
+use crate::session::paged;
 
 pub(super) const ENCRYPTION: Shape = Shape::Record(&[("EncryptionType", Shape::Text), ("KmsKey", Shape::Text)]);
 pub(super) const FILTERS: Shape = Shape::Set(&Shape::Record(&[(FILTER_TYPE, Shape::Text), (FILTER, Shape::Text)]));

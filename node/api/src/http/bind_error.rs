@@ -1,0 +1,33 @@
+//! The errors of opening listeners and loading their certificates.
+
+use std::{io, net::SocketAddr, path::PathBuf};
+
+use flotilla_peer::IdentityError;
+
+use super::origin::InvalidHost;
+
+/// Why the doors cannot be opened. Names what an operator must change.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error("no address to listen on")]
+    NoAddress,
+    /// Each address keeps room for the connection that it waits for.
+    #[error("max_connections is {max}: it must be more than the {addresses} addresses to listen on")]
+    TooFewConnections { max: usize, addresses: usize },
+    #[error("{0} is in use by another process")]
+    Busy(SocketAddr),
+    #[error("cannot listen on {address}")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("cannot read {}", path.display())]
+    ReadPem { path: PathBuf, source: rustls_pki_types::pem::Error },
+    #[error("{} holds no certificate", .0.display())]
+    NoCertificate(PathBuf),
+    #[error("the certificate and its key cannot be used")]
+    Tls(#[source] rustls::Error),
+    #[error("cannot make a certificate")]
+    Certificate(#[source] IdentityError),
+    #[error("http.tls cannot be switched on or off, or between files and \"internal\", without a restart")]
+    TlsSwitched,
+    #[error(transparent)]
+    Host(#[from] InvalidHost),
+}

@@ -1,0 +1,134 @@
+//! The connection to a node that commands use, and the report that they return.
+
+use flotilla_aws::{ErrorCode, Operation};
+use flotilla_base::Timestamp;
+use serde::Serialize;
+
+use crate::{
+    client::{self, CallError, Client},
+    error::CliError,
+    options::ClientOptions,
+    settings::{self, Environment, Source},
+};
+
+/// No node has more: at the smallest page size, a hundred times the repositories AWS allows.
+const MAX_PAGES: usize = 10_000_000 / 100;
+
+/// A note that begins with this is printed as a warning.
+pub(crate) const WARNING: &str = "warning: ";
+
+/// What a command has to say.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) text: String,
+    pub(crate) notes: Vec<String>,
+    pub(crate) outcome: Result<(), CliError>,
+}
+
+impl Report {
+    pub(crate) fn of(text: String) -> Self {
+        Self { text, notes: Vec::new(), outcome: Ok(()) }
+    }
+}
+
+/// What the commands stand on.
+pub(crate) struct Session {
+    pub(crate) client: Client,
+    pub(crate) keys: Source,
+    pub(crate) json: bool,
+    pub(crate) now: Timestamp,
+}
+
+impl Session {
+    pub(crate) fn new(options: &ClientOptions, environment: &Environment) -> Result<Self, CliError> {
+        Self::with(options.one_endpoint()?, options, environment)
+    }
+
+    /// With the node at `endpoint`, or the one that the environment names.
+    pub(crate) fn with(
+        endpoint: Option<&str>,
+        options: &ClientOptions,
+        environment: &Environment,
+    ) -> Result<Self, CliError> {
+        if let Some(socket) = &options.socket {
+            let (client, keys) = (Client::by_socket(socket, environment.region(None)), Source::Socket(socket.clone()));
+            return Ok(Self { client, keys, json: options.json, now: client::now() });
+        }
+        let endpoint = settings::find_endpoint(endpoint, environment)?;
+        let found = settings::find_credentials(environment)?;
+        let ca_file = environment.ca_file(options.ca_file.as_deref());
+        let region = environment.region(options.region.as_deref());
+        let client = Client::new(endpoint, found.credentials, region, ca_file.as_ref())?;
+        Ok(Self { client, keys: found.source, json: options.json, now: client::now() })
+    }
+
+    /// One call; what the contract forbids is refused here, before a node is asked.
+    pub(crate) async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
+        O::check(input)?;
+        self.client.call::<O>(input).await.map_err(|error| match &error {
+            CallError::Service { code, .. }
+                if [ErrorCode::UNRECOGNIZED_CLIENT.0, ErrorCode::INVALID_SIGNATURE.0].contains(&code.as_str()) =>
+            {
+                CliError::UnknownKeys(error, self.keys.to_string())
+            }
+            _ => error.into(),
+        })
+    }
+
+    /// All pages of a listing as one output.
+    pub(crate) async fn call_all<O: Paged>(&self, mut input: O::Input) -> Result<O::Output, CliError> {
+        let mut all = self.call::<O>(&input).await?;
+        for _ in 0..MAX_PAGES {
+            let Some(token) = O::next_token(&mut all).take() else { return Ok(all) };
+            let asked = O::token(&mut input);
+            if asked.as_ref() == Some(&token) {
+                return Err(CliError::Pages);
+            }
+            *asked = Some(token);
+            let mut page = self.call::<O>(&input).await?;
+            *O::next_token(&mut all) = O::next_token(&mut page).take();
+            O::append(&mut all, page);
+        }
+        Err(CliError::Pages)
+    }
+
+    /// The output as JSON, or as text for people.
+    pub(crate) fn report<T: Serialize>(&self, output: &T, text: impl FnOnce() -> String) -> Report {
+        let mut report = Report::of(if self.json { json(output) } else { text() });
+        if let Source::Data(path) = &self.keys {
+            report.notes.push(format!("using the keys in {}", path.display()));
+        }
+        report
+    }
+}
+
+pub(crate) fn json<T: Serialize>(output: &T) -> String {
+    serde_json::to_string_pretty(output).expect("shapes have string keys only and their Serialize does not fail") + "\n"
+}
+
+/// A listing in pages.
+pub(crate) trait Paged: Operation {
+    fn token(input: &mut Self::Input) -> &mut Option<String>;
+    fn next_token(output: &mut Self::Output) -> &mut Option<String>;
+    fn append(all: &mut Self::Output, page: Self::Output);
+}
+
+/// Lists whose items are in `$items`.
+macro_rules! paged {
+    ($operation:ty, $items:ident) => {
+        impl $crate::session::Paged for $operation {
+            fn token(input: &mut Self::Input) -> &mut Option<String> {
+                &mut input.next_token
+            }
+
+            fn next_token(output: &mut Self::Output) -> &mut Option<String> {
+                &mut output.next_token
+            }
+
+            fn append(all: &mut Self::Output, page: Self::Output) {
+                all.$items.extend(page.$items);
+            }
+        }
+    };
+}
+pub(crate) use paged;

@@ -1,0 +1,42 @@
+//! The errors of assembling a node.
+
+use flotilla_consensus::ProposeError;
+use flotilla_recovery::root_keys::RootKeysError;
+use flotilla_storage::data_folder::FolderError;
+
+use crate::member::MemberError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    #[error("cannot open the keyring")]
+    Keyring(#[from] flotilla_storage::KeyringError),
+    #[error("cannot open the replicated state")]
+    Consensus(#[from] flotilla_consensus::StartError),
+    #[error(
+        "{} holds no cluster: found one with `serve --init`, or join one with `serve --join HOST:PORT --token-file FILE`",
+        .0.display()
+    )]
+    NotFounded(std::path::PathBuf),
+    #[error("{} is of a cluster of several nodes: it needs peer.listen to reach the others", .0.display())]
+    NoPeerPort(std::path::PathBuf),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    Peer(#[from] flotilla_peer::BindError),
+    #[error(transparent)]
+    RootKeys(#[from] RootKeysError),
+    #[error("cannot found a cluster")]
+    Found(#[source] ProposeError),
+    #[error("cannot raise the level of the replicated state")]
+    Raise(#[source] ProposeError),
+    #[error("cannot read the replicated state")]
+    State(#[from] flotilla_base::store::StoreError),
+    #[error("cannot open the blob store")]
+    Blobs(#[from] flotilla_storage::StorageError),
+    #[error("[upstream]")]
+    Upstream(#[from] flotilla_upstream::UpstreamConfigError),
+    #[error("cannot measure the disk of {}", path.display())]
+    Disk { path: std::path::PathBuf, source: std::io::Error },
+}
