@@ -1,4 +1,5 @@
-// Three upstream registries behind one cache. `npx cdk synth` writes cdk.out, and `flotilla apply -f cdk.out` makes it so.
+// Cache rules for three upstream registries. `npx cdk synth` writes cdk.out, and `flotilla apply -f cdk.out` applies
+// it.
 const { App, CfnOutput, Stack } = require('aws-cdk-lib');
 const { CfnPullThroughCacheRule } = require('aws-cdk-lib/aws-ecr');
 

@@ -1,8 +1,8 @@
-# Who may do what: a build that pushes, machines that pull, and images that go when they are old.
+# Permissions for a build job that pushes and for machines that pull, and a lifecycle policy that expires old images.
 #
 #   flotilla apply -f access.yaml --dry-run
 #   flotilla apply -f access.yaml
-#   flotilla key create --user builder     # a template has no place for secrets
+#   flotilla key create --user builder     # templates cannot create access keys
 #
 # The same file works with CloudFormation at AWS.
 AWSTemplateFormatVersion: "2010-09-09"
@@ -22,7 +22,7 @@ Resources:
             "action": {"type": "expire"}
           }]}
 
-  # Also what nobody has pulled yet: the first pull makes a repository.
+  # Also allows first pulls through a cache rule, which create a repository and import the image.
   Pull:
     Type: AWS::IAM::ManagedPolicy
     Properties:
@@ -51,7 +51,7 @@ Resources:
     Properties:
       UserName: builder
 
-  # The builder's key pushes nothing by itself: he takes this role for an hour.
+  # The builder's key cannot push. The builder assumes this role for an hour instead.
   Push:
     Type: AWS::IAM::Role
     Properties:
@@ -84,7 +84,7 @@ Resources:
         Statement:
           - {Effect: Allow, Action: "sts:AssumeRole", Resource: !GetAtt Push.Arn}
 
-  # What builds pull does not keep an image from being old.
+  # Pulls by build jobs do not update an image's last pull time.
   BuildsDoNotCount:
     Type: AWS::ECR::PullTimeUpdateExclusion
     Properties:

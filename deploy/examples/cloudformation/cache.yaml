@@ -1,4 +1,4 @@
-# Cache rules, the credential of one of them, and the settings of the repositories that first pulls make.
+# Three cache rules, an optional Docker Hub credential, and settings for the repositories that first pulls create.
 #
 #   flotilla apply -f cache.yaml --parameter DockerHubToken=dckr_pat_… --dry-run
 #
