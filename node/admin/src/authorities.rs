@@ -1,8 +1,8 @@
-//! The authorities that certify the cluster's nodes. Their keys rest sealed in the replicated state, so that any node
-//! issues; an opened one lives only as long as it takes.
+//! The certificate authorities that issue node certificates. Their keys are stored encrypted in the replicated state,
+//! so that any node can issue a certificate. A key is decrypted only while it is in use.
 //!
-//! Invariant: a certificate that leaves here is in its node's record first, pin, serial and end: what is not recorded is
-//! worth nothing (`protocols.md` §4.1).
+//! Invariant: a certificate's key pin, serial and expiry are written to the node's record before the certificate is
+//! handed out. Peers reject a key that is not recorded (see `docs/protocols.md#connections`).
 
 mod http;
 
@@ -18,10 +18,10 @@ use flotilla_service::{Proposer, ServiceError};
 use flotilla_state::{Authority, Op, Promotion, View};
 use flotilla_storage::{ExportedKeys, Keyring};
 
-/// What the keys of authorities are sealed under.
+/// The keyring purpose under which the authorities' keys are encrypted.
 pub(crate) const PURPOSE: &str = "authority";
 
-/// Clones share nothing but handles.
+/// Creates certificate authorities and issues certificates. Cheap to clone.
 #[derive(Clone)]
 pub struct Authorities {
     pub(crate) host: Host,
@@ -30,17 +30,18 @@ pub struct Authorities {
     pub(crate) proposer: Proposer,
 }
 
-/// What a node proves itself with, and whom it believes.
+/// A node's certificate and the authorities that it trusts.
 #[derive(Clone, Debug)]
 pub struct Papers {
-    /// DER.
+    /// The node's certificate, in DER.
     pub certificate: Bytes,
-    /// DER, the newest first.
+    /// The certificates of the trusted authorities, in DER, newest first.
     pub authorities: Vec<Bytes>,
 }
 
 impl Authorities {
-    /// Also of a node whose use cases do not exist yet: it needs papers before it can meet others.
+    /// Creates the service. This works before [`crate::Services`] exists, because a node needs a certificate before it
+    /// can connect to its peers.
     pub fn new(host: &Host, consensus: &Arc<Consensus>, keyring: &Arc<Keyring>) -> Self {
         Self {
             host: host.clone(),
@@ -50,13 +51,13 @@ impl Authorities {
         }
     }
 
-    /// Makes the first authority of a cluster that has none: at its founding, or when a node that was alone gets a peer
-    /// port. Once more is no change.
+    /// Creates the cluster's first authority, either when the cluster is founded or when a standalone node gets a peer
+    /// port. Does nothing if an authority exists.
     ///
     /// # Errors
-    /// When it cannot be made or agreed on; the cluster must speak level 3.
+    /// Fails if the authority cannot be generated or committed. The cluster must be at level 3 or higher.
     pub async fn found(&self) -> Result<(), ServiceError> {
-        // Another node may have made it.
+        // Another node may have created the authority already.
         self.proposer.barrier().await?;
         if self.view.load().cluster.trusted().next().is_some() {
             return Ok(());
@@ -67,13 +68,14 @@ impl Authorities {
         }
     }
 
-    /// Another authority, which issues from now on; those of before stay trusted. Returns its number.
+    /// Creates a new authority, which issues all certificates from then on, and returns its id. Older authorities stay
+    /// trusted.
     ///
     /// # Errors
     /// As [`Authorities::found`]; `Refused(Limit)`.
     pub async fn create(&self) -> Result<u64, ServiceError> {
         let view = self.view.load();
-        let cluster = view.meta.cluster.ok_or(ServiceError::Unexpected("an authority before the founding"))?;
+        let cluster = view.meta.cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
         let id =
             view.cluster.authorities.iter().map(|authority| authority.id).max().unwrap_or_default().saturating_add(1);
         let now = self.host.clock.now();
@@ -89,10 +91,11 @@ impl Authorities {
         Ok(id)
     }
 
-    /// A certificate of a member for the key that signed `request` (PKCS #10, DER), which is pinned with it.
+    /// Issues a certificate to a member for the key that signed `request` (PKCS #10, DER), and pins that key in the
+    /// member's record.
     ///
     /// # Errors
-    /// `Authority` for a request that is none; `Refused(NoNode | NodeGone | NodeExists)`.
+    /// `Authority` for an invalid request; `Refused(NoNode | NodeGone | NodeExists)`.
     pub async fn certify(&self, node: NodeId, request: &[u8]) -> Result<Papers, ServiceError> {
         let (authority, issued) = self.issue(node, request)?;
         let Issued { certificate, spki, serial, not_after } = issued;
@@ -100,14 +103,14 @@ impl Authorities {
         Ok(self.papers(certificate))
     }
 
-    /// The word of the newest authority, which all members trust.
+    /// Signs a promotion with the newest authority, which all members trust.
     pub(crate) fn sign(&self, promotion: Promotion) -> Result<Promotion, ServiceError> {
         let (authority, opened) = self.open_newest()?;
         let signature = opened.sign(&promotion.message()).map_err(ServiceError::Authority)?;
         Ok(Promotion { authority, signature, ..promotion })
     }
 
-    /// Whether an authority that is trusted here signed it, of this cluster.
+    /// Returns whether the promotion belongs to this cluster and was signed by a trusted authority.
     pub(crate) fn has_signed(&self, promotion: &Promotion) -> bool {
         let view = self.view.load();
         let signer = view.cluster.trusted().find(|authority| authority.id == promotion.authority);
@@ -118,29 +121,31 @@ impl Authorities {
     fn open_newest(&self) -> Result<(u64, ClusterAuthority), ServiceError> {
         let view = self.view.load();
         let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
-        let authority = newest.ok_or(ServiceError::Unexpected("a certificate without an authority"))?;
+        let authority = newest.ok_or(ServiceError::Unexpected("issuing a certificate without an authority"))?;
         let key =
             self.keyring.open(PURPOSE, &authority.key).map_err(|error| ServiceError::Unseal(error.to_string()))?;
         let opened = ClusterAuthority::open(&authority.certificate, &key).map_err(ServiceError::Authority)?;
         Ok((authority.id, opened))
     }
 
-    /// Not recorded yet: the caller does that before it leaves.
+    /// Issues a certificate without recording it. The caller must record it before handing it out.
     pub(crate) fn issue(&self, node: NodeId, request: &[u8]) -> Result<(u64, Issued), ServiceError> {
         let cluster = self.view.load().meta.cluster;
-        let cluster = cluster.ok_or(ServiceError::Unexpected("a certificate before the founding"))?;
+        let cluster = cluster.ok_or(ServiceError::Unexpected("issuing a certificate before the cluster was founded"))?;
         let (authority, opened) = self.open_newest()?;
         let issued = opened.issue(request, node, cluster, self.serial(), self.host.clock.now());
         Ok((authority, issued.map_err(ServiceError::Authority)?))
     }
 
-    /// Positive, and never 0: a serial of 0 means that there is no certificate.
+    /// Returns a random positive serial number. It is never 0, which stands for "no certificate".
     fn serial(&self) -> u64 {
         (self.host.entropy.u64() >> 1).max(1)
     }
 
-    /// The keys that open everything, for a member. They are taken first and its record is looked at then: a key that was
-    /// made because a node was removed comes here after the removal.
+    /// Exports the cluster's encryption keys for a member.
+    ///
+    /// The keys are read before the membership check. A key that was created because a node was removed only arrives
+    /// after the removal is applied, so the removed node can never get it.
     pub(crate) fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
         let keys = self.keyring.export();
         match self.view.load().cluster.get(node) {
@@ -159,7 +164,7 @@ impl Authorities {
     }
 }
 
-/// Whether the failure is the request's.
+/// Returns whether the error was caused by an invalid certificate request.
 pub(crate) fn is_bad_request(error: &ServiceError) -> bool {
     matches!(error, ServiceError::Authority(IdentityError::Request(_)))
 }

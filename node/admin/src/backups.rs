@@ -1,7 +1,8 @@
-//! What a backup is made of: the state of one moment as a file, which whoever makes the backup reads part by part, the blobs
-//! that it names, and the keys that open what is sealed in it.
+//! Serves the contents of a backup: a point-in-time export of the state, which the client reads in parts, the blobs
+//! that it references, and the keys that decrypt its secrets.
 //!
-//! Invariant: a state that nobody reads is let go. What it takes is of the disk, and bounded by a few.
+//! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
+//! few exist at a time.
 
 use std::{
     collections::BTreeMap,
@@ -24,13 +25,13 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Of one answer, which is in memory three times as it is made.
+/// Maximum payload of one response. Building the response holds three copies of it in memory.
 const PART_BYTES: u64 = 2 << 20;
-/// States that are read at once, each as long on the disk as a snapshot.
+/// Maximum number of exports that can be open at once. Each takes as much disk space as a snapshot.
 const LENT_MOST: usize = 4;
-/// After which one that is not read is let go.
+/// An export that has not been read for this long is deleted.
 const IDLE: Duration = Duration::from_secs(600);
-/// A guess: a state that changes so much is written more quickly later.
+/// The suggested retry delay when the state changes too quickly to be exported. The value is a guess.
 const CALMS_DOWN: Duration = Duration::from_secs(60);
 
 pub struct Backups {
@@ -40,7 +41,7 @@ pub struct Backups {
     transfer: Arc<Transfer>,
     keyring: Arc<Keyring>,
     audit: Arc<Audit>,
-    /// One state is written at a time.
+    /// Allows only one export to be written at a time.
     making: Semaphore,
     lent: Mutex<BTreeMap<String, Lent>>,
 }
@@ -50,26 +51,27 @@ struct Lent {
     read_at: Instant,
 }
 
-/// A state that waits to be read.
+/// A state export that is ready to be read.
 pub struct NewBackup {
     pub id: String,
     pub len: ByteLen,
     pub applied: LogIndex,
     pub meta: Meta,
-    /// Under the passphrase; [`flotilla_storage::ExportedKeys::open_wrapped`] opens them.
+    /// The cluster's keys, encrypted with the passphrase. [`flotilla_storage::ExportedKeys::open_wrapped`] decrypts
+    /// them.
     pub keys: Option<Vec<u8>>,
 }
 
-/// What the cluster has of a blob.
+/// The result of reading part of a blob for a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupBlob {
-    /// `len` is that of the whole blob; the part ends with it, or is as long as parts are.
+    /// One part of the blob. `len` is the length of the entire blob. Only the last part is shorter than the part size.
     Held { len: ByteLen, part: Vec<u8> },
-    /// No node that answers has it.
+    /// No reachable node has the blob.
     Absent,
-    /// It was there, and neither that copy nor another could be read.
+    /// The blob exists, but none of its copies could be read.
     Unreadable,
-    /// No repository has it any more.
+    /// No repository references the blob any more.
     Gone,
 }
 
@@ -87,10 +89,10 @@ impl Backups {
         })
     }
 
-    /// Takes the state as it is now; changes go on meanwhile.
+    /// Exports the current state. Writes continue during the export.
     ///
     /// # Errors
-    /// `NotNow` while others do the same, or without room on the disk; `Unavailable` while too much changes at once.
+    /// `NotNow` if other backups are in progress or the disk is full. `Unavailable` if the state changes too quickly.
     pub async fn create(
         self: &Arc<Self>,
         permit: Permit<'_>,
@@ -98,19 +100,20 @@ impl Backups {
     ) -> Result<NewBackup, ServiceError> {
         let not_now = |why: &str| ServiceError::NotNow(why.to_owned());
         let making = self.making.try_acquire();
-        let _making = making.map_err(|_| not_now("this node writes its state for another backup; try again"))?;
+        let _making = making.map_err(|_| not_now("this node is exporting its state for another backup; try again"))?;
         if self.lent().len() >= LENT_MOST {
             return Err(not_now(
-                "four backups are being read on this node; one that nobody reads ends after ten minutes",
+                "four backups are already being read from this node; an idle one expires after ten minutes",
             ));
         }
-        // All that was acknowledged before. Without a majority what is here has to do.
+        // Catch up, so that the backup includes every acknowledged change. Without a majority, export the local state
+        // as it is.
         let _ = self.consensus.read_barrier().await;
         let keys = self.keyring.export();
         let exported = self.consensus.export().await.map_err(not_exported)?;
-        // What is sealed in the state may be under a key that came, or went, while it was written.
+        // If the keyring changed during the export, the exported keys may not decrypt all secrets in the state.
         if passphrase.is_some() && self.keyring.export() != keys {
-            return Err(not_now("the cluster's key is being changed; try again"));
+            return Err(not_now("the cluster key is being rotated; try again"));
         }
         let keys = match passphrase {
             Some(passphrase) => {
@@ -127,14 +130,14 @@ impl Backups {
         Ok(NewBackup { id, len, applied, meta, keys })
     }
 
-    /// The bytes of the state from `first_byte` on, as many as parts have; none behind the end.
+    /// Reads one part of an export, starting at `first_byte`. Returns no bytes past the end.
     ///
     /// # Errors
-    /// `Invalid` for a backup that this node does not know, or not any more.
+    /// `Invalid` if the backup is unknown to this node or has expired.
     pub async fn read(&self, _: Permit<'_>, id: &str, first_byte: u64) -> Result<Vec<u8>, ServiceError> {
         let file = {
             let mut lent = self.lent();
-            let why = "is not being made on this node; one that is not read for ten minutes is begun anew";
+            let why = "is not in progress on this node; a backup that is not read for ten minutes must be restarted";
             let unknown = || ServiceError::Invalid { member: "backupId", why: why.to_owned() };
             let held = lent.get_mut(id).ok_or_else(unknown)?;
             held.read_at = Instant::now();
@@ -144,11 +147,11 @@ impl Backups {
         Ok(read.map_err(|source| StoreError::Io { operation: "read the state of a backup", source })?)
     }
 
-    /// The bytes of a blob from `first_byte` on, from whichever node has it. No upstream is asked, and a blob that is here
-    /// does not count as used.
+    /// Reads one part of a blob, starting at `first_byte`, from any node that has it. This never contacts an upstream,
+    /// and does not mark a local blob as used.
     ///
     /// # Errors
-    /// `Transfer` when it cannot be read now.
+    /// `Transfer` if the blob cannot be read at the moment.
     pub async fn read_blob(&self, _: Permit<'_>, digest: &Digest, first_byte: u64) -> Result<BackupBlob, ServiceError> {
         let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
         match self.transfer.held(digest).await {
@@ -163,7 +166,7 @@ impl Backups {
         match self.transfer.open(&wanted).await {
             Ok(Blob::Local(reader)) => read_blob_part(reader, range).await,
             Ok(Blob::Through { .. }) => {
-                let text = "this node has no room for blobs that others hold; make the backup through another one";
+                let text = "this node has no room to copy blobs from other nodes; run the backup through another node";
                 Err(ServiceError::NotNow(text.into()))
             }
             Err(TransferError::Nowhere(_)) => Ok(BackupBlob::Absent),
@@ -171,7 +174,7 @@ impl Backups {
         }
     }
 
-    /// Once nobody has read it for [`IDLE`], or the node stops.
+    /// Spawns a task that deletes the export once it has been idle for [`IDLE_TIMEOUT`], or when the node stops.
     fn let_go_of(self: &Arc<Self>, id: String) {
         let (backups, drain) = (self.clone(), self.host.tasks.drain());
         self.host.tasks.spawn("backup", async move {
@@ -185,13 +188,13 @@ impl Backups {
         });
     }
 
-    /// `None`: for too long nobody has.
+    /// Returns when the export will expire, or `None` if it already has.
     fn is_read_until(&self, id: &str) -> Option<Instant> {
         let until = self.lent().get(id)?.read_at + IDLE;
         (until > Instant::now()).then_some(until)
     }
 
-    /// Whole after a panic: each holder makes one change.
+    /// Locks the open exports, ignoring poisoning: each critical section makes a single change.
     fn lent(&self) -> MutexGuard<'_, BTreeMap<String, Lent>> {
         self.lent.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -199,7 +202,7 @@ impl Backups {
 
 fn read_part(file: &dyn File, first_byte: u64) -> io::Result<Vec<u8>> {
     let left = file.len()?.saturating_sub(first_byte).min(PART_BYTES);
-    // At most `PART_BYTES`, which a `usize` holds.
+    // `left` is at most `PART_BYTES`, so it fits in a `usize`.
     let mut part = vec![0; usize::try_from(left).unwrap_or(0)];
     let mut filled = 0;
     while let Some(rest) = part.get_mut(filled..).filter(|rest| !rest.is_empty()) {
@@ -222,12 +225,13 @@ async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob, 
     Ok(BackupBlob::Held { len: reader.len(), part })
 }
 
-/// Answers so that the backup goes on with its other blobs, unless the trouble is this node's and would hit them as well.
+/// Reports the blob as unreadable, so that the backup continues with the other blobs. Fails instead if the problem lies
+/// with this node and would affect those too.
 fn unreadable(digest: &Digest, error: TransferError) -> Result<BackupBlob, ServiceError> {
     if matches!(error, TransferError::Busy | TransferError::Stopping) || error.is_disk_full() {
         return Err(ServiceError::Transfer(error));
     }
-    tracing::warn!(%digest, error = causes(&error), "a blob could not be read for a backup");
+    tracing::warn!(%digest, error = causes(&error), "failed to read a blob for a backup");
     Ok(BackupBlob::Unreadable)
 }
 

@@ -1,4 +1,4 @@
-//! What the node says about itself and its cluster, what an operator does to both, and the settings of the account.
+//! Cluster administration: the status of this node and the cluster, operator actions on both, and the account settings.
 
 mod cache;
 mod fence;
@@ -47,12 +47,12 @@ pub use rotation::{AuthorityRotation, Exposed, KeyRotation};
 pub use tokens::{NewJoinToken, TokenWish};
 pub use work::{AskWork, Moving, Work};
 
-/// Account settings with a default that AWS answers for an account that never set them (`ecr-api.md` §6).
+/// Account settings and the defaults that AWS returns for an account that never set them.
 const DEFAULT_SETTINGS: [(&str, &str); 5] = [
     ("BASIC_SCAN_TYPE_VERSION", "AWS_NATIVE"),
     ("REGISTRY_POLICY_SCOPE", "V2"),
     ("BLOB_MOUNTING", "DISABLED"),
-    // Ours; AWS always asks the caller's permission.
+    // This setting is specific to Flotilla. AWS always checks the caller's own import permission.
     ("PULL_THROUGH_IMPORT_PERMISSION", "CALLER"),
     (Settings::OFFLINE, "DISABLED"),
 ];
@@ -74,7 +74,7 @@ pub struct Cluster {
     authorities: Authorities,
     work: OnceLock<AskWork>,
     integrity: OnceLock<Arc<dyn Integrity>>,
-    /// One change of the cluster's key at a time.
+    /// Allows only one rotation of the cluster key at a time.
     rotating: Semaphore,
     proposer: Proposer,
 }
@@ -86,20 +86,20 @@ pub struct NodeStatus {
     pub raft: flotilla_consensus::Status,
     pub storage: flotilla_storage::BlobUsage,
     pub counts: Counts,
-    /// Those of the rules, by host.
+    /// The upstreams of all cache rules, ordered by host.
     pub upstreams: Vec<UpstreamHealth>,
     pub fills_in_flight: u64,
 }
 
-/// What this node knows of an upstream without asking it.
+/// The health of an upstream as last observed by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamHealth {
     pub host: String,
     pub circuit_open: bool,
     pub reachability: flotilla_upstream::Reachability,
-    /// Why its credential is of no use; what is held goes on serving.
+    /// Why the upstream's credential is unusable, if it is. Cached content is still served.
     pub credential_failure: Option<String>,
-    /// What its rate limit leaves, where it tells.
+    /// The remaining rate limit, if the upstream reports one.
     pub rate_limit_remaining: Option<u64>,
 }
 
@@ -132,7 +132,8 @@ impl Cluster {
         }
     }
 
-    /// Answers what other nodes ask this one about itself, and keeps its keys like theirs.
+    /// Registers the handlers for requests from other nodes, and starts the task that keeps this node's keyring in sync
+    /// with theirs.
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         self.keep_keys();
@@ -140,8 +141,10 @@ impl Cluster {
         router.mount::<ChangeKeys>(self).mount::<AskKeys>(self).mount::<AskIntegrity>(self)
     }
 
+    /// Returns this node's status.
+    ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn status(&self, _: Permit<'_>) -> Result<NodeStatus, ServiceError> {
         let view = self.view.load();
         let mut by_host = BTreeMap::<&str, Option<String>>::new();
@@ -180,16 +183,17 @@ impl Cluster {
         &self.node
     }
 
-    /// What the node's own log and health show without a caller.
+    /// Returns the Raft status. It needs no permit, because it is meant for the node's own log and health checks.
     pub fn raft(&self) -> flotilla_consensus::Status {
         self.consensus.status()
     }
 
-    /// Checks that this node has caught up since its start, or knows that it is isolated. After that neither leader, upstream
-    /// nor peers matter. A node that had to stop applying is not ready: what it holds grows old without anybody noticing.
+    /// Checks that this node is ready to serve: it has caught up since it started, or knows that it is isolated. From
+    /// then on, readiness does not depend on the leader, upstreams or peers. A node that stopped applying the log is
+    /// not ready, because its state would silently go stale.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// The reason why the node is not ready.
     pub fn ready(&self) -> Result<(), &'static str> {
         if !self.view.load().is_founded() {
             return Err("no cluster is founded here yet");
@@ -197,15 +201,15 @@ impl Cluster {
         match self.consensus.status().health {
             Health::Healthy if self.consensus.is_ready() => Ok(()),
             Health::Healthy => Err("catching up with the cluster"),
-            Health::Stopped(_) => Err("the replicated state had to stop; see the log"),
+            Health::Stopped(_) => Err("the state machine has stopped; see the log"),
         }
     }
 
-    /// When the certificate ends that this node shows the others; `None` for one that has none.
+    /// Returns when this node's peer certificate expires, or `None` if it has none.
     pub fn certificate_ends_at(&self) -> Option<Timestamp> {
         let view = self.view.load();
         let member = view.cluster.get(self.node.node)?.member.as_ref()?;
-        // An id of 0: it was founded without a peer port.
+        // Authority 0 means that the node was founded without a peer port, and has no certificate.
         (member.authority > 0).then_some(member.certificate_not_after)
     }
 
@@ -217,6 +221,8 @@ impl Cluster {
         self.view.load().settings.home_region.clone()
     }
 
+    /// Sets an account setting.
+    ///
     /// # Errors
     /// `Refused(BadSetting)` for an unknown name or value.
     pub async fn put_setting(&self, permit: Permit<'_>, name: &str, value: &str) -> Result<(), ServiceError> {
@@ -225,7 +231,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The stored value, or the default of a known setting; `None` for an unknown one.
+    /// Returns the stored value of an account setting, or its default. Returns `None` for an unknown setting.
     pub fn setting(&self, _: Permit<'_>, name: &str) -> Option<String> {
         let settings = self.view.load().settings.clone();
         if name == REPOSITORY_CREATION {

@@ -1,8 +1,10 @@
-//! Enrolment, the side of the cluster: who comes with a good token becomes a member, and who is one gets new papers. The
-//! transport proves who is a member, and bounds how often anybody asks.
+//! The server side of enrolment: admits nodes that present a valid join token, and renews the credentials of members.
+//! The transport authenticates members and rate-limits requests. See `docs/protocols.md#joining`.
 //!
-//! Invariants: the keys of the cluster leave only in an answer that admits, and to whoever has the key pair of that node; the
-//! same key pair that asks again gets the same answer, and uses nothing up; an unknown token is no before a barrier.
+//! Invariants:
+//! - The cluster's keys are sent only in an `Admitted` response, and only to the holder of that node's key pair.
+//! - A repeated request with the same key pair gets the same response, and does not use up the token again.
+//! - A token is reported as unknown only after a read barrier.
 
 mod metrics;
 #[cfg(test)]
@@ -31,7 +33,7 @@ use crate::{
 
 pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinAsk, RejoinAsk};
 
-/// For who asks again at all: the next node may know more.
+/// The suggested retry delay when another node may be able to answer the request.
 const ELSEWHERE: Duration = Duration::from_secs(1);
 
 pub struct Enrolment {
@@ -51,7 +53,7 @@ impl Enrol for Enrolment {
             };
             let answer = match answered {
                 Ok(answer) => answer,
-                // A refusal of the state is an answer, so that the newcomer can say why it does not get in.
+                // Return a refusal as a normal response, so that the joining node can report why it was rejected.
                 Err(ServiceError::Refused(refusal)) => EnrolAnswer::Refused(refusal),
                 Err(error) if is_bad_request(&error) => {
                     self.metrics.told(Told::Malformed);
@@ -64,7 +66,7 @@ impl Enrol for Enrolment {
                 Err(error) => {
                     self.metrics.told(Told::Failed);
                     tracing::error!(%from, error = causes(&error), "enrolment failed");
-                    // Strangers learn nothing of the inside.
+                    // Do not reveal internal details to an unauthenticated peer.
                     return Err(Fault::new(FaultKind::Failed, "enrolment failed; see the node's log"));
                 }
             };
@@ -114,8 +116,9 @@ impl Enrolment {
         }
     }
 
-    /// Good by its signature, and only from who has the key pair of a node that this one knows: whoever stole an authority's key
-    /// must not silence a cluster with it.
+    /// Handles the notice that another node was promoted. The notice must be signed by a trusted authority, and its
+    /// sender must hold the key pair of a known node. A stolen authority key alone is therefore not enough to stop a
+    /// cluster.
     async fn promoted(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
         let view = self.view();
         let is_news = promotion.epoch > view.meta.cluster_epoch;
@@ -130,7 +133,7 @@ impl Enrolment {
 
     async fn join(&self, from: SocketAddr, proven: [u8; 32], ask: JoinAsk) -> Result<EnrolAnswer, ServiceError> {
         let spki = pin(&ask.certificate_request)?;
-        // A request that somebody else has seen and sends again.
+        // The sender does not hold the key in the certificate request, so this may be a replay.
         if spki != proven {
             return Ok(EnrolAnswer::Unproven);
         }
@@ -138,12 +141,12 @@ impl Enrolment {
         if !is_from(&token, from) || token.name.as_ref().is_some_and(|name| *name != ask.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
-        // The state looks, too, but its time stands still while the voters' clocks are unknown or disagree. An operator's word
-        // may come later than the end of the token that was shown for it.
+        // The state machine checks expiry too, but its time stops while the voters' clocks are unknown or disagree.
+        // Tokens that need approval are exempt, because the approval may come after they expire.
         if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
             return Err(Refusal::JoinTokenExpired.into());
         }
-        // Its first answer was lost, or an operator has let it in meanwhile.
+        // The node is already a member: the first response was lost, or an operator has approved it in the meantime.
         if let Some(node) = self.view().cluster.by_spki(&spki).map(ClusterNode::id) {
             let papers = self.authorities.certify(node, &ask.certificate_request).await?;
             return self.admitted(node, papers);
@@ -167,7 +170,7 @@ impl Enrolment {
             zone: ask.zone,
             speaks: ask.speaks,
             state: NodeState::Joining,
-            // Stamped when it is applied.
+            // The state machine sets this when it applies the change.
             joined_at: Timestamp::default(),
         };
         let member = member(ask.node, ask.peer_addresses, ask.http_addresses, authority, &issued);
@@ -185,7 +188,7 @@ impl Enrolment {
         self.admitted(node.id(), papers)
     }
 
-    /// A member whose log was lost comes back under another id, with its name, its place and its key pair.
+    /// Readmits a member that lost its log. It gets a new id, and keeps its name, location and key pair.
     async fn rejoin(&self, old: NodeId, proven: [u8; 32], ask: RejoinAsk) -> Result<EnrolAnswer, ServiceError> {
         if pin(&ask.certificate_request)? != proven {
             return Err(Refusal::OtherKeyPair(old).into());
@@ -210,7 +213,8 @@ impl Enrolment {
         }
     }
 
-    /// By its hash; "unknown" only after a barrier: it may have been made on another node a moment ago.
+    /// Finds a join token by the hash of its secret. Reports it as unknown only after a read barrier, because another
+    /// node may have just created it.
     async fn token(&self, secret: &[u8]) -> Result<JoinToken, ServiceError> {
         let hash = sha256(secret);
         let look_up = || self.view().tables().join_token(&hash);
@@ -219,7 +223,7 @@ impl Enrolment {
             self.authorities.proposer.barrier().await?;
             found = look_up()?;
         }
-        // The look-up takes as long as its key makes it; what it found is compared in constant time.
+        // The lookup is not constant-time, but it only depends on the hash. Compare the result in constant time.
         let found = found.filter(|token| bool::from(token.hash.ct_eq(&hash)));
         Ok(found.ok_or(Refusal::NoJoinToken)?)
     }
@@ -229,7 +233,7 @@ impl Enrolment {
         let view = self.view();
         let members = view.cluster.present().filter_map(EnrolledMember::of).take(EnrolledMember::MOST).collect();
         Ok(EnrolAnswer::Admitted(Box::new(Admitted {
-            cluster: view.meta.cluster.ok_or(ServiceError::Unexpected("enrolment before the founding"))?,
+            cluster: view.meta.cluster.ok_or(ServiceError::Unexpected("enrolling a node before the cluster was founded"))?,
             node,
             level: view.meta.cluster_version,
             account_id: view.settings.account_id.clone(),
@@ -244,24 +248,24 @@ impl Enrolment {
     fn note(&self, from: SocketAddr, answer: &EnrolAnswer) {
         match answer {
             EnrolAnswer::Admitted(admitted) => {
-                tracing::info!(%from, node = %admitted.node, "a node was admitted, or its papers renewed");
+                tracing::info!(%from, node = %admitted.node, "admitted a node or renewed its credentials");
                 self.metrics.told(Told::Admitted);
             }
             EnrolAnswer::Waiting { fingerprint } => {
-                tracing::info!(%from, fingerprint = hex::encode(fingerprint), "a node waits for an approval");
+                tracing::info!(%from, fingerprint = hex::encode(fingerprint), "a node is waiting for approval to join");
                 self.metrics.told(Told::Waiting);
             }
             EnrolAnswer::Refused(refusal) => {
-                tracing::info!(%from, %refusal, "a node was not let in");
+                tracing::info!(%from, %refusal, "refused an enrolment request");
                 self.metrics.told(if *refusal == Refusal::NoJoinToken { Told::UnknownToken } else { Told::Refused });
             }
             EnrolAnswer::Unproven => self.metrics.told(Told::Unproven),
-            EnrolAnswer::LeftBehind => tracing::warn!(%from, "others went on without this node"),
+            EnrolAnswer::LeftBehind => tracing::warn!(%from, "another node was promoted; this node was left behind"),
         }
     }
 }
 
-/// An operator lets a waiting node in; it gets its papers when it asks the next time.
+/// Approves a pending join request. The node gets its credentials with its next attempt.
 ///
 /// # Errors
 /// `Refused(NoJoinRequest | NodeNameTaken | Limit)`.
@@ -271,7 +275,8 @@ pub(crate) async fn approve(
     request: JoinRequest,
 ) -> Result<ClusterNode, ServiceError> {
     let node = NodeId(authorities.host.entropy.u64());
-    // It proves that there can be one; the certificate that is used is made for whoever has the key.
+    // This certificate only validates the request and fills in the record. The node gets another one when it next
+    // proves that it holds the key.
     let (authority, issued) = authorities.issue(node, &request.certificate_request)?;
     let record = NodeRecord {
         id: node,
@@ -280,7 +285,7 @@ pub(crate) async fn approve(
         zone: request.zone,
         speaks: request.speaks,
         state: NodeState::Joining,
-        // Stamped when it is applied.
+        // The state machine sets this when it applies the change.
         joined_at: Timestamp::default(),
     };
     let member = member(node, request.peer_addresses, request.http_addresses, authority, &issued);
@@ -316,12 +321,12 @@ fn request_of(from: SocketAddr, token: &JoinToken, spki: [u8; 32], ask: JoinAsk)
         http_addresses: ask.http_addresses,
         speaks: ask.speaks,
         source: from.ip().to_canonical().to_string(),
-        // Stamped when it is applied.
+        // The state machine sets this when it applies the change.
         at: Timestamp::default(),
     }
 }
 
-/// Of weight 1, and not for disaster recovery.
+/// Builds a member record with weight 1 that is not marked for disaster recovery.
 fn member(
     node: NodeId,
     peer_addresses: Vec<String>,

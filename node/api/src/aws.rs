@@ -1,7 +1,8 @@
-//! The AWS API: find the operation's row, verify the signature, run the row. One path for JSON (ECR, Secrets Manager and our
-//! own) and for Query with XML (IAM, STS).
+//! The AWS API: looks up the operation in `table`, verifies the request's signature and runs the handler. The same code
+//! path serves JSON (ECR, Secrets Manager and Flotilla's own operations) and Query with XML (IAM, STS).
 //!
-//! Order of the checks (`ecr-api.md` §4): signature, constraints, permission, existence, state.
+//! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
+//! resource.
 
 mod account;
 mod authorization;
@@ -55,7 +56,7 @@ use crate::{
     },
 };
 
-/// An identity token and a session's policy, percent-encoded.
+/// Maximum body size of an unsigned request: enough for a percent-encoded identity token and session policy.
 const UNSIGNED_LIMIT_BYTES: usize = 32 << 10;
 
 pub(crate) async fn serve(door: &Door, arrival: &Arrival, request: Request<Incoming>) -> Response<Body> {
@@ -70,7 +71,7 @@ pub(crate) async fn serve(door: &Door, arrival: &Arrival, request: Request<Incom
     }
 }
 
-/// Name and permission of everything that is served, for the tests that try all of it.
+/// Lists the service, name and required permission of every operation, for tests that exercise all of them.
 #[cfg(test)]
 pub(crate) fn operations()
 -> impl Iterator<Item = (flotilla_aws::Service, &'static str, flotilla_registry::access::Action)> {
@@ -95,7 +96,7 @@ async fn answer(
     if protocol == Protocol::Query && !head.headers.contains_key(header::AUTHORIZATION) {
         return Box::pin(unsigned(door, arrival, &head, body)).await;
     }
-    // Nothing is kept for somebody whose key nobody knows.
+    // Look up the key first, so that no body is buffered for a caller with an unknown key.
     let signer = match Signer::find(door, &head).await {
         Ok(signer) => signer,
         Err(error) => {
@@ -104,7 +105,8 @@ async fn answer(
             return Err(error);
         }
     };
-    // Whoever signed for another operation than he named is refused when the signature is verified.
+    // The body limit comes from the unverified operation header. A caller that signed for a different operation is
+    // rejected when the signature is verified.
     let limit_bytes = protocol.body_limit_bytes(&head.headers);
     let room = if limit_bytes > handle::BODY_LIMIT_BYTES { &door.parts } else { &door.calls };
     let body = collect(body, limit_bytes, room).await.map_err(|error| not_collected(&error))?;
@@ -116,7 +118,7 @@ async fn answer(
     (row.run)(door, arrival, &caller, payload).await
 }
 
-/// For the audit log, when it is the key that is wrong, or its secret.
+/// Records an audit event if `error` means an unknown access key or a wrong signature.
 fn note_wrong_key(door: &Door, arrival: &Arrival, head: &request::Parts, error: &AwsError) {
     if [ErrorCode::UNRECOGNIZED_CLIENT, ErrorCode::INVALID_SIGNATURE].contains(&error.code()) {
         let claim = sigv4::claim(head).ok();
@@ -125,7 +127,8 @@ fn note_wrong_key(door: &Door, arrival: &Arrival, head: &request::Parts, error: 
     }
 }
 
-/// A form that nobody signed: for the one operation whose caller proves himself by a token in it.
+/// Serves an unsigned form. Only `AssumeRoleWithWebIdentity` accepts one, because a token in the form authenticates the
+/// caller.
 async fn unsigned(door: &Door, arrival: &Arrival, head: &request::Parts, body: Incoming) -> Result<Vec<u8>, AwsError> {
     let body = collect(body, UNSIGNED_LIMIT_BYTES, &door.forms).await.map_err(|error| not_collected(&error))?;
     let read = Protocol::Query.read(head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Anybody);
@@ -141,7 +144,7 @@ async fn unsigned(door: &Door, arrival: &Arrival, head: &request::Parts, body: I
     (row.run)(door, arrival, &arrival.caller(PrincipalArn::anonymous()), payload).await
 }
 
-/// Whoever may open the node's own socket is root, whatever he signs.
+/// Serves a call on the node's Unix socket. Any process that can open the socket acts as root; signatures are ignored.
 async fn by_socket(
     door: &Door,
     arrival: &Arrival,

@@ -12,40 +12,41 @@ use crate::{
     metrics::{ApiMetrics, CertificateLabels},
 };
 
-/// The clusters that a request has come through, which the upstream client of each appends.
+/// Header that lists the clusters that a request has passed through. Each cluster's upstream client appends its own id.
 const HOP_HEADER: &str = "flotilla-hop";
-/// More caches in a row than anybody builds; a request that came through as many goes round in a circle of caches that
-/// do not know their own mark.
+/// Maximum number of caches that a request may have passed through. A longer chain is assumed to be a loop of caches
+/// that do not recognise their own id.
 const MAX_HOPS: usize = 8;
-/// Longest mark that is passed on; ours has 16 letters.
+/// Maximum length of a hop id that is forwarded. Flotilla's own ids have 16 characters.
 const MAX_HOP_BYTES: usize = 64;
-/// What calls to the AWS door hold while they are received: those of a fleet's tools many times over.
+/// Total memory for the bodies of AWS calls that are being received. Many times what a fleet's tools need.
 const CALLS_BYTES: usize = 32 << 20;
-/// The same for login forms, which come from anybody and must not get in the way of calls.
+/// Total memory for login forms that are being received. A separate budget, because any client can send them and they
+/// must not starve AWS calls.
 const FORMS_BYTES: usize = 8 << 20;
 
-/// The same for manifests that are pushed: sixteen of the largest.
+/// Total memory for pushed manifests that are being received: sixteen of the largest size.
 const MANIFESTS_BYTES: usize = 64 << 20;
 
-/// The same for calls that carry a part of a layer or a manifest: a handful of the largest.
+/// Total memory for AWS calls that carry a layer part or a manifest: a handful of the largest size.
 const PARTS_BYTES: usize = 128 << 20;
 
-/// The parameter of a URL that lets whoever has it read one blob, as the AWS API gives it out.
+/// Query parameter of `GetDownloadUrlForLayer` URLs. Its token lets any holder read that one blob.
 pub(crate) const LAYER_TOKEN: &str = "flotilla-layer";
 
-/// What a handler may reach.
+/// The state shared by all request handlers.
 pub struct Door {
     pub(crate) services: Arc<Services>,
     pub(crate) admin: Admin,
     pub(crate) host: Host,
-    /// Everything that the node counts; complete when the door is made.
+    /// All of the node's metrics. None are registered after construction.
     pub(crate) registry: Registry,
     allow_plaintext: bool,
-    /// The registry that the mirror stands for where a request names none, by its canonical host.
+    /// Canonical host of the registry that is mirrored when a request names none.
     pub(crate) mirror_upstream: String,
-    /// The mirror has a listener of its own.
+    /// Whether the mirror has its own listener.
     pub(crate) mirror_listens: bool,
-    /// Metrics and details have a listener of their own.
+    /// Whether metrics and readiness details have their own listener.
     pub(crate) admin_apart: bool,
     pub(crate) draining: AtomicBool,
     pub(crate) calls: Room,
@@ -56,7 +57,8 @@ pub struct Door {
 }
 
 impl Door {
-    /// `registry` holds what the floors below have registered; the doors add their own and show it at `/metrics`.
+    /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
+    /// at `/metrics`.
     pub fn new(services: Arc<Services>, admin: Admin, host: Host, config: DoorsConfig, mut registry: Registry) -> Self {
         let metrics = ApiMetrics::register(&mut registry);
         let node = admin.cluster.node();
@@ -79,8 +81,8 @@ impl Door {
         }
     }
 
-    /// Whether what was sent with credentials could be read on its way. Asked before they are looked at: a password on an
-    /// open wire is spent, even when it is right.
+    /// Returns whether credentials must be rejected because the connection is not private, and counts the rejection.
+    /// Call this before checking them: a password sent in plaintext is exposed even if it is correct.
     pub(crate) fn refuses_credentials(&self, arrival: &Arrival) -> bool {
         let refused = !arrival.private && !self.allow_plaintext;
         if refused {
@@ -89,8 +91,8 @@ impl Door {
         refused
     }
 
-    /// The clusters that a request came through; `None` when we are one of them, through an upstream that is this cluster
-    /// or leads to it, or when they are too many.
+    /// Returns the clusters that a request has passed through. Returns `None` if it is looping: this cluster is among
+    /// them, or there are too many.
     pub(crate) fn trail(&self, headers: &HeaderMap) -> Option<Trail> {
         if !headers.contains_key(HOP_HEADER) {
             return Some(Trail::default());
@@ -103,12 +105,12 @@ impl Door {
             self.observer.metrics.refuse("loop");
             return None;
         }
-        // What is no mark is counted, and not sent on to an upstream.
+        // Malformed ids count towards the limit, but are not forwarded to upstreams.
         let marks = hops.into_iter().filter(|hop| is_mark(hop));
         Some(Trail::new(marks.map(|hop| String::from_utf8_lossy(hop).into_owned()).collect()))
     }
 
-    /// Brings the figures up to date that change without a request.
+    /// Updates the metrics that change independently of requests.
     pub(crate) fn measure(&self) {
         if let Some(ends_at) = self.admin.cluster.certificate_ends_at() {
             let ends_unix_seconds = i64::try_from(ends_at.0 / 1000).unwrap_or(i64::MAX);
@@ -117,7 +119,7 @@ impl Door {
         }
     }
 
-    /// The 12 digits of the one account.
+    /// Returns the cluster's 12-digit AWS account id.
     pub(crate) fn account_id(&self) -> String {
         self.admin.cluster.account_id()
     }
@@ -128,7 +130,7 @@ fn is_mark(hop: &[u8]) -> bool {
 }
 
 impl Arrival {
-    /// Who sent it, if `principal` is all that is known of him.
+    /// Returns a `Caller` for this request that has only a principal, without key or session details.
     pub(crate) fn caller(&self, principal: PrincipalArn) -> Caller {
         Caller { source_ip: Some(self.client), private: self.private, ..Caller::within(principal, self.request) }
     }

@@ -1,4 +1,4 @@
-//! HTTP below the doors: listeners, TLS, connections, bodies, limits, one log line per request.
+//! The HTTP server below the APIs: listeners, TLS, connections, bodies, limits, and one log line per request.
 
 mod bind_error;
 pub(crate) mod body;
@@ -43,31 +43,32 @@ pub use server::Server;
 pub(crate) use shared::Answer;
 pub use tls_config::{TlsConfig, TlsFiles};
 
-/// Which door a request came through.
+/// The kind of listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entrance {
-    /// Everything: repositories by their names, the AWS API, and what `[admin]` has not taken away.
+    /// The main listener: repositories under their own names, the AWS API, and metrics unless `[admin]` has its own
+    /// listener.
     Registry,
-    /// The stand-in for one upstream registry: names are that registry's.
+    /// The mirror of one upstream registry. Names refer to that registry.
     Mirror,
-    /// Only for those who run the node.
+    /// Health checks and metrics for operators.
     Admin,
-    /// The socket in the node's own folder: who may open it is root.
+    /// The Unix socket in the node's folder. Any process that can open it acts as root.
     Socket,
 }
 
-/// One request, before anybody knows who sent it.
+/// Everything that is known about a request before authentication.
 pub(crate) struct Arrival {
     pub(crate) entrance: Entrance,
-    /// A Host means the mirror, whatever the listener.
+    /// Whether `mirror.hosts` is set, so that some Host names select the mirror on the main listener.
     pub(crate) has_mirror_hosts: bool,
-    /// The registry that the client believes it speaks to.
+    /// The registry that the client believes it is talking to (`?ns=`).
     pub(crate) ns: Ns,
     pub(crate) client: IpAddr,
-    /// Nobody between the client and us can read along: TLS, or loopback.
+    /// Whether the connection is safe from eavesdropping: TLS or loopback.
     pub(crate) private: bool,
     pub(crate) request: RequestId,
-    /// This node, as replies to this client name it.
+    /// The scheme and authority under which replies to this client refer to this node.
     pub(crate) origin: Origin,
     pub(crate) ecr_hosts: origin::EcrHosts,
     pub(crate) record: observe::Record,

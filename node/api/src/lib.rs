@@ -1,11 +1,15 @@
-//! The doors: OCI, AWS, operations. Each decodes, asks `service::Access`, calls one use case, encodes. `oci` and `aws`
-//! do not know each other; what they share is [`Door`].
+//! The node's HTTP server and its three APIs: OCI distribution (`oci`), AWS (`aws`), and health and metrics
+//! (`operations`). Each handler decodes a request, asks `service::Access` for permission, calls one use case and
+//! encodes the result. `oci` and `aws` do not depend on each other; they share [`AppState`]. Start reading at
+//! `app_state.rs`, which routes requests.
 //!
-//! Invariants: no handler runs before its permission was asked, and each door has one table of permissions; each door
-//! has one table from what went wrong to its own codes; a response that is cut never looks complete (2); every request
-//! has one line in the log, without credentials.
+//! Invariants:
+//! - No handler runs before its permission is checked, and each API has one table of permissions.
+//! - Each API has one table that maps service errors to its own error codes.
+//! - A truncated response never looks complete (invariant 2).
+//! - Every request produces one log line, without credentials.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod aws;
 mod door;

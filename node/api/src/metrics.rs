@@ -25,20 +25,21 @@ pub(crate) struct CertificateLabels {
     pub(crate) purpose: &'static str,
 }
 
-/// What the doors count.
+/// The metrics of the HTTP server.
 #[derive(Clone)]
 pub struct ApiMetrics {
     pub(crate) requests: Family<RequestLabels, Counter>,
     pub(crate) connections: Gauge,
-    /// Connections and requests that a limit or a rule of the wire ended, before any door.
+    /// Connections and requests rejected by a limit or protocol check, by reason.
     pub(crate) refused: Family<RefusedLabels, Counter>,
-    /// Of `http` only where TLS is served, of `peer` only where there is a certificate for other nodes.
+    /// Certificate expiry times by purpose: `http` if TLS is served, and `peer` if the node has a certificate for other
+    /// nodes.
     pub(crate) certificate_expiry: Family<CertificateLabels, Gauge>,
     pub(crate) pull_bytes: Family<SourceLabels, Counter>,
     pub(crate) pull_ttfb: Histogram,
 }
 
-/// Seconds, from a manifest in memory to the 5 s after which a head leaves at the latest.
+/// Time-to-first-byte buckets in seconds, from a manifest served from memory to the 5 s deadline for response headers.
 const TTFB_BUCKETS: [f64; 12] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
 impl ApiMetrics {
@@ -51,16 +52,16 @@ impl ApiMetrics {
             pull_bytes: Family::default(),
             pull_ttfb: Histogram::new(TTFB_BUCKETS),
         };
-        registry.register("flotilla_http_requests", "Requests answered, by door and status", metrics.requests.clone());
+        registry.register("flotilla_http_requests", "Requests answered, by API and status", metrics.requests.clone());
         registry.register("flotilla_http_connections", "Open client connections", metrics.connections.clone());
         registry.register(
             "flotilla_http_refused",
-            "Connections and requests that a limit or a rule of the wire ended, by reason",
+            "Connections and requests rejected by a limit or protocol check, by reason",
             metrics.refused.clone(),
         );
         registry.register(
             "flotilla_certificate_expiry_seconds",
-            "When the certificate that is served ends, in seconds since 1970",
+            "When the served certificate expires, in seconds since 1970",
             metrics.certificate_expiry.clone(),
         );
         registry.register(
@@ -70,7 +71,7 @@ impl ApiMetrics {
         );
         registry.register(
             "flotilla_pull_ttfb_seconds",
-            "From a pull's request to the first byte of its body",
+            "Time from a pull request to the first byte of its response body",
             metrics.pull_ttfb.clone(),
         );
         metrics

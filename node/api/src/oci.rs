@@ -1,4 +1,5 @@
-//! The distribution API. One enum of endpoints, one match; authenticate, map, authorize, serve, in this order.
+//! The OCI distribution API. `route` parses a request into an `Endpoint`, authenticates the caller, maps the name to a
+//! repository, checks the permission and serves the content, in this order.
 
 mod blobs;
 mod endpoint;
@@ -45,7 +46,7 @@ pub(crate) async fn serve(door: &Door, arrival: &Arrival, request: Request<Incom
     response
 }
 
-/// A request that came back to the cluster which sent it.
+/// Rejects a request that has looped back to this cluster, or has passed through too many caches.
 pub(crate) fn refuse_loop(arrival: &Arrival) -> Response<Body> {
     arrival.record.note(|facts| facts.api = "oci");
     let text = "this request has come through this cluster before, or through too many: a cache rule leads back to it";
@@ -74,11 +75,11 @@ async fn route(
         None => match sign_in::sign_in(door, arrival, &sent, wish).await {
             Ok(who) => who,
             Err(error) => {
-                // Who sends nothing is only told where to sign in.
+                // A request without credentials only gets the sign-in challenge, which is not counted as a denial.
                 if !matches!(sent, Sent::None) {
                     count_denied(door, &endpoint, &error);
                 }
-                // Boxed: whoever pulls would carry it along.
+                // Boxed, so that this rare path does not enlarge the future of every pull.
                 Box::pin(discard(body)).await;
                 return Err(error);
             }
@@ -109,7 +110,7 @@ async fn route(
             Box::pin(push.serve(endpoint, body)).await
         }
         Endpoint::Catalog if namespace != Namespace::Own => {
-            let text = "a catalog is shown of this registry's own names only";
+            let text = "the catalog is only available for this registry's own repositories";
             Err(OciError::new(StatusCode::NOT_FOUND, ErrorCode::Unsupported, text))
         }
         Endpoint::Catalog => {
@@ -148,7 +149,8 @@ async fn route(
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(error)) => error,
                 };
-                // What this node heard of only before it said "no" may be the rule that covers the name (13).
+                // The read barrier before a "not found" may have brought a cache rule that covers this name. If so,
+                // retry with it (invariant 13).
                 match door.services.pull.covered_since(&target, &error) {
                     Some(covered) => target = covered,
                     None if namespace != Namespace::Own && matches!(error, ServiceError::Unavailable { .. }) => {
@@ -161,7 +163,7 @@ async fn route(
     }
 }
 
-/// Who was given the URL of this blob (`GetDownloadUrlForLayer`).
+/// Authenticates a blob request by the token in a `GetDownloadUrlForLayer` URL, if it has a valid one.
 async fn layer_token(door: &Door, endpoint: &Endpoint, head: &request::Parts) -> Option<SignedIn> {
     let Endpoint::Blob { name, digest } = endpoint else { return None };
     let mut query = url::form_urlencoded::parse(head.uri.query()?.as_bytes());
@@ -169,12 +171,12 @@ async fn layer_token(door: &Door, endpoint: &Endpoint, head: &request::Parts) ->
     door.services.access.sign_in_for_layer(name, digest, &token).await
 }
 
-/// Whose names this request speaks. What `ns` says wins; the mirror's own entrance has a registry to stand for, and no
-/// names of ours.
+/// Returns the registry whose names the request uses. The `ns` parameter takes precedence. The mirror listener defaults
+/// to its upstream, and never serves this cluster's own names.
 fn namespace<'a>(door: &'a Door, arrival: &'a Arrival) -> Result<Namespace<'a>, OciError> {
     let namespace = match (&arrival.ns, arrival.entrance) {
         (Ns::Unreadable, _) => {
-            let text = "ns is not one registry host";
+            let text = "ns must be a single registry host";
             return Err(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::NameInvalid, text));
         }
         (Ns::Of(host), _) | (Ns::Own(host), Entrance::Mirror) => Namespace::Of(host),
@@ -216,7 +218,8 @@ async fn content(
     }
 }
 
-/// Asks for every action of a push or a deletion; the permit is that of the first, which names the request.
+/// Checks every action that a push or deletion needs. Returns the permit of the first action, which identifies the
+/// request.
 async fn allow_write<'a>(
     door: &Door,
     arrival: &Arrival,
@@ -234,7 +237,7 @@ async fn allow_write<'a>(
         .ok_or_else(|| OciError::from_service(&ServiceError::Unexpected("a write without actions"), &door.account_id()))
 }
 
-/// A caller who could do it after signing in is told to.
+/// Converts an authorization error. An anonymous caller gets a sign-in challenge instead of a denial.
 fn refused(door: &Door, arrival: &Arrival, caller: &Caller, endpoint: &Endpoint, error: ServiceError) -> OciError {
     match error {
         ServiceError::Denied { .. } if caller.principal.is_anonymous() => {

@@ -1,5 +1,5 @@
-//! For those who run the node: is it alive, can it serve, what does it count. No permission is asked: nothing here names
-//! content or callers.
+//! Endpoints for operators: liveness, readiness and metrics. They need no permission, because they reveal no content or
+//! callers.
 
 use std::sync::atomic::Ordering;
 
@@ -22,7 +22,7 @@ pub(crate) fn serve<B>(door: &Door, arrival: &Arrival, request: &Request<B>) -> 
     let details = matches!(at, Entrance::Admin | Entrance::Socket) || (at == Entrance::Registry && !door.admin_apart);
     match request.uri().path() {
         "/" if at != Entrance::Mirror => plain(StatusCode::OK, WELCOME),
-        // The process answers: that is all it says.
+        // Liveness only means that the process responds.
         "/healthz" => plain(StatusCode::OK, "ok\n"),
         "/readyz" => {
             ready(door, details && request.uri().query().is_some_and(|query| query.split('&').any(is_verbose)))
@@ -41,7 +41,8 @@ fn is_verbose(parameter: &str) -> bool {
     parameter == "verbose" || parameter.starts_with("verbose=")
 }
 
-/// Says whether this node has caught up since its start or is isolated, and can serve what it holds.
+/// Answers `/readyz`. A node is ready when it can serve its stored content: it has caught up since it started, or is
+/// isolated.
 fn ready(door: &Door, verbose: bool) -> Response<Body> {
     let not_ready =
         if door.draining.load(Ordering::Relaxed) { Some("stopping") } else { door.admin.cluster.ready().err() };
@@ -80,8 +81,8 @@ fn metrics(door: &Door) -> Response<Body> {
     door.measure();
     let mut text = String::with_capacity(16 << 10);
     if let Err(error) = prometheus_client::encoding::text::encode(&mut text, &door.registry) {
-        tracing::error!(%error, "metrics cannot be encoded");
-        return plain(StatusCode::INTERNAL_SERVER_ERROR, "metrics cannot be encoded\n");
+        tracing::error!(%error, "failed to encode metrics");
+        return plain(StatusCode::INTERNAL_SERVER_ERROR, "failed to encode metrics\n");
     }
     let mut response = plain(StatusCode::OK, text);
     let media_type = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");

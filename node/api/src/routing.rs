@@ -12,10 +12,10 @@ use crate::{
 };
 
 impl Bound {
-    /// Begins to accept, with a certificate where `http.tls` is `"internal"`.
+    /// Starts accepting connections. If `http.tls` is `"internal"`, first tries to issue a certificate.
     pub async fn serve(self, door: Door) -> Server {
         let (host, observer) = (door.host.clone(), door.observer.clone());
-        // Boxed: few nodes need it, and whoever starts one would carry it along.
+        // Boxed, because few nodes need this future and it would enlarge the future of every caller.
         let certified = Box::pin(self.certified_by(&door.admin.authorities, &host)).await;
         Server::start(certified, Arc::new(door), host, observer)
     }
@@ -42,17 +42,17 @@ impl Door {
         if (path == "/v2" || path.starts_with("/v2/")) && is_registry {
             return oci::serve(self, &arrival, request).await;
         }
-        // Neither a mirror nor the admin listener has an AWS API.
+        // The mirror and admin listeners do not serve the AWS API.
         if matches!(arrival.entrance, Entrance::Mirror | Entrance::Admin) && !is_read {
             return operations::not_found(&arrival);
         }
         match *request.method() {
-            // The AWS clients keep the path of their endpoint URL, whatever it is.
+            // Accept any path, because AWS clients post to the path of their configured endpoint URL.
             Method::POST => Box::pin(aws::serve(self, &arrival, request)).await,
             Method::GET | Method::HEAD => operations::serve(self, &arrival, &request),
             _ => {
                 arrival.record.note(|facts| facts.api = "http");
-                let mut response = Response::new(Body::from("only GET, HEAD and POST mean something here\n"));
+                let mut response = Response::new(Body::from("only GET, HEAD and POST are supported here\n"));
                 *response.status_mut() = http::StatusCode::METHOD_NOT_ALLOWED;
                 response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD, POST"));
                 response

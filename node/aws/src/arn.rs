@@ -1,11 +1,11 @@
-//! Names of resources and principals. There is one namespace: the region in one of our own ARNs is a label, so every
-//! region is read, and the writer says which one to put there.
+//! Parses and formats the ARNs of repositories and principals. All regions share one namespace, so any region is
+//! accepted in an ARN, and the caller chooses which one to write.
 
 use std::fmt;
 
 use crate::validate::is_repository_name;
 
-/// `arn:aws:ecr:<region>:<account>:repository/<name>`.
+/// The ARN of a repository: `arn:aws:ecr:<region>:<account>:repository/<name>`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RepositoryArn {
     pub region: String,
@@ -14,7 +14,7 @@ pub struct RepositoryArn {
 }
 
 impl RepositoryArn {
-    /// `None` when the text is no ARN of a repository with a well-formed name.
+    /// Parses a repository ARN. Returns `None` for other text, including an invalid repository name.
     pub fn parse(text: &str) -> Option<Self> {
         let arn = Arn::parse(text)?;
         let name = arn.resource.strip_prefix("repository/")?;
@@ -30,7 +30,7 @@ impl fmt::Display for RepositoryArn {
     }
 }
 
-/// `arn:aws:iam::<account>:root`, `…:user/<path and name>`, `…:role/<path and name>`.
+/// The ARN of a principal: `arn:aws:iam::<account>:root`, `…:user/<path and name>` or `…:role/<path and name>`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PrincipalArn {
     Root { account: String },
@@ -39,7 +39,7 @@ pub enum PrincipalArn {
 }
 
 impl PrincipalArn {
-    /// `None` when the text is no ARN of a principal.
+    /// Parses the ARN of root, a user or a role. Returns `None` for other text.
     pub fn parse(text: &str) -> Option<Self> {
         let arn = Arn::parse(text)?;
         if arn.service != "iam" || !arn.region.is_empty() || !is_account(arn.account) {
@@ -77,12 +77,13 @@ impl fmt::Display for PrincipalArn {
     }
 }
 
-/// A region name as clients may configure it: `us-east-1`, but also `local-1` and nothing at all.
+/// Returns whether `text` is a region that a client may be configured with: `us-east-1`, but also `local-1` or the
+/// empty string.
 pub fn is_region(text: &str) -> bool {
     text.len() <= 25 && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
 }
 
-/// Twelve digits.
+/// Returns whether `text` is an account id, which has twelve digits.
 pub fn is_account(text: &str) -> bool {
     text.len() == 12 && text.bytes().all(|b| b.is_ascii_digit())
 }
@@ -91,7 +92,7 @@ fn is_iam_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"+=,.@_-".contains(&b))
 }
 
-/// The six parts of any ARN; the resource may hold colons.
+/// The parts of a generic ARN. `resource` may contain colons.
 pub(crate) struct Arn<'a> {
     pub(crate) service: &'a str,
     pub(crate) region: &'a str,

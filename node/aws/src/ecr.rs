@@ -1,5 +1,7 @@
-//! The registry's operations, a file per family. Timestamps are seconds since the Unix epoch with a fraction; a
-//! required member that is missing reads as empty, and `check` refuses it.
+//! The operations of Amazon ECR, with one submodule per topic.
+//!
+//! Timestamps are fractional seconds since the Unix epoch. A missing required member deserializes as empty, and the
+//! operation's `check` rejects it.
 
 mod account;
 mod authorization;

@@ -2,7 +2,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What AWS calls a failure. Clients act on this code and show the message.
+/// An AWS error code. Clients act on the code and only display the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ErrorCode(pub &'static str);
 
@@ -11,7 +11,7 @@ impl ErrorCode {
     pub const DECRYPTION_FAILURE: Self = Self("DecryptionFailure");
     pub const DELETE_CONFLICT: Self = Self("DeleteConflictException");
     pub const ENTITY_ALREADY_EXISTS: Self = Self("EntityAlreadyExistsException");
-    /// Of an identity token, which clients tell from an expired session.
+    /// An expired web identity token. Clients distinguish this from an expired session ([`Self::EXPIRED_TOKEN`]).
     pub const EXPIRED_IDENTITY_TOKEN: Self = Self("ExpiredIdentityTokenException");
     pub const EXPIRED_TOKEN: Self = Self("ExpiredTokenException");
     pub const IDP_COMMUNICATION: Self = Self("IDPCommunicationErrorException");
@@ -53,13 +53,14 @@ impl ErrorCode {
     pub const UNSUPPORTED_UPSTREAM_REGISTRY: Self = Self("UnsupportedUpstreamRegistryException");
     pub const VALIDATION: Self = Self("ValidationException");
 
-    /// HTTP status of a JSON error: clients look only at the code, but retry what is 5xx.
+    /// Returns the HTTP status for the JSON protocol. Clients identify errors by their code, and use the status only to
+    /// retry 5xx responses.
     pub fn status(self) -> http::StatusCode {
         if self == Self::SERVER { http::StatusCode::INTERNAL_SERVER_ERROR } else { http::StatusCode::BAD_REQUEST }
     }
 
-    /// The code as services of the Query protocol (STS, IAM) write it: without `Exception`, and with their own names
-    /// for a bad signature, key and operation.
+    /// Returns the code as the Query protocol (STS, IAM) writes it. Most codes lose their `Exception` suffix, and some
+    /// have a different name.
     pub fn query_code(self) -> &'static str {
         match self {
             Self::INVALID_SIGNATURE => "SignatureDoesNotMatch",
@@ -76,7 +77,7 @@ impl ErrorCode {
 }
 
 impl ErrorCode {
-    /// HTTP status of an XML error.
+    /// Returns the HTTP status for the Query protocol's XML errors.
     pub fn query_status(self) -> http::StatusCode {
         match self {
             Self::ACCESS_DENIED
@@ -100,7 +101,7 @@ impl fmt::Display for ErrorCode {
 /// Body of every JSON error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// `<Code>` or `prefix#<Code>`.
+    /// The error code, written as `<Code>` or `prefix#<Code>`.
     #[serde(rename = "__type", default)]
     pub code: String,
     #[serde(default, alias = "Message")]
@@ -112,7 +113,7 @@ impl ErrorBody {
         Self { code: code.0.to_owned(), message: message.into() }
     }
 
-    /// The code without a prefix.
+    /// Returns the error code without any `prefix#`.
     pub fn bare_code(&self) -> &str {
         self.code.rsplit('#').next().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! The cluster's own operations, in the protocol of the others.
+//! Flotilla's own operations, which AWS does not have. They use the same JSON protocol as ECR.
 
 mod audit;
 mod backup;
@@ -59,7 +59,7 @@ use crate::{
 };
 
 operation!(
-    /// Asks the upstream now, whatever the age of what is held.
+    /// Revalidates cached tags against the upstream immediately, regardless of their age.
     Flotilla::RefreshImage(RefreshImageInput) -> RefreshImageOutput, check = check_refresh
 );
 
@@ -67,7 +67,7 @@ operation!(
 #[serde(rename_all = "camelCase", default)]
 pub struct RefreshImageInput {
     pub repository_name: String,
-    /// All held tags when absent.
+    /// The tag to refresh. If absent, all cached tags of the repository are refreshed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_tag: Option<String>,
 }
@@ -82,9 +82,9 @@ pub struct RefreshImageOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct RefreshedImage {
     pub image_tag: String,
-    /// What the tag names now.
+    /// The digest that the tag points to after the refresh.
     pub image_digest: String,
-    /// Only when the tag moved.
+    /// The digest before the refresh; present only if the tag moved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_digest: Option<String>,
     pub outcome: RefreshOutcome,
@@ -92,30 +92,30 @@ pub struct RefreshedImage {
     pub message: Option<String>,
 }
 
-/// What asking the upstream for one tag came to.
+/// The result of revalidating one tag against the upstream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RefreshOutcome {
     #[default]
     Unchanged,
     Moved,
-    /// The tag is immutable here; the upstream's differs.
+    /// The upstream's tag has moved, but the cached tag is immutable and was left unchanged.
     Frozen,
     MissingUpstream,
     UpstreamFailed,
 }
 
 operation!(
-    /// Explains where a name leads: which rule and template a pull of it would use.
+    /// Shows which repository, cache rule and creation template a pull of a name would use.
     Flotilla::CheckImageReference(CheckImageReferenceInput) -> CheckImageReferenceOutput, check = check_reference
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CheckImageReferenceInput {
-    /// Repository name as a client pulls it; host, tag and digest are taken off.
+    /// The image name as a client would pull it. Any host, tag and digest are ignored.
     pub name: String,
-    /// The registry that a client of a mirror names beside it, as containerd's `?ns=`.
+    /// The original registry that a mirror's client asks for, as in containerd's `?ns=` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ns: Option<String>,
 }
@@ -124,20 +124,20 @@ pub struct CheckImageReferenceInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct CheckImageReferenceOutput {
     pub repository_name: String,
-    /// Of the rule that covers the name.
+    /// The prefix of the cache rule that covers the name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ecr_repository_prefix: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_host: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_name: Option<String>,
-    /// The rule's filters keep the name from the upstream.
+    /// Whether the rule's filters prevent the name from being fetched upstream.
     pub filtered: bool,
-    /// Of the template a new repository would be made from.
+    /// The prefix of the template from which a new repository would be created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub template_prefix: Option<String>,
     pub repository_exists: bool,
-    /// Hints for people.
+    /// Human-readable hints.
     pub notes: Vec<String>,
 }
 
@@ -151,7 +151,7 @@ fn check_refresh(input: &RefreshImageInput) -> Checked {
 
 fn check_reference(input: &CheckImageReferenceInput) -> Checked {
     validate::required("name", &input.name)?;
-    // Room for a host, a name of 256 characters, a tag and a digest.
+    // The limit leaves room for a host, a name of 256 characters, a tag and a digest.
     validate::length("name", &input.name, 1, 1024)?;
     match &input.ns {
         Some(ns) => validate::length("ns", ns, 1, 261),

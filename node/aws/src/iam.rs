@@ -1,5 +1,7 @@
-//! The part of IAM that a registry's users need: users, roles, their policies and keys. Spoken in the Query protocol (see
-//! [`crate::query`]). What AWS has and nothing here would obey, as permissions boundaries, is refused and not ignored.
+//! The IAM operations that a registry needs: users, roles, policies and access keys. They use the Query protocol (see
+//! [`crate::query`]).
+//!
+//! Features that Flotilla would not enforce, such as permissions boundaries, are rejected rather than ignored.
 
 mod common;
 mod held;

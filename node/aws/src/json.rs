@@ -1,12 +1,12 @@
-//! JSON bodies of the contract. `null` and missing are one thing, which serde does not offer for plain members; so
-//! nulls are taken out before a shape is read.
+//! Encodes and decodes the JSON bodies of API calls. AWS treats `null` like a missing member, which serde does only for
+//! `Option` fields, so nulls are removed before deserialization.
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{Operation, Service, ecr, validate::Checked};
 
-/// The body is no JSON object, or a member has the wrong JSON type: `SerializationException`.
+/// A body that cannot be decoded. The server reports it as `SerializationException`.
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedBody {
     #[error("the body is not valid JSON")]
@@ -17,19 +17,20 @@ pub enum MalformedBody {
     Type(serde_json::Error),
 }
 
-/// Reads an input (server) or an output (client). An empty body is `{}`, as some clients send it for calls without
-/// arguments.
+/// Decodes an input on the server or an output on the client. An empty body counts as `{}`, since some clients send
+/// that for calls without arguments.
 ///
 /// # Errors
-/// [`MalformedBody`]; depth is bounded by serde_json's limit of 128.
+/// Returns [`MalformedBody`], also for nesting deeper than serde_json's limit of 128.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     serde_json::from_value(object(body)?).map_err(MalformedBody::Type)
 }
 
-/// Reads the input of an operation, and checks the required members whose absence the decoded input cannot show.
+/// Decodes the input of an operation. Also checks for required members whose absence would not be visible in the
+/// decoded input.
 ///
 /// # Errors
-/// As [`decode`].
+/// Fails like [`decode`].
 pub fn decode_input<O: Operation>(body: &[u8]) -> Result<(O::Input, Checked), MalformedBody> {
     let value = object(body)?;
     let complete = if O::SERVICE == Service::Ecr { ecr::check_required(O::NAME, &value) } else { Ok(()) };
@@ -49,7 +50,7 @@ fn object(body: &[u8]) -> Result<Value, MalformedBody> {
     Ok(value)
 }
 
-/// Writes an output (server) or an input (client).
+/// Encodes an output on the server or an input on the client.
 pub fn encode<T: Serialize>(shape: &T) -> Vec<u8> {
     serde_json::to_vec(shape).expect("shapes have string keys only and their Serialize does not fail")
 }

@@ -1,11 +1,14 @@
-//! The AWS contract, for both ends of the wire: operations with their input, output and constraints, error codes, the
-//! Query protocol, ARNs, SigV4. Pure: the server answers these operations, the command line and the tests call them.
+//! The AWS API as types, shared by the server and its clients: operations with their inputs, outputs and constraints,
+//! error codes, the Query protocol, ARNs and SigV4. The crate does no I/O.
+//!
+//! Start at [`Operation`], then see the module of a service, such as [`ecr`]. As in AWS's models, a *shape* is an input
+//! or output struct, and a *member* is one of its fields.
 //!
 //! Invariants:
-//! - A member that is `null` or missing is absent, an unknown member of an input is ignored, an absent member of an
-//!   output is not written.
-//! - What a member may hold is checked by [`Operation::check`], so that a wrong value is an `InvalidParameterException`
-//!   and only a wrong JSON type is a `SerializationException`.
+//! - A member that is `null` or missing is absent. Unknown members of an input are ignored, and absent members of an
+//!   output are not written.
+//! - [`Operation::check`], not deserialization, validates values. A wrong value is therefore an
+//!   `InvalidParameterException`, and only a wrong JSON type is a `SerializationException`.
 
 pub mod arn;
 pub mod ecr;

@@ -1,4 +1,4 @@
-//! AWS's own models, as extracts of botocore's, and the names that our shapes know.
+//! Test helpers that compare this crate's shapes with AWS's API models, as extracted from botocore.
 
 use std::{cell::Cell, collections::BTreeMap, fmt};
 
@@ -15,7 +15,7 @@ pub(crate) struct Model {
 #[derive(Deserialize)]
 pub(crate) struct OperationModel {
     pub(crate) input: String,
-    /// Empty where there is none.
+    /// The name of the output shape; empty if the operation has none.
     pub(crate) output: String,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct ShapeModel {
     pub(crate) required: Vec<String>,
 }
 
-/// Catches the member names that a derived `Deserialize` asks for.
+/// A deserializer that records the member names that a derived `Deserialize` asks for.
 struct MemberNames<'a>(&'a Cell<&'static [&'static str]>);
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl<'de> de::Deserializer<'de> for MemberNames<'_> {
     }
 }
 
-/// Of a shape of ours, sorted.
+/// Returns the sorted member names of one of this crate's shapes.
 pub(crate) fn members<T: de::DeserializeOwned>() -> Vec<&'static str> {
     let caught = Cell::new(&[][..]);
     assert!(T::deserialize(MemberNames(&caught)).is_err());
@@ -77,7 +77,7 @@ pub(crate) fn members<T: de::DeserializeOwned>() -> Vec<&'static str> {
     names
 }
 
-/// For a shape of ours that has members of the model, not all of them.
+/// Asserts that every member of `T` exists in the model's shape. `T` may omit members.
 pub(crate) fn hold_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) {
     let known = model.shapes.get(shape).map(|shape| shape.members.as_slice()).unwrap_or_default();
     for member in members::<T>() {
@@ -85,7 +85,7 @@ pub(crate) fn hold_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) {
     }
 }
 
-/// A request without its required members is refused for one of them.
+/// Asserts that an empty request is rejected for one of the model's required members, or accepted if there are none.
 pub(crate) fn hold_required<O: Operation>(model: &Model) {
     let required = &model.shapes[&model.operations[O::NAME].input].required;
     match refusal::<O>("{}") {
@@ -94,7 +94,8 @@ pub(crate) fn hold_required<O: Operation>(model: &Model) {
     }
 }
 
-/// For an operation whose shapes have members of the model, not all of them.
+/// Asserts that an operation's shapes and required members agree with the model, and adds its name to `checked`. The
+/// shapes may omit members.
 pub(crate) fn hold<O: Operation>(service: Service, model: &Model, held: &mut Vec<&'static str>) {
     assert_eq!(O::SERVICE, service);
     let operation = &model.operations[O::NAME];
@@ -104,7 +105,7 @@ pub(crate) fn hold<O: Operation>(service: Service, model: &Model, held: &mut Vec
     held.push(O::NAME);
 }
 
-/// The member for which a request is refused.
+/// Returns the member for which `check` rejects the request `body`, if any.
 pub(crate) fn refusal<O: Operation>(body: &str) -> Option<String> {
     let input: O::Input = json::decode(body.as_bytes()).unwrap();
     O::check(&input).err().map(|refused| refused.member)

@@ -2,7 +2,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::validate::InvalidParameter;
 
-/// A family of operations with a signing name of its own.
+/// An AWS service: a group of operations with its own signing name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Service {
     Ecr,
@@ -15,7 +15,7 @@ pub enum Service {
 impl Service {
     pub const ALL: [Self; 5] = [Self::Ecr, Self::Flotilla, Self::Iam, Self::SecretsManager, Self::Sts];
 
-    /// What stands before the dot in `X-Amz-Target`.
+    /// Returns the part of `X-Amz-Target` before the dot.
     pub const fn target_prefix(self) -> &'static str {
         match self {
             Self::Ecr => "AmazonEC2ContainerRegistry_V20150921",
@@ -26,7 +26,7 @@ impl Service {
         }
     }
 
-    /// The service in a signature's scope, and before the colon of an action (`ecr:ListImages`).
+    /// Returns the service name used in a signature's scope and in action names such as `ecr:ListImages`.
     pub const fn signing_name(self) -> &'static str {
         match self {
             Self::Ecr => "ecr",
@@ -37,35 +37,35 @@ impl Service {
         }
     }
 
-    /// The service and operation that a value of `X-Amz-Target` names; `None` when the service is not served here.
+    /// Splits a value of `X-Amz-Target` into service and operation name. Returns `None` for an unsupported service.
     pub fn of_target(target: &str) -> Option<(Self, &str)> {
         let (prefix, operation) = target.split_once('.')?;
         Self::ALL.into_iter().find(|service| service.target_prefix() == prefix).map(|service| (service, operation))
     }
 }
 
-/// One call of the contract.
+/// An API operation, with its name, input and output.
 pub trait Operation: Send + Sync + 'static {
     const SERVICE: Service;
     const NAME: &'static str;
     type Input: Serialize + DeserializeOwned + Send + Sync;
     type Output: Serialize + DeserializeOwned + Send + Sync;
 
-    /// Holds the input against the contract's constraints: everything that can be said without knowing any state.
+    /// Checks the input against the API's constraints, as far as that is possible without any state.
     ///
     /// # Errors
-    /// The first member, in the order of the contract, that breaks a constraint.
+    /// Reports the first member, in the order of AWS's model, that violates a constraint.
     fn check(_input: &Self::Input) -> Result<(), InvalidParameter> {
         Ok(())
     }
 
-    /// The value of `X-Amz-Target` for this operation.
+    /// Returns the value of `X-Amz-Target` for this operation.
     fn target() -> String {
         format!("{}.{}", Self::SERVICE.target_prefix(), Self::NAME)
     }
 }
 
-/// Declares an operation: its unit struct and its row of the contract.
+/// Declares an operation as a unit struct that implements [`Operation`].
 macro_rules! operation {
     ($(#[$doc:meta])* $service:ident :: $name:ident($input:ty) -> $output:ty $(, check = $check:expr)?) => {
         $(#[$doc])*

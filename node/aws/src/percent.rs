@@ -1,4 +1,5 @@
-//! Percent-encoding as AWS has it (RFC 3986): everything but letters, digits and `-._~`, in capitals.
+//! Percent-encoding as AWS uses it (RFC 3986). Every byte except letters, digits and `-._~` is encoded, with upper-case
+//! hex digits.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
@@ -8,7 +9,7 @@ pub(crate) fn encode(out: &mut String, bytes: &[u8]) {
     out.extend(percent_encode(bytes, ESCAPED));
 }
 
-/// What is no encoding stands for itself.
+/// Decodes percent escapes. A `%` that does not start a valid escape is kept as it is.
 pub(crate) fn decode(text: &str) -> Vec<u8> {
     percent_decode_str(text).collect()
 }

@@ -1,5 +1,5 @@
-//! The AWS Query protocol, which STS and IAM speak: a form goes in (`Action`, `Version`, members with dotted names),
-//! XML comes out.
+//! The AWS Query protocol, which STS and IAM use. A request is a form with `Action`, `Version` and members with dotted
+//! names. The response is XML.
 
 mod form;
 mod member;
@@ -12,7 +12,7 @@ pub use xml::{CONTENT_TYPE, error, reply};
 
 use crate::Service;
 
-/// The namespace a service's XML carries: clients do not check it, tools that validate do.
+/// Returns the XML namespace of a service. Clients ignore it, but validating tools check it.
 pub(crate) fn namespace(service: Service) -> &'static str {
     match service {
         Service::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",
@@ -21,7 +21,8 @@ pub(crate) fn namespace(service: Service) -> &'static str {
     }
 }
 
-/// The service that an API version belongs to: what the Query protocol has instead of a target.
+/// Returns the service that an API version belongs to. The Query protocol has no `X-Amz-Target`, so the version
+/// identifies the service.
 pub fn service_of_version(version: &str) -> Option<Service> {
     match version {
         "2010-05-08" => Some(Service::Iam),

@@ -1,6 +1,7 @@
-//! The part of Secrets Manager that a cache's user needs: the credentials of upstream registries. A required member
-//! that is missing reads as empty, and `check` refuses it; what AWS has and a single account without rotation or replicas
-//! has no use for is left out of outputs and ignored in inputs.
+//! The Secrets Manager operations needed to store the credentials of upstream registries.
+//!
+//! A missing required member deserializes as empty, and the operation's `check` rejects it. Members that matter only
+//! with several accounts, rotation or replicas are omitted from outputs and ignored in inputs.
 
 mod common;
 mod policies;

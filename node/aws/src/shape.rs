@@ -1,5 +1,5 @@
-/// Shapes of the contract: members in camel case, where a missing one reads as its default. What stands behind a `+` is
-/// optional: an `Option` that is not written while it is `None`.
+/// Declares API shapes: structs with camel-case members, where a missing member deserializes as its default. A member
+/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`.
 macro_rules! shapes {
     ($($(#[$doc:meta])* $name:ident {
         $($(#[$about:meta])* $member:ident: $type:ty,)*

@@ -1,15 +1,14 @@
-//! Signature version 4: sign (clients) and verify (server) over one canonical form.
+//! AWS Signature Version 4. Clients sign and the server verifies over the same canonical form.
 //!
-//! The server takes a request apart in two steps, because between them it must look the key up: [`claim`] reads what
-//! the request says about itself, [`Claim::verify`] holds it against the key. Until then nothing of the claim is to be
-//! believed.
+//! The server verifies in two steps, because it has to look up the key in between. [`claim`] parses the signature
+//! headers, and [`Claim::verify`] checks them against the key. A claim must not be trusted before it is verified.
 //!
 //! Invariants:
-//! - What decides the meaning of a request is signed: host, date, target and session token. A request that carries one
-//!   of them unsigned is refused, whatever its signature.
-//! - The payload's hash is always taken from the body that arrived, never from a header. A signed header that states
-//!   another hash is refused.
-//! - Signatures compare in constant time.
+//! - The headers that determine a request's meaning must be signed: host, date, target and session token. A request
+//!   with one of them unsigned is rejected, even if its signature is valid.
+//! - The payload hash is always computed from the received body, never taken from a header. A signed header that states
+//!   a different hash is rejected.
+//! - Signatures are compared in constant time.
 
 mod canonical;
 mod claim;
@@ -25,10 +24,11 @@ pub use claim::{Claim, Scope, claim};
 pub use sign::{Credentials, Unsignable, sign};
 
 pub(crate) const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// AWS's own bound for ECR; wide enough for a laptop's clock, narrow enough to bound replays.
+/// Maximum difference between a signature's time and the node's clock, as in ECR. It tolerates inaccurate clocks while
+/// limiting replays.
 pub const MAX_SKEW: std::time::Duration = std::time::Duration::from_secs(15 * 60);
 
-/// Why a signature is refused. Messages go to the client, which knows all that is in them.
+/// Why a signature is rejected. The messages are sent to the client and reveal nothing secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     #[error("Missing Authentication Token: the request carries no Authorization header of signature version 4")]
@@ -64,7 +64,7 @@ impl SignatureError {
     }
 }
 
-/// The key that signs strings of one day, region and service.
+/// Derives the signing key for one day, region and service.
 fn signing_key(secret: &Secret, scope: &Scope) -> hmac::Key {
     let mut start = Vec::with_capacity(4 + secret.expose().len());
     start.extend_from_slice(b"AWS4");

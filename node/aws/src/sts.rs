@@ -1,4 +1,5 @@
-//! Who am I, and keys for a while. Spoken in the Query protocol (see [`crate::query`]).
+//! The STS operations, which identify the caller and issue temporary credentials. They use the Query protocol (see
+//! [`crate::query`]).
 
 use serde::{Deserialize, Serialize};
 
@@ -10,15 +11,16 @@ use crate::{
 };
 
 operation!(
-    /// Needs no permission: whoever signs may ask who signed.
+    /// Returns the identity of the caller. Requires no permission.
     Sts::GetCallerIdentity(GetCallerIdentityInput) -> GetCallerIdentityOutput
 );
 operation!(
-    /// The role's trust policy decides.
+    /// Issues temporary credentials for a role, if its trust policy allows the caller.
     Sts::AssumeRole(AssumeRoleInput) -> AssumeRoleOutput, check = check_assume
 );
 operation!(
-    /// The only call that nobody signs: its token says who asks.
+    /// Issues temporary credentials for a role in exchange for an identity token. This is the only unsigned call; the
+    /// token authenticates the caller.
     Sts::AssumeRoleWithWebIdentity(AssumeRoleWithWebIdentityInput) -> AssumeRoleWithWebIdentityOutput,
     check = check_web_identity
 );
@@ -46,7 +48,7 @@ pub struct GetCallerIdentityOutput {
 pub struct AssumeRoleInput {
     pub role_arn: String,
     pub role_session_name: String,
-    /// What the session may do at most, as a policy document.
+    /// A session policy document, which further restricts the role's permissions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -73,7 +75,7 @@ pub struct AssumeRoleOutput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Credentials {
-    /// `ASIA…`
+    /// The temporary access key id, which starts with `ASIA`.
     pub access_key_id: String,
     pub secret_access_key: Sensitive,
     pub session_token: Sensitive,
@@ -83,7 +85,7 @@ pub struct Credentials {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AssumedRoleUser {
-    /// The role's id and the session's name, with a colon between.
+    /// The role's id and the session's name, separated by a colon.
     pub assumed_role_id: String,
     pub arn: String,
 }
@@ -93,7 +95,7 @@ pub struct AssumedRoleUser {
 pub struct AssumeRoleWithWebIdentityInput {
     pub role_arn: String,
     pub role_session_name: String,
-    /// A JWT of one of the configured issuers.
+    /// A JWT from one of the configured issuers.
     pub web_identity_token: Sensitive,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
@@ -109,7 +111,7 @@ pub struct AssumeRoleWithWebIdentityOutput {
     pub credentials: Credentials,
     pub subject_from_web_identity_token: String,
     pub assumed_role_user: AssumedRoleUser,
-    /// The issuer.
+    /// The issuer of the identity token.
     pub provider: String,
     pub audience: String,
 }
@@ -176,7 +178,7 @@ fn check_session_name(name: &str) -> Checked {
 
 fn check_limits(policy: Option<&str>, arns: &[PolicyDescriptor], seconds: Option<i64>) -> Checked {
     validate::length("Policy", policy.unwrap_or_default(), 0, 2048)?;
-    // Ignored, the session could do more than was asked for.
+    // Reject `PolicyArns`, because ignoring them would give the session more permissions than the caller requested.
     if !arns.is_empty() {
         return Err(InvalidParameter::new("PolicyArns", "is not served here: put its statements into Policy"));
     }

@@ -1,5 +1,5 @@
-//! The contract's constraints, with the texts AWS answers. Every checker takes the member's path, so that the message
-//! names what the client sent.
+//! Checks of the API's constraints, with the same error messages as AWS. Each function takes the member's path, so that
+//! the message names the member that the client sent.
 
 mod grammar;
 
@@ -7,7 +7,7 @@ use crate::arn::{Arn, PrincipalArn, RepositoryArn, is_account, is_region};
 
 pub use grammar::{is_digest, is_exclusion_filter, is_ptc_prefix, is_repository_name, is_template_prefix};
 
-/// `InvalidParameterException`, with AWS's text.
+/// A violated constraint, reported as `InvalidParameterException` with AWS's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid parameter at '{member}' failed to satisfy constraint: '{why}'")]
 pub struct InvalidParameter {
@@ -27,7 +27,7 @@ impl InvalidParameter {
 
 pub type Checked = Result<(), InvalidParameter>;
 
-/// As AWS prints it for a name that does not match.
+/// The pattern that AWS quotes in the error for an invalid repository name.
 pub const REPOSITORY_NAME_PATTERN: &str = "[a-z0-9]+((\\.|_|__|-+)[a-z0-9]+)*(\\/[a-z0-9]+((\\.|_|__|-+)[a-z0-9]+)*)*";
 const PREFIX_PATTERN: &str =
     "((?:[a-z0-9]+(?:(?:\\.|_|__|-+)[a-z0-9]+)*(?:\\/[a-z0-9]+(?:(?:\\.|_|__|-+)[a-z0-9]+)*)*\\/?)|ROOT)";
@@ -59,20 +59,20 @@ pub fn required(member: &str, value: &str) -> Checked {
     if value.is_empty() { Err(InvalidParameter::new(member, "must not be null")) } else { Ok(()) }
 }
 
-/// A member that is not text.
+/// Returns the value of a required member that is not a string.
 ///
 /// # Errors
-/// When it is absent.
+/// Fails if the member is absent.
 pub fn given<'a, T>(member: &str, value: Option<&'a T>) -> Result<&'a T, InvalidParameter> {
     value.ok_or_else(|| InvalidParameter::new(member, "must not be null"))
 }
 
-/// Length in characters, both ends included.
+/// Checks that the length in characters is between `min` and `max`, inclusive.
 pub fn length(member: &str, value: &str, min: usize, max: usize) -> Checked {
     within(member, value.chars().count(), min, max, "length")
 }
 
-/// Number of items, both ends included.
+/// Checks that the number of items is between `min` and `max`, inclusive.
 pub fn count<T>(member: &str, items: &[T], min: usize, max: usize) -> Checked {
     within(member, items.len(), min, max, "size")
 }
@@ -106,7 +106,7 @@ pub fn region(member: &str, value: &str) -> Checked {
     if matches { Ok(()) } else { Err(InvalidParameter::pattern(member, "[0-9a-z-]{2,25}")) }
 }
 
-/// What a name of a repository may begin with, for replication.
+/// Checks the repository name prefix of a replication rule's filter.
 pub fn replication_filter(member: &str, value: &str) -> Checked {
     length(member, value, 2, 256)?;
     if grammar::is_replication_filter(value) {
@@ -116,7 +116,7 @@ pub fn replication_filter(member: &str, value: &str) -> Checked {
     }
 }
 
-/// Name of a repository with wildcards, for scanning and signing.
+/// Checks a repository name with wildcards, as used in scanning and signing filters.
 pub fn repository_glob(member: &str, value: &str, max: usize) -> Checked {
     length(member, value, 1, max)?;
     if grammar::is_repository_glob(value) {
@@ -138,7 +138,7 @@ pub fn uuid(member: &str, value: &str) -> Checked {
     ))
 }
 
-/// ARN of a user or a role.
+/// Checks the ARN of a user or a role.
 pub fn user_or_role(member: &str, value: &str) -> Checked {
     required(member, value)?;
     length(member, value, 0, 200)?;
@@ -168,14 +168,14 @@ pub fn repository_name(member: &str, value: &str) -> Checked {
     if is_repository_name(value) { Ok(()) } else { Err(InvalidParameter::pattern(member, REPOSITORY_NAME_PATTERN)) }
 }
 
-/// Prefix of a pull through cache rule, here or upstream.
+/// Checks the local or upstream prefix of a pull through cache rule.
 pub fn ptc_prefix(member: &str, value: &str) -> Checked {
     required(member, value)?;
     length(member, value, 2, 30)?;
     if is_ptc_prefix(value) { Ok(()) } else { Err(InvalidParameter::pattern(member, PREFIX_PATTERN)) }
 }
 
-/// Prefix of a repository creation template.
+/// Checks the prefix of a repository creation template.
 pub fn template_prefix(member: &str, value: &str) -> Checked {
     required(member, value)?;
     length(member, value, 1, 256)?;
@@ -201,12 +201,12 @@ pub fn custom_role_arn(member: &str, value: Option<&str>) -> Checked {
     }
 }
 
-/// Pattern of tags that a mutability mode excludes.
+/// Checks a pattern for the tags that are excluded from a mutability mode.
 pub fn exclusion_filter(member: &str, value: &str) -> Checked {
     if is_exclusion_filter(value) { Ok(()) } else { Err(InvalidParameter::pattern(member, EXCLUSION_FILTER_PATTERN)) }
 }
 
-/// ARN of a repository, whatever its account and region.
+/// Checks that `value` is a repository ARN, of any account and region.
 pub fn repository_arn(member: &str, value: &str) -> Checked {
     match RepositoryArn::parse(value) {
         Some(_) => Ok(()),
@@ -226,7 +226,7 @@ pub fn max_results(value: Option<i64>, max: i64) -> Checked {
     }
 }
 
-/// Asking for named things and for pages excludes each other.
+/// Rejects the pagination members if the request also names specific resources in `member`.
 pub fn no_paging_with(member: &str, named: bool, next_token: Option<&str>, max_results: Option<i64>) -> Checked {
     match (named, next_token, max_results) {
         (true, Some(_), _) => Err(InvalidParameter::new("nextToken", format!("must not be given with '{member}'"))),

@@ -10,18 +10,18 @@ use crate::Timestamp;
 const CYCLE_MS: u64 = 146_097 * 86_400_000;
 
 impl Timestamp {
-    /// `2026-11-22T18:58:30Z`; what is below a second is dropped.
+    /// Formats the time as `2026-11-22T18:58:30Z`, dropping fractions of a second.
     pub fn to_rfc3339(self) -> String {
         format!("{}Z", self.seconds_text())
     }
 
-    /// `2026-11-22T18:58:30.123Z`. Texts of this form have the order of their instants.
+    /// Formats the time as `2026-11-22T18:58:30.123Z`. Strings of this form sort chronologically.
     pub fn to_rfc3339_ms(self) -> String {
         format!("{}.{:03}Z", self.seconds_text(), self.0 % 1000)
     }
 
-    /// With or without a fraction, of which milliseconds count; with `Z` or an offset as `+01:00`. `None` for other forms, days
-    /// that do not exist, and instants before 1970.
+    /// Parses an RFC 3339 time that ends in `Z` or an offset such as `+01:00`. An optional fraction is truncated to
+    /// milliseconds. Returns `None` for other formats, invalid dates, and times before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
         // The `Rfc3339` parser of `time` accepts other inputs: it allows any separator, and few leap seconds.
         let (date, time) = text.split_once(['T', 't', ' '])?;
@@ -50,7 +50,7 @@ impl Timestamp {
     }
 }
 
-/// Seconds that a clock there is ahead of UTC.
+/// Parses a time zone suffix into seconds ahead of UTC.
 fn offset(zone: &str) -> Option<i64> {
     if matches!(zone, "Z" | "z") {
         return Some(0);

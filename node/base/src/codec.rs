@@ -1,12 +1,14 @@
-//! Records on disk and frames on the wire: one version byte, then bincode with a limit; trailing bytes are an error.
+//! Encodes records on disk and frames on the wire: one version byte, then size-limited bincode. Trailing bytes are an
+//! error.
 //!
-//! Invariant: an encoded type uses no `flatten`, `untagged`, `tag` or `skip` of serde; enum variants are only appended.
+//! Invariant: encoded types never use serde's `flatten`, `untagged`, `tag` or `skip`, and new enum variants are only
+//! appended.
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::ByteLen;
 
-/// Why bytes are not the record they should be. Every variant is an answer to hostile or damaged input; none panics.
+/// An error from encoding or decoding a record. Hostile or damaged input produces one of these, never a panic.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     #[error("value cannot be encoded")]
@@ -19,11 +21,12 @@ pub enum CodecError {
     Trailing(usize),
     #[error("record of {len} exceeds {limit}")]
     TooLong { len: ByteLen, limit: ByteLen },
-    #[error("record format {found} is not known here (this program knows {known})")]
+    #[error("unknown record format {found} (this program supports {known})")]
     Version { found: u8, known: u8 },
 }
 
-/// Largest record that the codec accepts anywhere: above a Raft append of 128 KiB and a 4 MiB manifest in a frame.
+/// Maximum size of any record. It exceeds the largest real ones: a Raft append of 128 KiB, and a frame with a 4 MiB
+/// manifest.
 const HARD_LIMIT: usize = 8 << 20;
 
 const CONFIG: bincode::config::Configuration<
@@ -32,20 +35,21 @@ const CONFIG: bincode::config::Configuration<
     bincode::config::Limit<HARD_LIMIT>,
 > = bincode::config::standard().with_limit::<HARD_LIMIT>();
 
-/// Encodes `value` behind its format version.
+/// Encodes `value`, prefixed with its format version.
 ///
 /// # Errors
-/// [`CodecError::Encode`] when a `Serialize` implementation refuses; no type of ours does.
+/// [`CodecError::Encode`] if a `Serialize` implementation fails, which none of Flotilla's does.
 pub fn encode<T: Serialize + ?Sized>(version: u8, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut out = vec![version];
     bincode::serde::encode_into_std_write(value, &mut out, CONFIG).map_err(CodecError::Encode)?;
     Ok(out)
 }
 
-/// Decodes a record of at most `limit` bytes; returns its format version with it, so that the caller can migrate.
+/// Decodes a record of at most `limit` bytes. Also returns its format version, so that the caller can migrate it.
+/// Allocation is bounded by the length of the input.
 ///
 /// # Errors
-/// Every [`CodecError`] but `Encode` and `Version`. Allocation is bounded by the input's length.
+/// Any [`CodecError`] except `Encode` and `Version`.
 pub fn decode<T: DeserializeOwned>(limit: ByteLen, bytes: &[u8]) -> Result<(u8, T), CodecError> {
     let (&version, body) = bytes.split_first().ok_or(CodecError::Empty)?;
     let len = ByteLen(bytes.len() as u64);
@@ -59,12 +63,12 @@ pub fn decode<T: DeserializeOwned>(limit: ByteLen, bytes: &[u8]) -> Result<(u8, 
     Ok((version, value))
 }
 
-/// Decodes a record whose only known format is `version`.
+/// Decodes a record that must have the format `version`.
 ///
 /// # Errors
-/// As [`decode`], and [`CodecError::Version`] for another format.
+/// Same as [`decode`], and [`CodecError::Version`] for another format.
 pub fn decode_version<T: DeserializeOwned>(version: u8, limit: ByteLen, bytes: &[u8]) -> Result<T, CodecError> {
-    // Looked at before the body: an unknown format's body means nothing here.
+    // Check the version first, because the body of an unknown format cannot be interpreted.
     match bytes.first() {
         Some(&found) if found != version => Err(CodecError::Version { found, known: version }),
         _ => decode(limit, bytes).map(|(_, value)| value),

@@ -1,11 +1,11 @@
 use serde::{Deserialize, Serialize};
 
-/// A glob over a whole text: `*` is zero or more characters, everything else is literal.
+/// A pattern that must match an entire string. `*` matches zero or more characters; everything else is literal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Glob(pub String);
 
 impl Glob {
-    /// Linear in pattern and text: on a mismatch the last `*` takes one character more, and earlier ones never again.
+    /// Returns whether `text` matches. On a mismatch only the last `*` is extended, so the time is never exponential.
     pub fn matches(&self, text: &str) -> bool {
         let (pattern, text) = (self.0.as_bytes(), text.as_bytes());
         let (mut p, mut t) = (0, 0);

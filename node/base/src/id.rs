@@ -2,7 +2,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A node for as long as its data directory lives; a wiped directory is another node. Random, never an address.
+/// A node's random id, which is independent of its address. It lasts as long as the data directory: a wiped node gets a
+/// new id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
@@ -18,7 +19,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Minted when a cluster is founded; a drill or a restore gets another one.
+/// A cluster's id, generated when it is founded. A restore or a restore drill gets a new id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
@@ -28,7 +29,8 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Rises with each promotion of a disaster-recovery region; what belongs to a lower epoch is fenced.
+/// A counter that rises with each promotion of a disaster-recovery region. Nodes and messages from a lower epoch are
+/// fenced off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(pub u64);
 
@@ -36,18 +38,20 @@ pub struct Epoch(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogIndex(pub u64);
 
-/// How far a node has come: the epoch first, since a log index of an older one means nothing in a newer.
+/// How much of the log a node has applied. Positions are ordered by epoch first, because log indexes of different
+/// epochs are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Seen {
     pub epoch: Epoch,
     pub index: LogIndex,
 }
 
-/// One start of a node's process. Rises with each start, so that an operation of an earlier boot is recognised.
+/// Identifies one run of a node's process. It rises with each start, so that operations from an earlier run can be
+/// recognised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootId(pub u64);
 
-/// Identifies one proposed operation over all its retries (`protocols.md` §3.2).
+/// Identifies a proposed operation. Retries reuse the id, so that the operation is applied only once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
     pub node: NodeId,
@@ -55,7 +59,7 @@ pub struct OpId {
     pub seq: u64,
 }
 
-/// Names one client request in replies, logs and errors. Printed as a UUID, the form AWS clients show.
+/// Identifies one client request in responses, logs and errors. It is printed as a UUID, as AWS clients expect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 

@@ -1,5 +1,6 @@
-//! What every floor names and none acts on: ids, instants, sizes, secrets, the record codec, the text reader, and
-//! the ordered key-value contract. Pure: no clock, no I/O, no tokio.
+//! Basic types shared by all other crates: ids, timestamps, sizes and secrets. Also the binary record format
+//! ([`codec`]), the reader for text files ([`text`]), and the interface of the ordered key-value store ([`store`]). The
+//! crate is pure: it has no clock, no I/O and no tokio.
 
 mod calendar;
 mod causes;

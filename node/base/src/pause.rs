@@ -1,11 +1,12 @@
 use serde::{Deserialize, Serialize};
 
-/// That an upstream has told an account to come back later, as one node tells it to the others.
+/// An upstream's request to back off (429 with `Retry-After`) for one account, in the form that nodes pass on to each
+/// other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// The same on every node, and no way back to the credential.
+    /// An id of the upstream account. It is the same on every node, and does not reveal the credential.
     pub account: u64,
-    /// What the upstream's limit counts together; its meaning is that of whoever asks upstreams.
+    /// The kind of request that the rate limit applies to. The `upstream` crate defines the values.
     pub kind: u8,
     pub left_ms: u64,
 }

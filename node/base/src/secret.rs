@@ -13,7 +13,7 @@ impl Secret {
         &self.0
     }
 
-    /// The secret as text; `None` when it is not UTF-8.
+    /// Returns the secret as text, or `None` if it is not UTF-8.
     pub fn expose_str(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }
@@ -34,7 +34,7 @@ impl fmt::Debug for Secret {
 impl Drop for Secret {
     fn drop(&mut self) {
         self.0.fill(0);
-        // Keeps the compiler from dropping the stores above as dead.
+        // Prevent the compiler from optimising away the zeroing above.
         std::hint::black_box(&self.0);
     }
 }

@@ -39,7 +39,7 @@ pub struct InvalidByteLen(String);
 impl FromStr for ByteLen {
     type Err = InvalidByteLen;
 
-    /// `1048576`, `20 GiB`, `1.5TiB`.
+    /// Parses a size such as `1048576`, `20 GiB` or `1.5TiB`.
     fn from_str(text: &str) -> Result<Self, InvalidByteLen> {
         let invalid = || InvalidByteLen(text.to_owned());
         let trimmed = text.trim();

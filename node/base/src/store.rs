@@ -15,53 +15,59 @@ pub use contract::check_contract;
 #[cfg(any(test, feature = "test-support"))]
 pub use memory::Memory;
 
-/// A key space within one store. Each owner of a store numbers its own.
+/// A key space within one store. Each user of a store assigns its own table numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Table(pub u8);
 
 pub type Row = (Bytes, Bytes);
 
-/// Most rows that one [`Rows::page`] returns: a reader of sled holds a lock for that long (`protocols.md` §2.4).
+/// Maximum number of rows that [`Rows::page`] returns. It bounds how long a reader of sled holds the lock.
 pub const PAGE_ROWS: usize = 1_000;
-/// A page with keys and values of this length is full: values of megabytes must not add up in memory and under a lock.
+/// The total size of keys and values at which a page is full. It keeps large values from accumulating in memory while a
+/// lock is held.
 pub const PAGE_BYTES: usize = 1 << 20;
 
 pub trait Rows: Send + Sync {
-    /// # Errors
-    /// [`StoreError`] when the medium fails or a row is damaged.
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
-
-    /// Rows of `table` with `key >= from`, in key order, at most `limit`, never more than [`PAGE_ROWS`], and none behind
-    /// the one that makes it [`PAGE_BYTES`] long: only an empty page tells that there is nothing more. One page is one
-    /// consistent read; a walk over several pages carries the last key, and may see writes between pages.
+    /// Returns the value of `key` in `table`.
     ///
     /// # Errors
-    /// As [`Rows::get`].
+    /// [`StoreError`] if the disk fails or the row is damaged.
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
+
+    /// Returns rows of `table` with `key >= from`, in key order.
+    ///
+    /// The page ends after `limit` rows, after [`PAGE_ROWS`] rows, or with the row that brings it to [`PAGE_BYTES`].
+    /// Only an empty page therefore means that there are no more rows. Each page is a consistent read, but writes may
+    /// happen between two pages.
+    ///
+    /// # Errors
+    /// Same as [`Rows::get`].
     fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError>;
 }
 
 pub trait Store: Rows + 'static {
-    /// All of `batch` or nothing; readable on return, not yet durable.
+    /// Applies `batch` atomically. On return the changes are readable, but not yet durable.
     ///
     /// # Errors
-    /// [`StoreError`]; then nothing of the batch is readable.
+    /// [`StoreError`], in which case none of the batch is applied.
     fn write(&self, batch: Batch) -> Result<(), StoreError>;
 
-    /// On return every earlier write survives loss of power.
+    /// Makes all earlier writes survive a power loss.
     ///
     /// # Errors
-    /// [`StoreError::Io`]: nothing written since the last success may be counted on.
+    /// [`StoreError::Io`], in which case any write since the last successful call may be lost.
     fn durable(&self) -> Result<(), StoreError>;
 
-    /// A view that later writes do not change. Cheap to take, dear to keep: dropped soon.
+    /// Returns a snapshot that later writes do not change. It is cheap to create but expensive to keep, so drop it
+    /// soon.
     ///
     /// # Errors
-    /// As [`Rows::get`]. Reading it fails with [`StoreError::FrozenTooLong`] when more before-images than the store's
-    /// budget had to be kept for it: its reader then starts again.
+    /// Same as [`Rows::get`]. Reads of the snapshot fail with [`StoreError::FrozenTooLong`] once the old values saved
+    /// for it exceed the store's budget. The reader must then start again.
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError>;
 }
 
-/// Writes that happen together. The last write of a key wins; `None` removes it.
+/// A set of writes that are applied atomically. The last write of a key wins, and `None` removes the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch(pub BTreeMap<(Table, Vec<u8>), Option<Bytes>>);
 
@@ -75,7 +81,7 @@ impl Batch {
     }
 }
 
-/// What [`Rows::page`] returns, as it is gathered.
+/// Collects the result of [`Rows::page`] and enforces its limits.
 #[derive(Debug)]
 pub struct Page {
     rows: Vec<Row>,
@@ -84,7 +90,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Of at most `limit` rows, and the bounds of every page.
+    /// Creates an empty page that holds at most `limit` rows, within [`PAGE_ROWS`] and [`PAGE_BYTES`].
     pub fn new(limit: usize) -> Self {
         Self { rows: Vec::new(), limit: limit.min(PAGE_ROWS), bytes: 0 }
     }
@@ -93,7 +99,7 @@ impl Page {
         self.rows.len() >= self.limit || self.bytes >= PAGE_BYTES
     }
 
-    /// Nothing when it is full.
+    /// Adds a row, unless the page is full.
     pub fn push(&mut self, key: Bytes, value: Bytes) {
         if !self.is_full() {
             self.bytes = self.bytes.saturating_add(key.len()).saturating_add(value.len());
@@ -112,7 +118,7 @@ pub enum StoreError {
     Io { operation: &'static str, source: std::io::Error },
     #[error("corrupt row in table {}: {reason}", table.0)]
     Corrupt { table: Table, reason: String },
-    /// Written by a newer program: not damage, and no other store can help.
+    /// The row was written by a newer release. This is not damage, so rebuilding the store does not help.
     #[error("a row in table {} has format {found}, this program knows {known}: start a newer one", table.0)]
     UnknownVersion { table: Table, found: u8, known: u8 },
     #[error("frozen view is too old to be read")]

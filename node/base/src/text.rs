@@ -71,7 +71,7 @@ pub fn decode_secret(bytes: &[u8]) -> io::Result<String> {
     Ok(text[first_line..].trim_end_matches('\n').to_owned())
 }
 
-/// Tells whether [`decode`] reads these bytes as UTF-16.
+/// Returns whether [`decode`] reads these bytes as UTF-16.
 pub fn is_utf16(bytes: &[u8]) -> bool {
     Encoding::of(bytes) != Encoding::Utf8
 }

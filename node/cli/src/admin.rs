@@ -1,4 +1,5 @@
-//! Commands without keys, by the socket in a node's own folder: for an operator who locked himself out.
+//! `flotilla admin`: runs a command through the Unix socket in a node's data folder. It needs no access keys, so it
+//! works for an operator who is locked out.
 
 use std::path::{Path, PathBuf};
 
@@ -11,9 +12,9 @@ use crate::{
     settings::{DATA_FOLDER, Environment},
 };
 
-/// In a node's folder.
+/// File name of the admin socket in a node's data folder.
 pub(crate) const SOCKET: &str = "admin.sock";
-/// Where nodes keep their folder unless told otherwise: that of `flotilla dev`, and that of `flotilla config default`.
+/// Default data folders: that of `flotilla dev` (relative to [`DATA_FOLDER`]) and that of `flotilla config default`.
 const FOLDERS: [&str; 2] = ["n1", "/var/lib/flotilla"];
 
 #[derive(Args, Clone, Debug)]
@@ -35,10 +36,11 @@ struct Line {
     command: ClientCommand,
 }
 
-/// The command that `admin` is asked for, and how it reaches its node; `None` when it was asked for help, which is given.
+/// Parses the command line that follows `admin`. Returns the command with options that point at the node's socket, or
+/// `None` after printing the requested help.
 ///
 /// # Errors
-/// [`CliError::Usage`] when it is no command.
+/// Returns [`CliError::Usage`] if the arguments are not a valid command.
 pub(crate) fn command_of(
     admin: AdminOptions,
     options: &ClientOptions,
@@ -50,7 +52,7 @@ pub(crate) fn command_of(
         Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string())),
         Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
     };
-    // Options that all commands have may stand before `admin` as well as after it.
+    // Global options may appear before or after `admin`.
     let options = ClientOptions {
         socket: Some(socket(admin.data, environment)),
         region: own.region.or_else(|| options.region.clone()),
@@ -60,13 +62,13 @@ pub(crate) fn command_of(
     Ok(Some((command, options)))
 }
 
-/// Of a node on this machine whose folder nobody named, whether it runs or not.
+/// Returns the default data folder of a node on this machine, whether or not the node is running.
 pub fn usual_folder() -> PathBuf {
     let [first, last] = FOLDERS.map(|folder| Path::new(DATA_FOLDER).join(folder));
     if first.is_dir() { first } else { last }
 }
 
-/// Of the node whose folder is `data`, or of the one that is on this machine.
+/// Returns the path of the admin socket in the folder `data`, or in a default data folder if `data` is `None`.
 pub(crate) fn socket(data: Option<PathBuf>, environment: &Environment) -> PathBuf {
     let folder = data.map(|data| environment.path(data)).unwrap_or_else(|| {
         let folders = FOLDERS.map(|folder| environment.path(DATA_FOLDER).join(folder));

@@ -1,10 +1,12 @@
-//! `flotilla apply`: the cluster becomes as CloudFormation templates say, those of `cdk synth` among them. The order of
-//! work: read the templates, read the cluster, plan, show or execute.
+//! `flotilla apply`: configures the cluster from CloudFormation templates, including the output of `cdk synth`. The
+//! command reads the templates, reads the cluster, builds a plan, and then shows or executes the plan.
 //!
 //! Invariants:
-//! - Nothing is changed unless everything in the templates can be.
-//! - `--prune` deletes only what an earlier apply of the same stack made, and no template asked to retain.
-//! - Without it nothing is deleted but policies of users and roles, when the resource that gave them gives them no more.
+//! - Nothing is changed unless everything in the templates can be applied.
+//! - `--prune` deletes only resources that an earlier apply of the same stack created and that no template marked as
+//!   retained.
+//! - Without `--prune`, only policies of users and roles are deleted, and only when the resource that declared them has
+//!   dropped them.
 
 mod error;
 mod evaluate;
@@ -44,7 +46,8 @@ use crate::{
 
 pub use self::error::TemplateError;
 
-/// Calls at once: enough for the nodes to collect them into few log entries, and far below a client's connections.
+/// Maximum number of concurrent API calls. This is enough for nodes to batch the calls into few log entries, and far
+/// below the connection limit of a client.
 const WIDTH: usize = 32;
 
 #[derive(Args, Clone, Debug, Default)]
@@ -61,7 +64,7 @@ pub struct ApplyOptions {
     /// Show what would be done, but do not do it
     #[arg(long)]
     pub dry_run: bool,
-    /// Show which applied resources somebody else has changed or deleted, but do not restore them
+    /// Show which applied resources were changed or deleted outside of apply, but do not restore them
     #[arg(long, conflicts_with_all = ["dry_run", "prune"])]
     pub drift: bool,
     /// With --dry-run or --drift: exit with 2 if there is something to do, and with 1 for any error
@@ -81,10 +84,11 @@ pub(crate) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     if options.exit_code && !options.dry_run && !options.drift {
-        return Err(CliError::Usage("--exit-code goes with --dry-run or --drift".into()));
+        return Err(CliError::Usage("--exit-code requires --dry-run or --drift".into()));
     }
     let applied = apply(&options, session, environment).await;
-    // 2 says one thing only, and 1 all else, a node that does not answer among it.
+    // With `--exit-code`, code 2 means only "there are changes". Every error exits with 1, including an unreachable
+    // node.
     applied.map_err(|error| if options.exit_code { CliError::Outcome(error.chain()) } else { error })
 }
 
@@ -98,15 +102,15 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
     let mut plan = plan::plan(stacks, &world, options, session).await?;
     let mut report = if options.drift {
         plan.keep_only_known();
-        looked(&plan, options, session, "the cluster is not as the templates say")
+        looked(&plan, options, session, "the cluster differs from the templates")
     } else if options.dry_run {
-        looked(&plan, options, session, "there is something to do")
+        looked(&plan, options, session, "there are changes to apply")
     } else {
         execute(&mut plan, &world, session).await
     };
     if !plan.ignored.is_empty() {
         let ignored: Vec<String> = plan.ignored.into_iter().collect();
-        report.notes.push(format!("passed over: {}", ignored.join(", ")));
+        report.notes.push(format!("skipped unsupported resource types: {}", ignored.join(", ")));
     }
     Ok(report)
 }
@@ -120,7 +124,7 @@ fn looked(plan: &Plan, options: &ApplyOptions, session: &Session, news: &str) ->
     report
 }
 
-/// Stacks after one that failed are not begun.
+/// Executes the plan stack by stack, and stops after the first stack that fails.
 async fn execute(plan: &mut Plan, world: &World, session: &Session) -> Report {
     let all = plan.changes();
     let mut executor = Executor { session, world, progress: Progress::new(), done: 0, all, imports: BTreeMap::new() };

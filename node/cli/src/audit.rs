@@ -1,4 +1,4 @@
-//! Who changed what, and who was refused.
+//! `flotilla audit`: lists the audit records of changes and denied requests.
 
 use clap::Args;
 use flotilla_aws::flotilla::{AuditRecord, ListAuditRecords, ListAuditRecordsInput, ListAuditRecordsOutput};
@@ -11,7 +11,7 @@ use crate::{
     session::{Report, Session},
 };
 
-/// Most lines that a node gives at once.
+/// Maximum number of records that a node returns per call.
 const PAGE: u64 = 1000;
 const LINES: u64 = 100;
 
@@ -97,7 +97,7 @@ fn text(records: &[AuditRecord]) -> String {
                 Some(count) => format!("{} x{count}", record.outcome),
                 None => record.outcome.clone(),
             };
-            // The account is the same in all of them.
+            // Drop the ARN's prefix, because the account is the same in all records.
             let who = record.principal.as_deref().map(|arn| arn.rsplit(':').next().unwrap_or(arn).to_owned());
             [
                 Timestamp((record.time * 1000.0) as u64).to_rfc3339(),

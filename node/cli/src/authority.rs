@@ -1,4 +1,4 @@
-//! The authorities that certify nodes, to each other and to clients, and the key that seals secrets.
+//! Commands for the certificate authorities of the nodes and for the cluster key that encrypts secrets.
 
 use std::path::PathBuf;
 
@@ -16,7 +16,7 @@ use crate::{
     whole_file,
 };
 
-/// What everybody may read.
+/// File mode of an exported certificate, which is world-readable.
 const MODE: u32 = 0o644;
 
 #[derive(Subcommand, Clone, Debug)]
@@ -44,7 +44,8 @@ pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &En
                 ])
             });
             if !done.nodes_to_renew.is_empty() {
-                report.notes.push("nodes renew by themselves; then `flotilla ca rotate` ends the old authority".into());
+                report.notes.push("nodes renew their certificates automatically; then run `flotilla ca rotate` again to \
+                     retire the old authority".into());
             }
             Ok(report)
         }
@@ -65,7 +66,7 @@ pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &En
     }
 }
 
-/// `flotilla key rotate --cluster`.
+/// Runs `flotilla key rotate --cluster`.
 pub(crate) async fn rotate_key(session: &Session) -> Result<Report, CliError> {
     let done = session.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await?;
     let mut report = session.report(&done, || {
@@ -76,7 +77,7 @@ pub(crate) async fn rotate_key(session: &Session) -> Result<Report, CliError> {
             ("without it", (!without.is_empty()).then(|| without.join(" "))),
         ])
     });
-    report.notes.push("all user tokens have ended: users have to sign in again".into());
+    report.notes.push("all user tokens are revoked: users have to sign in again".into());
     Ok(report)
 }
 

@@ -1,4 +1,4 @@
-//! What the nodes hold: to look at, to evict, to fetch ahead.
+//! `flotilla cache`: shows disk usage, evicts cached blobs, and fetches images ahead of time.
 
 mod jobs;
 mod warm;
@@ -20,7 +20,7 @@ use crate::{
 
 pub use self::{jobs::JobsOptions, warm::WarmOptions};
 
-/// Goes of one eviction, ten seconds each: more than any disk takes for its files.
+/// Maximum number of `EvictCache` calls per node. Each call works for ten seconds, so this is enough for any disk.
 const GOES_MAX: usize = 10_000;
 
 #[derive(Subcommand, Clone, Debug)]
@@ -73,7 +73,7 @@ pub struct EvictOptions {
     /// Free this much on each node, such as 20GiB
     #[arg(long, value_name = "SIZE")]
     bytes: Option<ByteLen>,
-    /// Only what came through this cache rule
+    /// Only blobs that were fetched through this cache rule
     #[arg(long, value_name = "PREFIX")]
     rule: Option<String>,
     /// Only on this node, by name or id; default: all
@@ -90,7 +90,7 @@ pub enum Budget {
     Most(ByteLen),
 }
 
-/// What came of it on one node.
+/// The result of the eviction on one node.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Evicted {
@@ -195,7 +195,8 @@ async fn evict(options: &EvictOptions, session: &Session) -> Result<Report, CliE
         let mut done = Evicted { node_name: name, ..Evicted::default() };
         let outcome = evict_on(id, options, session, &mut done, &mut progress).await;
         if let Err(error) = outcome {
-            // With one node there is nothing else to tell.
+            // Fail at once if only one node was requested or the input is invalid, because there are no other results
+            // to report.
             if options.node.is_some() || matches!(error, CliError::Invalid(_)) {
                 progress.end();
                 return Err(error);
@@ -209,12 +210,12 @@ async fn evict(options: &EvictOptions, session: &Session) -> Result<Report, CliE
     let evicted = EvictedNodes { nodes: evicted };
     let mut report = session.report(&evicted, || evicted_table(&evicted.nodes, options.dry_run));
     if failures > 0 {
-        report.outcome = Err(CliError::Outcome(format!("nothing, or not all, was evicted on {failures} of the nodes")));
+        report.outcome = Err(CliError::Outcome(format!("eviction failed or was incomplete on {failures} of the nodes")));
     }
     Ok(report)
 }
 
-/// Call by call, until there is no more to do.
+/// Calls `EvictCache` for one node repeatedly until the eviction is finished.
 async fn evict_on(
     node: String,
     options: &EvictOptions,
@@ -236,7 +237,7 @@ async fn evict_on(
             sum.bytes = sum.bytes.saturating_add(more.bytes);
         }
         done.end = end;
-        // Another rehearsal would begin anew.
+        // A dry run evicts nothing, so a second call would count the same blobs again.
         if end != EvictionEnd::Unfinished || options.dry_run {
             break;
         }
@@ -253,7 +254,7 @@ fn evicted_table(nodes: &[Evicted], is_rehearsal: bool) -> String {
         let end = match (&node.failure, node.end) {
             (Some(why), _) => why.as_str(),
             (None, EvictionEnd::Reached) => "done",
-            (None, EvictionEnd::NothingLeft) => "nothing more may go",
+            (None, EvictionEnd::NothingLeft) => "nothing more can be evicted",
             (None, EvictionEnd::Unfinished) if is_rehearsal => "and more",
             (None, EvictionEnd::Unfinished) => "not done",
         };

@@ -16,11 +16,11 @@ use http_body_util::Full;
 
 use crate::transport::{Endpoint, Transport, TransportError};
 
-/// Longer than a node waits for an upstream that is slow to answer (`rule validate`, `rule refresh`).
+/// Timeout of one API call. It is longer than a node waits for a slow upstream in `rule validate` and `rule refresh`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Signs and sends operations of the contract.
+/// A client that signs and sends AWS API operations to a node.
 #[derive(Clone, Debug)]
 pub struct Client {
     transport: Transport,
@@ -28,15 +28,15 @@ pub struct Client {
     region: String,
 }
 
-/// Why a call has no output.
+/// Why an API call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The node's answer: the code is the contract's.
+    /// The node answered with an error. `code` is an AWS error code.
     #[error("{code}: {message}{}", RequestIdSuffix(request_id.as_deref()))]
     Service { code: String, message: String, request_id: Option<String> },
     #[error(transparent)]
     Transport(#[from] TransportError),
-    #[error("the keys cannot be sent")]
+    #[error("failed to sign the request with these keys")]
     Sign(#[from] sigv4::Unsignable),
     #[error("{endpoint} answered {status}, but not as a Flotilla node does: is another server listening there?")]
     NotANode { endpoint: Endpoint, status: StatusCode },
@@ -45,7 +45,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// The code of the node's answer.
+    /// Returns the AWS error code if the node answered with an error.
     pub fn code(&self) -> Option<&str> {
         if let Self::Service { code, .. } = self { Some(code) } else { None }
     }
@@ -63,10 +63,11 @@ impl fmt::Display for RequestIdSuffix<'_> {
 }
 
 impl Client {
-    /// `ca_file` (PEM) is trusted besides the machine's certificates, for `https://` endpoints.
+    /// Creates a client. For `https://` endpoints, the PEM certificates in `ca_file` are trusted in addition to the
+    /// system's.
     ///
     /// # Errors
-    /// When `ca_file` cannot be used.
+    /// Fails if `ca_file` cannot be read or contains no usable certificate.
     pub fn new(
         endpoint: Endpoint,
         credentials: Credentials,
@@ -76,7 +77,7 @@ impl Client {
         Ok(Self { transport: Transport::new(endpoint, ca_file)?, credentials, region: region.into() })
     }
 
-    /// A client of the node whose socket this is, which asks nobody for keys.
+    /// Creates a client that uses a node's admin socket, which needs no access keys.
     pub(crate) fn by_socket(path: &Path, region: String) -> Self {
         let credentials = Credentials {
             access_key_id: "LOCAL".to_owned(),
@@ -98,10 +99,10 @@ impl Client {
         &self.region
     }
 
-    /// One call, sent once. Bounded to two minutes.
+    /// Sends one API call, without retries and with a timeout of two minutes.
     ///
     /// # Errors
-    /// [`CallError`]; after anything but [`CallError::Service`] the node may or may not have acted.
+    /// After any [`CallError`] other than [`CallError::Service`], the node may or may not have executed the call.
     pub async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CallError> {
         let body = Bytes::from(json::encode(input));
         let request = Request::builder()
@@ -131,7 +132,7 @@ impl Client {
     }
 }
 
-/// Whether the node at the endpoint says that it serves.
+/// Returns whether the node's `/readyz` reports that it is ready.
 pub(crate) async fn is_ready(transport: &Transport) -> bool {
     let request = Request::builder()
         .uri(transport.endpoint().with_path("/readyz"))
@@ -140,7 +141,7 @@ pub(crate) async fn is_ready(transport: &Transport) -> bool {
     transport.exchange(request, READY_TIMEOUT).await.is_ok_and(|reply| reply.status() == StatusCode::OK)
 }
 
-/// The one place that reads the wall clock: signatures and ages need it, and a command line has no node's clock.
+/// Returns the current time, for signatures and ages. This is the only place where the crate reads the wall clock.
 pub(crate) fn now() -> Timestamp {
     let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))

@@ -10,14 +10,14 @@ use crate::{
     token::TokenCommand, upgrade::UpgradeCommand, user::UserCommand,
 };
 
-/// Commands that ask a node.
+/// The commands that act as a client of a node.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ClientCommand {
     /// Cache rules: which names are fetched from which upstream
     #[command(subcommand)]
     Rule(RuleCommand),
 
-    /// Credentials of upstream registries, sealed in the node
+    /// Credentials of upstream registries, stored encrypted
     #[command(subcommand)]
     Secret(SecretCommand),
 
@@ -33,7 +33,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Image(ImageCommand),
 
-    /// What the nodes hold: look at it, evict, fetch images before a rollout
+    /// Cached blobs: show disk usage, evict, fetch images before a rollout
     #[command(subcommand)]
     Cache(CacheCommand),
 
@@ -45,7 +45,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Quota(QuotaCommand),
 
-    /// Replication to other regions: what is on its way, and images that are older than a rule
+    /// Replication to other regions: pending images, and backfills of images that are older than a rule
     #[command(subcommand)]
     Replication(ReplicationCommand),
 
@@ -53,7 +53,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     User(UserCommand),
 
-    /// Roles: what users, machines and CI jobs may become for a while
+    /// Roles that users, machines and CI jobs can assume temporarily
     #[command(subcommand)]
     Role(RoleCommand),
 
@@ -126,7 +126,7 @@ pub enum ClientCommand {
     )]
     Scrub(ScrubOptions),
 
-    /// Tokens that let new nodes into the cluster
+    /// Join tokens for new nodes
     #[command(subcommand)]
     Token(TokenCommand),
 
@@ -134,7 +134,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
 
-    /// Disaster recovery: see what would be left, and continue with it when most nodes are lost
+    /// Disaster recovery: show what each region has, and continue after most nodes are lost
     #[command(subcommand)]
     Dr(DrCommand),
 
@@ -142,10 +142,10 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Events(EventsCommand),
 
-    /// Who changed what, and who was refused, on all nodes
+    /// Show the audit log of all nodes: changes and denied requests
     Audit(AuditOptions),
 
-    /// The authorities that certify the cluster's nodes: to each other, and to clients
+    /// The certificate authorities for connections between nodes and from clients
     #[command(subcommand)]
     Ca(CaCommand),
 

@@ -1,7 +1,8 @@
-//! Logins for kubelet and for docker, made when they are needed: kubelet's `credentialprovider.kubelet.k8s.io/v1`, and the
-//! protocol of docker's credential helpers.
+//! Creates logins on demand for kubelet (`credentialprovider.kubelet.k8s.io/v1`) and for docker (its credential helper
+//! protocol).
 //!
-//! Invariant: a login goes to hosts that are ours. docker asks its helper for the logins of every registry.
+//! Invariant: a login is returned only for the cluster's own hosts. This matters because docker asks its helper about
+//! every registry.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -17,17 +18,18 @@ use crate::{
     session::{Report, Session, json},
 };
 
-/// What docker takes for "ask the user", and not for a failure (docker-credential-helpers, `credentials.go`).
+/// The exact text that docker treats as "no stored login" rather than as a failure (docker-credential-helpers,
+/// `credentials.go`).
 const NOT_FOUND: &str = "credentials not found in native keychain";
 const KUBELET_API: &str = "credentialprovider.kubelet.k8s.io/v1";
-/// More than either of them sends.
+/// Maximum size of a request on standard input, far more than kubelet or docker sends.
 const INPUT_LIMIT: ByteLen = ByteLen::kib(64);
-/// The user of a login token.
+/// The user name that goes with a login token.
 const USER: &str = "AWS";
 
 #[derive(Args, Clone, Debug)]
 pub struct CredentialProviderOptions {
-    /// What docker wants from its helper; without it, a request from kubelet is read
+    /// Action of docker's credential helper protocol; without it, a request from kubelet is read
     #[arg(value_enum)]
     pub action: Option<DockerAction>,
 
@@ -76,7 +78,7 @@ struct DockerLogin {
     secret: String,
 }
 
-/// A password, and how long it is good for.
+/// A password and its remaining lifetime in seconds.
 struct Login {
     password: String,
     seconds: u64,
@@ -92,14 +94,14 @@ pub(crate) async fn run(options: &CredentialProviderOptions, session: &Session) 
         Some(DockerAction::Get) => {
             let server_url = input()?.trim().to_owned();
             if !is_ours(&server_url) {
-                // docker reads the text, and looks at the exit code.
+                // docker checks both the text on standard output and the exit code.
                 let outcome = Err(CliError::Outcome(NOT_FOUND.into()));
                 return Ok(Report { text: format!("{NOT_FOUND}\n"), notes: vec![], outcome });
             }
             let secret = login(session).await?.password;
             Ok(Report::of(json(&DockerLogin { server_url, username: USER, secret })))
         }
-        // There is nothing to keep: each login is made when it is asked for.
+        // There is nothing to store or erase, because each login is created on demand.
         Some(DockerAction::Store | DockerAction::Erase) => input().map(|_| Report::of(String::new())),
         Some(DockerAction::List) => {
             let ours = [endpoint].into_iter().chain(options.hosts.iter().cloned());
@@ -110,10 +112,10 @@ pub(crate) async fn run(options: &CredentialProviderOptions, session: &Session) 
 
 async fn answer_kubelet(request: &str, is_ours: impl Fn(&str) -> bool, session: &Session) -> Result<Report, CliError> {
     let request: KubeletRequest = serde_json::from_str(request)
-        .map_err(|error| CliError::Usage(format!("this is no request of kubelet: {error}")))?;
+        .map_err(|error| CliError::Usage(format!("the input is not a kubelet request: {error}")))?;
     if request.api_version != KUBELET_API {
         let text = format!(
-            "kubelet speaks {}, and this {KUBELET_API}: set apiVersion in its provider configuration",
+            "kubelet sent {}, but only {KUBELET_API} is supported: set apiVersion in its provider configuration",
             request.api_version
         );
         return Err(CliError::Usage(text));
@@ -123,7 +125,7 @@ async fn answer_kubelet(request: &str, is_ours: impl Fn(&str) -> bool, session: 
     let mut cache_duration = "0s".to_owned();
     if is_ours(&host) {
         let login = login(session).await?;
-        // kubelet asks again while the old login is still good.
+        // Let kubelet cache the login for half its lifetime, so that kubelet renews it before it expires.
         cache_duration = format!("{}s", login.seconds / 2);
         auth.insert(host, KubeletAuth { username: USER, password: login.password });
     }
@@ -140,11 +142,11 @@ async fn login(session: &Session) -> Result<Login, CliError> {
     let output = session.call::<GetAuthorizationToken>(&GetAuthorizationTokenInput::default()).await?;
     let token = output.authorization_data.first().ok_or(CliError::Token)?;
     let password = password(&token.authorization_token).ok_or(CliError::Token)?;
-    // Casts saturate: what has ended is good for no second.
+    // An expired token has a lifetime of zero seconds.
     Ok(Login { password, seconds: (token.expires_at - session.now.seconds()).max(0.0) as u64 })
 }
 
-/// The host and port of what may be a URL.
+/// Returns the host and port of `server`, which may be a URL.
 fn bare(server: &str) -> &str {
     let rest = server.split_once("://").map_or(server, |(_, rest)| rest);
     rest.split('/').next().unwrap_or_default()

@@ -2,7 +2,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// Of `flotilla dr divergence`, which reads what only the rest of the program understands.
+/// Options of `flotilla dr divergence`. The `flotilla` crate implements the command, because it reads a node's Raft
+/// log.
 #[derive(Args, Clone, Debug, Default)]
 pub struct DivergenceOptions {
     /// Data folder of the node (node.data_dir); default: ./flotilla-data/n1, then /var/lib/flotilla

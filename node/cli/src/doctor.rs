@@ -1,4 +1,4 @@
-//! What of this machine, its network and its node could hurt, with what to do about it.
+//! `flotilla doctor`: checks this machine, its network and its node for problems, and suggests fixes.
 
 mod machine;
 mod node;
@@ -32,15 +32,15 @@ pub struct DoctorOptions {
     pub seed: Vec<String>,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Check {
     pub name: String,
     pub verdict: Verdict,
-    /// What was found.
+    /// The measured value or the observed problem.
     pub found: String,
-    /// What to do about it.
+    /// The suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
 }
@@ -49,11 +49,11 @@ pub struct Check {
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Verdict {
     Ok,
-    /// It works, and not as well as it could.
+    /// A node works, but not as well as it could.
     Warning,
-    /// A node cannot do its work like this.
+    /// A node cannot work properly.
     Failed,
-    /// Nobody could look.
+    /// The check could not be performed.
     Skipped,
 }
 

@@ -1,4 +1,4 @@
-//! Disaster recovery: what would be left, and going on with it.
+//! `flotilla dr`: shows what each region would have after a disaster, and promotes a surviving node.
 
 mod configure;
 
@@ -29,7 +29,8 @@ use crate::{
 
 pub use configure::ConfigureOptions;
 
-/// Looks at a node that begins anew, for two minutes: it may have a long log to apply.
+/// Maximum number of polls while the promoted node restarts. At the default interval this is two minutes, since the
+/// node may have a long log to apply.
 const LOOKS_MOST: u32 = 1_200;
 
 #[derive(Subcommand, Clone, Debug)]
@@ -82,19 +83,20 @@ pub struct PromoteOptions {
     /// node's region
     #[arg(long, value_name = "N1,N2", value_delimiter = ',')]
     pub nodes: Vec<String>,
-    /// All nodes of a region instead; without both those of this node's region. The option that all commands have.
+    /// The region whose nodes are the remaining ones, copied from the global `--region`. Without this and `nodes`, the
+    /// node's own region is used.
     #[arg(skip)]
     pub region: Option<String>,
     /// Continue even if fewer agree, or have agreed to another node. If two nodes continue, you have two clusters
     #[arg(long)]
     pub force: bool,
-    /// Do not ask whether the lost nodes are off: they are
+    /// Confirm that the lost nodes are off, without being asked
     #[arg(long)]
     pub yes: bool,
     /// Data folder of the node (node.data_dir); default: as for `flotilla admin`
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Milliseconds between two looks at the node that begins anew
+    /// Milliseconds between polls while the node restarts
     #[arg(long, value_name = "N", default_value_t = 100, hide = true)]
     pub every_ms: u64,
 }
@@ -114,13 +116,13 @@ pub(crate) async fn run(
             configure::run(&wanted, &Session::with(options.one_endpoint()?, options, environment)?).await
         }
         DrCommand::Drill(_) | DrCommand::Divergence(_) => {
-            Err(CliError::Usage("this is done without `admin`: --data names a node's folder".into()))
+            Err(CliError::Usage("this command does not work through `admin`: use --data to name a node's folder".into()))
         }
         DrCommand::Abort { data } => abort(&local(data, options, environment)?).await,
     }
 }
 
-/// With the node on this machine, by its socket.
+/// Opens a session with the node on this machine through its admin socket.
 fn local(data: Option<PathBuf>, options: &ClientOptions, environment: &Environment) -> Result<Session, CliError> {
     let socket = options.socket.clone().unwrap_or_else(|| admin::socket(data, environment));
     Session::with(None, &ClientOptions { socket: Some(socket), ..options.clone() }, environment)
@@ -133,21 +135,21 @@ async fn status(session: &Session) -> Result<Report, CliError> {
 
 fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
     let promoted = status.promotion.as_ref().map(|promotion| format!("{} ago", age(promotion.promoted_at, now)));
-    let heard = format!("none that has a majority, for {}", duration(status.leader_heard_seconds_ago));
+    let heard = format!("none with a majority for {}", duration(status.leader_heard_seconds_ago));
     let text = facts([
         ("epoch", Some(status.cluster_epoch.to_string())),
         ("promoted", promoted),
         ("leader", Some(if status.has_leader { "yes".to_owned() } else { heard })),
-        ("promised", status.promised_to.as_ref().map(|node| format!("{node} may continue alone; this node waits"))),
+        ("promised", status.promised_to.as_ref().map(|node| format!("to {node}, which may be promoted; this node is waiting"))),
         ("fence", (status.settings.fence == RecoveryFence::Lease).then(|| configure::fence_text(&status.settings))),
         (
             "changes",
             (status.has_leader && status.lease_left_seconds == Some(0))
-                .then(|| "not acknowledged by this node: its lease is over".into()),
+                .then(|| "not acknowledged by this node: its lease has expired".into()),
         ),
         ("sync", status.settings.sync.then(|| yes(true))),
         ("missing", (status.missing_blobs > 0).then(|| missing_blobs(status))),
-        ("blobs", (!status.complete).then(|| format!("more than the {} that were looked for", status.blobs))),
+        ("blobs", (!status.complete).then(|| format!("only the first {} were checked", status.blobs))),
     ]);
     let behind = |count: u64| if count == 0 { "-".to_owned() } else { count.to_string() };
     let row = |region: &RegionRecovery| {
@@ -170,10 +172,11 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
 
 fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
     let of = if status.missing_in.is_empty() { "unknown repositories".into() } else { status.missing_in.join(", ") };
-    format!("{} of {} blobs are on no node that answers, of {of}", status.missing_blobs, status.blobs)
+    format!("{} of {} blobs are on no reachable node, in {of}", status.missing_blobs, status.blobs)
 }
 
-/// `ask` is shown what is lost, and whether the answer was given beforehand.
+/// Promotes the node after confirmation. `confirm` receives the description of what is lost, and whether the promotion
+/// is already confirmed by `--yes` or a lease.
 async fn promote(
     options: &PromoteOptions,
     session: &Session,
@@ -196,28 +199,26 @@ async fn promote(
 fn losses(status: &GetRecoveryStatusOutput, by_lease: bool) -> String {
     let name = plain(&status.node_name);
     let missing = match status.missing_changes {
-        0 => "no change is known that it lacks".to_owned(),
-        count => format!("{count} changes are known that it lacks"),
+        0 => "no changes are known to be missing".to_owned(),
+        count => format!("{count} changes are known to be missing"),
     };
     let ago = duration(status.leader_heard_seconds_ago);
     let blobs = match status.missing_blobs {
-        0 => "every blob that was pushed is on a node that answers".to_owned(),
+        0 => "every pushed blob is on a reachable node".to_owned(),
         _ => plain(&missing_blobs(status)),
     };
-    let rest = if status.complete { "" } else { "; there are more, which were not looked for" };
+    let rest = if status.complete { "" } else { "; further blobs were not checked" };
     let fence = if by_lease {
-        "Nodes that do not answer count as lost. The node waits until their lease is over and they can acknowledge \
-         nothing more."
+        "Nodes that do not answer count as lost. The node waits until their lease has expired and they can \
+         no longer acknowledge changes."
     } else {
         "Nodes that do not answer count as lost. Make sure that they are off, or that no client reaches them: what they \
          acknowledge from now on is void."
     };
     format!(
-        "{name} goes on with the {} changes that it has, and all nodes that are left join it.\n\
-         - Lost: {missing}.\n\
-         - Unknown: whatever was acknowledged since it last heard a leader, {ago} ago.\n\
-         - Content: {blobs}{rest}.\n\
-         {fence}\n",
+        "{name} will continue with the {} changes that it has, and all remaining nodes will join it.\n- \
+         Lost: {missing}.\n- Unknown: any change acknowledged since it last heard from a leader, {ago} \
+         ago.\n- Content: {blobs}{rest}.\n{fence}\n",
         status.last_applied
     )
 }
@@ -227,13 +228,14 @@ fn done_text(status: &GetRecoveryStatusOutput, done: &PromoteNodeOutput) -> Stri
     let others: Vec<String> =
         done.agreed.iter().filter(|node| **node != status.node_name).map(|node| plain(node)).collect();
     let joining = match others.as_slice() {
-        [] => "Others join it by themselves when they are back.".to_owned(),
-        others => format!("{} and all others join it by themselves.", others.join(", ")),
+        [] => "Other nodes join it automatically when they return.".to_owned(),
+        others => format!("{} and all other nodes join it automatically.", others.join(", ")),
     };
-    format!("{name} goes on: epoch {}. {joining}\n", done.promotion.cluster_epoch)
+    format!("{name} is promoted: epoch {}. {joining}\n", done.promotion.cluster_epoch)
 }
 
-/// On the terminal; without one nobody can be asked.
+/// Prints `losses` and, unless `is_confirmed`, asks for confirmation. Fails if it has to ask and standard input is not
+/// a terminal.
 fn ask(losses: &str, is_sure: bool) -> Result<bool, CliError> {
     let mut out = io::stderr();
     out.write_all(plain_lines(losses).as_bytes()).and_then(|()| out.write_all(b"\n")).map_err(CliError::Write)?;
@@ -252,23 +254,23 @@ fn ask(losses: &str, is_sure: bool) -> Result<bool, CliError> {
     Ok(answer.trim() == "yes")
 }
 
-/// Until the node serves in the epoch that it began, which may take a minute or two.
+/// Waits until the promoted node is ready in the new epoch, which may take a minute or two.
 async fn wait(epoch: u64, every: Duration, session: &Session) -> Result<(), CliError> {
     let mut progress = Progress::new();
-    progress.show(&Step { text: "it is decided, and the node restarts".into(), ..Step::default() });
+    progress.show(&Step { text: "the promotion is decided, and the node is restarting".into(), ..Step::default() });
     let serves = serves(epoch, every, session).await;
     progress.end();
     if serves {
         return Ok(());
     }
     Err(CliError::Outcome(
-        "it is decided, but the node does not serve yet: look at its log, and start it if it ended".into(),
+        "the promotion is decided, but the node is not ready yet: check its log, and start it if it has exited".into(),
     ))
 }
 
 async fn serves(epoch: u64, every: Duration, session: &Session) -> bool {
     for _ in 0..LOOKS_MOST {
-        // It is away for a moment.
+        // Errors are expected while the node restarts.
         if let Ok(status) = session.call::<GetStatus>(&GetStatusInput::default()).await
             && status.ready
             && status.cluster.cluster_epoch >= epoch

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// Of `flotilla dr drill`, which needs more than a client knows: whoever has the rest of the program does it.
+/// Options of `flotilla dr drill`. The `flotilla` crate implements the command, because it starts a temporary node.
 #[derive(Args, Clone, Debug)]
 pub struct DrillOptions {
     /// Folder of the backups; without it, a backup of a running node is made first, with all pushed blobs

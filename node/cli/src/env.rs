@@ -1,4 +1,4 @@
-//! What a shell needs to use the node beside it: `flotilla dev & eval "$(flotilla env)"`.
+//! `flotilla env`: prints the shell variables for using a local node, as in `flotilla dev & eval "$(flotilla env)"`.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,12 +17,12 @@ use crate::{
     transport::{Endpoint, Transport},
 };
 
-/// A node that starts beside us founds its cluster and opens its stores within a second or two; a laptop under load may
-/// take ten times as long.
+/// How long to wait for the node to become ready. A new node needs a second or two, but ten times as long on a busy
+/// laptop.
 const READY_WITHIN: Duration = Duration::from_secs(15);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Variables that would lead the AWS tools elsewhere, or to other keys.
+/// Variables to unset, because they would make the AWS tools use another endpoint or other keys.
 const CONFLICTING: &[&str] = &[
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
@@ -73,7 +73,8 @@ async fn wait_until_ready(option: Option<&str>, data: &Path, ca_file: Option<&Pa
     let option = option.map(settings::parse_endpoint_option).transpose()?;
     let deadline = Instant::now() + READY_WITHIN;
     loop {
-        // Read anew each time: the file of an earlier run is there until the new node has bound its port.
+        // Read the endpoint file on every attempt. It may be left over from an earlier run until the new node has bound
+        // its port.
         let endpoint = match &option {
             Some(endpoint) => Some(endpoint.clone()),
             None => settings::read_endpoint_file(data)?,
@@ -91,7 +92,7 @@ async fn wait_until_ready(option: Option<&str>, data: &Path, ca_file: Option<&Pa
     }
 }
 
-/// For `eval` in any POSIX shell.
+/// Formats the `export` and `unset` lines for `eval` in any POSIX shell.
 fn exports(
     endpoint: &Endpoint,
     region: &str,
@@ -120,7 +121,7 @@ fn exports(
     exported.chain(unset).collect()
 }
 
-/// Single quotes keep everything but themselves; plain words stay as they are, for people who read the output.
+/// Quotes a value for a POSIX shell. Values without special characters stay unquoted for readability.
 fn quoted(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_./:@%+,".contains(&b);
     if !text.is_empty() && text.bytes().all(plain) {
@@ -141,7 +142,7 @@ fn section(
 
     let credentials = settings::read_credentials(keys, "default")?.ok_or(settings::CredentialsError::None)?;
     let secret = credentials.secret_access_key.expose_str().ok_or(settings::CredentialsError::None)?;
-    // The default section is the only one whose header has no word before the name.
+    // The header is `[default]` for the default profile, and `[profile NAME]` for all others.
     let header = if name == "default" { "default".to_owned() } else { format!("profile {name}") };
     let mut text = format!(
         "[{header}]\nregion = {region}\nendpoint_url = {endpoint}\naws_access_key_id = {}\naws_secret_access_key = {secret}\n",

@@ -10,11 +10,11 @@ use crate::{
     transport::TransportError,
 };
 
-/// `EX_USAGE`: the configuration or the command line cannot be used, or the cluster refuses this node for good: starting
-/// again changes nothing.
+/// The exit code (`EX_USAGE`) for errors that a restart cannot fix: an invalid configuration or command line, or a
+/// permanent refusal by the cluster.
 pub const EXIT_CONFIG: u8 = 64;
 
-/// Why a command did not do what it was asked.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     #[error(transparent)]
@@ -35,13 +35,13 @@ pub enum CliError {
     Template(#[from] TemplateError),
     #[error(transparent)]
     Copy(#[from] CopyError),
-    /// What `--exit-code` asks for; no failure.
+    /// `apply --exit-code` found changes. This is not a failure, but it sets the exit code.
     #[error("{0}")]
     Changes(String),
-    /// What was explained fails at a step; the report is on standard output.
+    /// `flotilla explain` found that the pull would fail at this step. The report is on standard output.
     #[error("the pull would fail at the step '{name}'")]
     Step { name: &'static str, code: u8 },
-    /// The call went well, but what it reports is a failure; the report is on standard output.
+    /// The API call succeeded, but its result is a failure. The report is on standard output.
     #[error("{0}")]
     Outcome(String),
     #[error("no node in {} became ready within {waited_s} s: start one with `flotilla dev`", data.display())]
@@ -56,14 +56,15 @@ pub enum CliError {
     Runtime(#[source] io::Error),
     #[error("cannot write to standard output")]
     Write(#[source] io::Error),
-    #[error("the node's token is not one of docker's form")]
+    #[error("the node returned an invalid authorization token")]
     Token,
-    #[error("the node sent more pages than it can have")]
+    #[error("the node's paginated listing does not end")]
     Pages,
 }
 
 impl CliError {
-    /// 1: the node refused or failed. 2: the command was wrong. 3: no node answered.
+    /// Returns the exit code: 1 if the node refused or failed, 2 if the command was used wrongly, and 3 if no node
+    /// answered.
     pub fn code(&self) -> u8 {
         match self {
             Self::Step { code, .. } => *code,
@@ -100,17 +101,18 @@ impl CliError {
         }
     }
 
-    /// The node says that there is no such thing.
+    /// Returns whether the node answered that the resource does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.service_code().is_some_and(|code| code.contains("NotFound") || code.starts_with("NoSuchEntity"))
     }
 
-    /// The node says that there is one already.
+    /// Returns whether the node answered that the resource already exists.
     pub(crate) fn is_already_there(&self) -> bool {
         self.service_code().is_some_and(|code| code.contains("Exists"))
     }
 
-    /// A node that restarts, a limit that fills up again: the same call later may succeed.
+    /// Returns whether the same call may succeed later, for example after a node has restarted or a rate limit has
+    /// recovered.
     pub fn may_pass(&self) -> bool {
         let is_service = [ErrorCode::THROTTLING.0, ErrorCode::SERVER.0].map(Some).contains(&self.service_code());
         is_service || (matches!(self, Self::Call(_)) && self.code() == 3)
@@ -124,14 +126,14 @@ impl CliError {
         ExitCode::from(self.code())
     }
 
-    /// The error and all that caused it, in one line for a terminal.
+    /// Formats the error and all its causes for a terminal.
     pub fn chain(&self) -> String {
         use fmt::Write;
 
         let mut text = self.to_string();
         let mut source = self.source();
         while let Some(cause) = source {
-            // Hyper's errors repeat their causes; a line says each thing once.
+            // Hyper's errors repeat their causes, so skip a cause that the text already contains.
             let cause_text = cause.to_string();
             if !text.contains(&cause_text) {
                 let _ = write!(text, ": {cause_text}");

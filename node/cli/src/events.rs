@@ -1,4 +1,4 @@
-//! What happened to images, and who is told of it.
+//! `flotilla events`: shows image events and manages the webhooks that receive them.
 
 mod tail;
 
@@ -96,12 +96,12 @@ pub(crate) async fn run(command: EventsCommand, session: &Session) -> Result<Rep
         EventsCommand::Rule(EventRuleCommand::Test { name }) => {
             let tested = session.call::<TestEventRule>(&TestEventRuleInput { rule_name: name.clone() }).await?;
             let mut report = session.report(&tested, || match tested.delivered {
-                true => format!("{} took the event\n", plain(&name)),
+                true => format!("{} accepted the event\n", plain(&name)),
                 false => String::new(),
             });
             if !tested.delivered {
-                let why = plain(tested.failure.as_deref().unwrap_or("it is not known why"));
-                report.outcome = Err(CliError::Outcome(format!("{} did not take the event: {why}", plain(&name))));
+                let why = plain(tested.failure.as_deref().unwrap_or("no reason given"));
+                report.outcome = Err(CliError::Outcome(format!("{} did not accept the event: {why}", plain(&name))));
             }
             Ok(report)
         }

@@ -18,7 +18,7 @@ use crate::{
 pub struct ExplainCommand {
     /// Image as a client pulls it
     image: String,
-    /// Who pulls: an ARN, a robot's name, root or anonymous; default: you
+    /// Principal that pulls: an ARN, a robot's name, root or anonymous; default: you
     #[arg(long = "as", value_name = "PRINCIPAL")]
     principal: Option<String>,
     /// Address that the pull comes from; default: this machine
@@ -35,7 +35,7 @@ pub struct ExplainCommand {
     live: bool,
 }
 
-/// The first step's; the others follow in their order.
+/// The exit code if the first step of the pull fails. Later steps use the following numbers.
 const FIRST_EXIT_CODE: u8 = 10;
 
 pub(crate) async fn run(command: ExplainCommand, session: &Session) -> Result<Report, CliError> {

@@ -1,4 +1,4 @@
-//! Policies of users and of roles: the same commands for both.
+//! The policy commands that users and roles share. A user or role that has policies is called their holder.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::{error::CliError, input};
 pub enum HolderPolicyCommand {
     /// Add an inline policy, or replace the one of the same name
     Put {
-        /// Who gets it
+        /// Name of the user or role
         name: String,
         /// Name of the policy
         policy: String,
@@ -20,14 +20,14 @@ pub enum HolderPolicyCommand {
     },
     /// Print an inline policy
     Show {
-        /// Who has it
+        /// Name of the user or role
         name: String,
         /// Name of the policy
         policy: String,
     },
     /// Remove an inline policy
     Remove {
-        /// Who has it
+        /// Name of the user or role
         name: String,
         /// Name of the policy
         policy: String,
@@ -37,21 +37,22 @@ pub enum HolderPolicyCommand {
         arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryReadOnly\n\n\
         `aws iam create-policy` creates managed policies of your own.")]
     Attach {
-        /// Who gets it
+        /// Name of the user or role
         name: String,
         /// ARN of the policy
         arn: String,
     },
     /// Detach a managed policy
     Detach {
-        /// Who has it
+        /// Name of the user or role
         name: String,
         /// ARN of the policy
         arn: String,
     },
 }
 
-/// Does a [`HolderPolicyCommand`] with the operations of one kind of principal, and lists what one has.
+/// Defines the functions `run_policy`, `policies` and `strip` for users or for roles, given the names of their API
+/// operations. `run_policy` executes a [`HolderPolicyCommand`].
 macro_rules! policy_commands {
     ($kind:ident: $put:ident $get:ident $delete:ident $list:ident $attach:ident $detach:ident $attached:ident) => {
         async fn run_policy(
@@ -98,7 +99,7 @@ macro_rules! policy_commands {
             }
         }
 
-        /// Names of policies that were put, and ARNs of those that are attached.
+        /// Returns the names of the holder's inline policies and the ARNs of its attached policies.
         async fn policies(
             name: &str,
             session: &$crate::session::Session,
@@ -111,7 +112,8 @@ macro_rules! policy_commands {
             Ok((put, attached.into_iter().map(|policy| policy.policy_arn).collect()))
         }
 
-        /// What must go before its holder can.
+        /// Deletes all inline policies and detaches all managed ones, which is required before the holder can be
+        /// deleted.
         async fn strip(name: &str, session: &$crate::session::Session) -> Result<(), $crate::error::CliError> {
             use flotilla_aws::iam::$kind as of;
 
@@ -128,7 +130,7 @@ macro_rules! policy_commands {
 }
 pub(crate) use policy_commands;
 
-/// A policy document as it is written.
+/// Reads a policy document without parsing it. An empty file is an error.
 pub(crate) fn read_document(path: &Path) -> Result<String, CliError> {
     let text = input::read(path, input::DOCUMENT_LIMIT)?;
     if text.trim().is_empty() {
@@ -137,13 +139,13 @@ pub(crate) fn read_document(path: &Path) -> Result<String, CliError> {
     Ok(text)
 }
 
-/// `KEY=VALUE`.
+/// Parses a tag written as `KEY=VALUE`.
 pub(crate) fn tag(text: &str) -> Result<Tag, String> {
     let (key, value) = text.split_once('=').ok_or("write it as KEY=VALUE")?;
     Ok(Tag { key: key.to_owned(), value: value.to_owned() })
 }
 
-/// For a line of facts; nothing when there are none.
+/// Joins the items with spaces for display, or returns `None` if there are none.
 pub(crate) fn listed(items: &[String]) -> Option<String> {
     (!items.is_empty()).then(|| items.join(" "))
 }

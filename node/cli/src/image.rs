@@ -1,4 +1,4 @@
-//! Images of a node: listed, blocked, restored, and copied to and from archives.
+//! `flotilla image`: lists, blocks and restores images, and copies them to and from archives.
 
 mod archive;
 mod blocks;
@@ -39,7 +39,7 @@ pub enum ImageCommand {
     Export(ExportOptions),
     /// Put the images of an archive into repositories
     Import(ImportOptions),
-    /// Deny an image to everybody, on every node at once
+    /// Block all pulls of an image, on every node at once
     #[command(after_long_help = "Examples:\n  \
         flotilla image block docker-hub/library/nginx@sha256:… --reason CVE-2026-1234\n  \
         flotilla image block team/app:v3 --reason 'leaks a token'\n  \
@@ -56,7 +56,7 @@ pub enum ImageCommand {
     },
     /// Lift a block, named as `flotilla image blocks` shows it
     Unblock {
-        /// What was blocked
+        /// The blocked image or repository
         #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
         image: String,
     },
@@ -67,7 +67,7 @@ pub enum ImageCommand {
         /// Name of the repository
         repository: String,
     },
-    /// Bring a deleted image back, for everybody
+    /// Restore a deleted image
     #[command(
         after_long_help = "Pushed images can be restored for 7 days if a replication rule covers their repository and \
             no such rule has deleteReplication enabled. Restoring an index restores its images."

@@ -9,7 +9,7 @@ use crate::error::CliError;
 /// The size limit for policies, lists and configuration files. It is far above the longest policy that the API accepts.
 pub(crate) const DOCUMENT_LIMIT: ByteLen = ByteLen::mib(1);
 
-/// The name by which commands take standard input.
+/// The file name that stands for standard input.
 pub(crate) const STDIN: &str = "-";
 
 /// Reads a text file, for callers that have their own error type.

@@ -1,4 +1,4 @@
-//! Instants as people write them: from now on, or on the calendar.
+//! Parses times and durations in command-line arguments, such as `90d` or an RFC 3339 timestamp.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::error::CliError;
 
 const UNITS: [(char, u64); 5] = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400), ('w', 7 * 86_400)];
 
-/// `90d` from `now`, or RFC 3339.
+/// Parses a duration after `now`, such as `90d`, or an RFC 3339 timestamp.
 pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     let instant = from_now(text, now).or_else(|| Timestamp::from_rfc3339(text));
     instant.ok_or_else(|| {
@@ -18,7 +18,7 @@ pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     })
 }
 
-/// `1h` before `now`, or RFC 3339.
+/// Parses a duration before `now`, such as `1h`, or an RFC 3339 timestamp.
 pub(crate) fn ago(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     let before = seconds(text).map(|seconds| Timestamp(now.0.saturating_sub(seconds.saturating_mul(1000))));
     before.or_else(|| Timestamp::from_rfc3339(text)).ok_or_else(|| {
@@ -26,7 +26,7 @@ pub(crate) fn ago(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     })
 }
 
-/// `30m`, in seconds.
+/// Parses a duration such as `30m` into seconds.
 pub(crate) fn span(text: &str) -> Result<u64, CliError> {
     seconds(text).ok_or_else(|| CliError::Usage(format!("'{text}' is not a time: write 30m, 12h or 7d")))
 }

@@ -49,7 +49,7 @@ pub enum KeyCommand {
         #[arg(long, value_name = "FILE")]
         write: Option<PathBuf>,
     },
-    /// List the keys and whose they are
+    /// List the keys and their owners
     List,
     /// Switch a key off: it and all its tokens are refused from now on
     Disable {
@@ -87,7 +87,7 @@ pub enum KeyCommand {
 paged!(ListAccessKeys, access_keys);
 paged!(ListRobots, robots);
 
-/// `key list --json`: the answers of both calls.
+/// The output of `key list --json`: the results of both API calls.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Listed {
@@ -161,8 +161,8 @@ pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report
             let shown = told(&mut made.access_key, file)?;
             let mut report = session.report(&made, || shown);
             report.notes.push(format!(
-                "{id} is still valid: when everybody uses the new key, `flotilla key disable {id}`, and when nobody misses \
-                 it, `flotilla key remove {id}`"
+                "{id} is still valid: once all clients use the new key, run `flotilla key disable {id}`, \
+                 and if nothing breaks, `flotilla key remove {id}`"
             ));
             Ok(report)
         }
@@ -214,7 +214,7 @@ fn list(listed: &Listed, now: Timestamp) -> String {
     table(["KEY", "WHOSE", "STATE", "MAY", "ENDS", "AGE", "USED"], rows)
 }
 
-/// Leaves no empty file behind when no key was made.
+/// Removes the empty key file after creating the key has failed, and returns `error`.
 fn forget(file: Option<PrivateFile>, error: CliError) -> CliError {
     if let Some(file) = file {
         file.forget();
@@ -222,7 +222,8 @@ fn forget(file: Option<PrivateFile>, error: CliError) -> CliError {
     error
 }
 
-/// The one time that the secret is told: in the file, or on standard output.
+/// Outputs the secret of a new key, which is only available once. With a `file`, moves the secret out of `key` into
+/// that file; otherwise includes it in the returned text.
 fn told(key: &mut NewAccessKey, file: Option<PrivateFile>) -> Result<String, CliError> {
     let Some(file) = file else {
         return Ok(facts([("key", Some(key.access_key_id.clone())), ("secret", Some(key.secret_access_key.clone()))])

@@ -1,10 +1,13 @@
-//! The command line: a client of the AWS API and nothing else. Knows no crate of the server.
+//! The client commands of the `flotilla` binary. They reach a node only through its HTTP APIs, and this crate depends
+//! on no server crate.
+//!
+//! Start at `command.rs`, which lists the commands, and `run.rs`, which dispatches each command to its module.
 //!
 //! Invariants:
-//! - Settings are looked up in an [`Environment`] that is passed in: only [`run`] reads the process's own.
-//! - Standard output carries results only (tables for people, the API's JSON with `--json`); notes go to standard
-//!   error.
-//! - Text of a server reaches the terminal without control characters.
+//! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`] and [`connect`] read the process's
+//!   own environment.
+//! - Standard output carries only results: tables, or the API's JSON with `--json`. Notes go to standard error.
+//! - Control characters in text from a server never reach the terminal.
 //! - Every wait is bounded.
 
 mod admin;

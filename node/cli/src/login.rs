@@ -13,7 +13,7 @@ pub(crate) async fn run(session: &Session) -> Result<Report, CliError> {
     Ok(session.report(&output, || password + "\n"))
 }
 
-/// A token is `AWS:<password>` in base64.
+/// Extracts the password from an authorization token, which is `AWS:<password>` in base64.
 pub(crate) fn password(token: &str) -> Option<String> {
     let text = String::from_utf8(STANDARD.decode(token).ok()?).ok()?;
     let password = text.strip_prefix("AWS:")?;

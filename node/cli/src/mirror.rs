@@ -1,5 +1,7 @@
-//! Makes the container engines of a machine pull through nodes: what has to stand in which file, written there on
-//! request, and a check that pulls really arrive. Nothing outside the folder that `--write` names is touched.
+//! `flotilla mirror`: generates the configuration that makes a container engine pull through the nodes, and checks that
+//! pulls arrive there.
+//!
+//! The files are printed, or written with `--write`. Nothing outside the `--write` folder is touched.
 
 mod ca;
 mod check;
@@ -74,7 +76,7 @@ pub struct MirrorOptions {
     /// Only this registry; may be repeated. podman and CRI-O: HOST=PREFIX names the rule's prefix
     #[arg(long, value_name = "HOST")]
     pub registry: Vec<String>,
-    /// Names of an Amazon ECR registry whose images are on the nodes now, as in http.ecr_hosts. They lead only to the
+    /// Host names of an Amazon ECR registry that the nodes have replaced, as in http.ecr_hosts. Pulls go only to the
     /// nodes; separated by commas, or repeated
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub ecr_hosts: Vec<String>,
@@ -118,13 +120,13 @@ pub(crate) async fn run(
     }
     let mut wish = wish(mirror, options, environment)?;
     let ca_warning = check_ca(&wish, options, environment)?;
-    // The nodes that are asked for rules and regions have the certificates that the engine will see.
+    // This command asks the same nodes for rules and regions that the engine will use, so it also trusts `--ca`.
     let usable_ca = wish.ca.clone().filter(|_| ca_warning.is_none());
     let options = &ClientOptions { ca_file: options.ca_file.clone().or(usable_ca), ..options.clone() };
     if !mirror.fallback_region.is_empty() {
         if engine == Engine::Docker {
-            let text = "docker needs the mirror listeners, whose addresses nodes do not tell: name those of the other region \
-                        as further --endpoint";
+            let text = "docker needs the mirror listeners, whose addresses nodes do not report: add those of the \
+                 other region with --endpoint";
             return Err(CliError::Usage(text.into()));
         }
         add_fallbacks(&mut wish, &mirror.fallback_region, options, environment).await?;
@@ -147,7 +149,7 @@ pub(crate) async fn run(
     let Plan { files, mut notes } = plan;
     if !mirror.fallback_region.is_empty() {
         let regions = mirror.fallback_region.join(", ");
-        notes.push(format!("the nodes of {regions} are named as they are now: run this again when they change"));
+        notes.push(format!("the current nodes of {regions} are listed: run this again when they change"));
     }
     if wish.authorization.is_some() && wish.endpoints.iter().any(|endpoint| !endpoint.is_tls()) {
         let text = "nodes refuse logins over http:// from other machines, unless http.allow_plaintext is set";
@@ -186,7 +188,7 @@ fn wish(mirror: &MirrorOptions, options: &ClientOptions, environment: &Environme
         registries: distinct(&mirror.registry),
         ecr_hosts,
         fail_closed: mirror.fail_closed,
-        // Engines resolve a relative path from a folder of their own.
+        // Make the path absolute, because engines resolve a relative path from their own folder.
         ca: mirror.ca.as_ref().map(|file| environment.path(file)),
         authorization: authorization.transpose()?,
         prints: mirror.write.is_none(),
@@ -198,7 +200,8 @@ fn distinct(names: &[String]) -> Vec<String> {
     names.iter().filter(|name| seen.insert(*name)).cloned().collect()
 }
 
-/// Refuses a `--ca` file that cannot be used. Printed files may be meant for another machine, so they only get a warning.
+/// Rejects a `--ca` file that cannot be used. When the configuration is only printed, returns a warning instead, since
+/// it may be meant for another machine.
 fn check_ca(wish: &Wish, options: &ClientOptions, environment: &Environment) -> Result<Option<String>, CliError> {
     let Some(file) = &wish.ca else {
         let is_needed = wish.endpoints.iter().any(Endpoint::is_tls);
@@ -224,7 +227,7 @@ fn plain_http_warning(wish: &Wish, engine: Engine) -> Option<String> {
     (!exposed.is_empty()).then(|| format!("{WARNING}plain HTTP to {}: {risk}. Use https://", exposed.join(", ")))
 }
 
-/// Behind the endpoints that were named, in the order of the regions.
+/// Appends the endpoints of the nodes in `regions` to the given endpoints, in the order of the regions.
 async fn add_fallbacks(
     wish: &mut Wish,
     regions: &[String],
@@ -245,7 +248,7 @@ async fn add_fallbacks(
     Ok(())
 }
 
-/// What the first node that answers says.
+/// Runs `call` against each endpoint in turn, and returns the result from the first node that is reachable.
 async fn ask<T>(
     wish: &Wish,
     options: &ClientOptions,

@@ -1,4 +1,4 @@
-//! The nodes of the cluster, one by one.
+//! `flotilla node`: lists, drains, removes and approves the nodes of the cluster.
 
 mod drain;
 mod requests;
@@ -45,8 +45,8 @@ pub enum NodeCommand {
     Remove {
         /// Name or id
         node: String,
-        /// Somebody may have copied its disk: replace the cluster's keys and authority, end all user tokens, and list
-        /// what you have to replace at the upstreams
+        /// Its disk may have been copied: replace the cluster's keys and authority, revoke all user tokens, and list
+        /// the upstream credentials that you have to replace
         #[arg(long)]
         compromised: bool,
     },
@@ -59,12 +59,12 @@ pub enum NodeCommand {
     },
     /// List the nodes that are waiting for your approval
     Requests,
-    /// Let a waiting node in
+    /// Admit a waiting node
     Approve {
         /// The fingerprint that the waiting node prints, or at least its first eight digits
         fingerprint: String,
     },
-    /// Send a waiting node away
+    /// Reject a waiting node
     Refuse {
         /// The fingerprint that the waiting node prints, or at least its first eight digits
         fingerprint: String,
@@ -115,11 +115,11 @@ pub(crate) async fn run(command: NodeCommand, session: &Session) -> Result<Repor
 fn removed(done: &RemoveNodeOutput) -> String {
     let mut text = format!("removed {} ({})\n", plain(&done.node.node_name), plain(&done.node.node_id));
     if !done.secrets_to_replace.is_empty() {
-        text += "it could open these secrets: change them at their upstreams, then `flotilla secret put`\n";
+        text += "the node could decrypt these secrets: change them at their upstreams, then `flotilla secret put`\n";
         text += &done.secrets_to_replace.iter().map(|name| format!("  {}\n", plain(name))).collect::<String>();
     }
     if !done.access_keys_to_replace.is_empty() {
-        text += "it could open these access keys: `flotilla key rotate`, then `flotilla key remove`\n";
+        text += "the node could decrypt these access keys: `flotilla key rotate`, then `flotilla key remove`\n";
         text += &done.access_keys_to_replace.iter().map(|id| format!("  {}\n", plain(id))).collect::<String>();
     }
     text

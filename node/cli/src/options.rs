@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::error::CliError;
 
-/// How to reach the node, and how to answer. Every client command takes these.
+/// Options of every client command: how to reach the node, and the output format.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Node")]
 pub struct ClientOptions {
@@ -32,14 +32,16 @@ pub struct ClientOptions {
     #[arg(long, global = true)]
     pub json: bool,
 
-    /// The socket of a node on this machine, in place of an endpoint and keys.
+    /// The admin socket of a node on this machine. If set, it is used instead of an endpoint and keys.
     #[arg(skip)]
     pub(crate) socket: Option<PathBuf>,
 }
 
 impl ClientOptions {
+    /// Returns the value of `--endpoint`, if it was given.
+    ///
     /// # Errors
-    /// When there are several, which only some commands have a use for.
+    /// Fails if several endpoints were given, which only some commands accept.
     pub(crate) fn one_endpoint(&self) -> Result<Option<&str>, CliError> {
         match self.endpoint.as_slice() {
             [] => Ok(None),

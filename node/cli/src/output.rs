@@ -1,4 +1,4 @@
-//! Text for people: tables, facts, sizes, ages.
+//! Formats text output: tables, name-value lists, durations and digests.
 
 use comfy_table::{CellAlignment, Table, presets};
 use flotilla_base::Timestamp;
@@ -7,7 +7,7 @@ const MINUTE_S: u64 = 60;
 const HOUR_S: u64 = 60 * MINUTE_S;
 const DAY_S: u64 = 24 * HOUR_S;
 
-/// Columns apart by two spaces, no lines: easy on the eye, and on `awk`.
+/// Formats a table without borders and with two spaces between columns, which is easy to read and to parse with `awk`.
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header);
@@ -18,30 +18,30 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
 }
 
-/// `name  value` lines; facts without a value are left out.
+/// Formats aligned `name  value` lines. Entries without a value are omitted.
 pub fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, Option<String>)>) -> String {
     let facts: Vec<(&str, String)> = facts.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
     let width = facts.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     facts.iter().map(|(name, value)| format!("{name:width$}  {}\n", plain(value))).collect()
 }
 
-/// A server's text without what could move a terminal's cursor.
+/// Replaces control characters, so that text from a server cannot manipulate the terminal.
 pub(crate) fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
-/// The same for texts of several lines.
+/// Replaces control characters like [`plain`], but keeps line breaks.
 pub(crate) fn plain_lines(text: &str) -> String {
     text.lines().map(plain).collect::<Vec<_>>().join("\n")
 }
 
-/// Time since an instant of the API (seconds since the Unix epoch): `12s`, `5m`, `3h`, `9d`.
+/// Formats the time since `then_s` (seconds since the Unix epoch), such as `12s`, `5m`, `3h` or `9d`.
 pub fn age(then_s: f64, now: Timestamp) -> String {
-    // Casts saturate: what lies in the future, or is no number, is now.
+    // A future time or NaN yields an age of zero.
     duration((now.seconds() - then_s).max(0.0) as u64)
 }
 
-/// In the largest unit that shows at least one.
+/// Formats a duration in the largest unit that fits at least once, rounding down.
 pub(crate) fn duration(seconds: u64) -> String {
     match seconds {
         s if s >= DAY_S => format!("{}d", s / DAY_S),
@@ -51,7 +51,7 @@ pub(crate) fn duration(seconds: u64) -> String {
     }
 }
 
-/// Enough of a digest to tell it from others by eye, and to paste nowhere.
+/// Shortens a digest to 12 hex digits for display. The result is not a valid reference.
 pub(crate) fn short_digest(digest: &str) -> String {
     match digest.split_once(':') {
         Some((algorithm, hex)) => format!("{algorithm}:{}", hex.chars().take(12).collect::<String>()),

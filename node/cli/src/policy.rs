@@ -12,13 +12,13 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum PolicyCommand {
-    /// Show whether somebody may do something, and which statement of which policy decides; changes nothing
+    /// Show whether a principal may perform an action, and which statement of which policy decides; changes nothing
     #[command(after_long_help = "Examples:\n  \
         flotilla policy simulate --principal ci --action ecr:PutImage --resource team/app\n  \
         flotilla policy simulate --principal role/devops --action ecr:CreateRepository --resource team/new\n  \
         flotilla policy simulate --principal anonymous --action ecr:BatchGetImage --resource hub/nginx --source-ip 10.1.2.3")]
     Simulate {
-        /// Who asks: an ARN, the name of a user or robot, role/NAME, root or anonymous; default: you
+        /// Principal to simulate: an ARN, the name of a user or robot, role/NAME, root or anonymous; default: you
         #[arg(long, value_name = "PRINCIPAL")]
         principal: Option<String>,
         /// The action, such as ecr:BatchGetImage
@@ -43,8 +43,8 @@ pub(crate) async fn run(command: PolicyCommand, session: &Session) -> Result<Rep
     }
 }
 
-/// What users need for the first pull of an image, where the cluster asks a permission for it. Whoever may add a rule and not
-/// read settings is told nothing.
+/// Returns a hint with the policy that users need for the first pull of an image, if the cluster requires one. Returns
+/// `None` if the caller may not read that setting.
 pub(crate) async fn for_first_pulls(session: &Session) -> Option<String> {
     let input = GetAccountSettingInput { name: setting::PULL_THROUGH_IMPORT_PERMISSION.to_owned() };
     let permission = session.call::<GetAccountSetting>(&input).await.ok()?;

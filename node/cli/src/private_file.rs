@@ -1,4 +1,4 @@
-//! A file for a secret, made before the secret is: what cannot be written down must not be made.
+//! An owner-only file for a new secret. The file is created first, so that no secret is generated that cannot be saved.
 
 use std::{
     fs::OpenOptions,
@@ -15,18 +15,20 @@ pub(crate) struct PrivateFile {
 }
 
 impl PrivateFile {
+    /// Creates the file with mode 0600.
+    ///
     /// # Errors
-    /// Also when there is a file already: it may hold another secret.
+    /// Fails if the file cannot be created or already exists, since an existing file may contain another secret.
     pub(crate) fn create(path: &Path) -> Result<Self, CliError> {
         let failed = |source| CliError::WriteFile { path: path.to_owned(), source };
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
         Ok(Self { path: path.to_owned(), file })
     }
 
-    /// Durable on return.
+    /// Writes `text`, syncs the file and returns its path.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn fill(mut self, text: &str) -> Result<PathBuf, CliError> {
         let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
         match written {
@@ -35,9 +37,9 @@ impl PrivateFile {
         }
     }
 
-    /// Leaves no empty file behind when no secret was made.
+    /// Removes the empty file after creating the secret has failed.
     pub(crate) fn forget(self) {
-        // The error that is told is the one that matters.
+        // Ignore errors, because the caller reports the more important one.
         let _ = std::fs::remove_file(self.path);
     }
 }

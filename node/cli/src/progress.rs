@@ -1,5 +1,5 @@
-//! How far something is that takes long: one line that is drawn anew on a terminal, a line per change elsewhere. On
-//! standard error, since it is no result.
+//! Shows the progress of long operations on standard error. On a terminal one line is redrawn; otherwise each change
+//! prints a new line.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -7,17 +7,17 @@ use crate::output::{duration, plain};
 
 const BAR_LETTERS: u64 = 30;
 
-/// What goes on, for who waits for it.
+/// A progress display on standard error.
 pub struct Progress {
     is_terminal: bool,
     shown: String,
 }
 
-/// What there is to say of it now.
+/// The current state of an operation, as shown by [`Progress`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     pub text: String,
-    /// Done and all, in one unit; unknown when absent.
+    /// The completed and the total amount, in the same unit. `None` if unknown.
     pub part: Option<(u64, u64)>,
     pub seconds_left: Option<u64>,
 }
@@ -39,12 +39,12 @@ impl Progress {
             return;
         }
         let drawn = if self.is_terminal { format!("\r\u{1b}[K{line}") } else { format!("{line}\n") };
-        // Nobody may look; that is no failure of what goes on.
+        // A failure to show progress must not fail the operation.
         let _ = io::stderr().write_all(drawn.as_bytes()).and_then(|()| io::stderr().flush());
         self.shown = line;
     }
 
-    /// Leaves the terminal's line to what comes next.
+    /// Clears the progress line from the terminal.
     pub fn end(self) {
         if self.is_terminal && !self.shown.is_empty() {
             let _ = io::stderr().write_all(b"\r\x1b[K");

@@ -11,7 +11,7 @@ use crate::{
 pub enum QuotaCommand {
     /// List the limits of the registry
     List,
-    /// Set one of them
+    /// Set a limit
     Set {
         /// As `flotilla quota list` shows it
         name: String,

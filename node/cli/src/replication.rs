@@ -1,4 +1,5 @@
-//! What is on its way to other regions, and images of before a rule.
+//! `flotilla replication`: shows pending replication to other regions, and backfills images that are older than a
+//! replication rule.
 
 use clap::Subcommand;
 use flotilla_aws::{
@@ -19,7 +20,7 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ReplicationCommand {
-    /// Show what is on its way to each region, and what is in the way
+    /// Show the pending and failed images of each region
     #[command(after_long_help = "How far one image is: \
         aws ecr describe-image-replication-status --repository-name NAME --image-id imageTag=TAG")]
     Status,
@@ -76,14 +77,14 @@ fn changed(backfill: &ReplicationBackfillOutput) -> String {
     format!("backfill {id} to {region}: {}\n", word(&backfill.status))
 }
 
-/// As the other commands write it.
+/// Converts an API status such as `IN_PROGRESS` to `in progress`, the style of the other commands.
 fn word(status: &str) -> String {
     plain(status).to_lowercase().replace('_', " ")
 }
 
 fn status(regions: &[ReplicatedRegion], now: Timestamp) -> String {
     if regions.is_empty() {
-        return "no rule brings images to another region\n".to_owned();
+        return "no rule replicates images to another region\n".to_owned();
     }
     let rows = regions.iter().map(|region| {
         let failed: u64 = region.failures.iter().map(|failures| failures.images).sum();

@@ -1,8 +1,9 @@
-//! `flotilla rewrite`: images in manifests, values, compose files and Dockerfiles lead through the cache, or back past it.
+//! `flotilla rewrite`: points the image references in Kubernetes manifests, Helm values, compose files and Dockerfiles
+//! at the cache, or back at their upstreams.
 //!
 //! Invariants:
-//! - Nothing of a file changes but the references, and a file changes whole or not at all.
-//! - What cannot be read is named and left alone, and fails a check unless it is a Helm template.
+//! - Only the references in a file change, and each file is replaced atomically.
+//! - A file that cannot be parsed is reported and left unchanged. It fails `--check` unless it is a Helm template.
 
 mod diff;
 mod dockerfile;
@@ -43,7 +44,7 @@ use crate::{
 
 pub(crate) use self::reference::is_host;
 
-/// A bundle of custom resource definitions has a few.
+/// Maximum size of an input file. A bundle of custom resource definitions has a few MiB.
 const FILE_LIMIT: ByteLen = ByteLen::mib(64);
 const FOLDER_DEPTH_MAX: usize = 64;
 const MODE: u32 = 0o644;
@@ -70,7 +71,7 @@ pub struct RewriteOptions {
     pub rules: Option<PathBuf>,
 }
 
-/// What became of one file.
+/// The result for one file.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct File {
@@ -123,7 +124,7 @@ pub(crate) async fn run(
         }
         without_rule.extend(edited.without_rule);
         let left = edited.variable.into_iter();
-        variable.extend(left.map(|(line, image)| format!("{name}:{line}: {image} is left alone: a variable names it")));
+        variable.extend(left.map(|(line, image)| format!("{name}:{line}: {image} is left alone: its name contains a variable")));
         file.references = edited.references;
         files.files.push(file);
     }
@@ -148,7 +149,8 @@ pub(crate) async fn run(
     Ok(report)
 }
 
-/// A report holds UTF-8, so output in another encoding is written here instead.
+/// Converts the output to the text of a report. A report must be UTF-8, so output in another encoding is written to
+/// standard output here, and the text is empty.
 fn report_text(output: Vec<u8>) -> Result<String, CliError> {
     String::from_utf8(output).or_else(|other| {
         let mut stdout = io::stdout().lock();
@@ -163,7 +165,7 @@ impl Files {
     fn check(&self, direction: Direction) -> Result<(), CliError> {
         let references: usize = self.files.iter().map(|file| file.references.len()).sum();
         let unchecked = self.files.iter().filter(|file| file.left_alone.is_some() && !file.is_helm_template).count();
-        let way = if direction == Direction::Reverse { "lead through the cache" } else { "lead past the cache" };
+        let way = if direction == Direction::Reverse { "use the cache" } else { "bypass the cache" };
         let failures = [
             (references > 0).then(|| format!("{references} references {way}")),
             (unchecked > 0).then(|| format!("{unchecked} of {} files could not be checked", self.files.len())),
@@ -172,7 +174,8 @@ impl Files {
         if failures.is_empty() { Ok(()) } else { Err(CliError::Outcome(failures.join(", and "))) }
     }
 
-    /// Each reference for a check, where an editor jumps to; else a line for each file that changed.
+    /// Formats the changes. With `each`, prints one `file:line` entry per reference, which editors can jump to;
+    /// otherwise one line per changed file.
     fn list(&self, each: bool) -> String {
         let mut text = String::new();
         for File { file, references, .. } in self.files.iter().filter(|file| !file.references.is_empty()) {
@@ -203,7 +206,8 @@ async fn rules(wish: &RewriteOptions, options: &ClientOptions, environment: &Env
         None => settings::find_endpoint(endpoint, environment)?.authority().to_owned(),
     };
     if !is_host(&registry) {
-        let text = format!("'{registry}' is no host of images: docker takes one without a dot or a port for a name");
+        let text = format!("'{registry}' cannot be a registry host: docker reads a host without a dot or a port as part of \
+             the image name");
         return Err(CliError::Usage(text));
     }
     let rules = match &wish.rules {
@@ -247,7 +251,8 @@ fn find_below(
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        // Of links: what they lead to is looked at where it is.
+        // `file_type` does not follow symbolic links, so links are skipped. Their targets are rewritten where they
+        // really are.
         let kind = entry.file_type().map_err(failed)?;
         let path = folder.join(entry.file_name());
         if kind.is_dir() && !name.starts_with('.') && name != "node_modules" && depth < FOLDER_DEPTH_MAX {

@@ -19,7 +19,7 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum RoleCommand {
-    /// Create a role, which others can take for a while
+    /// Create a role, which principals can assume temporarily
     #[command(after_long_help = "A trust policy says who may take the role, for example:\n  \
         {\"Version\": \"2012-10-17\", \"Statement\": [{\"Effect\": \"Allow\", \"Action\": \"sts:AssumeRole\",\n   \
         \"Principal\": {\"AWS\": \"arn:aws:iam::000000000000:user/dev\"}}]}\n\n\
@@ -33,7 +33,7 @@ pub enum RoleCommand {
         /// Path in the role's ARN, as /teams/a/
         #[arg(long)]
         path: Option<String>,
-        /// What it is for
+        /// Description of the role
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         /// Longest session, 3600 to 43200
@@ -45,12 +45,12 @@ pub enum RoleCommand {
     },
     /// List the roles
     List,
-    /// Show a role, who may take it, and its policies
+    /// Show a role with its trust policy and its policies
     Show {
         /// Name of the role
         name: String,
     },
-    /// Change who may take a role; running sessions continue
+    /// Replace a role's trust policy; running sessions continue
     Trust {
         /// Name of the role
         name: String,
@@ -65,12 +65,12 @@ pub enum RoleCommand {
         #[arg(long)]
         force: bool,
     },
-    /// What a role may do
+    /// Manage the policies of a role
     #[command(subcommand)]
     Policy(HolderPolicyCommand),
 }
 
-/// `role show --json`: the answers of all its calls.
+/// The output of `role show --json`: the combined results of its API calls.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Shown {
@@ -157,7 +157,7 @@ fn show(shown: &Shown, session: &Session) -> String {
         ("tags", tags_text(&role.tags)),
         ("policies", listed(&shown.policy_names)),
         ("attached", listed(&shown.attached_policies)),
-    ]) + &format!("who may take it:\n{}\n", plain_lines(&role.assume_role_policy_document.0))
+    ]) + &format!("trust policy:\n{}\n", plain_lines(&role.assume_role_policy_document.0))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ use crate::{
 pub use self::options::RuleOptions;
 pub(crate) use self::options::describe;
 
-/// Prefixes whose upstream everybody means the same by.
+/// Well-known rule prefixes and the upstream that each implies.
 const WELL_KNOWN: &[(&str, &str)] = &[
     ("chainguard", "cgr.dev"),
     ("docker-hub", "registry-1.docker.io"),
@@ -165,7 +165,8 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
                 ..Default::default()
             };
             let rule = match options.to_set(None) {
-                // In one step: without its filters it would fetch what they are to keep away.
+                // Create the rule together with its options. Otherwise it could briefly fetch images that its filters
+                // exclude.
                 Some(options) => {
                     session.call::<CreateCacheRule>(&CreateCacheRuleInput { rule: input, options }).await?
                 }
@@ -224,7 +225,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             let mut report = session.report(&refreshed, || refreshes(&refreshed));
             let failed = |outcome| matches!(outcome, RefreshOutcome::UpstreamFailed);
             if refreshed.refreshed.iter().any(|image| failed(image.outcome)) {
-                report.outcome = Err(CliError::Outcome("the upstream could not be asked about every tag".into()));
+                report.outcome = Err(CliError::Outcome("some tags could not be checked at the upstream".into()));
             }
             Ok(report)
         }
@@ -246,8 +247,8 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
                 None => session.call::<GetAccountSetting>(&GetAccountSettingInput { name }).await?.value,
             };
             let text = match value.as_str() {
-                "ENABLED" => "offline: what is held is served, and no upstream is asked\n",
-                _ => "online: rules ask their upstreams, but for those that are offline by themselves\n",
+                "ENABLED" => "offline: only stored images are served, and no upstream is contacted\n",
+                _ => "online: rules contact their upstreams, except rules that are set offline individually\n",
             };
             Ok(session.report(&PutAccountSettingOutput { name: setting::PULL_THROUGH_OFFLINE.into(), value }, || {
                 text.to_owned()
@@ -286,7 +287,8 @@ fn unfiltered(prefix: &str, upstream: &str) -> String {
     )
 }
 
-/// The API takes hosts; people paste URLs. An `http://` stays: only an operator's explicit entry allows it.
+/// Returns the upstream host, either as given or implied by a well-known prefix. `https://` is removed because the API
+/// takes hosts. `http://` is kept, since plain HTTP has to be explicit.
 fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
     if let Some(given) = given {
         return Ok(given.strip_prefix("https://").unwrap_or(given).trim_end_matches('/').to_owned());
@@ -301,7 +303,7 @@ fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
     })
 }
 
-/// Takes what `docker pull` takes, as long as it is ours.
+/// Parses `REPOSITORY[:TAG]`, optionally preceded by the node's own address as in `docker pull`.
 fn refresh_input(reference: &str, authority: &str) -> Result<RefreshImageInput, CliError> {
     if reference.contains('@') {
         return Err(CliError::Usage("a digest always names the same bytes: refresh a tag or a repository".into()));
@@ -331,7 +333,7 @@ fn list(rules: &Rules, now: Timestamp) -> String {
     )
 }
 
-/// The secret's name says more than the ARN around it.
+/// Extracts the secret's name from its ARN, for display.
 fn secret_name(arn: Option<&str>) -> Option<&str> {
     arn.and_then(|arn| arn.rsplit(':').next())
 }
@@ -348,7 +350,7 @@ fn explain(found: &CheckImageReferenceOutput) -> String {
         ("exists", Some(yes(found.repository_exists))),
         ("rule", Some(rule)),
         ("upstream", upstream),
-        ("filtered", found.filtered.then(|| "yes: it is never fetched, only served where it is held".into())),
+        ("filtered", found.filtered.then(|| "yes: it is never fetched, and only served if it is already stored".into())),
         ("template", found.template_prefix.clone()),
     ]);
     for note in &found.notes {

@@ -1,4 +1,4 @@
-//! From a parsed command to text on standard output.
+//! Dispatches a parsed command to its module and prints the result.
 
 use std::{
     io::{self, Write},
@@ -22,25 +22,23 @@ use crate::{
     template, token, upgrade, user,
 };
 
-/// [`run`] for a binary whose process does nothing else: on a runtime of its own, with errors said on standard error
-/// and
-/// turned into an exit code.
+/// Runs a command with [`run`] on a new tokio runtime. Prints any error to standard error and returns the exit code.
 pub fn main(command: ClientCommand, options: &ClientOptions) -> ExitCode {
-    // One thread: a command makes one request at a time.
+    // One thread is enough, because commands mostly wait for the network.
     let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(run(command, options)),
         Err(source) => Err(CliError::Runtime(source)),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    // Without standard error the exit code alone has to do.
+    // If standard error cannot be written, the exit code still reports the failure.
     let _ = writeln!(io::stderr(), "flotilla: {}", error.chain());
     error.exit_code()
 }
 
-/// Does one command: the result goes to standard output, notes to standard error.
+/// Runs one command. The result goes to standard output, and notes go to standard error.
 ///
 /// # Errors
-/// [`CliError`]: the caller prints [`CliError::chain`] and exits with [`CliError::exit_code`].
+/// Returns the command's [`CliError`]. The caller prints [`CliError::chain`] and exits with [`CliError::exit_code`].
 pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), CliError> {
     let environment = Environment::of_process().map_err(CliError::WorkingDirectory)?;
     let (command, options) = match command {
@@ -62,24 +60,24 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
     }
     let report = execute(command, &options, &environment).await?;
     for note in &report.notes {
-        // Nobody may read the notes; that is no failure of the command.
+        // A failure to write a note must not fail the command.
         let label = if note.starts_with(WARNING) { "" } else { "note: " };
         let _ = writeln!(io::stderr(), "{label}{}", output::plain(note));
     }
     let mut stdout = io::stdout().lock();
     match stdout.write_all(report.text.as_bytes()).and_then(|()| stdout.flush()) {
-        // `flotilla rule list | head -1` is a success.
+        // A closed pipe is not an error, as in `flotilla rule list | head -1`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
         written => written.map_err(CliError::Write)?,
     }
     report.outcome
 }
 
-/// The way to a node, found as all commands find it, for those that are not of this crate; or by the socket in `folder`, that of
-/// a node on this machine, without keys.
+/// Creates a client for commands that other crates implement. It finds the endpoint and keys as all commands do. With
+/// `folder`, it uses the admin socket in that data folder instead.
 ///
 /// # Errors
-/// Without an endpoint or keys that can be used.
+/// Fails if there is no usable endpoint or keys.
 pub fn connect(options: &ClientOptions, folder: Option<&Path>) -> Result<Client, CliError> {
     let environment = Environment::of_process().map_err(CliError::WorkingDirectory)?;
     let socket = folder.map(|folder| environment.path(folder).join(admin::SOCKET));
@@ -108,7 +106,7 @@ pub(crate) async fn execute(
         ClientCommand::User(command) => user::run(command, &session()?).await,
         ClientCommand::Role(command) => role::run(command, &session()?).await,
         ClientCommand::CredentialProvider(command) => credential_provider::run(&command, &session()?).await,
-        ClientCommand::Admin(_) => Err(CliError::Usage("`admin` is there already".into())),
+        ClientCommand::Admin(_) => Err(CliError::Usage("`admin` cannot be nested".into())),
         ClientCommand::Apply(options) => Box::pin(apply::run(options, &session()?, environment)).await,
         ClientCommand::Rewrite(command) => rewrite::run(&command, options, environment).await,
         ClientCommand::Key(command) => key::run(command, &session()?).await,
@@ -124,7 +122,7 @@ pub(crate) async fn execute(
         ClientCommand::Events(command) => events::run(command, &session()?).await,
         ClientCommand::Audit(options) => audit::run(options, &session()?).await,
         ClientCommand::Doctor(command) => doctor::run(&command, options, environment).await,
-        // Needs no keys: it is what tells a shell where they are.
+        // `env` needs no session, because its purpose is to give a shell the endpoint and keys.
         ClientCommand::Env(command) => env::run(&command, options, environment).await,
     }
 }

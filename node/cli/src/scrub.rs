@@ -14,7 +14,8 @@ use crate::{
     status::Watcher,
 };
 
-/// Looks after which `--wait` gives up on a node that has stopped answering. A restart takes less.
+/// Maximum consecutive polls that `--wait` waits for a node that has stopped answering. This is enough to outlast a
+/// restart.
 const MAX_SILENT_LOOKS: u32 = 120;
 
 #[derive(Args, Clone, Debug)]
@@ -22,7 +23,7 @@ pub struct ScrubOptions {
     /// Wait until all blobs are read and the damaged ones repaired
     #[arg(long)]
     pub wait: bool,
-    /// Milliseconds between two looks of --wait
+    /// Milliseconds between polls of --wait
     #[arg(long, value_name = "N", default_value_t = 500, hide = true)]
     pub every_ms: u64,
 }
@@ -42,7 +43,7 @@ pub(crate) async fn run(options: &ScrubOptions, session: &Session) -> Result<Rep
     Ok(report)
 }
 
-/// Updates the nodes that began the scrub until all of them have finished it.
+/// Polls the status and updates `nodes` until every node that started the scrub has finished it.
 async fn wait(
     nodes: &mut [NodeIntegrity],
     every: Duration,
@@ -71,7 +72,7 @@ async fn wait(
     }
 }
 
-/// Describes the node that has most left to read, which decides when the scrub ends.
+/// Returns the progress of the node with the most bytes left to read, since that node determines when the scrub ends.
 fn step(busy: &[&NodeIntegrity]) -> Step {
     let scrubs = busy.iter().filter_map(|node| node.scrub.as_ref());
     match scrubs.max_by_key(|scrub| scrub.bytes_total.saturating_sub(scrub.bytes_read)) {
@@ -87,7 +88,7 @@ fn step(busy: &[&NodeIntegrity]) -> Step {
 fn text(output: &StartScrubOutput, has_waited: bool) -> String {
     if !has_waited {
         let started = output.nodes.iter().filter(|node| node.failure.is_none()).count();
-        return format!("the scrub runs on {started} nodes: `flotilla scrub --wait` shows how far it is\n");
+        return format!("the scrub is running on {started} nodes: `flotilla scrub --wait` shows the progress\n");
     }
     let row = |node: &NodeIntegrity| {
         let count = |count: u64| if node.failure.is_some() { "?".to_owned() } else { count.to_string() };
@@ -118,7 +119,7 @@ fn trouble(nodes: &[NodeIntegrity], has_waited: bool) -> Option<String> {
     (!all.is_empty()).then(|| all.join("; "))
 }
 
-/// Lists the damaged blobs with their images after an empty line; nothing if there are none.
+/// Formats a blank line and a table of the damaged blobs with their images. Returns an empty string if there are none.
 pub(crate) fn damage_table(nodes: &[NodeIntegrity]) -> String {
     let mut rows = Vec::new();
     for node in nodes {
@@ -130,7 +131,7 @@ pub(crate) fn damage_table(nodes: &[NodeIntegrity]) -> String {
     if rows.is_empty() { String::new() } else { format!("\n{}", table(["NODE", "COPY", "BLOB", "IMAGES"], rows)) }
 }
 
-/// Says how far the running scrubs are, or else how recently all copies were verified.
+/// Describes the progress of the running scrubs or, if none is running, how recently all copies were verified.
 pub(crate) fn scrub_fact(nodes: &[NodeIntegrity], now: Timestamp) -> Option<String> {
     let scrubs: Vec<_> = nodes.iter().filter_map(|node| node.scrub.as_ref()).collect();
     if !scrubs.is_empty() {

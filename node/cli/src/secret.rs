@@ -1,4 +1,5 @@
-//! Credentials of upstream registries. A value goes to the node and never comes back to a terminal.
+//! `flotilla secret`: manages the credentials of upstream registries. These commands send secret values to the node,
+//! but never print them.
 
 use std::path::{Path, PathBuf};
 
@@ -22,9 +23,9 @@ use crate::{
     session::{Report, Session, paged},
 };
 
-/// No registry has longer ones.
+/// Maximum length of a password or token. No registry uses longer ones.
 const MAX_PASSWORD_BYTES: u64 = 16 << 10;
-/// Leaves room for the longest password in UTF-16, and for blank lines.
+/// Maximum size of a password file. It leaves room for the longest password in UTF-16, and for blank lines.
 const PASSWORD_FILE_LIMIT: ByteLen = ByteLen::kib(64);
 
 #[derive(Subcommand, Clone, Debug)]
@@ -103,7 +104,7 @@ pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Rep
                 Err(error) if is_missing(&error) => {
                     let input = CreateSecretInput { name, secret_string: value, ..CreateSecretInput::default() };
                     let made = session.call::<CreateSecret>(&input).await?;
-                    Ok(session.report(&made, || format!("{} is kept\n{}\n", plain(&made.name), used(&made.name))))
+                    Ok(session.report(&made, || format!("{} is stored\n{}\n", plain(&made.name), used(&made.name))))
                 }
                 Err(error) => Err(error),
             }?;
@@ -127,12 +128,12 @@ pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Rep
             };
             let deleted = session.call::<DeleteSecret>(&input).await?;
             let when = if now { "now" } else { "in 30 days; its rules do not use it any more" };
-            Ok(session.report(&deleted, || format!("{} goes {when}\n", plain(&deleted.name))))
+            Ok(session.report(&deleted, || format!("{} is deleted {when}\n", plain(&deleted.name))))
         }
     }
 }
 
-/// The ARN that a rule needs, of a secret that is named.
+/// Looks up the ARN of the secret `name`. Cache rules refer to secrets by ARN.
 pub(crate) async fn arn(name: &str, session: &Session) -> Result<String, CliError> {
     let secret = session.call::<DescribeSecret>(&DescribeSecretInput { secret_id: full_name(name) }).await;
     match secret {
@@ -160,7 +161,7 @@ fn short(name: &str) -> String {
     plain(name.strip_prefix(NAME_PREFIX).unwrap_or(name))
 }
 
-/// What the node takes as a credential.
+/// Builds the secret's JSON value: either a user name and token, or AWS access keys.
 fn value(put: &PutSecret, password: &str) -> Result<String, CliError> {
     let value = match &put.aws_access_key_id {
         Some(id) => {
@@ -176,7 +177,8 @@ fn value(put: &PutSecret, password: &str) -> Result<String, CliError> {
     Ok(value.to_string())
 }
 
-/// Spaces may belong to a password, but `echo TOKEN > FILE` on Windows also adds one.
+/// Returns a note if the secret begins or ends with a space. The space may be intended, but `echo TOKEN > FILE` on
+/// Windows also adds one.
 pub(crate) fn note_on_spaces(secret: &str) -> Option<String> {
     (secret.trim() != secret)
         .then(|| "the secret begins or ends with a space, which was stored as part of it".to_owned())

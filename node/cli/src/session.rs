@@ -11,13 +11,14 @@ use crate::{
     settings::{self, Environment, Source},
 };
 
-/// No node has more: at the smallest page size, a hundred times the repositories AWS allows.
+/// Maximum number of pages in one listing. At the smallest page size, this covers a hundred times the repositories that
+/// AWS allows.
 const MAX_PAGES: usize = 10_000_000 / 100;
 
 /// A note that begins with this is printed as a warning.
 pub(crate) const WARNING: &str = "warning: ";
 
-/// What a command has to say.
+/// The output of a command: text for standard output, notes for standard error, and success or failure.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) text: String,
@@ -31,7 +32,7 @@ impl Report {
     }
 }
 
-/// What the commands stand on.
+/// The context of a command: the API client, the source of its keys, the output format and the current time.
 pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) keys: Source,
@@ -44,7 +45,8 @@ impl Session {
         Self::with(options.one_endpoint()?, options, environment)
     }
 
-    /// With the node at `endpoint`, or the one that the environment names.
+    /// Opens a session with the node at `endpoint`, or else at the endpoint from the environment. An admin socket in
+    /// `options` takes precedence over both.
     pub(crate) fn with(
         endpoint: Option<&str>,
         options: &ClientOptions,
@@ -62,7 +64,7 @@ impl Session {
         Ok(Self { client, keys: found.source, json: options.json, now: client::now() })
     }
 
-    /// One call; what the contract forbids is refused here, before a node is asked.
+    /// Sends one API call. Input that violates the API's constraints is rejected before it is sent.
     pub(crate) async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
         O::check(input)?;
         self.client.call::<O>(input).await.map_err(|error| match &error {
@@ -75,7 +77,7 @@ impl Session {
         })
     }
 
-    /// All pages of a listing as one output.
+    /// Fetches all pages of a listing and merges them into one output.
     pub(crate) async fn call_all<O: Paged>(&self, mut input: O::Input) -> Result<O::Output, CliError> {
         let mut all = self.call::<O>(&input).await?;
         for _ in 0..MAX_PAGES {
@@ -92,7 +94,7 @@ impl Session {
         Err(CliError::Pages)
     }
 
-    /// The output as JSON, or as text for people.
+    /// Builds a report with `output` as JSON if `--json` is set, and otherwise with the result of `text`.
     pub(crate) fn report<T: Serialize>(&self, output: &T, text: impl FnOnce() -> String) -> Report {
         let mut report = Report::of(if self.json { json(output) } else { text() });
         if let Source::Data(path) = &self.keys {
@@ -106,14 +108,14 @@ pub(crate) fn json<T: Serialize>(output: &T) -> String {
     serde_json::to_string_pretty(output).expect("shapes have string keys only and their Serialize does not fail") + "\n"
 }
 
-/// A listing in pages.
+/// An API operation whose results are paginated.
 pub(crate) trait Paged: Operation {
     fn token(input: &mut Self::Input) -> &mut Option<String>;
     fn next_token(output: &mut Self::Output) -> &mut Option<String>;
     fn append(all: &mut Self::Output, page: Self::Output);
 }
 
-/// Lists whose items are in `$items`.
+/// Implements [`Paged`] for an operation that uses `next_token` and returns its items in the field `$items`.
 macro_rules! paged {
     ($operation:ty, $items:ident) => {
         impl $crate::session::Paged for $operation {

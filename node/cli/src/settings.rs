@@ -1,4 +1,5 @@
-//! Where a command finds its node and its keys: options, then the environment, then files, as the AWS SDKs do.
+//! Finds the node's endpoint and the access keys. Like the AWS SDKs, it tries options first, then environment
+//! variables, then files.
 
 mod credentials;
 mod endpoint;
@@ -16,12 +17,12 @@ pub(crate) use endpoint::{
     EndpointError, find as find_endpoint, parse_option as parse_endpoint_option, read_file as read_endpoint_file,
 };
 
-/// Folder that `flotilla dev` keeps its data in unless told otherwise.
+/// The default data folder of `flotilla dev`.
 pub(crate) const DATA_FOLDER: &str = "flotilla-data";
-/// Of no meaning to a node, for which a region in a signature is a label, but clients demand one.
+/// The default region for signatures. Nodes accept any region, but a signature must name one.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// What a process finds around itself: variables and its working directory.
+/// The environment variables and the working directory of a process.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     pub variables: BTreeMap<String, String>,
@@ -29,10 +30,11 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// This process's own. Variables that are not text are left out: none of those we read may be.
+    /// Captures the environment of this process. Variables that are not valid Unicode are omitted, since no setting can
+    /// have such a value.
     ///
     /// # Errors
-    /// When the working directory is gone.
+    /// Fails if the working directory no longer exists.
     pub fn of_process() -> io::Result<Self> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -40,7 +42,7 @@ impl Environment {
         Ok(Self { variables, working_directory: std::env::current_dir()? })
     }
 
-    /// `None` also when the variable is empty, as all AWS tools read it.
+    /// Returns the value of a variable. As in the AWS tools, an empty variable counts as unset.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }

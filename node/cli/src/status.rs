@@ -18,9 +18,9 @@ use crate::{
     session::{Report, Session},
 };
 
-/// A node would rather serve than be looked at more often.
+/// Lower bound of `--every`, so that polling does not put load on the node.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(200);
-/// Longer than anybody looks.
+/// Upper bound of `--every`.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Args, Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct StatusOptions {
     /// Refresh the display until interrupted
     #[arg(long)]
     pub watch: bool,
-    /// Seconds between two looks of --watch
+    /// Seconds between refreshes of --watch
     #[arg(long, value_name = "SECONDS", default_value_t = 2.0, requires = "watch")]
     pub every: f64,
 }
@@ -46,11 +46,11 @@ async fn look(session: &Session, largest: bool) -> Result<Report, CliError> {
     Ok(report)
 }
 
-/// One look after the other to `out`, until nobody reads it any more. A node that does not answer is told, and asked again:
-/// it may be starting. With `--json` that is told to `notes`, and `out` gets answers only.
+/// Writes the status to `out` repeatedly until its reader closes the pipe. A failed call is reported and retried, since
+/// the node may be starting. With `--json`, failures go to `notes` so that `out` contains only JSON.
 ///
 /// # Errors
-/// When the command itself is wrong.
+/// Fails on a usage error, or if `out` cannot be written.
 pub(crate) async fn watch(
     session: &mut Session,
     every: f64,
@@ -62,19 +62,19 @@ pub(crate) async fn watch(
     let every = every.clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
     loop {
         session.now = crate::client::now();
-        // What is largest changes slowly, and takes long to find where there is much.
+        // Omit the largest repositories and rules. They change slowly and are expensive to find in a large registry.
         let text = match look(session, false).await {
             Ok(report) => report.text,
             Err(error) if error.code() == 2 => return Err(error),
             Err(error) if session.json => {
-                // Nobody may read the notes; that is no failure of the command.
+                // A failure to write a note must not fail the command.
                 let _ = writeln!(notes, "note: {}", error.chain());
                 tokio::time::sleep(every).await;
                 continue;
             }
             Err(error) => format!("{}\n", error.chain()),
         };
-        // To the left upper corner of an empty screen; elsewhere an empty line parts two looks.
+        // On a terminal, clear the screen before each refresh. Otherwise separate the refreshes with a blank line.
         let drawn = if is_terminal { format!("\u{1b}[H\u{1b}[2J{text}") } else { format!("{text}\n") };
         match out.write_all(drawn.as_bytes()).and_then(|()| out.flush()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
@@ -84,7 +84,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// Asks for the status again and again, for a command that waits for something.
+/// Polls the cluster status for commands that wait for something to finish.
 pub(crate) struct Watcher<'a> {
     session: &'a Session,
     every: Duration,
@@ -92,7 +92,7 @@ pub(crate) struct Watcher<'a> {
 }
 
 impl<'a> Watcher<'a> {
-    /// Failures in a row after which it gives up. A restart of the node that is asked takes fewer.
+    /// Consecutive failed calls after which polling gives up. This is enough to outlast a restart of the node.
     const MAX_FAILURES: u32 = 30;
 
     pub(crate) fn new(session: &'a Session, every: Duration) -> Self {
@@ -162,7 +162,7 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ),
         ("scrub", scrub::scrub_fact(&status.integrity, session.now)),
         ("damage", scrub::damage_fact(&status.integrity)),
-        ("quarantined", (storage.quarantined > 0).then(|| format!("{} blobs with bad bytes", storage.quarantined))),
+        ("quarantined", (storage.quarantined > 0).then(|| format!("{} corrupt blobs", storage.quarantined))),
         (
             "holds",
             Some(format!(
@@ -216,7 +216,7 @@ fn fills(status: &GetStatusOutput, is_cluster: bool) -> String {
 fn ring(cluster: &ClusterStatus) -> String {
     match cluster.unsettled_epochs.len() {
         0 => format!("epoch {}, settled", cluster.ring_epoch),
-        count => format!("epoch {}, {count} not settled: blobs are on their way", cluster.ring_epoch),
+        count => format!("epoch {}, {count} not settled: blobs are being moved", cluster.ring_epoch),
     }
 }
 
@@ -229,7 +229,7 @@ fn moving(progress: Option<&MoveProgress>) -> Option<String> {
 fn state(upstream: &UpstreamStatus) -> String {
     match &upstream.credential_failure {
         Some(failure) => failure.clone(),
-        None if upstream.circuit_open => "held back after failures".to_owned(),
+        None if upstream.circuit_open => "paused after failures".to_owned(),
         None => match upstream.last_request {
             UpstreamContact::Answered => "ok",
             UpstreamContact::Failed => "last request failed",

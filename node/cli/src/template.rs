@@ -157,7 +157,7 @@ pub(crate) async fn run(
     }
 }
 
-/// The fields in the API's form.
+/// [`TemplateFields`] converted to the form that the API expects.
 struct Fields {
     applied_for: Option<Vec<String>>,
     description: Option<String>,
@@ -205,7 +205,7 @@ impl Fields {
     }
 }
 
-/// An option that was not given is absent, not empty.
+/// Converts the values of a repeatable option. Returns `None` rather than an empty list if the option was not given.
 fn some<T, U>(items: Vec<T>, convert: impl FnMut(T) -> Result<U, CliError>) -> Result<Option<Vec<U>>, CliError> {
     if items.is_empty() { Ok(None) } else { items.into_iter().map(convert).collect::<Result<_, _>>().map(Some) }
 }

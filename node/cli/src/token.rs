@@ -1,4 +1,4 @@
-//! Tokens that let nodes in.
+//! `flotilla token`: manages the join tokens that admit new nodes.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Make a token that lets one new node in, and print it
+    /// Create a token that admits one new node, and print it
     #[command(after_long_help = "Examples:\n  \
         flotilla token create --name n4 --write n4.token\n  \
         flotilla token create --network 10.0.0.0/8 --approve\n\n\
@@ -34,10 +34,10 @@ pub enum TokenCommand {
         /// How long it is valid, such as 30m or 1d; a week at most
         #[arg(long, value_name = "TIME")]
         expires: Option<String>,
-        /// How many nodes it lets in
+        /// How many nodes can join with it
         #[arg(long, value_name = "N")]
         uses: Option<u32>,
-        /// A node with this token has to wait until you let it in with `flotilla node approve`
+        /// A node with this token has to wait until you admit it with `flotilla node approve`
         #[arg(long)]
         approve: bool,
         /// Write the token to a new file that only you can read, instead of printing it
@@ -107,7 +107,7 @@ fn created(made: &CreateJoinTokenOutput, path: Option<&PathBuf>, now: Timestamp)
     text += &plain(&format!("on the new node: flotilla serve --config CONFIG{join} --token-file {from}"));
     text.push('\n');
     if token.approve {
-        text += "it waits until you let it in: `flotilla node requests`, then `flotilla node approve`\n";
+        text += "the node waits for your approval: `flotilla node requests`, then `flotilla node approve`\n";
     }
     text
 }

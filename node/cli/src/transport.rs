@@ -1,4 +1,4 @@
-//! One HTTP exchange with a node, bounded in time and size.
+//! Sends HTTP requests to a node, over TCP or its admin socket, with limits on time and response size.
 
 use std::{
     error::Error,
@@ -32,14 +32,14 @@ use tokio::net::UnixStream;
 
 use crate::input;
 
-/// A node that is there answers a SYN at once, also from another continent.
+/// Timeout of the TCP handshake. A running node completes it quickly, even from another continent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Replies come in pages; a manifest is at most 4 MiB, and a call carries at most 100.
+/// Maximum size of a response. The largest legitimate one has 100 manifests of 4 MiB each.
 const MAX_REPLY_BYTES: usize = 512 << 20;
-/// The certificate bundles of distributions have about 200 KiB.
+/// Maximum size of a CA file. The certificate bundles of Linux distributions have about 200 KiB.
 const CA_FILE_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// Where a node answers: scheme, host, port, and a path when a proxy in front demands one.
+/// The URL of a node: scheme, host, port, and a path if a reverse proxy requires one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(Arc<Uri>);
 
@@ -48,7 +48,7 @@ pub struct Endpoint(Arc<Uri>);
 pub struct InvalidEndpoint(String);
 
 impl Endpoint {
-    /// Host and port, as the `Host` header and image names carry them.
+    /// Returns the host and port, as used in the `Host` header and in image names.
     pub fn authority(&self) -> &str {
         self.0.authority().map_or("", uri::Authority::as_str)
     }
@@ -57,7 +57,7 @@ impl Endpoint {
         self.0.scheme() == Some(&uri::Scheme::HTTPS)
     }
 
-    /// The endpoint's own path is where the AWS API answers.
+    /// Returns the URI of the AWS API, which is served at the endpoint's own path.
     pub(crate) fn uri(&self) -> &Uri {
         &self.0
     }
@@ -69,7 +69,7 @@ impl Endpoint {
     pub(crate) fn with_target(&self, target: uri::PathAndQuery) -> Uri {
         let mut parts = Uri::clone(&self.0).into_parts();
         parts.path_and_query = Some(target);
-        Uri::from_parts(parts).expect("scheme, authority and path are there")
+        Uri::from_parts(parts).expect("the URI has a scheme, an authority and a path")
     }
 }
 
@@ -80,7 +80,7 @@ impl FromStr for Endpoint {
         let invalid = || InvalidEndpoint(text.to_owned());
         let uri: Uri = text.trim().parse().map_err(|_| invalid())?;
         let known = matches!(uri.scheme_str(), Some("http" | "https"));
-        // User names in the authority would be signed as part of the host, and then not be sent.
+        // Reject user info in the URL. It would be signed as part of the host but not sent.
         let plain = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
         if known && plain && uri.query().is_none() { Ok(Self(Arc::new(uri))) } else { Err(invalid()) }
     }
@@ -92,40 +92,40 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Why no reply came.
+/// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
     #[error("cannot read the certificates in {}", path.display())]
     ReadCertificates { path: PathBuf, source: pem::Error },
     #[error("{} holds no certificate that can be trusted", .0.display())]
     NoCertificate(PathBuf),
-    #[error("cannot set TLS up")]
+    #[error("cannot set up TLS")]
     Tls(#[source] rustls::Error),
     #[error("cannot reach {endpoint}: is a node running there? `flotilla dev` starts one, --endpoint names another")]
     Connect { endpoint: Endpoint, source: hyper_util::client::legacy::Error },
     #[error(
-        "no TLS with {endpoint}: its certificate must be made for that name, and signed by an authority of this machine, \
-         --ca-file or AWS_CA_BUNDLE"
+        "the TLS handshake with {endpoint} failed: its certificate must be issued for that name, by an \
+         authority that this machine, --ca-file or AWS_CA_BUNDLE trusts"
     )]
     Handshake { endpoint: Endpoint, source: hyper_util::client::legacy::Error },
-    #[error("{endpoint} closed the connection without a whole reply")]
+    #[error("{endpoint} closed the connection without a complete reply")]
     Exchange { endpoint: Endpoint, source: Box<dyn Error + Send + Sync> },
     #[error("{endpoint} did not answer within {} s", after.as_secs())]
     TimedOut { endpoint: Endpoint, after: Duration },
-    #[error("cannot reach a node by {}: is one running there, and are you its user?", path.display())]
+    #[error("cannot reach a node through {}: is one running there, and do you run as its user?", path.display())]
     Socket { path: PathBuf, source: Box<dyn Error + Send + Sync> },
     #[error("{endpoint} sent a reply of more than {} MiB", MAX_REPLY_BYTES >> 20)]
     TooLarge { endpoint: Endpoint },
 }
 
-/// Whether the other side was there, and what failed is TLS.
+/// Returns whether the error was caused by TLS, which means that the server was reachable.
 fn is_of_tls(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if error.is::<rustls::Error>() {
             return true;
         }
-        // What an I/O error wraps is not its source, but stands in for it.
+        // `io::Error::source` skips the error that it wraps, so unwrap that error explicitly.
         let wrapped = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         cause = wrapped.map(|inner| -> &(dyn Error + 'static) { inner }).or_else(|| error.source());
     }
@@ -143,14 +143,14 @@ type Http = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 #[derive(Clone, Debug)]
 enum Way {
     Network(Box<Http>),
-    /// Of a node on this machine.
+    /// The admin socket of a node on this machine.
     Socket(Arc<Path>),
 }
 
 impl Transport {
-    /// `ca_file` (PEM) is trusted besides the machine's own certificates.
+    /// Creates a transport for `endpoint`. The PEM certificates in `ca_file` are trusted in addition to the system's.
     pub(crate) fn new(endpoint: Endpoint, ca_file: Option<&PathBuf>) -> Result<Self, TransportError> {
-        // Reading the machine's certificates takes tens of milliseconds: not for plain HTTP.
+        // Loading the system's certificates takes tens of milliseconds, so skip it for plain HTTP.
         let roots = if endpoint.is_tls() { roots(ca_file)? } else { TrustStore::default() };
         let tls = roots.into_client_config().map_err(TransportError::Tls)?;
         let mut tcp = HttpConnector::new();
@@ -164,7 +164,7 @@ impl Transport {
     }
 
     pub(crate) fn by_socket(path: &Path) -> Self {
-        let endpoint = "http://localhost".parse().expect("it is an endpoint");
+        let endpoint = "http://localhost".parse().expect("the literal is a valid endpoint");
         Self { endpoint, way: Way::Socket(path.into()) }
     }
 
@@ -172,7 +172,8 @@ impl Transport {
         &self.endpoint
     }
 
-    /// Cancellation safe: a request that is dropped is no longer waited for, though the node may act on it.
+    /// Sends a request and reads the complete response within `timeout`. The future may be dropped at any time, but the
+    /// node may still act on the request.
     pub(crate) async fn exchange(
         &self,
         request: Request<Full<Bytes>>,
@@ -202,10 +203,10 @@ impl Transport {
 }
 
 impl Transport {
-    /// A reply whose body is read as it comes, however long that takes; its head comes within that time.
+    /// Sends a request and returns the response with a streaming body. `timeout` applies only to the response head.
     ///
     /// # Errors
-    /// As [`Transport::exchange`]; always by a socket, which is for calls.
+    /// Fails like [`Transport::exchange`], and always on an admin socket, which serves only API calls.
     pub(crate) async fn open(
         &self,
         request: Request<Full<Bytes>>,
@@ -217,7 +218,7 @@ impl Transport {
                 Err(_) => Err(TransportError::TimedOut { endpoint: self.endpoint.clone(), after: within }),
             },
             Way::Socket(path) => {
-                let source = "images do not go this way: give an endpoint and keys".into();
+                let source = "images cannot be transferred through the admin socket: give an endpoint and keys".into();
                 Err(TransportError::Socket { path: path.to_path_buf(), source })
             }
         }
@@ -250,13 +251,14 @@ async fn by_socket(path: &Path, request: Request<Full<Bytes>>) -> Result<Respons
     let mut exchange = pin!(exchange);
     let reply = tokio::select! {
         reply = &mut exchange => reply,
-        // What it has received is still there, and so is why it ended.
+        // If the connection ends first, the request's future still yields the received response or the error.
         _ = connection => exchange.await,
     };
     reply.map_err(|error| failed(error.into()))
 }
 
-/// A folder's path may be longer than that of a socket may be: then it is reached through the open folder.
+/// Connects to a Unix socket. If the path is too long for a socket address, opens its folder and connects through
+/// `/proc/self/fd`.
 async fn connect(path: &Path) -> io::Result<UnixStream> {
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
@@ -269,7 +271,7 @@ async fn connect(path: &Path) -> io::Result<UnixStream> {
 
 fn roots(ca_file: Option<&PathBuf>) -> Result<TrustStore, TransportError> {
     let mut roots = TrustStore::default();
-    // A machine without certificates, or with odd ones, can still trust the file.
+    // Ignore missing or invalid system certificates, because `ca_file` alone may be enough.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if let Some(path) = ca_file {
         let read = |source| TransportError::ReadCertificates { path: path.clone(), source };

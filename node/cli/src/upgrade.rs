@@ -1,4 +1,4 @@
-//! From one level of the state's format to the next.
+//! `flotilla upgrade`: shows and raises the cluster's level, which is the version of the replicated state's format.
 
 use clap::Subcommand;
 use flotilla_aws::flotilla::{
@@ -38,7 +38,7 @@ pub(crate) async fn run(command: UpgradeCommand, session: &Session) -> Result<Re
 fn text(status: &GetUpgradeStatusOutput) -> String {
     let next = match (status.possible > status.level, status.highest > status.possible) {
         (true, _) => format!("`flotilla upgrade finalize` raises it to {}", status.possible),
-        (false, true) => format!("{}, once all nodes speak it", status.highest),
+        (false, true) => format!("{}, once all nodes support it", status.highest),
         (false, false) => "-".to_owned(),
     };
     let rows = status.nodes.iter().map(|node| {

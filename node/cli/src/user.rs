@@ -47,12 +47,12 @@ pub enum UserCommand {
         #[arg(long)]
         force: bool,
     },
-    /// What a user may do
+    /// Manage the policies of a user
     #[command(subcommand)]
     Policy(HolderPolicyCommand),
 }
 
-/// `user show --json`: the answers of all its calls.
+/// The output of `user show --json`: the combined results of its API calls.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Shown {

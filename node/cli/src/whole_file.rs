@@ -1,4 +1,4 @@
-//! Changes of files that are whole or not at all.
+//! Replaces files atomically.
 
 use std::{
     fs::{self, OpenOptions, Permissions},
@@ -9,7 +9,8 @@ use std::{
 
 use crate::error::CliError;
 
-/// A link stays a link.
+/// Resolves symbolic links, so that replacing the file changes the link's target and keeps the link. Returns `path`
+/// unchanged if it does not exist.
 pub(crate) fn real(path: PathBuf) -> PathBuf {
     fs::canonicalize(&path).unwrap_or(path)
 }
@@ -23,12 +24,12 @@ pub(crate) fn mode(path: &Path) -> Option<u32> {
     fs::metadata(path).ok().map(|meta| meta.permissions().mode() & 0o777)
 }
 
-/// Whole or not at all, also when the machine stops: a new file, synced, takes the place of the old one.
+/// Replaces a file atomically, even across a crash: writes and syncs a temporary file, then renames it to `path`.
 pub(crate) fn put(path: &Path, content: &(impl AsRef<[u8]> + ?Sized), mode: u32) -> Result<(), CliError> {
     let new = beside(path, ".", &format!(".new-{}", std::process::id()));
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-        // Past the umask.
+        // Set the mode explicitly, because the umask applies when the file is created.
         file.set_permissions(Permissions::from_mode(mode))?;
         file.write_all(content.as_ref())?;
         file.sync_all()

@@ -1,27 +1,29 @@
-//! YAML as it is written: a tree whose scalars know where in the text they stand, and keep their tags.
+//! Parses YAML into a tree that keeps the tags and the position of each scalar in the text.
 //!
 //! Invariants:
-//! - No text makes a tree that is larger than itself, or deeper than [`DEPTH_MAX`]: an alias of a collection is no copy.
-//! - Aliases of scalars share their text, and are limited in number and size, because callers copy them.
-//! - [`Scalar::raw`] is within the text, at the borders of characters.
+//! - The tree is never larger than the text or deeper than [`DEPTH_MAX`], because aliases of collections are not
+//!   expanded.
+//! - Aliases of scalars share their text. Their number and total size are limited, because callers copy them.
+//! - [`Scalar::raw`] lies within the text, on character boundaries.
 
 use std::{collections::HashMap, ops::Range, sync::Arc};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 
-/// Neither a template nor a manifest comes near it; trees are walked by recursion.
+/// Maximum nesting depth, because trees are walked recursively. Real templates and manifests stay far below it.
 const DEPTH_MAX: usize = 100;
-/// The most aliases in one text.
+/// Maximum number of aliases in one text.
 const ALIASES_MAX: usize = 100_000;
-/// The most bytes that the aliases of one text may stand for together.
+/// Maximum total bytes that the aliases of one text may expand to.
 const ALIAS_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Node {
-    /// As written, without the `!`; of YAML's own `str`, which says that a scalar is text, and the types that JSON lacks.
+    /// The node's tag without its `!`. Of YAML's standard tags, only `str` and the types that JSON lacks (such as
+    /// `!!binary`) are kept.
     pub(crate) tag: Option<String>,
     pub(crate) content: Content,
-    /// From 1.
+    /// The line number, starting at 1.
     pub(crate) line: usize,
 }
 
@@ -29,19 +31,19 @@ pub(crate) struct Node {
 pub(crate) enum Content {
     Scalar(Scalar),
     List(Vec<Node>),
-    /// Keys may be anything, and be there twice.
+    /// The key-value pairs in order. Keys may be any node, and may be duplicated.
     Map(Vec<(Node, Node)>),
-    /// A collection that stands elsewhere in the text.
+    /// An alias of a list or map, which is not expanded.
     Alias,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Scalar {
-    /// Shared, as aliases may name it often.
+    /// The scalar's value, shared with its aliases.
     pub(crate) text: Arc<str>,
-    /// Without quotes: what it means depends on how it looks.
+    /// Whether the scalar is unquoted, so that it may stand for a number, a boolean or null.
     pub(crate) is_plain: bool,
-    /// The bytes that it stands in, with its quotes.
+    /// The scalar's byte range in the text, including any quotes.
     pub(crate) raw: Range<usize>,
 }
 
@@ -59,7 +61,7 @@ impl From<ScanError> for YamlError {
 }
 
 impl Scalar {
-    /// Tells whether the scalar is a string that is not empty, and so not a null or a boolean.
+    /// Returns whether the scalar is a non-empty string, rather than a null or a boolean.
     pub(crate) fn is_string(&self) -> bool {
         let is_keyword = ["~", "null", "true", "false"].iter().any(|word| self.text.eq_ignore_ascii_case(word));
         !(self.text.is_empty() || self.is_plain && is_keyword)
@@ -75,18 +77,18 @@ impl Node {
         if let Content::Map(entries) = &self.content { Some(entries) } else { None }
     }
 
-    /// Of a map: the value of the first key of this name.
+    /// Returns the value of the first entry named `key`, if this node is a map.
     pub(crate) fn get(&self, key: &str) -> Option<&Self> {
         self.map()?.iter().find(|(name, _)| name.text() == Some(key)).map(|(_, value)| value)
     }
 }
 
-/// All documents of a text.
+/// Parses all documents of a text.
 ///
 /// # Errors
-/// For what is no YAML, or nested too deeply.
+/// Fails if the text is not valid YAML, is nested too deeply, or has too many aliases.
 pub(crate) fn parse(text: &str) -> Result<Vec<Node>, YamlError> {
-    // The mark that some editors begin a file with is no part of it.
+    // Skip the byte order mark that some editors write.
     let content = text.strip_prefix('\u{feff}').unwrap_or(text);
     let offsets = Offsets::new(content, text.len() - content.len());
     let mut tree = Tree::default();
@@ -102,10 +104,10 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Node>, YamlError> {
     Ok(tree.documents)
 }
 
-/// A scalar's own bytes, which come after its anchor and its tag.
+/// Narrows a scalar's byte range to exclude its leading anchor and tag.
 fn without_properties(text: &str, raw: Range<usize>) -> Range<usize> {
     let mut rest = text.get(raw.clone()).unwrap_or_default();
-    // No scalar begins with these.
+    // A scalar's own text never begins with `&` or `!`.
     while rest.starts_with(['&', '!']) {
         rest = rest.trim_start_matches(|c: char| !c.is_whitespace()).trim_start();
     }
@@ -126,11 +128,11 @@ fn quoted_length(raw: &str) -> usize {
     bytes.len()
 }
 
-/// From the parser's count of characters to bytes.
+/// Converts the parser's character indexes to byte offsets.
 struct Offsets {
     first: usize,
     len: usize,
-    /// Of each character; nothing for ASCII, where they are the same.
+    /// The byte offset of each character. `None` for ASCII text, where indexes and offsets are equal.
     bytes: Option<Vec<usize>>,
 }
 
@@ -149,12 +151,12 @@ impl Offsets {
     }
 }
 
-/// A collection whose end has not come yet.
+/// A list or map that is still being parsed.
 struct Open {
     tag: Option<String>,
     line: usize,
     is_map: bool,
-    /// Of a map: keys and values in turn.
+    /// The children so far. For a map, keys and values alternate.
     nodes: Vec<Node>,
 }
 
@@ -162,7 +164,7 @@ struct Open {
 struct Tree {
     documents: Vec<Node>,
     open: Vec<Open>,
-    /// The scalars that have an anchor, with their tags.
+    /// The scalars that have an anchor, with their tags, by anchor id.
     scalars: HashMap<usize, (Scalar, Option<String>)>,
     aliases: usize,
     alias_bytes: usize,
@@ -175,7 +177,7 @@ impl Tree {
                 let is_plain = style == ScalarStyle::Plain;
                 let scalar = Scalar { text: text.as_ref().into(), is_plain, raw };
                 let tag = tag.as_deref().and_then(name);
-                // 0: it has none.
+                // The anchor id is 0 if the scalar has no anchor.
                 if anchor != 0 {
                     self.scalars.insert(anchor, (scalar.clone(), tag.clone()));
                 }
@@ -243,7 +245,7 @@ impl Open {
 
 fn name(tag: &Tag) -> Option<String> {
     match (tag.handle.as_str(), tag.suffix.as_str()) {
-        // A lone `!` says that a scalar is text, too.
+        // A lone `!` also marks a scalar as a string.
         ("tag:yaml.org,2002:", "str") | ("!", "") | ("", "!") => Some("str".to_owned()),
         ("tag:yaml.org,2002:", other @ ("binary" | "omap" | "pairs" | "set" | "timestamp")) => {
             Some(format!("!!{other}"))

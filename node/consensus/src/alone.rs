@@ -1,12 +1,16 @@
-//! How a node goes on without the others (`protocols.md` §2.6). Behind the end of its log it writes two entries that nobody
-//! agreed on: it is the only member, and `Op::Promote`, which makes an epoch of that. Then Raft finds a group of one, which
-//! elects itself and applies the whole log: also what was on its way, so that nothing is missing that this node acknowledged.
+//! Carries out a forced promotion at startup, by making this node the only member of the Raft group. See
+//! `docs/protocols.md#losing-the-majority`.
 //!
-//! A crash anywhere has it done again. The vote comes first: a term never seen costs nothing. Of two `Op::Promote` the second
-//! is refused. The promise goes last, when the epoch has begun.
+//! The node appends two entries without any agreement: a membership of only itself, and `Op::Promote`, which starts the
+//! new epoch. Raft then finds a group of one, which elects itself and applies the whole log. That includes uncommitted
+//! entries, so nothing that this node acknowledged is lost.
 //!
-//! Refused: a state without its log, as a snapshot gives it. It would need the order of a snapshot, a pointer and a purge to
-//! be right after each crash, and gains nothing: nobody follows this log but nodes that come with none.
+//! After a crash at any point, the steps are repeated. The vote is written first, because an unused term is harmless. A
+//! second `Op::Promote` for the same epoch is refused. The promise is removed last, after the epoch has begun.
+//!
+//! A rejected alternative is to keep the state and drop the log, as installing a snapshot does. It would require a
+//! crash-safe ordering of the snapshot, the generation pointer and the purge. It would gain nothing, because only nodes
+//! with an empty log ever follow this one.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +25,12 @@ use crate::{
     types::{Entry, LogId, Proposal, Vote},
 };
 
-/// Above all terms that the others may have come to meanwhile, without a majority or with one.
+/// How far the term is raised. This is above any term that the other nodes may have reached meanwhile, with or without
+/// a majority.
 const TERMS: u64 = 1_000;
 
-/// `id` names the first command. Blocks; before Raft runs.
+/// Writes the vote and the two entries of a forced promotion. `id` is the id of the `Op::Promote` command. Blocks, and
+/// must be called before Raft starts.
 pub(crate) fn go_on_alone(
     log: &LogStore,
     applied: Option<LogId>,
@@ -37,7 +43,7 @@ pub(crate) fn go_on_alone(
     let vote = Vote::new(term, id.node);
     let op = Op::Promote(Box::new(promotion));
     let command = Command { id, acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };
-    // Time stands still until there is a leader, which has a clock.
+    // A zero timestamp leaves the state's time unchanged. Only a leader advances it.
     let batch = CommandBatch { at: Timestamp(0), commands: vec![command] };
     let bytes = batch.encode().map_err(StartError::LogRecord)?;
     let next = last.map_or(0, |last| last.index.saturating_add(1));

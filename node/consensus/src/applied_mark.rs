@@ -1,7 +1,8 @@
-//! Remembers, beside the log, how far this node has applied it.
+//! A file next to the log that records the last entry this node has applied.
 //!
-//! The state's store loses its latest writes in a crash, and without a leader a node cannot learn which entries at the end of
-//! its log are committed. With this mark it applies them again at its start, so it never serves an older state than before.
+//! The state store loses its latest writes in a crash, and without a leader a node cannot learn which entries at the
+//! end of its log are committed. The mark lets the node apply them again at startup, so it never serves an older state
+//! than before.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -15,11 +16,11 @@ const FORMAT: u8 = 1;
 /// be overwritten in place.
 const FILE_BYTES: usize = 96;
 
-/// Every method blocks.
+/// The open mark file. Every method blocks.
 pub(crate) struct AppliedMark(Arc<dyn File>);
 
 impl AppliedMark {
-    /// Opens or creates the mark in the log's folder, with which it is set aside when a node joins again.
+    /// Opens or creates the mark. It lives in the log's folder, so it is set aside with the log when the node rejoins.
     pub(crate) fn open(disk: &dyn Disk, log_dir: &Path) -> io::Result<Self> {
         let path = log_dir.join("applied");
         match disk.open(&path) {
@@ -42,7 +43,7 @@ impl AppliedMark {
         codec::decode_version(FORMAT, ByteLen(FILE_BYTES as u64), record).ok()
     }
 
-    /// Records that `id` is committed. That survives the end of the process, and with `sync` a power loss too.
+    /// Records that `id` is committed. The record survives a process crash, and with `sync` also a power loss.
     pub(crate) fn write(&self, id: LogId, sync: bool) -> io::Result<()> {
         let record = codec::encode(FORMAT, &id).map_err(io::Error::other)?;
         let len = u8::try_from(record.len()).map_err(io::Error::other)?;

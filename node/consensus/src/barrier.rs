@@ -7,15 +7,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{Unavailable, collector::RETRY_AFTER, way::Way};
 
-/// A quorum answers in one heartbeat, and a lost leader is replaced within this or a little more (`protocols.md` §3.1).
+/// The timeout of a read barrier. A quorum answers within one heartbeat, and replacing a failed leader takes about this
+/// long.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(2);
-/// Callers that may wait for one round.
+/// Maximum number of callers that can be queued for a barrier round.
 pub(crate) const WAITING: usize = 8_192;
 
 pub(crate) type Waiting = oneshot::Sender<Result<LogIndex, Unavailable>>;
 
-/// Runs one round at a time for all who came before it was sent; who comes later waits for the next, since a round
-/// answers for what was acknowledged before it began. Ends when the node stops.
+/// Serves read barriers until the node stops. One round at a time asks the leader for its read index, on behalf of all
+/// queued callers. A caller that arrives during a round waits for the next one, because a round only covers changes
+/// acknowledged before it began.
 pub(crate) async fn run(
     way: Way,
     view: Published<View>,
@@ -39,7 +41,7 @@ pub(crate) async fn run(
         };
         let answer = index.ok_or(Unavailable { retry_after: RETRY_AFTER });
         for waiting in waiting {
-            // Who gave up needs no answer.
+            // Sending fails only if the caller has stopped waiting.
             let _ = waiting.send(answer);
         }
     }

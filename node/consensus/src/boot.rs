@@ -8,7 +8,8 @@ use crate::StartError;
 const FORMAT: u8 = 1;
 const LIMIT: ByteLen = ByteLen(64);
 
-/// The number of this start, durable before it is used: operations of two starts are never taken for one another. Blocks.
+/// Increments and returns the boot counter. It is written to disk before use, so operations from two runs of the node
+/// never share an id. Blocks.
 pub(crate) fn next_boot(disk: &dyn Disk, dir: &Path) -> Result<BootId, StartError> {
     let path = dir.join("boot");
     let io = |operation| {

@@ -14,21 +14,22 @@ use crate::{
     types::{Snapshot, StorageError, StorageIoError, TypeConfig},
 };
 
-/// Before a failed snapshot is tried again: a full disk is not emptied in a moment, and the log grows meanwhile.
+/// The delay before a failed snapshot is retried. A full disk takes a while to clear, but the log keeps growing
+/// meanwhile.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Attempts that may fail because entries were applied meanwhile; then they wait for a snapshot, as the log, which only a
-/// snapshot lets be cut, would grow without end.
+/// Maximum attempts that may fail because too many entries were applied while writing. After that, applying is paused
+/// for the snapshot. Otherwise the log, which can only be purged up to a snapshot, would grow forever.
 const MELTS: u32 = 3;
 
-/// What a builder obeys and reports to.
+/// The stop signal and the metrics of the snapshot builder.
 pub(crate) struct Control {
     pub stopping: watch::Receiver<bool>,
     pub metrics: Metrics,
 }
 
-/// Writes one snapshot beside the applying of entries. openraft takes an error for the end of the node; a snapshot that
-/// cannot be written now is none, so this goes on until it succeeds or the node stops.
+/// Writes one snapshot while entries continue to be applied. openraft treats any error as fatal, so the builder retries
+/// until it succeeds or the node stops.
 pub(crate) struct Builder {
     inner: Arc<Inner>,
     frozen: Option<Result<Box<dyn Rows>, StoreError>>,
@@ -41,7 +42,7 @@ impl Builder {
 }
 
 impl Inner {
-    /// Blocks for as long as the state takes to write.
+    /// Writes a snapshot of the `frozen` rows. Blocks until the entire state is written.
     pub(crate) fn write_snapshot(&self, frozen: &dyn Rows) -> Result<Snapshot, SnapshotError> {
         let meta = Record::load(frozen)?.snapshot_meta();
         let (meta, file) = self.snapshots.write(&meta, frozen)?;
@@ -60,7 +61,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 let written = caught(|| {
                     let applied = inner.applied();
                     let frozen = frozen.unwrap_or_else(|| applied.generation.freeze())?;
-                    // Nothing is applied while this is held; readers go on.
+                    // Holding this lock pauses applying. Readers are not affected.
                     let _held = alone.then_some(applied);
                     inner.write_snapshot(&*frozen)
                 });
@@ -81,7 +82,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 tracing::info!("the state changed too much while a snapshot was written; starting again");
             } else {
                 self.inner.builder.metrics.snapshot_errors.inc();
-                tracing::warn!(error = causes(&error), retry_after = ?RETRY, "a snapshot could not be written");
+                tracing::warn!(error = causes(&error), retry_after = ?RETRY, "failed to write a snapshot");
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}

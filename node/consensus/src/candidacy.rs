@@ -1,9 +1,11 @@
-//! Decides when this node stands for election.
+//! Decides when this node starts an election.
 //!
-//! openraft's own timer is switched off, for two reasons. It lets any voter stand that hears no leader, and the higher term
-//! then deposes a leader that all others follow. And a node that once lost to a longer log waits two more election timeouts the
-//! next time, however long ago that was. Here a node stands only after a pre-vote: a majority hears no leader and has no longer
-//! log.
+//! openraft's own election timer is switched off, for two reasons. It lets any voter that hears no leader start an
+//! election, and the higher term then deposes a leader that all other nodes follow. It also makes a node that once lost
+//! to a longer log wait two extra election timeouts the next time, however long ago that was.
+//!
+//! Here a node starts an election only after a pre-vote, in which a majority confirms that it hears no leader and has
+//! no longer log.
 
 use std::{
     collections::BTreeSet,
@@ -31,20 +33,21 @@ use crate::{
     way::Way,
 };
 
-/// Most election timeouts between two attempts. The wait grows, because a node of an earlier release cannot say that its log is
-/// longer, and needs a turn in which nobody else raises the term.
+/// Maximum number of election timeouts between two attempts. The wait grows because a node of an earlier release cannot
+/// report that its log is longer. That node needs a period in which no other node raises the term.
 const MAX_BACKOFF: u32 = 3;
 
 pub(crate) struct Candidacy {
     way: Way,
     heard: Heard,
     log: LogStore,
-    /// Snapshots on their way into the state. The leader sends no heartbeats meanwhile, and a higher term would make openraft
-    /// refuse the whole snapshot at its end.
+    /// Number of snapshots being received or installed. The leader sends no heartbeats meanwhile, and a higher term
+    /// would make openraft reject the snapshot after the whole transfer.
     snapshots: AtomicUsize,
 }
 
-/// Until it is dropped this node does not stand for election, nor for a lease after that: its leader sends heartbeats again.
+/// A guard that keeps this node from starting an election. Dropping it resets the election timer, which gives the
+/// leader time to resume heartbeats.
 #[must_use]
 pub(crate) struct Abstention<'a>(&'a Candidacy);
 
@@ -53,7 +56,7 @@ impl Candidacy {
         Arc::new(Self { way, heard, log, snapshots: AtomicUsize::new(0) })
     }
 
-    /// While a snapshot is received and installed.
+    /// Suspends elections while a snapshot is received and installed.
     pub(crate) fn abstain(&self) -> Abstention<'_> {
         self.snapshots.fetch_add(1, Ordering::Relaxed);
         Abstention(self)
@@ -75,12 +78,12 @@ impl Candidacy {
         let (mut vote, mut voted_at) = (current_vote(), Instant::now());
         let (mut timeout, mut attempts) = (random_timeout(), 0);
         loop {
-            // The others vote for nobody before the lease of their leader is over.
+            // Other nodes grant no votes until their leader's lease has expired, so wait at least that long.
             let silence_left = (writer.quorum_within + timeout).saturating_sub(self.heard.since());
             if !silence_left.is_zero() {
                 attempts = 0;
             }
-            // This node waits for a running election, its own or another node's, before it stands again.
+            // Wait for a running election, whether this node's or another's, before starting a new one.
             if current_vote() != vote {
                 (vote, voted_at) = (current_vote(), Instant::now());
             }
@@ -90,7 +93,7 @@ impl Candidacy {
                 sleep(wait.min(profile.heartbeat())).await;
                 continue;
             }
-            // The pre-vote takes a round trip, in which a leader or a candidate may turn up.
+            // Check again after the pre-vote, because a leader or a candidate may have appeared during its round trip.
             if self.may_stand() && self.wins_pre_vote().await && self.may_stand() && current_vote() == vote {
                 if writer.raft.trigger().elect().await.is_err() {
                     return;
@@ -120,10 +123,10 @@ impl Candidacy {
             asked.spawn(async move { (node, would_vote(&peers, node, last).await) });
         }
         let mut granted = BTreeSet::from([own]);
-        // Both sets elect while the voters change.
+        // During a membership change, a majority of both voter sets is required.
         let are_most =
             |granted: &BTreeSet<NodeId>| voters.iter().all(|set| set.intersection(granted).count() * 2 > set.len());
-        // A dead node must not hold up the next attempt for the whole deadline of the call.
+        // A dead node must not delay the next attempt for the full timeout of the call.
         let mut patience = std::pin::pin!(sleep(self.way.writer.quorum_within / 2));
         while !are_most(&granted) {
             let answer = tokio::select! {

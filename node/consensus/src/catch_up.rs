@@ -1,4 +1,4 @@
-//! Finds out, after a start, when this node has applied everything that the cluster agreed on while it was away.
+//! Detects when this node, after starting, has applied everything that the cluster committed while it was down.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::{Consensus, way::Way};
 
-/// Between two looks at whether the node is isolated.
+/// How often to check whether the node is isolated.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// Publishes `true` once, when the node has caught up with a leader.

@@ -1,34 +1,35 @@
-//! Whose time is right: a leader's own only while a majority of the voters agrees (`protocols.md` §2.3).
+//! Checks this node's clock against the other voters' clocks. A leader only uses its own time while a majority of the
+//! voters agrees with it.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_peer::Health;
 
-/// How far a clock may be off the others'.
+/// The largest tolerated difference between this node's clock and the voters' median.
 pub(crate) const SKEW: Duration = Duration::from_secs(5);
-/// A sample that is older says nothing of a clock now.
+/// Clock samples older than this are ignored.
 const FRESH: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Offset from the median, in milliseconds.
+    /// The clock is within [`MAX_CLOCK_SKEW`]. The value is its offset from the median, in milliseconds.
     Right(i64),
     Wrong(i64),
-    /// Too few were heard lately.
+    /// Too few voters have sent a recent clock sample.
     Unknown,
 }
 
-/// What the clock of `node` shows now, as far as its last sample tells; none when that is too old. When this node's own
-/// clock has jumped all samples look old, or lie in the future: for a moment nothing is known.
+/// Estimates the current time on the clock of `node` from its last sample. Returns `None` if the sample is too old.
+/// After this node's own clock jumps, all samples briefly appear too old or in the future.
 pub(crate) fn clock_of(health: &Health, node: NodeId, now: Timestamp) -> Option<Timestamp> {
     let peer = health.get(node).filter(|peer| peer.last_heard > Timestamp(0))?;
     let age = now.since(peer.last_heard);
     (age <= FRESH && peer.last_heard.since(now) <= FRESH).then(|| peer.sample.clock.plus(age))
 }
 
-/// Judges this node's clock by those of the voters; of two that differ the earlier one is right, since a time that stands
-/// still deletes nothing.
+/// Compares this node's clock with the median of the voters' clocks. With an even number of clocks the earlier median
+/// is used, because a time that lags never causes a deletion.
 pub(crate) fn judge(own: NodeId, now: Timestamp, voters: &BTreeSet<NodeId>, health: &Health) -> Verdict {
     let others = voters.iter().filter(|voter| **voter != own).filter_map(|voter| clock_of(health, *voter, now));
     let own_vote = voters.contains(&own).then_some(now);

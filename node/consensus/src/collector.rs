@@ -1,7 +1,8 @@
-//! Operations of this node on their way into the log: gathered while others are under way, numbered, sent, answered.
+//! Batches this node's operations into log entries: collects them while other entries are in flight, assigns their ids,
+//! sends them and returns their results.
 //!
-//! openraft writes and syncs each entry by itself, so many operations share one. An idle collector sends at once: waiting
-//! pays only when there is something to wait for.
+//! openraft writes and syncs each entry separately, so sharing an entry saves syncs. An idle batcher sends immediately,
+//! because waiting only pays off under load.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,22 +17,23 @@ use tokio::{
 
 use crate::{ProposeError, consensus::DEADLINE, numbers::Numbers, types::Replies, way::Way};
 
-/// Longest wait for company while an entry is under way.
+/// How long a batch waits for more operations while another entry is in flight.
 const GATHER: Duration = Duration::from_millis(1);
-/// Most operations in an entry; beyond it the gain of sharing is small and the wait for the last one is not.
+/// Maximum number of operations in one entry. Larger batches save little and add latency.
 const BATCH_OPS: usize = 64;
-/// Entries under way: one that is synced or replicated, the next behind it. More would only split the batches.
+/// Maximum number of entries in flight. This keeps syncing and replication busy. A higher limit would only make the
+/// batches smaller.
 const IN_FLIGHT: usize = 4;
-/// What a client is told to wait when there was no agreement: an election is over by then.
+/// How long a client is told to wait before retrying when there was no quorum. An election is over by then.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// One operation that waits for its answer.
+/// An operation that is waiting for its result.
 pub(crate) struct Pending {
-    /// Numbered when it is sent.
+    /// The command, whose id is assigned when it is sent.
     command: Command,
-    /// Upper bound of what it takes in an entry.
+    /// An upper bound on the command's encoded size.
     len_bytes: u64,
-    /// Nobody waits longer.
+    /// The time at which the caller stops waiting.
     deadline: Instant,
     reply: Reply,
 }
@@ -40,14 +42,16 @@ type Reply = oneshot::Sender<Result<Outcome, ProposeError>>;
 pub(crate) type Answer = oneshot::Receiver<Result<Outcome, ProposeError>>;
 
 impl Pending {
+    /// Creates a pending operation and the receiver for its result.
+    ///
     /// # Errors
-    /// [`ProposeError::TooLarge`] for what would not fit into an entry alone.
+    /// [`ProposeError::TooLarge`] if the operation alone would not fit into an entry.
     pub(crate) fn new(
         by: PrincipalArn,
         idempotency: Option<IdempotencyKey>,
         op: Op,
     ) -> Result<(Self, Answer), ProposeError> {
-        // The largest numbers take the most bytes.
+        // Measure with the largest possible numbers, which have the longest encoding.
         let id = OpId { node: NodeId(u64::MAX), boot: BootId(u64::MAX), seq: u64::MAX };
         let command = Command { id, acked_below: u64::MAX, by, idempotency, op };
         let mut alone = CommandBatch { at: Timestamp(u64::MAX), commands: vec![command] };
@@ -56,7 +60,7 @@ impl Pending {
             Err(CodecError::TooLong { len, limit }) => return Err(ProposeError::TooLarge { len, limit }),
             Err(_) => return Err(ProposeError::TooLarge { len: ByteLen(u64::MAX), limit: COMMAND_LIMIT }),
         };
-        let command = alone.commands.pop().expect("it was put there above");
+        let command = alone.commands.pop().expect("the batch was built with one command");
         let (reply, answer) = oneshot::channel();
         Ok((Self { command, len_bytes, deadline: Instant::now() + DEADLINE, reply }, answer))
     }
@@ -66,7 +70,7 @@ pub(crate) struct Collector {
     way: Way,
     numbers: Arc<Numbers>,
     queue: mpsc::Receiver<Pending>,
-    /// The first of the next batch: it did not fit into the one before.
+    /// An operation that did not fit into the previous batch, and starts the next one.
     held: Option<Pending>,
     in_flight: JoinSet<()>,
 }
@@ -76,7 +80,7 @@ impl Collector {
         Self { way, numbers, queue, held: None, in_flight: JoinSet::new() }
     }
 
-    /// Runs until every sender is gone and everything has its answer.
+    /// Runs until every sender is dropped and every operation has its result.
     pub(crate) async fn run(mut self) {
         while let Some(first) = self.first().await {
             let batch = self.gather(first).await;
@@ -97,8 +101,8 @@ impl Collector {
         }
     }
 
-    /// The operations of the next entry: those that wait already, and while an entry is under way those that come within
-    /// [`GATHER`], or until there is room for another entry.
+    /// Collects the operations for the next entry, starting with those already queued. While another entry is in
+    /// flight, it also waits up to [`BATCH_DELAY`] for more, or longer if the in-flight limit is reached.
     async fn gather(&mut self, first: Pending) -> Vec<Pending> {
         let deadline = Instant::now() + GATHER;
         let mut len_bytes = first.len_bytes;
@@ -127,7 +131,7 @@ impl Collector {
     }
 
     fn send(&mut self, mut batch: Vec<Pending>) {
-        // Nobody waits for these any more, and nothing has happened yet.
+        // Drop operations whose callers have stopped waiting. They have not been sent yet, so this is safe.
         batch.retain(|pending| !pending.reply.is_closed());
         let Some(deadline) = batch.iter().map(|pending| pending.deadline).max() else { return };
         let len_bytes = batch.iter().map(|pending| pending.len_bytes).sum();
@@ -149,7 +153,7 @@ fn respond(waiting: Vec<Reply>, answer: Result<Replies, ProposeError>) {
     match answer {
         Ok(Replies(replies)) => {
             for (waiting, reply) in waiting.into_iter().zip(replies) {
-                // Who no longer waits has been told that the outcome is unknown.
+                // A caller that has stopped waiting has already been told that the outcome is unknown.
                 let _ = waiting.send(reply.map_err(ProposeError::Refused));
             }
         }

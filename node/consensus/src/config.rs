@@ -6,16 +6,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConsensusConfig {
-    /// How far apart the members are; the same on all of them. Default: `lan`.
+    /// The Raft timers, chosen by the latency between nodes. Must be the same on all nodes. Default: `lan`.
     pub profile: Profile,
-    /// Bytes of log after which a snapshot is written and the log before it dropped, but for as many of its last entries
-    /// as surely fit into so many bytes. Default: 64 MiB.
+    /// Bytes of new log entries after which a snapshot is written and the log is purged. The purge keeps as many of the
+    /// last entries as are certain to fit into this size. Default: 64 MiB.
     pub compact_after: ByteLen,
-    /// Operations that may wait to be taken up; one more is told to come back. Default: 1,024.
+    /// Maximum number of queued operations. Further callers are told to retry. Default: 1,024.
     pub max_pending: usize,
-    /// Seconds after which a node that answers nothing counts as lost, unless it is in maintenance. Default: 900.
+    /// Seconds after which an unresponsive node is declared lost, unless it is in maintenance. Default: 900.
     pub lost_after_seconds: u64,
-    /// Seconds for which all nodes must speak a newer cluster version before it is taken up. Default: 600.
+    /// Seconds for which all nodes must support a newer cluster version before the cluster switches to it. Default:
+    /// 600.
     pub upgrade_after_seconds: u64,
 }
 
@@ -31,14 +32,14 @@ impl Default for ConsensusConfig {
     }
 }
 
-/// Timers of Raft. A heartbeat must leave room for two round trips, the largest append and an fsync, or a far member
-/// never catches up (`protocols.md` §0, §2.1).
+/// A set of Raft timers. The heartbeat interval must leave time for two round trips, the largest append and an fsync.
+/// Otherwise a distant member never catches up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Members within 50 ms of each other: a lost leader is replaced within 2.5 s.
+    /// For nodes within 50 ms of each other. A failed leader is replaced within 2.5 s.
     Lan,
-    /// Members within 400 ms of each other: within 8 s.
+    /// For nodes within 400 ms of each other. A failed leader is replaced within 8 s.
     Wan,
 }
 
@@ -50,7 +51,7 @@ impl Profile {
         }
     }
 
-    /// Shortest and longest wait for a leader before another one is elected.
+    /// Returns the minimum and maximum election timeout.
     pub(crate) fn election(self) -> (Duration, Duration) {
         match self {
             Self::Lan => (Duration::from_millis(500), Duration::from_millis(800)),

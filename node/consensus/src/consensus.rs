@@ -39,37 +39,38 @@ use crate::{
     way::Way,
 };
 
-/// Longest wait for a proposal's outcome (`protocols.md` §3.2).
+/// How long a caller waits for the outcome of a proposal.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
-/// Longest wait for the first command of a new group: nobody else can take it, and the disk may be busy with others.
+/// How long founding waits for a new group's first command. No other node can take over, and the disk may be busy with
+/// other work.
 const FOUNDED: Duration = Duration::from_secs(60);
-/// Longest wait for proposals under way when the node stops.
+/// How long a stopping node waits for in-flight proposals, and then for the leadership hand-over.
 const DRAIN: Duration = Duration::from_secs(10);
 
-/// What a member of the group is made of.
+/// The dependencies and settings of a [`Consensus`].
 pub struct Parts {
     pub node: NodeId,
     pub host: Host,
-    /// Holds `boot`, `raft/` (vote and log), `state/` (sled) and `snapshot/`.
+    /// The folder that holds `boot`, `raft/` (vote and log), `state/` (sled) and `snapshot/`.
     pub dir: PathBuf,
     pub config: ConsensusConfig,
-    /// Makes the way to the other nodes, which needs the view: [`Peers::none`] for a node alone.
+    /// Creates the client for calls to other nodes, which needs the view. A single node uses [`Peers::none`].
     pub connect: Box<dyn FnOnce(Published<View>) -> Peers + Send>,
-    /// What the failure detector knows of the others.
+    /// The failure detector's view of the other nodes.
     pub health: Published<PeersHealth>,
-    /// The highest level that this program applies.
+    /// The highest cluster level that this build can apply.
     pub speaks: u16,
 }
 
 impl Parts {
-    /// Of a node without a peer port.
+    /// Returns the parts for a node without a peer port.
     pub fn alone(node: NodeId, host: Host, dir: PathBuf, config: ConsensusConfig) -> Self {
         let health = Publisher::new(PeersHealth::default()).1;
         Self { node, host, dir, config, connect: Box::new(Peers::none), health, speaks: CLUSTER_VERSION }
     }
 }
 
-/// The handle for all that must be agreed on.
+/// This node's handle on the Raft group. All changes to the replicated state go through it.
 pub struct Consensus {
     pub(crate) node: NodeId,
     pub(crate) blocking: Blocking,
@@ -87,25 +88,26 @@ pub struct Consensus {
     pub(crate) heartbeat: Duration,
     pub(crate) greetings: Greetings,
     pub(crate) peers_health: Published<PeersHealth>,
-    /// Snapshots that may be received at once.
+    /// Limits the number of snapshots that are received at once.
     pub(crate) receiving: Semaphore,
-    /// Batches of other nodes that may wait here for their commit.
+    /// Limits the number of batches forwarded by other nodes that are waiting to be committed.
     pub(crate) forwarded: Semaphore,
     pub(crate) halt: Halt,
     pub(crate) promises: Promises,
     pub(crate) fence: Fence,
     pub(crate) metrics: Metrics,
-    /// Taken when the node stops: the collector ends with its last sender.
+    /// The batcher's input. It is removed when the node stops, because the batcher ends when its last sender is
+    /// dropped.
     pub(crate) queue: Mutex<Option<mpsc::Sender<Pending>>>,
     pub(crate) barriers: mpsc::Sender<barrier::Waiting>,
     pub(crate) stopping: watch::Sender<bool>,
-    /// Resolves when the collector has answered everything.
+    /// Resolves when the batcher has answered all operations and ended.
     pub(crate) drained: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 impl Consensus {
-    /// Opens, recovers and replays; founds nothing. On return the node has applied all that it had applied before, and
-    /// a node that is the whole group all that it ever acknowledged.
+    /// Opens and recovers the log and state, and replays the log. It does not found a cluster. On return, the node has
+    /// applied everything it had applied before. The only voter of a group has applied everything it ever acknowledged.
     ///
     /// # Errors
     /// [`StartError`].
@@ -115,43 +117,43 @@ impl Consensus {
         start::start(parts, Arc::new(home) as Arc<dyn Home>, registry).await
     }
 
-    /// The state as this node has applied it.
+    /// Returns the replicated state as applied on this node.
     pub fn view(&self) -> Published<View> {
         self.view.clone()
     }
 
-    /// Between two heartbeats of a leader: of all nodes the same.
+    /// Returns the leader's heartbeat interval, which is the same on all nodes.
     pub fn heartbeat(&self) -> Duration {
         self.heartbeat
     }
 
-    /// The highest level that this program applies, as the node's record should say.
+    /// Returns the highest cluster level that this build can apply. The node's record should contain this value.
     pub fn speaks(&self) -> u16 {
         self.state.speaks
     }
 
-    /// Makes this node a group of one and gives it its first command, once per data folder; a slow disk has a minute for it.
-    /// A crash between the two is survived: a second call finishes.
+    /// Founds a cluster: makes this node a group of one and commits the first command, allowing a minute for a slow
+    /// disk. This happens once per data folder. After a crash between the two steps, a second call finishes the job.
     ///
     /// # Errors
-    /// As [`Consensus::propose`]; `Refused(AlreadyFounded)` when there is nothing left to do.
+    /// As [`Consensus::propose`]. `Refused(AlreadyFounded)` if the cluster is already founded.
     pub async fn found(&self, founding: Founding) -> Result<(), ProposeError> {
         if self.view.load().is_founded() {
             return Err(Refusal::AlreadyFounded.into());
         }
         let members = std::collections::BTreeMap::from([(self.node, EmptyNode {})]);
         match self.raft.initialize(members).await {
-            // Not allowed: an earlier call did this and was cut before its command.
+            // `NotAllowed` means that an earlier call initialized the group and was interrupted before its command.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(RaftError::APIError(error)) => {
-                tracing::error!(error = causes(&error), "the group could not be founded");
+                tracing::error!(error = causes(&error), "failed to initialize the Raft group");
                 return Err(unavailable().into());
             }
             Err(RaftError::Fatal(_)) => return Err(ProposeError::Stopped),
         }
         let until = Instant::now() + FOUNDED;
         let wait = self.raft.wait(Some(FOUNDED));
-        wait.current_leader(self.node, "the founder leads").await.map_err(|_| unavailable())?;
+        wait.current_leader(self.node, "the founding node becomes leader").await.map_err(|_| unavailable())?;
         let (by, cluster) = (PrincipalArn::root(&founding.account_id), founding.cluster);
         let op = Op::Found(Box::new(founding));
         let mut proposed = false;
@@ -161,7 +163,7 @@ impl Consensus {
                     proposed = true;
                     sleep(retry_after).await;
                 }
-                // By the proposal before this one, whose outcome came too late.
+                // The previous attempt succeeded, but its result arrived too late.
                 Err(ProposeError::Refused(Refusal::AlreadyFounded))
                     if proposed && self.view.load().meta.cluster == Some(cluster) =>
                 {
@@ -176,12 +178,14 @@ impl Consensus {
         }
     }
 
-    /// Returns after the operation is committed and applied here, wherever the leader is; what others must obey at once,
-    /// after all nodes that answer have applied it too, or 1 s later; what somebody relies on, as the regions for disaster
-    /// recovery allow. Dropping the future leaves the outcome unknown.
+    /// Proposes an operation and returns once it is committed and applied on this node, wherever the leader is.
+    /// Dropping the future leaves the outcome unknown.
+    ///
+    /// An operation that must take effect everywhere at once also waits up to 1 s for all reachable nodes to apply it.
+    /// An operation that clients rely on also has to meet the disaster recovery settings `dr.fence` and `dr.sync`.
     ///
     /// # Errors
-    /// [`ProposeError`]; `Unavailable` after 5 s: it may still be applied. So may what ends as `Apart`.
+    /// [`ProposeError`]. After `Unavailable` (a 5 s timeout) or `DisasterRecovery`, the operation may still be applied.
     pub async fn propose(
         &self,
         by: &PrincipalArn,
@@ -196,7 +200,7 @@ impl Consensus {
         let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
         let view = self.view.load();
         let cluster = view.meta.cluster_version;
-        // It is never lowered: what may be proposed here may be everywhere.
+        // The cluster version never decreases, so an operation that passes this check is also allowed on the leader.
         if view.is_founded() && needed > cluster {
             return Err(ProposeError::Level { needed, cluster });
         }
@@ -220,7 +224,7 @@ impl Consensus {
         }
         if is_relied_on {
             self.until_synced().await.map_err(|apart| self.apart(apart))?;
-            // Last of all: this node may have stood still meanwhile.
+            // Check the lease last, because the process may have been suspended since the first check.
             self.lease.hold().await.map_err(|apart| self.apart(apart))?;
         }
         Ok(outcome)
@@ -238,15 +242,15 @@ impl Consensus {
         let silent = visibility::seen_by(&self.way.peers, &self.peers_health, others).await;
         if !silent.is_empty() {
             self.metrics.visibility_timeouts.inc();
-            tracing::debug!(nodes = ?silent, "a change was acknowledged before these nodes said that they obey it");
+            tracing::debug!(nodes = ?silent, "acknowledged a change before these nodes confirmed applying it");
         }
     }
 
-    /// On return the view shows everything that any node had acknowledged before the call. Callers share rounds. Cancel
-    /// safe.
+    /// Waits until the view contains every change that any node acknowledged before the call. Concurrent callers share
+    /// one request to the leader. Cancel safe.
     ///
     /// # Errors
-    /// [`Unavailable`] after 2 s, or at once when the process has to begin anew.
+    /// [`Unavailable`] after 2 s, or immediately if the process has to restart.
     pub async fn read_barrier(&self) -> Result<LogIndex, Unavailable> {
         let (waiting, answer) = oneshot::channel();
         self.barriers.try_send(waiting).map_err(|_| unavailable())?;
@@ -256,8 +260,8 @@ impl Consensus {
         }
     }
 
-    /// Refuses new proposals, finishes those that wait, gives leadership away, makes everything durable. To be called before
-    /// the tasks of the host are finished: until then other parts may still propose.
+    /// Stops consensus: refuses new proposals, finishes the queued ones, hands over leadership and syncs the state to
+    /// disk. Call this before finishing the host's tasks. Other components may propose until then.
     pub async fn stop(&self) {
         self.stopping.send_replace(true);
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
@@ -265,9 +269,10 @@ impl Consensus {
         if let Some(drained) = drained
             && timeout(DRAIN, drained).await.is_err()
         {
-            tracing::warn!(waited = ?DRAIN, "proposals had no answer when the node stopped");
+            tracing::warn!(waited = ?DRAIN, "proposals were still unanswered when the node stopped");
         }
-        // The others elect one by themselves otherwise. Whoever goes on without them, or they without him, has none to ask.
+        // Without a hand-over, the other nodes elect a leader after a timeout. After a forced promotion, on either
+        // side, there is no node to hand over to.
         if self.fence.turned().is_none() {
             let _ = timeout(DRAIN, self.hand_over()).await;
         }
@@ -276,10 +281,10 @@ impl Consensus {
         }
         let state = self.state.clone();
         if let Err(error) = self.blocking.run(move || state.close()).await {
-            // The log has it all.
+            // No data is lost, because the log has all entries.
             tracing::warn!(
                 error = causes(&error),
-                "the state could not be made durable; the next start replays the log"
+                "failed to sync the state to disk; the next start will replay the log"
             );
         }
     }

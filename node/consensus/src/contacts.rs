@@ -7,7 +7,8 @@ use std::{
 use flotilla_base::NodeId;
 use tokio::time::Instant;
 
-/// When each member last answered this node's Raft: what a leader knows of the others by its own clock. Clones share it.
+/// The time at which each member last answered an append from this node. The leader uses it to detect unresponsive
+/// members. Clones share the same data.
 #[derive(Clone, Default)]
 pub(crate) struct Contacts(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
@@ -16,12 +17,12 @@ impl Contacts {
         self.contacts().insert(node, Instant::now());
     }
 
-    /// Since it answered, or since `begin` if that is later or it never did.
+    /// Returns the time since `node` last answered, or since `begin` if that is later or the node never answered.
     pub(crate) fn silent(&self, node: NodeId, begin: Instant) -> Duration {
         self.contacts().get(&node).copied().unwrap_or(begin).max(begin).elapsed()
     }
 
-    /// Forgets those that are members no more.
+    /// Removes the nodes that are no longer members.
     pub(crate) fn keep(&self, mut is_member: impl FnMut(NodeId) -> bool) {
         self.contacts().retain(|node, _| is_member(*node));
     }

@@ -5,7 +5,7 @@ use flotilla_registry::Refusal;
 use flotilla_storage::LogError;
 use serde::{Deserialize, Serialize};
 
-/// Why a node cannot take up the group where it left it. Nothing was lost by trying.
+/// The reason why consensus cannot start from the node's data folder. A failed start loses no data.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("{} is in use by another process", .0.display())]
@@ -21,8 +21,9 @@ pub enum StartError {
     #[error("cannot open the state")]
     State(#[from] StoreError),
     #[error(
-        "the state in {} is lost: the snapshot reaches to entry {snapshot:?} and the log begins after entry {purged:?}; \
-         restore the node's folder from a backup, or move it away and let the node join again as a new one",
+        "the state in {} is lost: the snapshot ends at entry {snapshot:?} and the log begins after entry \
+         {purged:?}; restore the node's folder from a backup, or move it away and let the node join again as \
+         a new one",
         dir.display()
     )]
     StateLost { dir: PathBuf, snapshot: Option<LogIndex>, purged: LogIndex },
@@ -33,13 +34,14 @@ pub enum StartError {
         dir.display()
     )]
     LogLost { dir: PathBuf, last: Option<LogIndex>, applied: LogIndex },
-    #[error("the state was written at cluster version {state}, this program speaks {program}: start a newer one")]
+    #[error("the state was written at cluster version {state}, but this build supports only up to {program}: \
+         run a newer flotilla")]
     Downgrade { state: u16, program: u16 },
     #[error("cannot write a snapshot")]
     Snapshot(#[source] SnapshotError),
     #[error("Raft cannot be started: {0}")]
     Raft(String),
-    /// This node is the whole group, and it did not come to lead itself.
+    /// This node is the only voter, but did not become leader and apply its log in time.
     #[error("the log was not replayed within {0:?}")]
     Slow(Duration),
 }
@@ -54,50 +56,52 @@ pub enum ProposeError {
     Unavailable(#[from] Unavailable),
     #[error(transparent)]
     Apart(#[from] Apart),
-    /// Some node does not know it yet.
+    /// The operation needs a higher cluster version than the current one.
     #[error("this needs cluster version {needed}, the cluster is at {cluster}: upgrade all nodes first")]
     Level { needed: u16, cluster: u16 },
-    /// It is stopping, or had to stop; [`crate::Status`] says why.
-    #[error("this node takes no more changes")]
+    /// The node is stopping or has halted. [`crate::ConsensusStatus`] gives the reason.
+    #[error("this node no longer accepts changes")]
     Stopped,
 }
 
-/// No leader or no quorum now, or too much waits already. After a proposal the outcome is unknown.
+/// There is no leader or no quorum, or too many operations are queued. The outcome of a proposal is then unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no agreement was reached; the outcome is unknown, retry")]
+#[error("the cluster did not commit the request in time; the outcome is unknown, retry")]
 pub struct Unavailable {
     pub retry_after: Duration,
 }
 
-/// There may be agreement, but the cluster counts on its regions for disaster recovery, and this node cannot (`protocols.md`
-/// §2.6).
+/// A change cannot be acknowledged, even if it was committed, because a disaster recovery requirement (`dr.fence` or
+/// `dr.sync`) is not met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Apart {
-    /// They may go on without this node. Mostly nothing was written.
-    #[error("the regions for disaster recovery are not heard: nothing is acknowledged before they are; retry")]
+    /// This node's lease has lapsed, so a disaster recovery region may have been promoted. Usually nothing was written.
+    #[error("the disaster recovery regions are unreachable: no change is acknowledged until they answer; retry")]
     Unheard,
-    /// What was proposed is committed.
-    #[error("the regions for disaster recovery do not have it yet; the outcome is unknown, retry")]
+    /// The change is committed, but the disaster recovery regions did not apply it in time.
+    #[error("the disaster recovery regions do not have the change yet; the outcome is unknown, retry")]
     Behind,
 }
 
-/// A snapshot that cannot be written or read.
+/// An error writing or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
-    #[error("the state's store failed")]
+    #[error("the state store failed")]
     Store(#[from] StoreError),
     #[error("a record of a snapshot cannot be encoded or decoded")]
     Record(#[from] CodecError),
     #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
-    #[error("the state is at cluster version {state}, this program speaks {program}: start a newer one")]
+    #[error("the state is at cluster version {state}, but this build supports only up to {program}: run a newer \
+         flotilla")]
     Newer { state: u16, program: u16 },
 }
 
 impl SnapshotError {
-    /// Whether the file is not what was written; trying again cannot help. A newer program's file is whole.
+    /// Returns whether the file is corrupt, so that retrying cannot help. A file written by a newer build does not
+    /// count as corrupt.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
             Self::Damaged(_) => true,
@@ -107,7 +111,7 @@ impl SnapshotError {
     }
 }
 
-/// Why a state from elsewhere does not become that of a new cluster. What was begun of it is void.
+/// The reason why a new cluster could not be created from an exported state. The partial result is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum RefoundError {
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! The state as a file, for a backup.
+//! Exports the state to a file, for a backup.
 
 use std::sync::Arc;
 
@@ -11,12 +11,13 @@ use flotilla_state::{Meta, Tables};
 
 use crate::{Consensus, SnapshotError, marks::caught, record::Record, snapshot, state_machine::Inner};
 
-/// Attempts that may fail because too much changed meanwhile. Nothing ever waits for a backup: it is made another time.
+/// Maximum attempts if the state changes too much during the export. Applying is never paused for a backup, which can
+/// be made later.
 const ATTEMPTS: u32 = 5;
 
-/// All rows as they were after one entry of the log; [`crate::StateRows`] reads them.
+/// A file with all rows of the state as of one log entry. [`crate::StateRows`] reads it.
 pub struct ExportedState {
-    /// It has no name, and goes with its last holder.
+    /// The file is unlinked, so it is deleted when its last handle is dropped.
     pub file: Arc<dyn File>,
     pub len: ByteLen,
     pub applied: LogIndex,
@@ -24,11 +25,11 @@ pub struct ExportedState {
 }
 
 impl Consensus {
-    /// Writes the state of this moment to a file, beside the applying of entries. Goes on to its end when the future is
-    /// dropped; takes as much of the disk as a snapshot does.
+    /// Writes the current state to a file while entries continue to be applied. This needs as much disk space as a
+    /// snapshot. The export runs to its end even if the future is dropped.
     ///
     /// # Errors
-    /// [`SnapshotError`]; `Store(FrozenTooLong)` while too much changes at once.
+    /// [`SnapshotError`]. `Store(FrozenTooLong)` if the state keeps changing too fast.
     pub async fn export(&self) -> Result<ExportedState, SnapshotError> {
         let state = self.state.clone();
         let export = move || {

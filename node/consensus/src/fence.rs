@@ -1,5 +1,5 @@
-//! The end of this node's part in the group, while its process goes on: it begins another life, and says in which way
-//! (`protocols.md` §2.6).
+//! Ends this node's participation in the Raft group after a forced promotion, and signals why the process has to
+//! restart. See `docs/protocols.md#losing-the-majority`.
 
 use std::sync::Arc;
 
@@ -11,21 +11,21 @@ use tokio::sync::watch;
 
 use crate::{halt::Halt, types::Raft};
 
-/// Why the process has to begin anew.
+/// The reason why the process has to restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// This node goes on without the others: its next start makes it so.
+    /// This node was promoted. The next start makes it the only member.
     Alone,
-    /// The others, or one of them, went on without this node, as `by` told it: it may come back as another one.
+    /// Node `by` reported a promotion that left this node behind. This node can rejoin under a new id.
     LeftBehind { by: NodeId },
 }
 
-/// What stops a node that the others went on without.
+/// The halt reason of a node that a promotion left behind.
 #[derive(Debug, thiserror::Error)]
-#[error("node {0} and whoever is with it went on without this node, which joins them again as another one")]
+#[error("node {0} continued the cluster without this node, which will rejoin as a new node")]
 struct LeftBehind(NodeId);
 
-/// Clones share it.
+/// The signal that a promotion has ended this node's membership. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Fence {
     node: NodeId,
@@ -39,16 +39,17 @@ impl Fence {
         Self { node, view, halt, turn: Arc::default() }
     }
 
-    /// Whether an answer says that its sender is in a later epoch, and so went on without this node.
+    /// Fences this node if `error` shows that the node `from` is in a later epoch.
     pub(crate) fn look_at(&self, from: NodeId, error: &PeerError) {
         if error.fault() == Some(FaultKind::Fenced) {
             self.left_behind(from);
         }
     }
 
-    /// From now on nothing is acknowledged here (15). What is held is served. `false`: this node takes part in nothing yet.
+    /// Fences this node: it acknowledges no more changes (invariant 15), but keeps serving what it has stored. Returns
+    /// `false`, and does nothing, if this node has no record in the state yet.
     pub(crate) fn left_behind(&self, by: NodeId) -> bool {
-        // One that is taking over the state of the others goes through epochs that are over.
+        // A joining node replays old epochs while it catches up, and must not be fenced for that.
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }
@@ -71,18 +72,19 @@ impl Fence {
         *self.turn.borrow()
     }
 
-    /// Cancel safe.
+    /// Waits until the process has to restart, and returns the reason. Cancel safe.
     pub(crate) async fn wait(&self) -> Turn {
         let mut turn = self.turn.subscribe();
         let turned = turn.wait_for(Option::is_some).await.map(|turn| *turn);
         match turned {
             Ok(Some(turn)) => turn,
-            // The sender lives as long as this.
+            // This is unreachable, because `self` holds the sender.
             _ => std::future::pending().await,
         }
     }
 
-    /// Ends Raft when others went on: it would help to agree on what is void. Runs until the node stops.
+    /// Shuts Raft down if this node is left behind, so that it does not help commit entries that the cluster will
+    /// discard. Runs until then, or until the node stops.
     pub(crate) async fn run(self, raft: Raft, mut stopping: watch::Receiver<bool>) {
         let stopped = async { stopping.wait_for(|stopping| *stopping).await.is_ok() };
         let turn = tokio::select! {

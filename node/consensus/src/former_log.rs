@@ -1,4 +1,4 @@
-//! What a member had in its log that the others do not have, when they went on without it (`protocols.md` §2.6).
+//! Reads the old log of a node that a promotion left behind, to find the entries that the cluster does not have.
 
 use std::{path::Path, sync::Arc, vec};
 
@@ -20,24 +20,25 @@ pub enum FormerLogError {
     Log(#[from] LogError),
     #[error("entry {} cannot be read: if a newer flotilla wrote the log, run that one", .index.0)]
     Entry { index: LogIndex, source: CodecError },
-    #[error("where the log begins cannot be read")]
+    #[error("the start position of the log cannot be read")]
     Purged(#[source] CodecError),
 }
 
-/// The batches of a log that nobody writes any more, in their order. Somebody asked for each command: it may have been refused,
-/// and the last ones may never have been agreed on.
+/// An iterator over the command batches of a log that was set aside, in log order. The commands are only requests: any
+/// of them may have been refused, and the last ones may never have been committed.
 ///
-/// The folder stays as it is. One file of the log is in memory at a time. Blocks.
+/// Reading does not modify the folder, and holds one log segment in memory at a time. All methods block.
 pub struct FormerLog {
     reader: LogReader,
     entries: vec::IntoIter<(LogIndex, Bytes)>,
-    /// Whoever went on has this entry and all before it.
+    /// The last entry that the promoted node has. It also has all earlier entries.
     common: Option<LogId>,
     purged: Option<LogId>,
 }
 
 impl FormerLog {
-    /// Only what `promotion` made void is given; without one all that there is.
+    /// Opens the log in `dir`. With a `promotion`, only the entries that it discarded are returned. Otherwise all
+    /// entries are.
     ///
     /// # Errors
     /// [`FormerLogError`].
@@ -48,7 +49,8 @@ impl FormerLog {
         Ok(Self { reader, entries: Vec::new().into_iter(), common: promotion.map(last_of), purged })
     }
 
-    /// The last of the entries that are gone from the log, if the others lack some of them.
+    /// Returns the index of the last purged entry, if some entries that the cluster lacks were purged and can no longer
+    /// be read.
     pub fn lacks(&self) -> Option<LogIndex> {
         let purged = self.purged.filter(|purged| self.common.is_some_and(|common| *purged > common))?;
         Some(LogIndex(purged.index))
@@ -65,8 +67,8 @@ impl FormerLog {
     }
 }
 
-/// Log ids are ordered by who led, then by index: what was agreed on under a later leader is above what an earlier one left
-/// behind, whatever its index.
+/// Returns the id of the promoted node's last entry. Log ids are ordered by leader, then by index, so an entry of a
+/// later leader sorts above an earlier leader's leftover entries, whatever their index.
 fn last_of(promotion: &Promotion) -> LogId {
     let (term, leader) = promotion.last_made;
     LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)
@@ -75,7 +77,7 @@ fn last_of(promotion: &Promotion) -> LogId {
 impl Iterator for FormerLog {
     type Item = Result<(LogIndex, CommandBatch), FormerLogError>;
 
-    /// After an error the rest means nothing.
+    /// Returns the next batch. Do not continue after an error.
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let Some((index, bytes)) = self.entries.next() else {

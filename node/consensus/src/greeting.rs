@@ -1,8 +1,9 @@
-//! Whether a member still has what it gave its word for (`protocols.md` §2.5). A disk that is rolled back under an old id
-//! would vote twice in a term or forget what it acknowledged; openraft does not notice.
+//! Detects a member whose disk was rolled back or lost. Under its old id, such a node could vote twice in one term or
+//! forget entries that it acknowledged, and openraft would not notice. Nodes therefore exchange their vote and last log
+//! id in a greeting when they connect. See `docs/protocols.md#connections`.
 //!
-//! What is known of the others lives in memory and goes to a file once a minute: after a crash a little less is known, and
-//! nothing that is not true. Invariant: what is noted was durable on the other node before this one heard of it.
+//! The other nodes' positions are kept in memory and saved once a minute. After a crash they may be outdated, but never
+//! too high. Invariant: a recorded position was on the other node's disk before this node learned of it.
 
 use std::{
     collections::BTreeMap,
@@ -31,30 +32,30 @@ use crate::{
 
 const FORMAT: u8 = 1;
 const LIMIT: ByteLen = ByteLen::kib(256);
-/// Far more than a group has; bounds what nodes that come and go leave behind.
+/// Maximum number of tracked nodes. This is far more than a group has, and bounds the entries left by former members.
 const NODES_MAX: usize = 1024;
 
-/// What a node says of its own log when it greets, or what is known of another's.
+/// A node's vote and log position, either from its greeting or as recorded by this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Marks {
-    /// Of a greeting: the last vote. Known: the highest one.
+    /// In a greeting, the node's last vote. In a record, the highest vote seen from it.
     vote: Option<Vote>,
-    /// Of a greeting: the end of the log. Known: the highest committed entry that it acknowledged. What is not committed
-    /// may go again.
+    /// In a greeting, the end of the node's log. In a record, the highest committed entry that it acknowledged.
+    /// Uncommitted entries do not count, because they may be truncated.
     log: Option<LogId>,
 }
 
-/// An acknowledgement may overtake a greeting that was written before it on another connection: only what was known for
-/// longer than a greeting is under way is held against it. A disk that is rolled back takes longer to come back.
+/// A greeting is only compared with positions recorded at least this long ago, because an acknowledgement on another
+/// connection can overtake an earlier greeting. Restarting from a rolled-back disk takes longer than this.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
-/// What is known of a node.
+/// The recorded positions of one node.
 #[derive(Clone, Copy)]
 struct Known {
     marks: Marks,
-    /// `marks` when `since` began.
+    /// The value of `latest` at the time `since`.
     older: Marks,
-    /// As it was at least [`SETTLED_AFTER`] ago.
+    /// The position as it was at least [`SETTLED_AFTER`] ago.
     settled: Marks,
     since: Instant,
 }
@@ -64,7 +65,7 @@ impl Known {
         Self { marks, older: marks, settled: marks, since: Instant::now() }
     }
 
-    /// To be called before `marks` change.
+    /// Ages the recorded positions and returns the settled one. Call this before changing `latest`.
     fn settled(&mut self) -> Marks {
         let elapsed = self.since.elapsed();
         if elapsed >= 2 * SETTLED_AFTER {
@@ -76,7 +77,7 @@ impl Known {
     }
 }
 
-/// Clones share what is known.
+/// The recorded votes and log positions of the other nodes. Clones share the same data.
 #[derive(Clone)]
 pub(crate) struct Greetings(Arc<Inner>);
 
@@ -88,7 +89,8 @@ struct Inner {
 }
 
 impl Greetings {
-    /// A file that cannot be read is no reason to stay away: it only guards others' mistakes. Blocks.
+    /// Loads the saved positions. An unreadable file does not prevent startup, because it only guards against other
+    /// nodes' faults. Blocks.
     pub(crate) fn open(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         let read = || -> Result<BTreeMap<NodeId, Marks>, String> {
             match read_file(&*disk, &path, LIMIT.0).map_err(|error| causes(&error))? {
@@ -97,7 +99,7 @@ impl Greetings {
             }
         };
         let known = read().unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), error, "what the other members acknowledged is forgotten");
+            tracing::warn!(path = %path.display(), error, "failed to read the other members' acknowledged positions, starting without them");
             BTreeMap::new()
         });
         let known: BTreeMap<_, _> = known.into_iter().map(|(node, marks)| (node, Known::of(marks))).collect();
@@ -114,7 +116,7 @@ impl Greetings {
         });
     }
 
-    /// `log` is committed, and the node has it.
+    /// Records that `node` has the committed entry `log`.
     pub(crate) fn acknowledged(&self, node: NodeId, log: LogId) {
         self.note(node, |marks| {
             let is_news = marks.log < Some(log);
@@ -137,7 +139,8 @@ impl Greetings {
         }
     }
 
-    /// Writes what has changed since the last time, without those that are gone. Failing costs knowledge after a crash.
+    /// Saves the positions if they have changed, dropping nodes that have left. A failure only means older positions
+    /// after a crash.
     pub(crate) async fn save(&self, blocking: Blocking, is_present: impl Fn(NodeId) -> bool) {
         if !self.0.changed.swap(false, Ordering::Relaxed) {
             return;
@@ -154,16 +157,17 @@ impl Greetings {
         });
         if let Err(error) = saved.await {
             self.0.changed.store(true, Ordering::Relaxed);
-            tracing::warn!(error, "what the other members acknowledged could not be written down");
+            tracing::warn!(error, "failed to save the other members' acknowledged positions");
         }
     }
 
     fn check(&self, from: NodeId, told: &[u8]) -> Result<(), String> {
         let told: Marks = match codec::decode_version(FORMAT, LIMIT, told) {
             Ok(told) => told,
-            // Of another program, perhaps. Only what contradicts itself is refused: who is refused starts anew.
+            // The greeting may come from another release. Refuse only a proven rollback, because a refused node has to
+            // rejoin from scratch.
             Err(error) => {
-                tracing::warn!(%from, error = causes(&error), "a greeting cannot be read and is believed");
+                tracing::warn!(%from, error = causes(&error), "failed to decode a node's greeting, accepting it unchecked");
                 return Ok(());
             }
         };
@@ -171,11 +175,11 @@ impl Greetings {
         if let Some(known) = known.vote
             && told.vote.is_none_or(|told| told.leader_id < known.leader_id)
         {
-            return Err(format!("it gave its vote in term {} and does not know it any more", known.leader_id.term));
+            return Err(format!("it voted in term {} but no longer has that vote", known.leader_id.term));
         }
         if told.log < known.log {
             let (told, known) = (told.log.map_or(0, |id| id.index), known.log.map_or(0, |id| id.index));
-            return Err(format!("it acknowledged entry {known} and its log ends at entry {told}"));
+            return Err(format!("it acknowledged entry {known} but its log ends at entry {told}"));
         }
         Ok(())
     }
@@ -191,18 +195,18 @@ fn own(log: &LogStore) -> Result<Bytes, CodecError> {
 }
 
 impl Consensus {
-    /// What this node says of its log to whoever it is connected with, at most 1 KiB.
+    /// Returns the greeting that this node sends on each new connection: its vote and last log id, in at most 1 KiB.
     pub fn greeting(&self) -> Bytes {
         own(&self.log).unwrap_or_else(|error| {
-            tracing::error!(error = causes(&error), "this node cannot tell its vote");
+            tracing::error!(error = causes(&error), "failed to encode this node's vote for the greeting");
             Bytes::new()
         })
     }
 
-    /// Holds another node's greeting against what it acknowledged before.
+    /// Checks another node's greeting against what it acknowledged earlier.
     ///
     /// # Errors
-    /// Why the node must not take part under this id: its disk was rolled back or lost.
+    /// Returns why the node must not take part under this id: its disk was rolled back or lost.
     pub fn check_greeting(&self, from: NodeId, greeting: &[u8]) -> Result<(), String> {
         self.greetings.check(from, greeting)
     }

@@ -9,12 +9,12 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     Healthy,
-    /// It applies nothing any more, and why: an operator must act.
+    /// Consensus has halted on this node for the given reason. An operator must intervene.
     Stopped(String),
 }
 
-/// Why this node takes no further part: the first reason stays. openraft stops on any error of its storage and keeps only
-/// text of it; this keeps the words for the operator.
+/// The reason why consensus has halted on this node. Only the first reason is kept. openraft stops on any storage
+/// error, and this preserves the full message for the operator.
 #[derive(Clone, Default)]
 pub(crate) struct Halt(Arc<Inner>);
 
@@ -41,9 +41,9 @@ impl Halt {
         self.0.reason.get().map(String::as_str)
     }
 
-    /// Until there is a reason. Cancel safe.
+    /// Waits until consensus halts. Cancel safe.
     pub(crate) async fn wait(&self) {
-        // The sender lives as long as this.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.0.is_set.subscribe().wait_for(|is_set| *is_set).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Leadership to another node before this one goes: no election time-out is waited for (`protocols.md` §3.3).
+//! Transfers leadership to another node, so that the cluster does not have to wait for an election timeout.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
@@ -8,20 +8,22 @@ use tokio::time::timeout;
 
 use crate::{Consensus, protocol::TakeOver, way::Way, writer::Writer};
 
-/// Nodes that are asked, one after the other.
+/// Maximum number of nodes that are asked, one after another, to take over.
 const ATTEMPTS: usize = 3;
-/// Attempts of one that is asked: the first may meet the leases of the others.
+/// Number of elections that the chosen node starts. The first may fail because the other nodes still honour the old
+/// leader's lease.
 const ELECTIONS: usize = 2;
 
 impl Consensus {
-    /// Has the most up-to-date voter that answers lead instead of this node; `false` when this node leads still. A node
-    /// that does not lead has nothing to give. Waits at most three elections; proposals wait meanwhile. Cancel safe.
+    /// Hands leadership to the most up-to-date reachable voter. Returns `false` if this node is still the leader
+    /// afterwards, and `true` at once if it is not the leader. Tries at most three nodes, and proposals wait meanwhile.
+    /// Cancel safe.
     pub async fn hand_over(&self) -> bool {
         self.way.hand_over().await
     }
 }
 
-/// Lets writes in again when it is dropped, wherever the future is cut.
+/// Blocks writes during a hand-over. Dropping it allows them again, even if the future is cancelled.
 struct Leaving<'a>(&'a Writer);
 
 impl<'a> Leaving<'a> {
@@ -42,7 +44,7 @@ impl Way {
         self.hand_over_among(None).await
     }
 
-    /// As [`Consensus::hand_over`], to one of these.
+    /// Like [`Consensus::hand_over`], but only to one of `candidates`.
     pub(crate) async fn hand_over_to(&self, heirs: &BTreeSet<NodeId>) -> bool {
         self.hand_over_among(Some(heirs)).await
     }
@@ -54,9 +56,9 @@ impl Way {
         if metrics.borrow().current_leader != Some(own) {
             return true;
         }
-        // What is proposed from now on waits for the next leader.
+        // From here on, proposals wait for the next leader.
         let leaving = Leaving::begin(writer);
-        // A leader's followers vote for nobody else before its lease is over.
+        // Followers do not vote for another node until the leader's lease has expired, so allow time for that.
         let patience = writer.quorum_within * 3;
         let mut asked = Vec::new();
         let mut has_gone = false;
@@ -69,10 +71,10 @@ impl Way {
             let another = async { timeout(patience, another).await.is_ok_and(|now| now.is_ok()) };
             let refused = async {
                 if let Err(error) = self.peers.call::<TakeOver>(next, &()).await {
-                    tracing::debug!(node = %next, %error, "a node does not take over");
+                    tracing::debug!(node = %next, %error, "a node did not take over leadership");
                     return;
                 }
-                // It did what it could; who leads is seen above.
+                // The node has run its elections. The other branch reports whether the leader changed.
                 std::future::pending::<()>().await;
             };
             has_gone = tokio::select! {
@@ -85,13 +87,14 @@ impl Way {
         }
         drop(leaving);
         match metrics.borrow().current_leader {
-            Some(leader) if leader != own => tracing::info!(%leader, "another node leads now"),
+            Some(leader) if leader != own => tracing::info!(%leader, "handed leadership over to another node"),
             _ => tracing::debug!(?asked, "leadership was not handed over"),
         }
         has_gone || metrics.borrow().current_leader != Some(own)
     }
 
-    /// The voter that has most of the log among those that answer, and among `heirs` if there are any.
+    /// Returns the reachable voter with the longest log, preferring nodes that are not draining. Skips nodes in
+    /// `asked`, and nodes outside `candidates` if that is given.
     fn successor(&self, heirs: Option<&BTreeSet<NodeId>>, asked: &[NodeId]) -> Option<NodeId> {
         let metrics = self.writer.raft.metrics();
         let now = metrics.borrow();
@@ -107,19 +110,21 @@ impl Way {
     }
 }
 
-/// An election, and another one when the leases of the others are over, with members far from each other.
+/// The timeout of a `TakeOver` request. It allows for two elections between distant nodes, with the leader's lease
+/// expiring in between.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
 
 impl Consensus {
-    /// Stands for election. The others keep to their leader until its lease is over; nobody else stands then yet, so that
-    /// another attempt right after it succeeds.
+    /// Starts an election at the leader's request. The other nodes refuse their votes until the leader's lease expires.
+    /// No other node starts an election that early, so a second attempt right after the lease succeeds.
     pub(crate) async fn take_over(&self) -> Result<(), Fatal<NodeId>> {
         let mut metrics = self.raft.metrics();
-        // A little longer than the lease, and shorter than the shortest wait of who was not asked.
+        // Wait slightly longer than the lease, but less than any other node waits before starting an election.
         let lease = self.way.writer.quorum_within * 17 / 16;
         for _ in 0..ELECTIONS {
             self.raft.trigger().elect().await?;
-            // By the vote, not by who is known to lead: that may still be the one who asks.
+            // Also check that the vote is committed, because the known leader may still be the node that asked for the
+            // hand-over.
             let led = metrics.wait_for(|now| now.vote.is_committed() && now.current_leader == Some(self.node));
             if timeout(lease, led).await.is_ok_and(|now| now.is_ok()) {
                 break;

@@ -1,5 +1,4 @@
-//! What the state came to at recent entries, in memory: states that should be equal are compared by it
-//! (`protocols.md` §4.3).
+//! An in-memory history of the state hash at recent log entries. Nodes compare these hashes to detect diverged states.
 
 use std::{
     collections::VecDeque,
@@ -9,17 +8,17 @@ use std::{
 use flotilla_base::{LogIndex, codec};
 use flotilla_state::StateHash;
 
-/// Points that are kept; nodes that are further apart are compared later.
+/// Maximum number of hashes kept. Nodes that are further apart than this are compared later.
 const KEPT: usize = 4_096;
-/// Nodes apply entries in runs of their own; at each multiple of this all of them end one, so that there is something in
-/// common.
+/// Each node applies entries in batches of its own choosing, but always ends a batch at a multiple of this index. All
+/// nodes therefore have hashes at those indexes.
 pub(crate) const EVERY: u64 = 64;
-/// Points that are told at once.
+/// Maximum number of hashes sent to another node at once.
 pub(crate) const TOLD: usize = 64;
 
 pub(crate) type Point = (LogIndex, [u8; 32]);
 
-/// Clones share the points.
+/// The state hashes at recent log indexes. Clones share the same data.
 #[derive(Clone, Default)]
 pub(crate) struct Hashes(Arc<Mutex<VecDeque<Point>>>);
 
@@ -27,7 +26,7 @@ impl Hashes {
     pub(crate) fn push(&self, index: LogIndex, hash: &StateHash) {
         let Ok(bytes) = codec::encode(1, hash) else { return };
         let mut points = self.points();
-        // After an installed snapshot it may go back in time; what was then no longer counts.
+        // Installing a snapshot can move the index backwards. Hashes at or after the new index are then obsolete.
         while points.back().is_some_and(|(last, _)| *last >= index) {
             points.pop_back();
         }
@@ -47,7 +46,7 @@ impl Hashes {
         self.points().back().copied()
     }
 
-    /// The newest one, and those that other nodes have too.
+    /// Returns the hashes to send for comparison: the newest one, and the latest ones at indexes that all nodes have.
     pub(crate) fn told(&self) -> Vec<Point> {
         let points = self.points();
         let newest = points.back().copied();
@@ -55,7 +54,8 @@ impl Hashes {
         newest.into_iter().chain(common).take(TOLD).collect()
     }
 
-    /// The first of `told` at which this node's state was another; `None`: equal, or nothing to compare.
+    /// Returns the first of the `remote` hashes that differs from this node's hash at the same index. Returns `None` if
+    /// all match or no index is shared.
     pub(crate) fn differs(&self, told: &[Point]) -> Option<Point> {
         told.iter().copied().find(|(index, hash)| self.at(*index).is_some_and(|own| own != *hash))
     }

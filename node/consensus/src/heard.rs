@@ -5,7 +5,8 @@ use std::{
 
 use tokio::time::Instant;
 
-/// When this node last heard the leader it follows; a leader, when it last led. Clones share it.
+/// The time of the last contact with another node. For the leader contact, this is when this node last heard from its
+/// leader, or was last confirmed as leader itself. Clones share the same value.
 #[derive(Clone)]
 pub(crate) struct Heard(Arc<Mutex<Instant>>);
 

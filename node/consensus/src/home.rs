@@ -1,5 +1,6 @@
-//! Where the applied state lies: one store per generation. An installed snapshot is a new generation, so that the switch is
-//! one small file and readers of the old one go on until they are done.
+//! Opens and deletes the stores that hold the applied state, one store per generation. Installing a snapshot creates a
+//! new generation. Switching to it only rewrites one small file, and readers of the old generation can finish
+//! undisturbed.
 
 use std::{
     fs, io,
@@ -16,14 +17,14 @@ use flotilla_storage::{Sled, lock_soon};
 
 use crate::StartError;
 
-/// The seam between sled and a test's memory. Everything blocks.
+/// Creates and manages state stores: sled in production, memory in tests. All methods block.
 pub(crate) trait Home: Send + Sync + 'static {
-    /// Opens or creates.
+    /// Opens the store of a generation, creating it if necessary.
     fn open(&self, generation: u64) -> Result<Arc<dyn Store>, StoreError>;
-    /// Those that are there, unordered.
+    /// Returns the existing generations, in no particular order.
     fn generations(&self) -> io::Result<Vec<u64>>;
     fn discard(&self, generation: u64) -> io::Result<()>;
-    /// Keeps a damaged one out of the way for who wants to look into it; an earlier one goes.
+    /// Moves a damaged generation aside for inspection, replacing any that was set aside earlier.
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf>;
     /// Returns a hash of the files whose loss the store would not notice when it is opened.
     fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
@@ -33,12 +34,14 @@ pub(crate) trait Home: Send + Sync + 'static {
 
 pub(crate) struct SledHome {
     dir: PathBuf,
-    /// Held while any generation lives: a store that is open elsewhere must not be taken for a damaged one.
+    /// A file lock that is held while any generation is open. Without it, a store that another process has open could
+    /// be mistaken for a damaged one.
     _lock: fs::File,
 }
 
 impl SledHome {
-    /// Waits a moment for a node of this process that has just stopped: openraft's tasks let go of the state behind our back.
+    /// Opens and locks the folder. Waits briefly for the lock, because the openraft tasks of a node that has just
+    /// stopped in this process release the state asynchronously.
     pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
         let io = |operation| move |source| StartError::Io { operation, path: dir.to_owned(), source };
         fs::create_dir_all(dir).map_err(io("create"))?;
@@ -78,7 +81,7 @@ impl Home for SledHome {
         fs::remove_dir_all(self.path(generation))
     }
 
-    #[expect(clippy::disallowed_methods, reason = "a folder, which Disk does not know; what is set aside may be lost")]
+    #[expect(clippy::disallowed_methods, reason = "Disk cannot rename folders, and losing a set-aside state is harmless")]
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf> {
         let aside = self.dir.join("damaged");
         match fs::remove_dir_all(&aside) {
@@ -94,9 +97,9 @@ impl Home for SledHome {
     }
 }
 
-/// One generation's store. After another has taken its place its folder goes with the last reader.
+/// The store of one generation. Once it is superseded, its folder is deleted when the last reader drops it.
 pub(crate) struct Generation {
-    // Closed before its folder is removed: fields are dropped in this order.
+    // Fields are dropped in order, so the store is closed before its folder is removed.
     store: Arc<dyn Store>,
     folder: Folder,
 }
@@ -127,7 +130,7 @@ impl Drop for Folder {
         if self.superseded.load(Ordering::Relaxed)
             && let Err(error) = self.home.discard(self.number)
         {
-            tracing::warn!(generation = self.number, %error, "an old state could not be removed; the next start will try");
+            tracing::warn!(generation = self.number, %error, "failed to remove an old state; the next start will retry");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What the group needs done without being asked: ticks of state time, compaction, figures.
+//! Periodic maintenance of the Raft group: advancing the state's time, compacting the log, checking the clock and
+//! updating metrics.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,10 +24,11 @@ use crate::{
     way::Way,
 };
 
-/// State time moves at least so often (`protocols.md` §2.3).
+/// The leader advances the state's time at least this often.
 const TICK: Duration = Duration::from_secs(60);
 
-/// Clocks are compared so often, and one that stays wrong is told of once in so many times.
+/// How often this node compares its clock with the others. A clock that stays wrong is logged once every
+/// `CLOCK_WARNING_PERIOD` checks.
 const CLOCK_LOOK: Duration = Duration::from_secs(1);
 const ALARM_EVERY: u32 = 60;
 
@@ -48,7 +50,7 @@ impl Keeper {
     pub(crate) async fn run(self) {
         let mut stopping = self.stopping.clone();
         let mut raft = self.way.writer.raft.metrics();
-        // Kept: an operation that nobody waits for is not sent.
+        // Keep the result receiver alive, because the batcher drops operations that have no waiting caller.
         let mut _last = None;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -95,7 +97,7 @@ impl Keeper {
         if leads {
             self.heard.note();
             for (node, matched) in now.replication.iter().flatten() {
-                // What this node has applied is committed.
+                // Only entries that this node has applied are known to be committed.
                 if let Some(log) = (*matched).min(now.last_applied) {
                     self.greetings.acknowledged(*node, log);
                 }
@@ -103,16 +105,17 @@ impl Keeper {
         }
         let applied = now.last_applied.map(|id| id.index);
         let stopped = self.halt.reason().is_some();
-        // One that a majority does not answer any more is none, though it may not know of another.
+        // A leader that has lost its majority does not count, even if it knows of no successor.
         let has_leader = self.way.writer.has_leader(now, &self.heard);
         self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
         if self.log.compaction_due(self.compact_bytes) {
-            // The purge up to it follows by itself. Fails only when Raft is gone.
+            // openraft purges the log after the snapshot. This fails only if Raft has shut down.
             let _ = self.way.writer.raft.trigger().snapshot().await;
         }
     }
 
-    /// A leader with a wrong clock lets time stand still; another one leads better.
+    /// Checks this node's clock. A leader with a wrong clock cannot advance the state's time, so it hands over
+    /// leadership.
     async fn look_at_clock(&self, wrong: &mut u32) {
         let writer = &self.way.writer;
         let verdict = writer.verdict(writer.clock.now());
@@ -123,8 +126,9 @@ impl Keeper {
             return;
         };
         if wrong.is_multiple_of(ALARM_EVERY) {
-            tracing::warn!(offset_ms, leads, "this node's clock differs from that of the others");
-            // The others may be about to hear that they are wrong: once in a while, not in turns.
+            tracing::warn!(offset_ms, leads, "this node's clock differs from the other nodes' clocks");
+            // Hand over only once per warning. The next leader's clock may be wrong too, and leadership should not
+            // bounce between them.
             if leads {
                 self.way.hand_over().await;
             }
@@ -138,18 +142,18 @@ impl Keeper {
             return None;
         }
         let (tick, answer) = Pending::new(PrincipalArn::system(), None, Op::Tick).ok()?;
-        // A full queue moves the time too.
+        // If the queue is full the tick is unnecessary, because every entry advances the time.
         self.queue.try_send(tick).ok().map(|()| answer)
     }
 }
 
-/// Entries that stay in the log behind a snapshot: a member that was away for a moment needs them, not the whole state.
-/// However long they are they take no more room than the log before it is cut.
+/// Returns how many entries before a snapshot stay in the log, so that a briefly absent member does not need the whole
+/// snapshot. Even at their maximum size, these entries take no more than `compact_after`.
 pub(crate) fn kept_entries(compact_after: ByteLen) -> u64 {
     compact_after.0 / COMMAND_LIMIT.0
 }
 
-/// `keep` as [`kept_entries`] has it.
+/// Builds openraft's configuration. `keep` is the result of [`kept_entries`].
 pub(crate) fn openraft_config(profile: crate::Profile, keep: u64) -> Result<Arc<openraft::Config>, StartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (shortest, longest) = profile.election();
@@ -158,9 +162,10 @@ pub(crate) fn openraft_config(profile: crate::Profile, keep: u64) -> Result<Arc<
         heartbeat_interval: millis(profile.heartbeat()),
         election_timeout_min: millis(shortest),
         election_timeout_max: millis(longest),
-        // `candidacy` starts elections.
+        // Elections are started by `election::candidacy` instead.
         enable_elect: false,
-        // By bytes instead, see `Keeper`: entries are of any length up to 64 KiB.
+        // `Maintenance` triggers snapshots by log size instead of entry count, because entries vary in size up to 64
+        // KiB.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: keep,
         ..openraft::Config::default()

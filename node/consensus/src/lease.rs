@@ -1,12 +1,13 @@
-//! The lease of the regions for disaster recovery (`dr.fence`, `protocols.md` §2.6): whoever acknowledges a change was heard by
-//! most of their nodes lately. So when most of them have given their word to one that shall go on, there is a moment from which
-//! none of the others acknowledges anything, and nobody has to say that those are off.
+//! The disaster recovery lease (`dr.fence`). A node only acknowledges a change if a majority of the disaster recovery
+//! nodes has recently renewed its lease. Once a majority of them has promised to support a promotion, all other leases
+//! expire by a known time, so no operator has to confirm that the lost nodes are off. See
+//! `docs/protocols.md#losing-the-majority`.
 //!
-//! Why it holds: of two majorities one node is in both. It answered whoever acknowledges before it gave its word, and says how
-//! long that is ago. Who acknowledges counts from when he *asked*, which was earlier.
+//! This is safe because any two majorities share a node. That node last renewed a lease before it gave its promise, and
+//! it reports how long ago that was. The lease holder counts from when it *sent* the request, which is earlier still.
 //!
-//! Each node has a lease of its own, and looks at it last of all: so it matters neither who leads, nor for how long a process
-//! was stopped between a change and its answer.
+//! Each node has its own lease and checks it as the last step before acknowledging. It therefore does not matter which
+//! node leads, or how long a process was suspended between a change and its response.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,25 +26,28 @@ use tokio::{
 
 use crate::{Apart, Consensus, heard::Heard, looks::Looks, metrics::Metrics, protocol::Renew, way::Way};
 
-/// Beyond the lease: for the way of an answer from the last look to its client, and for clocks that run apart.
+/// Extra time that a promotion waits after the lease. It covers clock drift, and a response that is still on its way to
+/// the client after the last lease check.
 const MARGIN: Duration = Duration::from_secs(10);
-/// Between two rounds of questions; several fit into the shortest lease.
+/// How often the lease is renewed. Several renewals fit into the shortest lease.
 const LOOK: Duration = Duration::from_secs(1);
-/// A node that has just begun, or has just heard of the lease, has asked nobody yet: a change waits for so long.
+/// How long a change waits for a lease. A node that has just started, or just learned that leases are required, has
+/// none yet.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) struct Lease {
     way: Way,
-    /// The leader.
+    /// When this node last heard from the leader.
     heard: Heard,
-    /// When this node asked what each of them answered last.
+    /// For each disaster recovery node, the time at which this node sent the last renewal request that it granted.
     renewed: watch::Sender<BTreeMap<NodeId, Moment>>,
-    /// When this node last answered somebody.
+    /// When this node last renewed another node's lease.
     given: Heard,
     metrics: Metrics,
 }
 
-/// By two clocks: that of the process may stand still while its machine sleeps, and that on the wall may be set back.
+/// A point in time on both the monotonic clock and the wall clock. The monotonic clock may stop while the machine
+/// sleeps, and the wall clock may be set back.
 #[derive(Clone, Copy)]
 struct Moment {
     instant: Instant,
@@ -62,11 +66,11 @@ impl Moment {
 
 impl Lease {
     pub(crate) fn new(way: Way, heard: Heard, metrics: Metrics) -> Arc<Self> {
-        // Whom it answered before this start it does not know: as if it had been now.
+        // Grants from before this start are unknown, so assume that the last one was just now.
         Arc::new(Self { way, heard, renewed: watch::Sender::default(), given: Heard::now(), metrics })
     }
 
-    /// Asks for it anew for as long as the cluster wants one, until the node stops.
+    /// Renews the lease whenever the cluster requires one, until the node stops.
     pub(crate) async fn run(self: Arc<Self>, stopping: watch::Receiver<bool>) {
         let mut looks = Looks::every(LOOK, stopping);
         while looks.next().await {
@@ -84,8 +88,8 @@ impl Lease {
         if view.recovery().lease.is_none() || writer.promises.is_given() {
             return;
         }
-        // Without a leader, or with one that was left with too few, nothing is acknowledged anyway, and somebody may wait for
-        // the end of what would be renewed here.
+        // Do not renew without a leader that has a majority. Nothing can be acknowledged anyway, and a promotion may be
+        // waiting for this lease to expire.
         if !writer.has_leader(&writer.raft.metrics().borrow(), &self.heard) {
             return;
         }
@@ -108,24 +112,25 @@ impl Lease {
         }
     }
 
-    /// Whether this node may say now that something is done.
+    /// Returns whether the lease currently allows this node to acknowledge a change.
     fn is_held(&self) -> bool {
         self.left() != Some(Duration::ZERO)
     }
 
-    /// As [`Lease::is_held`], looked at last of all; a node that has not asked yet waits a moment. Cancel safe.
+    /// Waits briefly until the lease is held. Call this as the last step before acknowledging a change. Cancel safe.
     ///
     /// # Errors
-    /// `Unheard`, after 3 s.
+    /// `Unheard` if there is no lease after 3 s.
     pub(crate) async fn hold(&self) -> Result<(), Apart> {
         let mut renewed = self.renewed.subscribe();
         let held = async { while !self.is_held() && renewed.changed().await.is_ok() {} };
-        // Held or not is what counts: it may also be wanted no more.
+        // The timeout's result is irrelevant. The check below also succeeds if a lease is no longer required.
         let _ = timeout(PATIENCE, held).await;
         if self.is_held() { Ok(()) } else { Err(Apart::Unheard) }
     }
 
-    /// For how long this node may acknowledge changes when it hears nobody any more; `None`: no lease is needed.
+    /// Returns how long this node may still acknowledge changes without a further renewal, or `None` if no lease is
+    /// required.
     fn left(&self) -> Option<Duration> {
         let writer = &self.way.writer;
         let view = writer.view.load();
@@ -141,19 +146,21 @@ impl Lease {
         };
         let mut left: Vec<Duration> = view.cluster.for_recovery().map(|node| left_of(node.id())).collect();
         left.sort_unstable();
-        // More than half of them are no worse. Where there is none, nobody can go on by a lease.
+        // Take the longest time that a majority of the grants still covers. Without disaster recovery nodes no
+        // promotion can rely on a lease, so the full lease applies.
         let most = left.len().saturating_sub(1) / 2;
         Some(left.get(most).copied().unwrap_or(lease))
     }
 
-    /// This node answers somebody who asks for a lease. To be called before it is looked at whether it gave its word to
-    /// another one: whoever is given it a moment later is told of this.
+    /// Records that this node is renewing another node's lease. Call this before the final check for a promise, so that
+    /// a promise given right afterwards accounts for this grant.
     pub(crate) fn give(&self) {
         self.given.note();
     }
 
-    /// Of a node that answers nobody any more: after how long those can acknowledge nothing more that it answered before.
-    /// `None`: as far as it knows an operator has to say that they are off.
+    /// Returns how long until all leases that this node has granted have safely expired. Only meaningful once it has
+    /// stopped granting them. Returns `None` if the cluster uses no lease, so an operator must confirm that the lost
+    /// nodes are off.
     pub(crate) fn ends_in(&self) -> Option<Duration> {
         let recovery = self.way.writer.view.load().recovery();
         let lease = recovery.lease.filter(|_| !recovery.is_ending)?;
@@ -162,8 +169,8 @@ impl Lease {
 }
 
 impl Consensus {
-    /// For how long this node may acknowledge changes without hearing the regions for disaster recovery; zero: it does not.
-    /// `None`: it need not hear them.
+    /// Returns how long this node may still acknowledge changes without hearing from the disaster recovery regions.
+    /// Zero means that the lease has lapsed, and `None` that no lease is required.
     pub fn lease_left(&self) -> Option<Duration> {
         self.lease.left()
     }

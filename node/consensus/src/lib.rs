@@ -1,13 +1,18 @@
-//! One Raft group (openraft) over the replicated state. Nothing of openraft shows outside: the face is [`Consensus`], and
-//! reading needs no consensus at all (`state::View`).
+//! Replicates the cluster's state with one Raft group, built on openraft. No openraft type is exposed: the entry point
+//! is [`Consensus`]. Reads need no consensus and use `state::View`.
 //!
-//! A proposal's way: [`Consensus::propose`] → `collector` (one entry of many) → `way` (to the leader, wherever it is) →
-//! `writer` (stamped) → openraft → `log_store` (durable) → `state_machine` (applied, published) → its answer.
+//! Start reading at [`Consensus::propose`]. A proposal passes through `proposal::proposal_batcher` (many operations
+//! become one entry), `proposal::leader_client` (sent to the leader), `proposal::writer` (timestamped), openraft,
+//! `log_store` (written to disk) and `state_machine` (applied and published). See also `docs/protocols.md#raft`.
 //!
-//! Invariants: vote and entries are durable before anyone hears of them; what was acknowledged is applied here and survives
-//! loss of power (3); a committed entry is never skipped: one that cannot be applied stops the node (18); no entry
-//! exceeds `state::COMMAND_LIMIT`; the log is cut only below a durable snapshot; whoever knows that others went on without
-//! him acknowledges nothing (15), and where a lease is wanted (`lease`) neither does who may not know it.
+//! Invariants:
+//! - Votes and entries are on disk before any other node learns of them.
+//! - An acknowledged change is applied on this node and survives a power loss (invariant 3).
+//! - A committed entry is never skipped. An entry that cannot be applied halts the node (invariant 18).
+//! - No entry exceeds `state::COMMAND_LIMIT`.
+//! - The log is only purged up to a snapshot that is on disk.
+//! - A node that knows it was left behind by a forced promotion acknowledges nothing (invariant 15). If the cluster
+//!   uses a disaster recovery lease (`promotion::lease`), the same holds for a node whose lease has lapsed.
 
 mod alone;
 mod applied_mark;

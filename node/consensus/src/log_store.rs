@@ -1,7 +1,7 @@
-//! Vote and log over `storage::SegmentLog`.
+//! openraft's storage for the vote and the log, built on `storage::SegmentLog`.
 //!
-//! Invariant: every method returns after what it wrote is durable, so openraft's order of votes, entries and purges is
-//! the order on disk. A failed write stops the node: what reached the disk is unknown until it is opened again.
+//! Invariant: every method returns only after its writes are synced, so votes, entries and purges reach the disk in
+//! openraft's order. A failed write halts the node, because the log's contents are unknown until it is reopened.
 
 use std::{
     fmt::Debug,
@@ -32,28 +32,29 @@ use crate::{
 };
 
 const FORMAT: u8 = 1;
-/// A command batch with its head; a membership of a hundred nodes is far smaller.
+/// Maximum size of a log record: a command batch plus its header. A membership entry for a hundred nodes is far
+/// smaller.
 const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
-/// Most that one append to a follower carries: heartbeats queue behind it (`protocols.md` §2.1).
+/// Maximum number of bytes in one append to a follower. It is small because heartbeats queue behind appends.
 const READ_BYTES: u64 = 128 << 10;
-/// The committed index is saved once in so many entries; saving each would cost a second sync per proposal. The entries
-/// in between are covered by `applied_mark`.
+/// The committed index is saved once per this many entries, because saving it each time would cost a second sync per
+/// proposal. `applied_mark` covers the entries in between.
 const COMMITTED_EVERY: u64 = 256;
 
-/// Clones share one log; openraft reads through one while it writes through another.
+/// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
 #[derive(Clone)]
 pub(crate) struct LogStore(Arc<Inner>);
 
 struct Inner {
     blocking: Blocking,
     halt: Halt,
-    /// Up to where a durable snapshot stands in for the log.
+    /// The last log id of the newest snapshot on disk. Entries up to it may be purged.
     snapshot_end: watch::Receiver<Option<LogId>>,
-    // Lock order: segments, then recent. Held inside blocking work only.
+    // Lock order: `segments`, then `recent`. Hold `segments` across disk I/O only on the blocking pool.
     segments: Mutex<Segments>,
     recent: Mutex<Recent>,
     len_bytes: AtomicU64,
-    /// Appended since the last compaction began.
+    /// Number of bytes appended since the last compaction began.
     fresh_bytes: AtomicU64,
 }
 
@@ -67,11 +68,11 @@ struct Segments {
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error("the log failed")]
+    #[error("a log operation failed")]
     Log(#[from] LogError),
-    #[error("a record of the log cannot be encoded or decoded")]
+    #[error("failed to encode or decode a log record")]
     Record(#[from] CodecError),
-    #[error("the log was not cut at entry {}: no snapshot holds what is before it", .0.index)]
+    #[error("the log was not purged up to entry {}: no snapshot covers the earlier entries", .0.index)]
     NoSnapshot(LogId),
 }
 
@@ -79,13 +80,13 @@ fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
     codec::encode(FORMAT, value).map(Bytes::from)
 }
 
-/// Entries, and the values of slots.
+/// Decodes a log entry, or the value of a slot such as the vote.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     codec::decode_version(FORMAT, RECORD_LIMIT, bytes)
 }
 
 impl LogStore {
-    /// Blocks.
+    /// Opens or creates the log in `dir`. Blocks.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         blocking: Blocking,
@@ -107,7 +108,7 @@ impl LogStore {
             }
             _ => purged,
         };
-        // What lies below a purge or was saved before the end of the log was lost is of no use.
+        // Ignore a saved committed index that lies beyond the end of the log.
         let committed = committed.filter(|committed| Some(*committed) <= last);
         let len_bytes = log.len_bytes();
         let committed_saved = committed.map_or(0, |id| id.index);
@@ -122,8 +123,8 @@ impl LogStore {
         })))
     }
 
-    /// Makes, in an empty folder, a log of which nothing is left but that it came to `end`: a snapshot holds all of it.
-    /// Blocks.
+    /// Creates a log in an empty folder that has no entries and is purged up to `end`. A snapshot must cover everything
+    /// up to `end`. Blocks.
     pub(crate) fn begin_after(disk: Arc<dyn Disk>, dir: &Path, end: LogId, vote: &Vote) -> Result<(), StartError> {
         let mut log = SegmentLog::open(disk, dir, SegmentLogConfig::default())?;
         log.save(Slot::Vote, &encode(vote).map_err(StartError::LogRecord)?)?;
@@ -139,7 +140,7 @@ impl LogStore {
         self.0.segments().purged
     }
 
-    /// As it is on disk.
+    /// Returns the vote that is stored on disk.
     pub(crate) fn vote(&self) -> Result<Option<Vote>, CodecError> {
         self.0.segments().log.slot(Slot::Vote).map(|bytes| decode(&bytes)).transpose()
     }
@@ -148,7 +149,7 @@ impl LogStore {
         self.0.segments().log.slot(Slot::Vote).is_some()
     }
 
-    /// Everything up to `id` is known to be committed: a snapshot has it, or this node has applied it.
+    /// Marks all entries up to `id` as committed, because a snapshot contains them or this node has applied them.
     pub(crate) fn raise_committed(&self, id: LogId) {
         let mut segments = self.0.segments();
         if Some(id) <= segments.last && Some(id) > segments.committed {
@@ -156,8 +157,11 @@ impl LogStore {
         }
     }
 
-    /// A vote, and entries behind the last one, that nobody agreed on: before Raft runs. `applied` may lie beyond the log, when
-    /// a snapshot was installed and the log not cut yet; then it begins behind that. Blocks; durable on return.
+    /// Writes a vote and appends entries without Raft's agreement. Call this only before Raft starts. Blocks until they
+    /// are synced.
+    ///
+    /// `applied` can lie beyond the log if a snapshot was installed but the log was not purged yet. The log is then
+    /// purged up to `applied` first.
     pub(crate) fn force(&self, applied: Option<LogId>, vote: &Vote, entries: &[Entry]) -> Result<(), StartError> {
         let mut segments = self.0.segments();
         if let Some(applied) = applied.filter(|applied| Some(*applied) > segments.last) {
@@ -177,7 +181,7 @@ impl LogStore {
         self.0.len_bytes.load(Ordering::Relaxed)
     }
 
-    /// `true` once for each `bytes` of log that were written.
+    /// Returns `true` once each time another `bytes` of log have been written.
     pub(crate) fn compaction_due(&self, bytes: u64) -> bool {
         let due = self.0.fresh_bytes.load(Ordering::Relaxed) >= bytes.max(1);
         if due {
@@ -186,7 +190,7 @@ impl LogStore {
         due
     }
 
-    /// Runs `work` on the log where disk work may run.
+    /// Runs `work` on the log, on the blocking pool. A failure halts the node.
     async fn with<T: Send + 'static>(
         &self,
         error: fn(&Failure) -> StorageIoError,
@@ -209,7 +213,7 @@ impl LogStore {
         if from >= end {
             return Ok(Vec::new());
         }
-        // What was just appended is read at once by who applies it, and by each follower.
+        // Try the cache first. New entries are read immediately by the state machine and for each follower.
         if let Some(entries) = self.0.recent().range(from, end, limit_bytes) {
             return Ok(entries);
         }
@@ -230,7 +234,7 @@ impl LogStore {
 }
 
 impl Inner {
-    // A panic inside leaves the log's own invariants to the log, which poisons itself on a failed write.
+    // Ignoring poisoning is safe: the log protects its own invariants and refuses further use after a failed write.
     fn segments(&self) -> MutexGuard<'_, Segments> {
         self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -325,7 +329,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.with(
             |failure| StorageIoError::write_logs(failure),
             move |inner, segments| {
-                // What a snapshot has replaced is not written again.
+                // Skip entries that a snapshot has already replaced.
                 entries.retain(|entry| segments.purged.is_none_or(|purged| entry.log_id.index > purged.index));
                 let records = entries
                     .iter()
@@ -367,7 +371,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        // openraft asks for this while it still installs the snapshot. Should that fail, the log is what there is.
+        // openraft requests the purge while it is still installing the snapshot. Wait until the snapshot is on disk,
+        // because the log is the only copy if the installation fails.
         let mut snapshot_end = self.0.snapshot_end.clone();
         tokio::select! {
             biased;

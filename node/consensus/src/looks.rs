@@ -5,21 +5,21 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-/// When to look again, until the node stops. One look that took long is not followed by many.
+/// Ticks at a fixed interval until the node stops. Missed ticks are not made up in a burst.
 pub(crate) struct Looks {
     ticks: Interval,
     stopping: watch::Receiver<bool>,
 }
 
 impl Looks {
-    /// The first one is at once.
+    /// Creates a ticker whose first tick is immediate.
     pub(crate) fn every(period: Duration, stopping: watch::Receiver<bool>) -> Self {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { ticks, stopping }
     }
 
-    /// Waits for the next one; `false` when the node stops. Cancel safe.
+    /// Waits for the next tick. Returns `false` when the node stops. Cancel safe.
     pub(crate) async fn next(&mut self) -> bool {
         tokio::select! {
             _ = self.stopping.wait_for(|stopping| *stopping) => false,
@@ -29,7 +29,7 @@ impl Looks {
 
     /// Waits until the node stops. Cancel safe.
     pub(crate) async fn ended(&mut self) {
-        // An error: nobody is left to say so.
+        // An error means that the sender was dropped, which also counts as stopping.
         let _ = self.stopping.wait_for(|stopping| *stopping).await;
     }
 }

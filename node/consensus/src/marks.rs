@@ -10,7 +10,7 @@ use flotilla_runtime::{Disk, read_file, write_file};
 
 const MAX_CONTENT_BYTES: u64 = 64;
 
-/// Small files beside the state that say how to open it. Blocks.
+/// Small marker files next to the state that tell the next start how to open it. All methods block.
 pub(crate) struct Marks {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -18,9 +18,9 @@ pub(crate) struct Marks {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mark {
-    /// All that was applied had been made durable when the node stopped. It holds the store's fingerprint.
+    /// The node stopped cleanly, with all applied entries synced to disk. The file contains the store's fingerprint.
     Clean,
-    /// What is stored is not what was written: the state must be rebuilt.
+    /// The store is corrupt, so the state must be rebuilt.
     Damaged,
 }
 
@@ -40,7 +40,7 @@ impl Marks {
         write_file(&*self.disk, &self.path(mark), content)
     }
 
-    /// Returns `None` if the mark is not set or cannot be read.
+    /// Returns the marker's contents, or `None` if it is not set or cannot be read.
     pub(crate) fn content(&self, mark: Mark) -> Option<Vec<u8>> {
         read_file(&*self.disk, &self.path(mark), MAX_CONTENT_BYTES).ok().flatten()
     }
@@ -61,18 +61,19 @@ impl Marks {
         }
     }
 
-    /// Leaves [`Mark::Damaged`] when `error` is one that another store helps against.
+    /// Sets [`Marker::Damaged`] if `error` indicates corruption that a rebuild would fix.
     pub(crate) fn note(&self, error: &StoreError) {
         if is_damage(error)
             && let Err(error) = self.set(Mark::Damaged, &[])
         {
-            tracing::error!(%error, "the state is damaged and the next start cannot be told");
+            tracing::error!(%error, "the state is damaged, and marking it for a rebuild at the next start failed");
         }
     }
 }
 
-/// Whether another store can help. sled reports damage as `InvalidInput`, a panic comes as `Other`; a full disk, a missing
-/// right, too many open files or a store that another holds are none of these.
+/// Returns whether `error` indicates corruption that rebuilding the store would fix. sled reports corruption as
+/// `InvalidInput`, and a panic is reported as `Other`. A full disk, missing permissions, too many open files and a
+/// locked store do not count.
 pub(crate) fn is_damage(error: &StoreError) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
     match error {
@@ -84,11 +85,11 @@ pub(crate) fn is_damage(error: &StoreError) -> bool {
     }
 }
 
-/// A panic of the store as an error. What `work` leaves half-done must not be used again: it is followed by a halt or
-/// another store.
+/// Runs `work` and converts a panic in the store into an error. The store must not be used after that, so the caller
+/// halts or switches to another store.
 pub(crate) fn caught<T, E: From<StoreError>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| {
         let source = io::Error::other("the store panicked");
-        Err(StoreError::Io { operation: "work on the state", source }.into())
+        Err(StoreError::Io { operation: "access the state", source }.into())
     })
 }

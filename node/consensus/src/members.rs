@@ -1,5 +1,6 @@
-//! Who is in the group and who of them votes: the leader compares what is with what should be, and takes one step at a
-//! time (`protocols.md` §3.3). Nobody is told; each look begins anew, so that a new leader finishes what the last one began.
+//! Manages the Raft group's members and voters. The leader periodically compares the actual membership with the desired
+//! one and takes one step towards it. Each check starts from scratch, so a new leader finishes what its predecessor
+//! began. See `docs/protocols.md#raft`.
 
 mod counted;
 mod heirs;
@@ -29,19 +30,22 @@ use links::Links;
 
 use crate::{clocks::Verdict, collector::Pending, contacts::Contacts, looks::Looks, way::Way, writer::Metrics};
 
-/// A step's bound. What it began goes on; the next look shows how far it came.
+/// How long to wait for one step. The change continues after a timeout, and the next check sees how far it got.
 const STEP_DEADLINE: Duration = Duration::from_secs(10);
-/// Before a leader that should vote no more tries again to be followed by another; meanwhile it goes without.
+/// How long a leader that should no longer vote waits before retrying a hand-over. Meanwhile the voters are changed
+/// without one.
 const GIVE_WAY_AGAIN: Duration = Duration::from_secs(60);
-/// Between two looks: short against what an operator waits for, long against a heartbeat.
+/// How often the leader checks the membership. This is short for a waiting operator, and long compared with a
+/// heartbeat.
 const LOOK: Duration = Duration::from_millis(500);
 
+/// The background task that adjusts the Raft membership while this node is the leader.
 pub(crate) struct Members {
     pub way: Way,
     pub view: Published<View>,
     pub queue: mpsc::Sender<Pending>,
     pub contacts: Contacts,
-    /// A member that answered nothing for longer is not counted on.
+    /// A member that has not answered for longer than this is considered down.
     pub alive_within: Duration,
     pub heartbeat: Duration,
     pub lost_after: Duration,
@@ -50,14 +54,14 @@ pub(crate) struct Members {
     pub stopping: watch::Receiver<bool>,
 }
 
-/// What a leader knows only since it leads.
+/// The state that the leader tracks during its current term of leadership.
 struct Office {
     since: Instant,
-    /// Since when all nodes speak a higher version than the cluster's.
+    /// The time since which all nodes have supported a higher version than the cluster's.
     upgradable: Option<Instant>,
     gave_way: Option<Instant>,
-    /// For how long members did not answer while this node looked: a process that was halted for an hour has not seen an
-    /// hour of silence.
+    /// How long each unresponsive member has been silent, counting only time during which this node was checking. A
+    /// leader that was suspended for an hour has not observed an hour of silence.
     silent: BTreeMap<NodeId, Duration>,
     looked: Instant,
     links: Links,
@@ -72,8 +76,8 @@ impl Office {
         Self { since, upgradable: None, gave_way: None, silent, looked: since, links, heirs, counted }
     }
 
-    /// Of the members of the group, by what they answered since the last look. Says it once, when one falls silent and when
-    /// it is heard again.
+    /// Updates the silence durations from whether each member is alive. Logs once when a member stops answering and
+    /// once when it answers again.
     fn listen(&mut self, members: &BTreeMap<NodeId, bool>) {
         let passed = self.looked.elapsed().min(LOOK * 4);
         self.looked = Instant::now();
@@ -82,13 +86,13 @@ impl Office {
             match self.silent.get_mut(node) {
                 Some(_) if *is_alive => {
                     self.silent.remove(node);
-                    tracing::info!(%node, "a member answers again");
+                    tracing::info!(%node, "a member is answering again");
                 }
                 Some(silent) => *silent += passed,
                 None if *is_alive => {}
                 None => {
                     self.silent.insert(*node, Duration::ZERO);
-                    tracing::warn!(%node, "a member does not answer");
+                    tracing::warn!(%node, "a member is not answering");
                 }
             }
         }
@@ -108,16 +112,18 @@ impl Members {
         }
     }
 
-    /// Takes the next step, and at once those that follow from it: whoever waits for a newcomer waits for all of them.
+    /// Takes the next step, followed immediately by the steps that it enables, so that a joining node does not wait one
+    /// interval per step.
     async fn look(&self, office: &mut Option<Office>) {
         let mut last: Option<Step> = None;
         while let Some(step) = self.next_step(office).filter(|step| last.as_ref() != Some(step)) {
-            // The state is as new as the answer; what raft tells of the group may be older.
+            // Continue at once only after steps that change the state, which is current when they return. Raft's
+            // membership metrics may lag behind.
             let is_seen_at_once = matches!(step, Step::Activate(_) | Step::Desire { .. });
-            tracing::info!(?step, "the group changes");
+            tracing::info!(?step, "changing the Raft membership");
             last = Some(step.clone());
             if timeout(STEP_DEADLINE, self.take(step)).await.is_err() {
-                tracing::warn!(waited = ?STEP_DEADLINE, "a change of the group is not done yet; it is looked at again");
+                tracing::warn!(waited = ?STEP_DEADLINE, "a membership change has not finished yet and will be checked again");
                 return;
             }
             if !is_seen_at_once {
@@ -129,7 +135,8 @@ impl Members {
     fn next_step(&self, office: &mut Option<Office>) -> Option<Step> {
         let metrics = self.way.writer.raft.metrics().borrow().clone();
         if self.way.writer.leads(&metrics).is_err() {
-            // A new one counts from its own first moment: its clock is the only one it knows.
+            // Discard the state when leadership is lost. A new leader measures all durations from its own start, on its
+            // own clock.
             if metrics.current_leader != Some(self.way.writer.node) {
                 *office = None;
             }
@@ -147,7 +154,7 @@ impl Members {
         let step = plan(&self.picture(&metrics, &view, office))?;
         match step {
             Step::GiveWay => office.gave_way = Some(Instant::now()),
-            // In vain perhaps: not again at once.
+            // The hand-over may fail, so reset the candidates to avoid retrying immediately.
             Step::Bequeath(_) => office.heirs.forget(),
             Step::Activate(_) | Step::Lose(_) => office.counted.forget(),
             _ => {}
@@ -172,17 +179,19 @@ impl Members {
         office.listen(&alive);
         let health = self.way.writer.health.load();
         office.heirs.look(&alive, &health, self.way.writer.clock.now(), Instant::now());
-        // State time stands still when too many are away to vouch for it, and whoever is away for good would be so for ever.
+        // Use this node's clock if it is in sync. The state's time stops when too few nodes are up to confirm it, and a
+        // maintenance window would then never end.
         let now = self.way.writer.clock.now();
         let now = match self.way.writer.verdict(now) {
             Verdict::Right(_) => now.max(view.meta.time),
             Verdict::Wrong(_) | Verdict::Unknown => view.meta.time,
         };
-        // How many of those for disaster recovery are heard decides what is acknowledged, where the cluster says so.
+        // If the cluster is configured to rely on its disaster recovery nodes, changing that set affects which changes
+        // are acknowledged.
         let recovery = view.recovery();
         let counted = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.clone()));
         let applied = view.applied.0.saturating_add(1);
-        // The state may be newer than what Raft told.
+        // The state may be ahead of Raft's metrics.
         office.counted.look(counted.collect(), last.max(applied));
         let held_by = |node: NodeId| match alive.get(&node) {
             Some(true) if node == own => last,
@@ -208,7 +217,7 @@ impl Members {
                 is_home: node.record.region == view.settings.home_region,
                 dr: member.is_some_and(|member| member.dr),
                 must_wait: is_fixed,
-                // Of who was never in the group there is nothing to be heard.
+                // A node that is not in the Raft group cannot have answered.
                 is_alive: alive.get(&id).copied().unwrap_or(false),
                 is_lost: !is_excused && !is_kept && silent >= self.lost_after && group.contains(&id),
                 is_excused,
@@ -230,7 +239,7 @@ impl Members {
             heirs: office.heirs.proven(Instant::now()),
             recorded,
             desired: view.cluster.voters.clone(),
-            // The oldest one is settled.
+            // The oldest epoch is always settled, so it does not count towards the limit.
             is_ring_busy: view.cluster.map.epochs().count() > UNSETTLED_MAX,
             raise,
         }
@@ -247,12 +256,12 @@ impl Members {
             Step::Forget(nodes) => raft.change_membership(ChangeMembers::RemoveNodes(nodes), false).await,
             Step::Activate(node) => return self.propose(Op::SetNodeState { node, state: NodeState::Active }).await,
             Step::Lose(node) => {
-                tracing::warn!(%node, "a node answered nothing for so long that it counts as lost");
+                tracing::warn!(%node, "declaring a node lost because it has not answered for too long");
                 return self.propose(Op::SetNodeState { node, state: NodeState::Lost }).await;
             }
             Step::Desire { set, base_version } => return self.propose(Op::DesiredVoters { set, base_version }).await,
             Step::GiveWay => {
-                // The next look sees who leads.
+                // The next check shows whether the hand-over worked.
                 self.way.hand_over().await;
                 return;
             }
@@ -263,8 +272,8 @@ impl Members {
             Step::Raise(to) => return self.propose(Op::RaiseClusterVersion { to }).await,
         };
         if let Err(error) = changed {
-            // Another change under way, or no leader any more: the next look knows.
-            tracing::debug!(error = causes(&error), "the group was not changed");
+            // Another change is in progress, or this node is no longer the leader. The next check handles either case.
+            tracing::debug!(error = causes(&error), "failed to change the Raft membership");
         }
     }
 
@@ -275,7 +284,7 @@ impl Members {
         }
         match answer.await {
             Ok(Ok(_)) | Err(_) => {}
-            Ok(Err(error)) => tracing::info!(error = causes(&error), "a change of the group was refused"),
+            Ok(Err(error)) => tracing::info!(error = causes(&error), "a membership change was refused"),
         }
     }
 }

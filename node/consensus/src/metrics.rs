@@ -7,7 +7,7 @@ use prometheus_client::{
 
 use crate::clocks::Verdict;
 
-/// Clones count into the same.
+/// The consensus metrics. Clones update the same values.
 #[derive(Clone, Default)]
 pub(crate) struct Metrics {
     pub has_leader: Gauge,
@@ -29,13 +29,13 @@ impl Metrics {
         registry.register("flotilla_raft_has_leader", "1 while this node knows a leader", own.has_leader.clone());
         registry.register(
             "flotilla_raft_apply_lag_entries",
-            "Entries of the log that are not applied yet",
+            "Log entries that have not been applied yet",
             own.apply_lag.clone(),
         );
-        registry.register_with_unit("flotilla_raft_log", "Log on disk", Unit::Bytes, own.log_bytes.clone());
+        registry.register_with_unit("flotilla_raft_log", "Size of the Raft log on disk", Unit::Bytes, own.log_bytes.clone());
         registry.register(
             "flotilla_raft_stopped",
-            "1 when this node had to stop applying: an operator must act",
+            "1 when this node had to stop applying the log: an operator must act",
             own.stopped.clone(),
         );
         registry.register(
@@ -45,32 +45,32 @@ impl Metrics {
         );
         registry.register(
             "flotilla_raft_proposals_refused_busy",
-            "Proposals refused since too many waited",
+            "Proposals refused because too many were queued",
             own.proposals_refused.clone(),
         );
         registry.register(
             "flotilla_visibility_timeouts",
-            "Changes that some node did not say it obeys before they were acknowledged",
+            "Changes acknowledged before every reachable node confirmed applying them",
             own.visibility_timeouts.clone(),
         );
         registry.register(
             "flotilla_clock_offset_seconds",
-            "This node's clock against the median of the voters'",
+            "Offset of this node's clock from the median of the voters' clocks",
             own.clock_offset.clone(),
         );
         registry.register(
             "flotilla_clock_wrong",
-            "1 while this node's clock is too far off the others': an operator must act",
+            "1 while this node's clock differs too much from the other nodes' clocks: an operator must act",
             own.clock_wrong.clone(),
         );
         registry.register(
             "flotilla_dr_lease_lapsed",
-            "1 while this node acknowledges no change, as it does not hear the regions for disaster recovery",
+            "1 while this node acknowledges no changes because the disaster recovery regions are unreachable",
             own.lease_lapsed.clone(),
         );
         registry.register(
             "flotilla_dr_unacknowledged",
-            "Changes that were not acknowledged, as the regions for disaster recovery were not heard or did not have them",
+            "Changes not acknowledged because the disaster recovery regions were unreachable or did not have them",
             own.unacknowledged.clone(),
         );
         own

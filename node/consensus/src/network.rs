@@ -1,4 +1,4 @@
-//! openraft's way to the other members, over [`Peers`].
+//! openraft's network layer, implemented over [`Peers`].
 
 mod append;
 
@@ -35,12 +35,13 @@ use crate::{
     types::{Snapshot, SnapshotFile, TypeConfig, Vote},
 };
 
-/// A snapshot of which no byte is taken for so long is given up; openraft begins again. openraft's own bound is meant
-/// for single chunks (`protocols.md` §0).
+/// A snapshot transfer is aborted after this long without progress, and openraft starts it again. openraft's own
+/// timeout is not used, because it is meant for single chunks.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
-/// After the last byte the other checks it, writes it to its store and syncs: minutes for many GiB on a slow disk.
+/// How long the receiver may take after the last byte to verify, store and sync a snapshot. Many GiB take minutes on a
+/// slow disk.
 const INSTALL: Duration = Duration::from_secs(15 * 60);
-/// Bytes of a snapshot that are read at once.
+/// Number of bytes of a snapshot file that are read at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Clone)]
@@ -50,11 +51,12 @@ pub(crate) struct Network {
     pub contacts: Contacts,
     pub greetings: Greetings,
     pub fence: Fence,
-    /// Pause after a member was unreachable: a heartbeat, so that one that returns hears of its leader in time.
+    /// The delay before retrying an unreachable member. It is one heartbeat, so that a returning member hears from the
+    /// leader before its election timeout.
     pub pause: Duration,
 }
 
-/// What leads to one member.
+/// openraft's client for one member.
 pub(crate) struct Link {
     network: Network,
     target: NodeId,
@@ -83,7 +85,7 @@ impl RaftNetwork<TypeConfig> for Link {
     async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {
         let answer = self.network.peers.call::<VoteProtocol>(self.target, &request).await;
         match &answer {
-            // Durable there before it was told.
+            // The other node wrote this vote to disk before it answered.
             Ok(answer) => self.network.greetings.voted(self.target, answer.head.vote),
             Err(error) => self.network.fence.look_at(self.target, error),
         }
@@ -113,7 +115,7 @@ impl RaftNetwork<TypeConfig> for Link {
                 Err(error) => Err(unreachable(error)),
             },
             () = silence(progress) => {
-                tracing::warn!(to = %self.target, "a snapshot is given up: the other takes no more of it");
+                tracing::warn!(to = %self.target, "aborting a snapshot transfer because the receiver stopped reading");
                 Err(unreachable(PeerError::TimedOut(self.target)))
             }
         }
@@ -124,7 +126,8 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 }
 
-/// openraft tries again at once after all but `Unreachable`, for which it pauses. A deadline was a pause.
+/// Converts an error for openraft, which backs off after `Unreachable` and retries all other errors immediately. A
+/// timeout has already waited, so it needs no backoff.
 fn rpc_error(error: PeerError) -> RpcError {
     match error {
         PeerError::TimedOut(_) => RPCError::Network(NetworkError::new(&error)),
@@ -138,20 +141,20 @@ struct Sent {
     is_whole: bool,
 }
 
-/// Until nothing has moved for too long.
+/// Resolves when the snapshot transfer has made no progress for too long.
 async fn silence(mut progress: watch::Receiver<Sent>) {
     loop {
         let bound = if progress.borrow_and_update().is_whole { INSTALL } else { SILENCE };
         match timeout(bound, progress.changed()).await {
             Ok(Ok(())) => {}
-            // The body is gone: whole, or the exchange has ended and says why itself.
+            // The body was dropped. Either it was fully sent, or the request has ended and reports its own error.
             Ok(Err(_)) => return sleep(INSTALL).await,
             Err(_) => return,
         }
     }
 }
 
-/// A file as it is sent: one chunk in memory.
+/// Streams a snapshot file, with one chunk in memory at a time.
 struct Body {
     file: Arc<dyn File>,
     blocking: Blocking,

@@ -6,8 +6,8 @@ use std::{
 use flotilla_base::{BootId, NodeId, OpId};
 use flotilla_state::Command;
 
-/// The numbers of this process's operations, and which of them have no answer yet: what is below all of those need not
-/// be remembered by anyone (`protocols.md` §3.2).
+/// Assigns ids to this process's operations and tracks which are still unanswered. The state remembers results to
+/// deduplicate retries, and can forget the results below the lowest unanswered id.
 pub(crate) struct Numbers {
     node: NodeId,
     boot: BootId,
@@ -25,7 +25,7 @@ impl Numbers {
         Self { node, boot, open: Mutex::default() }
     }
 
-    /// The command under a number of its own. To be settled in the end.
+    /// Assigns the next id to the command. The caller must eventually call `finish` or use `finish_on_drop`.
     pub(crate) fn give(&self, command: Command) -> Command {
         let mut open = self.open();
         let seq = open.next;
@@ -35,7 +35,7 @@ impl Numbers {
         Command { id: OpId { node: self.node, boot: self.boot, seq }, acked_below, ..command }
     }
 
-    /// They have their answers, or nobody waits for them any more.
+    /// Marks the commands as finished, because they were answered or their callers stopped waiting.
     pub(crate) fn settle(&self, commands: &[Command]) {
         let mut open = self.open();
         for command in commands {
@@ -43,7 +43,7 @@ impl Numbers {
         }
     }
 
-    /// For who may be cut while it waits.
+    /// Returns a guard that marks the command as finished when dropped, for a caller that may be cancelled.
     pub(crate) fn settle_when_dropped(&self, command: &Command) -> Unanswered<'_> {
         Unanswered { numbers: self, seq: command.id.seq }
     }
@@ -53,7 +53,7 @@ impl Numbers {
     }
 }
 
-/// One number that is settled in any case.
+/// A guard that marks one operation as finished when dropped.
 #[must_use]
 pub(crate) struct Unanswered<'a> {
     numbers: &'a Numbers,

@@ -1,7 +1,10 @@
-//! What this node gave its word for when others were lost: to take part in no epoch before the one that a node begins alone
-//! (`protocols.md` §2.6). A file beside the state, with which it is put aside when the node comes back as another one.
+//! Stores this node's promise to support a forced promotion. After promising, the node takes no part in any epoch
+//! before the one that the candidate will start. See `docs/protocols.md#losing-the-majority`.
 //!
-//! Invariant: a word is durable before anybody hears of it, and one node has it for an epoch, unless an operator forces it.
+//! The promise is a file next to the state, and is set aside with the state when the node rejoins under a new id.
+//!
+//! Invariant: a promise is on disk before any other node learns of it. Only one candidate gets it per epoch, unless an
+//! operator forces it.
 
 use std::{
     io,
@@ -24,15 +27,15 @@ const LIMIT: ByteLen = ByteLen::kib(4);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    /// This node takes part in none before it.
+    /// The epoch that the candidate wants to start. This node takes no part in earlier epochs.
     pub epoch: Epoch,
-    /// Who may begin it; this node itself, perhaps.
+    /// The candidate that may start the epoch, which can be this node.
     pub to: NodeId,
-    /// Of this node: it does so at its next start. Nothing takes that back.
+    /// This node's own promotion, once it is decided. It is carried out at the next start and cannot be withdrawn.
     pub decided: Option<Promotion>,
 }
 
-/// Clones share it.
+/// This node's current promise, if any, backed by a file. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Promises(Arc<Inner>);
 
@@ -40,13 +43,14 @@ struct Inner {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     held: Mutex<Option<Promise>>,
-    /// Asked for each write, also while the file is written.
+    /// Whether a promise exists. This is separate from the lock because every Raft write checks it, even while the file
+    /// is being written.
     is_given: AtomicBool,
     asked: AtomicU64,
 }
 
 impl Promises {
-    /// Blocks, as all that changes it.
+    /// Loads the promise from its file. Blocks, as do all methods that change the promise.
     pub(crate) fn open(disk: Arc<dyn Disk>, state_dir: &Path) -> Result<Self, StartError> {
         let path = state_dir.join("promise");
         let read = read_file(&*disk, &path, LIMIT.0);
@@ -59,7 +63,8 @@ impl Promises {
         Ok(Self(Arc::new(Inner { disk, path, held: Mutex::new(held), is_given, asked: AtomicU64::new(0) })))
     }
 
-    /// While it is, this node neither votes nor follows, writes nothing, and answers for nothing as fresh.
+    /// Returns whether this node has given a promise. While it has, it does not vote, follow a leader, write entries or
+    /// confirm reads.
     pub(crate) fn is_given(&self) -> bool {
         self.0.is_given.load(Ordering::Relaxed)
     }
@@ -68,12 +73,13 @@ impl Promises {
         self.lock().clone()
     }
 
-    /// How often somebody asked for a word since the start, also for one that he had.
+    /// Returns the number of promise requests since the start, including repeated requests from the same candidate.
     pub(crate) fn asked(&self) -> u64 {
         self.0.asked.load(Ordering::Relaxed)
     }
 
-    /// Who has it instead, if somebody has. The same once more is no change.
+    /// Gives the promise for `epoch` to node `to`. Returns the other candidate if one already holds a conflicting
+    /// promise. Repeating the same promise changes nothing.
     pub(crate) fn give(&self, epoch: Epoch, to: NodeId, by_force: bool) -> io::Result<Option<NodeId>> {
         let mut held = self.lock();
         self.0.asked.fetch_add(1, Ordering::Relaxed);
@@ -88,7 +94,8 @@ impl Promises {
         self.keep(&mut held, Promise { epoch, to, decided: None }).map(|()| None)
     }
 
-    /// Of a promise to this node. `false` when it has none for that epoch.
+    /// Records the decision to promote this node. Returns `false` if the node holds no promise to itself for that
+    /// epoch.
     pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
         let mut held = self.lock();
         let (epoch, to) = (promotion.epoch, promotion.node);
@@ -98,7 +105,7 @@ impl Promises {
         self.keep(&mut held, Promise { epoch, to, decided: Some(promotion) }).map(|()| true)
     }
 
-    /// Takes back what `is_void` says of, unless it is decided; what it was then.
+    /// Releases and returns the promise if `should_release` returns true for it. A decided promise is never released.
     pub(crate) fn take_back(&self, is_void: impl FnOnce(&Promise) -> bool) -> io::Result<Option<Promise>> {
         let mut held = self.lock();
         match &*held {
@@ -108,7 +115,7 @@ impl Promises {
         self.forget(&mut held)
     }
 
-    /// After `epoch` has begun here there is nothing left to promise for it.
+    /// Removes any promise up to `epoch`, which has begun on this node.
     pub(crate) fn begun(&self, epoch: Epoch) -> io::Result<()> {
         let mut held = self.lock();
         if held.as_ref().is_some_and(|promise| promise.epoch <= epoch) {
@@ -119,7 +126,8 @@ impl Promises {
 
     fn keep(&self, held: &mut Option<Promise>, promise: Promise) -> io::Result<()> {
         let bytes = codec::encode(FORMAT, &promise).map_err(io::Error::other)?;
-        // Before it is durable: what would be written meanwhile might be missing where it is looked for.
+        // Set the flag before writing the file. An entry appended meanwhile could be missing from the log end that is
+        // reported to the candidate.
         self.0.is_given.store(true, Ordering::Relaxed);
         if let Err(error) = write_file(&*self.0.disk, &self.0.path, &bytes) {
             self.0.is_given.store(held.is_some(), Ordering::Relaxed);

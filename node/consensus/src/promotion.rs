@@ -1,9 +1,11 @@
-//! Losing the majority: one of those that are left asks the others for their word, and goes on alone (`protocols.md` §2.6).
+//! Forced promotion: after the majority is lost, one surviving node collects promises from the others and continues as
+//! the only member. See `docs/protocols.md#losing-the-majority`.
 //!
-//! 1. [`Consensus::stand`]: nobody hears a leader or could elect one, and whoever answers promises to take part in the epoch of
-//!    before no more. So what this node's log lacks then, nobody will acknowledge any more.
-//! 2. [`Consensus::go_on`]: written down, it is decided. The process begins anew, and `alone` does the rest.
-//! 3. The others are told that they are lost, and join again by themselves, as new nodes.
+//! 1. [`Consensus::prepare_promotion`] checks that no leader exists or could be elected. Every reachable node then
+//!    promises to leave the old epoch, so no entry that the candidate lacks can be acknowledged afterwards.
+//! 2. [`Consensus::commit_promotion`] writes the decision to disk. The process restarts, and `sole_member` does the
+//!    rest.
+//! 3. The other nodes are told that they are lost, and rejoin by themselves as new nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,63 +23,64 @@ use crate::{
     types::LogId,
 };
 
-/// What came of asking.
+/// The result of successfully collecting promises for a promotion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Consent {
-    /// The one that may begin.
+    /// The epoch that this node may start.
     pub epoch: Epoch,
-    /// The end of this node's log, which is the longest.
+    /// The last index of this node's log, which is the longest among the promising nodes.
     pub last: LogIndex,
-    /// The term in which that entry was made, and who led then.
+    /// The term and the leader that created that last entry.
     pub last_made: (u64, NodeId),
-    /// Who gave its word, this node among them.
+    /// The nodes that gave their promise, including this node.
     pub by: BTreeSet<NodeId>,
-    /// After how long none of the others can acknowledge anything any more, by the lease that the cluster wants; `None`: an
-    /// operator has to say that they are off.
+    /// How long until the lost nodes' leases have expired, so that they can acknowledge nothing more. `None` if no
+    /// lease guarantees that, and an operator must confirm that they are off.
     pub fenced_in: Option<Duration>,
 }
 
-/// Why a node may not go on alone.
+/// The reason why a node cannot be promoted.
 #[derive(Debug, thiserror::Error)]
 pub enum PromotionError {
-    #[error("node {0} follows a leader that may have a majority, or is one")]
+    #[error("node {0} is a leader, or follows a leader, that may still have a majority")]
     HasLeader(NodeId),
-    #[error("{answering} of {voters} voters answer: they elect a leader by themselves")]
+    #[error("{answering} of {voters} voters answer: they can elect a leader by themselves")]
     Majority { answering: usize, voters: usize },
-    /// It does so for one node in an epoch.
-    #[error("node {node} has promised to let node {to} go on")]
+    /// A node has promised to support another candidate. It supports only one per epoch.
+    #[error("node {node} has already promised to support the promotion of node {to}")]
     Promised { node: NodeId, to: NodeId },
     #[error("node {node} has {entries} entries that this one lacks")]
     Behind { node: NodeId, entries: u64 },
-    #[error("{promised} of {of} nodes gave their word: more than half must")]
+    #[error("{promised} of {of} nodes promised to support the promotion: more than half must")]
     TooFew { promised: usize, of: usize },
-    /// Somebody has begun the epoch already.
+    /// Another node has already started the epoch.
     #[error("node {0} is in a later epoch")]
     Later(NodeId),
-    /// Of a promotion that was never asked for, or taken back.
-    #[error("this node has no word of its own")]
+    /// The promotion was never prepared, or was withdrawn.
+    #[error("no promotion is prepared on this node, or it was withdrawn")]
     NotAsked,
-    #[error("a promise cannot be written down")]
+    #[error("failed to write the promotion promise to disk")]
     Disk(#[from] std::io::Error),
-    #[error("this node takes part no more")]
+    #[error("consensus has stopped on this node")]
     Stopped,
 }
 
 impl Consensus {
-    /// Asks all nodes that answer to let this one go on alone; of those in `among` more than half must agree, unless it is
-    /// `by_force`, which also counts more than a word that another node has. It may be asked again, also after a restart. When it
-    /// fails, all words are given back, as far as who gave them answers.
+    /// Asks all reachable nodes to promise support for promoting this node. More than half of `among` must agree.
+    /// `by_force` waives that, and also overrides promises to another candidate. The call can be repeated, even after a
+    /// restart.
     ///
     /// # Errors
-    /// [`PromotionError`]; then this node takes part as before.
+    /// [`PromotionError`]. All promises are then released, as far as their nodes are reachable, and this node takes
+    /// part in Raft as before.
     pub async fn stand(&self, among: &BTreeSet<NodeId>, by_force: bool) -> Result<Consent, PromotionError> {
         self.ask_for_words(among, by_force, false).await
     }
 
-    /// As [`Consensus::stand`], of a node that did, and has waited for something since.
+    /// Like [`Consensus::prepare_promotion`], for a node that has already prepared and has been waiting since.
     ///
     /// # Errors
-    /// Also `NotAsked`, when somebody took its word back meanwhile.
+    /// Also `NotPrepared`, if this node's own promise was withdrawn meanwhile.
     pub async fn stand_again(&self, among: &BTreeSet<NodeId>, by_force: bool) -> Result<Consent, PromotionError> {
         self.ask_for_words(among, by_force, true).await
     }
@@ -94,7 +97,7 @@ impl Consensus {
         let answering = match self.check_need(&others).await {
             Ok(answering) => answering,
             Err(error) => {
-                // All may be bound since an attempt before this one.
+                // An earlier attempt may have left promises on the other nodes, so release them.
                 if has_word() {
                     self.give_back(epoch, &others).await?;
                 }
@@ -107,7 +110,8 @@ impl Consensus {
                 return Err(PromotionError::Promised { node: own, to });
             }
         }
-        // One answer that is missing is not enough to do without a node, which may have the longest log.
+        // Skip a node only if it did not answer and is also suspect. A single missed answer is not enough, because it
+        // may have the longest log.
         let health = self.peers_health.load();
         let may_answer = |node: &NodeId| answering.contains(node) || !health.is_suspect(*node);
         let left: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
@@ -115,7 +119,8 @@ impl Consensus {
             true => self.gather(epoch, &left, among, by_force).await,
             false => Err(PromotionError::NotAsked),
         };
-        // Taken back meanwhile it counts no more, though others may have given theirs after that.
+        // If this node's own promise was withdrawn meanwhile, the attempt fails even though other nodes may have
+        // promised.
         if consent.is_ok() && has_word() {
             return consent;
         }
@@ -123,10 +128,10 @@ impl Consensus {
         consent.and(Err(PromotionError::NotAsked))
     }
 
-    /// Decides it. The process has to begin anew: [`Consensus::turned`] says so.
+    /// Makes the promotion final. The process then has to restart, which [`Consensus::restart_required`] signals.
     ///
     /// # Errors
-    /// `NotAsked` without a [`Consent`] for that epoch, `Disk`.
+    /// `NotPrepared` without a [`PromotionConsent`] for that epoch, or `Disk`.
     pub async fn go_on(&self, promotion: Promotion) -> Result<(), PromotionError> {
         let promises = self.promises.clone();
         if !self.blocking.run(move || promises.decide(promotion)).await? {
@@ -136,11 +141,11 @@ impl Consensus {
         Ok(())
     }
 
-    /// Takes back this node's word, whoever has it, and if it was for itself that of the others. Who had it; `None` when nobody
-    /// had, or when it is decided.
+    /// Withdraws this node's promise. If this node was the candidate, the other nodes' promises are released too.
+    /// Returns the candidate, or `None` if there was no promise or the promotion is already decided.
     ///
     /// # Errors
-    /// `Disk`.
+    /// `Disk` if the promise file cannot be removed.
     pub async fn withdraw(&self) -> Result<Option<NodeId>, PromotionError> {
         let Some(promise) = self.promises.held().filter(|promise| promise.decided.is_none()) else { return Ok(None) };
         if promise.to == self.node {
@@ -152,19 +157,21 @@ impl Consensus {
         Ok(Some(promise.to))
     }
 
-    /// Who has this node's word to go on alone; then this node takes no part.
+    /// Returns the candidate that this node has promised to support, if any. While there is one, this node takes no
+    /// part in Raft.
     pub fn promised_to(&self) -> Option<NodeId> {
         self.promises.held().map(|promise| promise.to)
     }
 
-    /// A promotion that this node did not know of: whoever shows it has looked at its signature.
+    /// Fences this node because of a promotion that it did not know about. The caller must have verified the
+    /// promotion's signature.
     ///
     /// # Errors
-    /// `Disk`: then it counts until the next start only.
+    /// `Disk` if this cannot be saved. The node is then fenced only until its next start.
     pub async fn left_behind(&self, promotion: &Promotion) -> Result<(), PromotionError> {
         let (epoch, by) = (promotion.epoch, promotion.node);
-        // Nothing is acknowledged from here on; the next start remembers. A newcomer at the address of one that is lost has
-        // to take part: its log goes through the epoch of before.
+        // The promise written below keeps the node fenced after a restart. A new node at a lost node's address is not
+        // fenced, because it has to replay the old epoch.
         if !self.fence.left_behind(by) {
             return Ok(());
         }
@@ -173,17 +180,17 @@ impl Consensus {
         Ok(())
     }
 
-    /// As [`Consensus::left_behind`], by the word of a member: it counts this node as lost.
+    /// Like [`Consensus::left_behind`], but because the member `by` reports that it considers this node lost.
     pub fn hear_lost(&self, by: NodeId) {
         self.fence.left_behind(by);
     }
 
-    /// Until the process has to begin anew, and why. Cancel safe.
+    /// Waits until the process has to restart, and returns the reason. Cancel safe.
     pub async fn turned(&self) -> Turn {
         self.fence.wait().await
     }
 
-    /// Why the process has to begin anew, if it has.
+    /// Returns the reason why the process has to restart, if it has to.
     pub fn turn(&self) -> Option<Turn> {
         self.fence.turned()
     }
@@ -203,7 +210,8 @@ impl Consensus {
         }
     }
 
-    /// Nobody follows a leader that may have a majority, and those that answer are too few to elect one. Who they are.
+    /// Checks that a promotion is needed: no node follows a leader that may have a majority, and too few voters answer
+    /// to elect one. Returns the nodes that answered.
     async fn check_need(&self, others: &[NodeId]) -> Result<BTreeSet<NodeId>, PromotionError> {
         let mut follows = BTreeMap::from([(self.node, self.follows())]);
         for (node, answer) in self.ask_all::<Follows>(others, ()).await {
@@ -213,7 +221,8 @@ impl Consensus {
                 Err(_) => {}
             }
         }
-        // A leader that was left with too few goes on talking to them. It knows: it does not name itself.
+        // A leader that has lost its majority keeps sending heartbeats to the remaining nodes. It does not name itself
+        // as leader, so it is ignored here.
         let counts = |leader: NodeId| follows.get(&leader).is_none_or(|own| *own == Some(leader));
         if let Some(node) =
             follows.iter().find_map(|(node, leader)| leader.filter(|leader| counts(*leader)).map(|_| *node))
@@ -232,7 +241,7 @@ impl Consensus {
         }
     }
 
-    /// After this node gave its word to itself.
+    /// Collects the other nodes' promises. This node must already have given its own.
     async fn gather(
         &self,
         epoch: Epoch,
@@ -253,10 +262,10 @@ impl Consensus {
                 Ok(Promised::ToAnother(to)) => return Err(PromotionError::Promised { node, to }),
                 Ok(Promised::Leads) => return Err(PromotionError::HasLeader(node)),
                 Err(error) if error.fault() == Some(FaultKind::Fenced) => return Err(PromotionError::Later(node)),
-                Err(error) => tracing::debug!(%node, %error, "a node gives no word"),
+                Err(error) => tracing::debug!(%node, %error, "failed to get a promotion promise from a node"),
             }
         }
-        // What was about to be written when this node gave its word is written now.
+        // Wait for Raft to finish any write that was in progress when this node gave its promise.
         self.raft.with_raft_state(|_| ()).await.map_err(|_| PromotionError::Stopped)?;
         let last = self.log.last();
         if let Some((longer, node)) = longest.filter(|(longer, _)| Some(*longer) > last) {
@@ -272,7 +281,8 @@ impl Consensus {
         Ok(Consent { epoch, last: LogIndex(last.index), last_made, by, fenced_in: self.fenced_in(&fenced) })
     }
 
-    /// By the words of more than half of the nodes for disaster recovery.
+    /// Returns how long until the lost nodes' leases have expired. Returns `None` unless more than half of the disaster
+    /// recovery nodes reported a time.
     fn fenced_in(&self, told: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -281,7 +291,8 @@ impl Consensus {
     }
 
     async fn give_back(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
-        // First its own: without it nothing is decided any more, and what is decided needs the words of the others.
+        // Release this node's own promise first, so that the promotion can no longer be decided. If it is already
+        // decided, the other nodes must keep their promises.
         let (promises, own) = (self.promises.clone(), self.node);
         self.blocking.run(move || promises.take_back(|promise| promise.to == own)).await?;
         if self.promises.held().is_some_and(|promise| promise.decided.is_some()) {
@@ -289,13 +300,13 @@ impl Consensus {
         }
         for (node, answer) in self.ask_all::<ReturnPromise>(others, epoch).await {
             if let Err(error) = answer {
-                tracing::debug!(%node, %error, "a node may still keep to its word");
+                tracing::debug!(%node, %error, "failed to release a node's promotion promise");
             }
         }
         Ok(())
     }
 
-    /// All at once.
+    /// Sends the request to all `nodes` concurrently and collects their results.
     async fn ask_all<P: Protocol>(
         &self,
         nodes: &[NodeId],

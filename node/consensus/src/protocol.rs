@@ -1,4 +1,5 @@
-//! What the members say to one another: kinds 0x0101 and on. openraft's own types travel through our codec.
+//! The messages between the members of the Raft group (kinds 0x0101 and up). openraft's own types are encoded with
+//! Flotilla's codec.
 
 use std::time::Duration;
 
@@ -34,106 +35,111 @@ macro_rules! protocol {
     };
 }
 
-/// openraft gives up earlier, by the profile.
+/// An upper bound for a vote request. openraft's own timeout, which depends on the profile, is shorter.
 const VOTE: Duration = Duration::from_secs(3);
-/// As long as the other side waits for the head of a request: a full append at 105 kbit/s.
+/// The timeout of an append. It equals the time that the receiver waits for a request's head, and fits a full append at
+/// 105 kbit/s.
 const APPEND: Duration = Duration::from_secs(10);
 
 protocol!(
-    /// Entries of the log, at most 128 KiB of them, or a heartbeat.
+    /// Up to 128 KiB of log entries, or a heartbeat.
     Append = 0x0101, Raft, APPEND, AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<NodeId>, after_seen false
 );
 protocol!(Vote = 0x0102, Raft, VOTE, VoteRequest<NodeId> => VoteResponse<NodeId>, after_seen false);
 protocol!(
-    /// A snapshot's file as the body. What ends it is silence, see `network`; this bounds the whole.
+    /// Installs a snapshot, whose file is the request body. This deadline bounds the entire transfer. A stalled
+    /// transfer is aborted much earlier, in `network`.
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), Announced => RaftVote, after_seen false
 );
 protocol!(
-    /// Operations on their way to the leader, under the ids they have: without an answer they are sent again. Not beside Raft's
-    /// own frames: on a slow link the answers to heartbeats would queue behind them. `way` may send them again before this deadline.
+    /// Forwards operations to the leader. They keep their ids, so `leader_client` can safely resend them, even before
+    /// this deadline. They do not use the Raft connection, where heartbeat responses would queue behind them on a slow
+    /// link.
     Propose = 0x0104, Control, crate::consensus::DEADLINE, Vec<Command> => Proposed, after_seen false
 );
 protocol!(
-    /// Up to where must be applied before a read shows all that was acknowledged.
+    /// Asks the leader for the log index that a node must apply before a read shows all acknowledged changes.
     ReadIndex = 0x0105, Control, Duration::from_secs(1), () => ReadFrom, after_seen false
 );
 
 protocol!(
-    /// Answered when the other has applied what the asker had: the router sees to that.
+    /// Answered once the receiver has applied as much of the log as the requester. The router does the waiting.
     CaughtUp = 0x0106, Control, crate::visibility::DEADLINE, () => (), after_seen true
 );
 
 protocol!(
-    /// The leader asks for an election by the one that it wants to be followed by.
+    /// The leader asks its chosen successor to start an election.
     TakeOver = 0x0107, Raft, crate::hand_over::DEADLINE, () => (), after_seen false
 );
 
 protocol!(
-    /// What the other's state came to at recent entries.
+    /// Asks for the receiver's state hashes at recent log entries.
     HashAt = 0x0108, Control, Duration::from_secs(2), () => Vec<Point>, after_seen false
 );
 protocol!(
-    /// The leader says that the other's state differs from its own, and from most.
+    /// The leader reports that the receiver's state differs from the leader's, and includes the leader's hash.
     Differs = 0x0109, Control, Duration::from_secs(2), Point => (), after_seen false
 );
 
 protocol!(
-    /// Whether the other leads, or has heard a leader lately.
+    /// Asks whether the receiver is the leader or has heard from a leader recently.
     HearsLeader = 0x010a, Raft, Duration::from_secs(1), () => bool, after_seen false
 );
 
 protocol!(
-    /// Raft's pre-vote: whether the other would vote for a candidate whose log ends there. Nodes below level 7 do not know it.
+    /// Raft's pre-vote: asks whether the receiver would vote for a candidate with this last log id. Nodes below level 7
+    /// do not know this message.
     PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
 );
 
 protocol!(
-    /// Whom the other follows, if it heard him lately; a leader names itself only while it has a majority.
+    /// Asks which leader the receiver has heard from recently. A leader names itself only while it has a majority.
     Follows = 0x010d, Control, Duration::from_secs(2), () => Option<NodeId>, after_seen false
 );
 protocol!(
-    /// The asker wants to go on without those that are lost: whoever gives its word takes part in the epoch of before no more.
+    /// Asks the receiver to support the requester's forced promotion. A node that promises no longer takes part in the
+    /// old epoch.
     AskPromise = 0x010b, Control, Duration::from_secs(5), PromiseAsked => Promised, after_seen false
 );
 protocol!(
-    /// The asker needs the word for this epoch no more.
+    /// Releases the receiver's promise to the requester for this epoch.
     ReturnPromise = 0x010c, Control, Duration::from_secs(2), Epoch => (), after_seen false
 );
 
 protocol!(
-    /// The asker is about to acknowledge changes for a while (see `lease`): whoever answers lets nobody go on without it before
-    /// that is over.
+    /// Renews the requester's disaster recovery lease (see `promotion::lease`). By answering, the receiver agrees that
+    /// any promotion must wait until this lease has expired.
     Renew = 0x010e, Control, Duration::from_secs(2), () => (), after_seen false
 );
 
 protocol!(
-    /// Whether the other still needs this node's word for that epoch.
+    /// Asks a candidate whether it still needs the requester's promise for this epoch.
     NeedsWord = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseAsked {
-    /// The one that the asker wants to begin.
+    /// The epoch that the candidate wants to start.
     pub epoch: Epoch,
-    /// An operator says that whoever has the word already is gone.
+    /// Whether to override an existing promise, because an operator says that its candidate is gone.
     pub by_force: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Promised {
     Given {
-        /// The end of the log, which grows no more.
+        /// The last entry of the promising node's log, which no longer grows.
         last: Option<LogId>,
-        /// After how long those that are lost can acknowledge nothing more by the lease that the other renewed for them; `None`:
-        /// somebody has to say that they are off.
+        /// How long until the leases that the promising node renewed have expired. `None` if there is no lease, and an
+        /// operator must confirm that the lost nodes are off.
         fenced_in: Option<Duration>,
     },
     ToAnother(NodeId),
-    /// The other leads, and has a majority.
+    /// The receiver is the leader and has a majority.
     Leads,
 }
 
-/// The snapshot that follows.
+/// The header of a snapshot transfer. The file follows as the request body.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Announced {
     pub vote: RaftVote,
@@ -141,36 +147,37 @@ pub(crate) struct Announced {
     pub len: ByteLen,
 }
 
-/// What became of forwarded operations.
+/// The leader's response to forwarded operations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Proposed {
-    /// The entry is committed. The body is its [`Replies`]: what was deleted is told whole, and may be longer than a head.
+    /// The entry is committed. Its [`Replies`] are sent as the response body, because they include deleted records and
+    /// can exceed the size limit of a head.
     Committed { index: LogIndex },
-    /// Nothing happened. Who leads, if this node knows.
+    /// Nothing was written because the receiver is not the leader. Names the leader, if known.
     NotLeader(Option<NodeId>),
-    /// Nothing happened: too few members answer.
+    /// Nothing was written because too few members are reachable.
     NoQuorum,
-    /// It may still be committed. The same operations may be sent again.
+    /// The entry may still be committed. It is safe to send the same operations again.
     Unknown,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ReadFrom {
     Index(LogIndex),
-    /// Who leads, if this node knows.
+    /// The receiver is not the leader. Names the leader, if known.
     NotLeader(Option<NodeId>),
     NoQuorum,
 }
 
 const REPLIES_FORMAT: u8 = 1;
-/// As much as the codec reads at once.
+/// Maximum size of the encoded replies. This is the largest record that the codec decodes.
 const REPLIES_LIMIT: ByteLen = ByteLen::mib(8);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepliesError {
-    #[error("the answers were cut")]
+    #[error("the replies were truncated")]
     Cut(#[from] StreamError),
-    #[error("the answers cannot be read")]
+    #[error("failed to decode the replies")]
     Record(#[from] CodecError),
 }
 

@@ -1,4 +1,4 @@
-//! A snapshot as it arrives: into a file without a name, checked before anyone looks into it.
+//! Receives a snapshot into an unlinked file, and verifies its checksum before anything reads it.
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
@@ -9,18 +9,18 @@ use crate::{SnapshotError, network::SILENCE, snapshot, types::SnapshotFile};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReceiveError {
-    #[error("no byte came for {SILENCE:?}")]
+    #[error("no snapshot data arrived for {SILENCE:?}")]
     Silence,
-    #[error("the snapshot was cut")]
+    #[error("the snapshot transfer was interrupted")]
     Cut(#[from] StreamError),
-    #[error("{found} came instead of {announced}")]
+    #[error("received {found} instead of the announced {announced}")]
     Length { announced: ByteLen, found: ByteLen },
-    #[error("the snapshot cannot be kept")]
+    #[error("failed to store the snapshot")]
     File(#[from] SnapshotError),
 }
 
-/// Writes `body` to `file` and checks its hash: installing a damaged one would stop this node. `alive` is told of each
-/// chunk. Cancel safe.
+/// Writes `body` to `file` and verifies its checksum, because installing a damaged snapshot would halt this node.
+/// `on_chunk` is called for each chunk. Cancel safe.
 pub(crate) async fn receive(
     blocking: Blocking,
     file: &SnapshotFile,

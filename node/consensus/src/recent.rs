@@ -2,10 +2,11 @@ use std::collections::VecDeque;
 
 use crate::types::Entry;
 
-/// Most that is kept of the log's end; a few appends, so that who applies or replicates them reads no file.
+/// Maximum size of the cached entries. It holds a few appends, so that applying and replicating them needs no file
+/// read.
 const LIMIT_BYTES: usize = 1 << 20;
 
-/// The newest entries, consecutive.
+/// A cache of the newest log entries, without gaps.
 #[derive(Default)]
 pub(crate) struct Recent {
     entries: VecDeque<(Entry, usize)>,
@@ -24,7 +25,8 @@ impl Recent {
         }
     }
 
-    /// The entries from `from`, as many as `limit_bytes` allow but at least one; `None` when the range is not wholly here.
+    /// Returns the entries from `from` up to `end`, limited to `limit_bytes` but at least one entry. Returns `None`
+    /// unless the entire range is cached.
     pub(crate) fn range(&self, from: u64, end: u64, limit_bytes: u64) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.0.log_id.index;
         let skip = usize::try_from(from.checked_sub(first)?).ok()?;

@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::types::{LogId, Members, SnapshotMeta};
 
 const FORMAT: u8 = 1;
-/// Of a membership of hundreds of nodes.
+/// Maximum size of the encoded record, enough for a membership of hundreds of nodes.
 const LIMIT: ByteLen = ByteLen::kib(64);
 
-/// What consensus keeps in the state, written with each batch of it: how far the log is applied, and who was a member then.
+/// The Raft metadata that is stored in the state with every batch: the last applied entry and the membership at that
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub applied: Option<LogId>,
@@ -21,7 +22,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// The default when nothing was ever applied.
+    /// Loads the record from the state. Returns the default if nothing has been applied yet.
     pub(crate) fn load(rows: &dyn Rows) -> Result<Self, StoreError> {
         match Tables::of(rows).consensus_record()? {
             Some(bytes) => codec::decode_version(FORMAT, LIMIT, &bytes).map_err(|error| unreadable(BOOKKEEPING, error)),

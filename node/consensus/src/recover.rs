@@ -1,7 +1,7 @@
-//! From what lies on disk to a log and a state that fit together.
+//! Opens the log and the state at startup and makes them consistent.
 //!
-//! The log is the truth and must be whole. The state may be behind (a crash), or damaged (loss of power under sled): then it
-//! is set aside and rebuilt from the last snapshot and the log after it.
+//! The log is authoritative and must be intact. The state may be behind after a crash, or damaged after a power loss. A
+//! damaged state is set aside and rebuilt from the last snapshot and the log after it.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -35,7 +35,7 @@ pub(crate) struct Recovered {
     pub halt: Halt,
 }
 
-/// Blocks.
+/// Opens the log, the snapshots and the state in `dir`, rebuilding the state if necessary. Blocks.
 pub(crate) fn recover(
     host: &Host,
     dir: &Path,
@@ -50,7 +50,7 @@ pub(crate) fn recover(
         let io = |source| StartError::Io { operation: "create", path: dir.clone(), source };
         host.disk.create_dir(dir).map_err(io)?;
     }
-    // Whole segments are purged: few enough must make up the log that a compaction leaves little of it.
+    // Only whole segments are purged, so keep them small enough that a compaction frees most of the log.
     let segments = SegmentLogConfig { segment_bytes: (config.compact_after.0 / 8).clamp(4096, LARGEST_SEGMENT) };
     let snapshots = Folder::open(host.disk.clone(), dir.join("snapshot")).map_err(StartError::Snapshot)?;
     let snapshot = snapshots.current().map_err(StartError::Snapshot)?;
@@ -60,12 +60,13 @@ pub(crate) fn recover(
     let marks = Marks::of(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
     let number = pointed(host, &pointer)?;
-    // A snapshot beyond the log is being installed: openraft takes it for installed.
+    // The state must reach the purged part of the log. It must also reach a snapshot beyond the log's end, which
+    // openraft considers installed.
     let floor = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
-    let mark_error = |source| StartError::Io { operation: "read or remove a mark in", path: state_dir.clone(), source };
+    let mark_error = |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
     let is_marked = marks.is_set(Mark::Damaged).map_err(mark_error)?;
     let is_clean = marks.content(Mark::Clean).is_some_and(|then| home.fingerprint(number).is_ok_and(|now| now == then));
-    // Gone before anything is applied.
+    // Remove the marker before anything is applied.
     marks.remove(Mark::Clean).map_err(mark_error)?;
     let opened = if is_marked { None } else { open_state(&home, number, floor, is_clean, speaks)? };
     let (generation, view, record) = match opened {
@@ -73,7 +74,8 @@ pub(crate) fn recover(
         None => read_state(rebuild(host, &home, &pointer, number, dir, log.purged(), snapshot.as_ref())?, speaks)?,
     };
     marks.remove(Mark::Damaged).map_err(mark_error)?;
-    // An installed snapshot may be ahead of the log; nothing else may, and who installs one has seen a vote.
+    // The state may only be ahead of the log through an installed snapshot, and a node that installed one has stored a
+    // vote. Anything else means that the log was lost.
     if let Some(applied) = record.applied
         && record.applied > log.last()
         && (snapshot_end < record.applied || !log.has_vote())
@@ -83,8 +85,8 @@ pub(crate) fn recover(
     }
     let applied_mark = AppliedMark::open(&*host.disk, &log_dir);
     let applied_mark =
-        applied_mark.map_err(|source| StartError::Io { operation: "open a mark in", path: log_dir, source })?;
-    // openraft applies what is committed before it starts.
+        applied_mark.map_err(|source| StartError::Io { operation: "open the applied mark in", path: log_dir, source })?;
+    // Restore the committed index. openraft applies all committed entries before it starts.
     for committed in snapshot_end.into_iter().chain(applied_mark.read()) {
         log.raise_committed(committed);
     }
@@ -106,7 +108,7 @@ pub(crate) fn recover(
         builder: control,
         speaks,
     });
-    // openraft would write it too, but would take a failure for the end.
+    // Write the missing snapshot here. openraft would write it too, but treats a failure as fatal.
     if log.purged().is_some() && snapshot.is_none() {
         let frozen = flotilla_base::store::Store::freeze(&*inner.applied().generation.clone())?;
         inner.write_snapshot(&*frozen).map_err(StartError::Snapshot)?;
@@ -125,7 +127,8 @@ fn pointed(host: &Host, pointer: &Path) -> Result<u64, StartError> {
 
 type Opened = (Arc<Generation>, View, Record);
 
-/// `None`: damaged, or before `floor`, from where on the log can take it further.
+/// Opens the state. Returns `None` if it needs a rebuild, because it is damaged or ends before `min_applied`, so that
+/// the log cannot bring it up to date.
 fn open_state(
     home: &Arc<dyn Home>,
     number: u64,
@@ -154,17 +157,17 @@ fn open_state(
     }
 }
 
-/// Reads everything once: a store that was not closed may have lost a part of what it held.
+/// Reads all rows and checks them against the stored hash. A store that was not closed cleanly may have lost data.
 fn check(tables: &Tables<'_>) -> Result<(), StoreError> {
     if tables.counted_hash()? != tables.hash()? {
-        let reason = "its sums are not those of the rows".to_owned();
+        let reason = "its stored hash does not match its rows".to_owned();
         return Err(StoreError::Corrupt { table: BOOKKEEPING, reason });
     }
     Ok(())
 }
 
 fn read_state(generation: Arc<Generation>, speaks: u16) -> Result<Opened, StartError> {
-    // First: what a newer program wrote may look like damage to this one.
+    // Check the version first, because data from a newer build could look like damage.
     let state = Tables::of(&*generation).meta()?.cluster_version;
     if state > speaks {
         return Err(StartError::Downgrade { state, program: speaks });
@@ -199,7 +202,7 @@ fn rebuild(
             return Err(StartError::StateLost { dir, snapshot: end.map(|id| LogIndex(id.index)), purged });
         }
         (Some(Err(error)), _) if !error.is_damage() => return Err(StartError::Snapshot(error)),
-        // The log is whole: it needs no snapshot.
+        // The log has never been purged, so the state can be rebuilt without a snapshot.
         _ => {
             vacate(home, next).map_err(StartError::Snapshot)?;
             Generation::open(home.clone(), next)?
@@ -209,18 +212,18 @@ fn rebuild(
     match home.set_aside(number) {
         Ok(aside) => tracing::warn!(aside = %aside.display(), "the unusable state was set aside"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, "the unusable state could not be set aside"),
+        Err(error) => tracing::warn!(%error, "failed to set the unusable state aside"),
     }
-    tracing::warn!(snapshot = ?end, "the state is rebuilt from the last snapshot and the log");
+    tracing::warn!(snapshot = ?end, "rebuilding the state from the last snapshot and the log");
     Ok(generation)
 }
 
-/// What an installed snapshot has replaced. Failing costs space only.
+/// Deletes all generations except `current`. A failure only wastes disk space.
 fn discard_others(home: &dyn Home, current: u64) {
     let others = home.generations().unwrap_or_default().into_iter().filter(|number| *number != current);
     for number in others {
         if let Err(error) = home.discard(number) {
-            tracing::warn!(generation = number, %error, "an old state could not be removed");
+            tracing::warn!(generation = number, %error, "failed to remove an old state");
         }
     }
 }

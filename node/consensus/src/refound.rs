@@ -1,10 +1,10 @@
-//! A state from elsewhere as the whole past of a new cluster.
+//! Creates a new cluster's data folder from an exported state, such as a backup.
 //!
-//! What is left in the folder is what a member has that installed a snapshot: the state, its snapshot, and a log that was
-//! cut at its end. So whatever opens it needs to know nothing of this.
+//! The result looks like the folder of a member that has installed a snapshot: the state, its snapshot, and a log
+//! purged up to that snapshot. Normal startup therefore needs no special case.
 //!
-//! Invariant: what a crash leaves is no cluster, or refused, or the whole one. The state counts once it is pointed at, or once
-//! snapshot and log are there to make it again.
+//! Invariant: after a crash, the folder holds no cluster, is refused at startup, or holds the complete cluster. The
+//! state takes effect once the generation pointer names it, or once the snapshot and log exist to rebuild it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,17 +30,19 @@ use crate::{
     types::{LogId, Members, Vote},
 };
 
-/// The state's generation. Without a pointer another one counts, which is empty.
+/// The generation of the new state. Until the pointer is written, the empty generation 0 is in effect.
 const GENERATION: u64 = 1;
-/// Of whoever is said to have led until then. The first start elects the leader of the next one.
+/// The term assigned to the restored entries. The first start elects a leader in the next term.
 const TERM: u64 = 1;
 
-/// Fills the folder `dir` (see [`crate::Parts::dir`]) with the rows of `from`, as `refounding` has them: its node is the whole
-/// group, and the log goes on where it ended. `dir` holds no state yet, or one that may go. Blocks for as long as it takes to
-/// write the state twice and to read it once.
+/// Writes the rows of `from`, transformed by `refounding`, to the folder `dir` (see [`crate::ConsensusParts::dir`]).
+/// The node in `refounding` becomes the only member, and the log continues at the exported index. Any existing state in
+/// `dir` may be overwritten.
+///
+/// Blocks while the state is written twice and read once.
 ///
 /// # Errors
-/// [`RefoundError`]: what is there then is nothing that can be started.
+/// [`RefoundError`]. The folder cannot be started after an error.
 pub fn refound(host: &Host, dir: &Path, from: &dyn File, refounding: &Refounding) -> Result<(), RefoundError> {
     let home: Arc<dyn Home> = Arc::new(SledHome::open(&dir.join("state"))?);
     refound_in(host, dir, &home, from, refounding)
@@ -65,7 +67,7 @@ pub(crate) fn refound_in(
     Ok(point(&*host.disk, &state.join("current"), GENERATION)?)
 }
 
-/// State and snapshot; the entry that they come to.
+/// Writes the state and its snapshot, and returns the id of their last entry.
 fn write_state(
     host: &Host,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! What the other members ask of this one.
+//! Handles the other members' requests.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::{
 };
 
 impl Consensus {
-    /// Answers the other members from now on.
+    /// Registers the handlers for the other members' requests.
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         router
             .mount::<Append>(self)
@@ -47,10 +47,10 @@ impl Consensus {
             .mount::<Renew>(self)
     }
 
-    /// Whoever gave its word that another may go on without the rest helps the rest no more.
+    /// Refuses the request if this node has promised to support a promotion, and so has left the old epoch.
     fn check_promise(&self) -> Result<(), Fault> {
         if self.promises.is_given() {
-            return Err(Fault::new(FaultKind::Busy, "this node promised to take part no more"));
+            return Err(Fault::new(FaultKind::Busy, "this node has promised to support a promotion and takes no part in Raft"));
         }
         Ok(())
     }
@@ -66,12 +66,12 @@ impl Consensus {
     }
 }
 
-/// Nobody speaks for another in Raft: what a vote says of its owner is what its certificate says.
+/// Checks that `vote` names the authenticated sender, so that no node can act for another in Raft.
 fn is_of(from: Peer, vote: &RaftVote) -> Result<(), Fault> {
     if vote.leader_id().voted_for() == Some(from.node) {
         return Ok(());
     }
-    Err(Fault::new(FaultKind::Malformed, "the vote is another node's"))
+    Err(Fault::new(FaultKind::Malformed, "the vote belongs to another node"))
 }
 
 impl Serve<Append> for Consensus {
@@ -85,7 +85,8 @@ impl Serve<Append> for Consensus {
         self.check_promise()?;
         self.greetings.voted(from.node, request.vote);
         let response = self.raft.append_entries(request).await.map_err(|error| self.failed(&error))?;
-        // Given meanwhile, the word may have come with an end of the log before these entries: the leader must not count on them.
+        // Check again. A promise given meanwhile may have reported a log end before these entries, so the leader must
+        // not count them.
         self.check_promise()?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.heard.note();
@@ -109,7 +110,8 @@ impl Serve<Vote> for Consensus {
 }
 
 impl Serve<Install> for Consensus {
-    /// One at a time: each takes as much space as the state.
+    /// Receives and installs a snapshot. Only one is received at a time, because each takes as much disk space as the
+    /// state.
     async fn serve(
         self: Arc<Self>,
         from: Peer,
@@ -129,7 +131,7 @@ impl Serve<Install> for Consensus {
         let file = self.blocking.run(move || inner.snapshots.receive()).await;
         let file = file.map_err(|error| Fault::failed(&error))?;
         receive::receive(self.blocking, &file, body, len, || self.heard.note()).await.map_err(|error| {
-            tracing::warn!(from = %from.node, error = causes(&error), "a snapshot was not received");
+            tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
             Fault::failed(&error)
         })?;
         let installed = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: Box::new(file) }).await;
@@ -148,12 +150,12 @@ impl Serve<Propose> for Consensus {
         _: ByteStream,
     ) -> Result<Answer<Proposed>, Fault> {
         if commands.iter().any(|command| command.id.node != from.node) {
-            return Err(Fault::new(FaultKind::Malformed, "an operation is another node's"));
+            return Err(Fault::new(FaultKind::Malformed, "an operation's id belongs to another node"));
         }
-        let busy = |_| Fault::new(FaultKind::Busy, "too many operations wait");
+        let busy = |_| Fault::new(FaultKind::Busy, "too many operations are queued");
         let _turn = self.forwarded.try_acquire().map_err(busy)?;
         let own = self.node;
-        let stopped = || Fault::new(FaultKind::Failed, "this node takes no more changes");
+        let stopped = || Fault::new(FaultKind::Failed, "this node no longer accepts changes");
         Ok(Answer::head(match self.way.writer.write(commands).await {
             Ok(_) if self.halt.reason().is_some() => return Err(stopped()),
             Ok((index, replies)) => {
@@ -183,7 +185,7 @@ impl Serve<CaughtUp> for Consensus {
 impl Serve<TakeOver> for Consensus {
     async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
         if self.raft.metrics().borrow().current_leader != Some(from.node) {
-            return Err(Fault::new(FaultKind::Malformed, "only the leader gives leadership away"));
+            return Err(Fault::new(FaultKind::Malformed, "only the leader can hand over leadership"));
         }
         self.check_promise()?;
         if *self.stopping.borrow() || self.halt.reason().is_some() {
@@ -205,7 +207,7 @@ impl Serve<Differs> for Consensus {
         if self.raft.metrics().borrow().current_leader != Some(from.node) {
             return Err(Fault::new(FaultKind::Malformed, "only the leader compares states"));
         }
-        // It may have installed a snapshot meanwhile.
+        // Compare again, because this node may have installed a snapshot meanwhile.
         if self.state.hashes.at(index).is_some_and(|own| own != hash) {
             self.halt.set(&Diverged(index));
             if self.raft.shutdown().await.is_err() {
@@ -249,8 +251,8 @@ impl Serve<AskPromise> for Consensus {
         if let Some(other) = given.map_err(|error| Fault::failed(&error))? {
             return Ok(Answer::head(Promised::ToAnother(other)));
         }
-        tracing::warn!(to = %from.node, epoch = epoch.0, "this node lets another one go on without those that are lost");
-        // What was about to be written when the word was given is written now.
+        tracing::warn!(to = %from.node, epoch = epoch.0, "promised to support another node's promotion without the lost nodes");
+        // Wait for Raft to finish any write that was in progress when the promise was given.
         let written = self.raft.with_raft_state(|_| ()).await;
         written.map_err(|fatal| self.failed(&RaftError::Fatal(fatal)))?;
         Ok(Answer::head(Promised::Given { last: self.log.last(), fenced_in: self.lease.ends_in() }))
@@ -263,7 +265,7 @@ impl Serve<ReturnPromise> for Consensus {
         let is_its_own = move |promise: &Promise| (promise.epoch, promise.to) == (epoch, from.node);
         let returned = self.blocking.run(move || promises.take_back(is_its_own)).await;
         if returned.map_err(|error| Fault::failed(&error))?.is_some() {
-            tracing::info!(from = %from.node, "this node takes part again");
+            tracing::info!(from = %from.node, "the promotion promise was released, this node takes part in Raft again");
         }
         Ok(Answer::head(()))
     }
@@ -273,7 +275,8 @@ impl Serve<NeedsWord> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<bool>, Fault> {
         let held = self.promises.held();
         let is_needed = held.is_some_and(|promise| (promise.epoch, promise.to) == (epoch, self.node));
-        // Who asks without a state of its own, as after damage, is not fenced by the router.
+        // The promise is also needed if the epoch has begun. The router does not fence a requester that has no state,
+        // for example after damage.
         let has_begun = self.view.load().meta.cluster_epoch >= epoch;
         Ok(Answer::head(is_needed || has_begun))
     }
@@ -281,13 +284,14 @@ impl Serve<NeedsWord> for Consensus {
 
 impl Serve<Renew> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
-        // Who is refused has been given nothing that somebody would have to wait for.
+        // Check before recording the grant, so that a refused request does not delay a promotion. Check again
+        // afterwards, in case a promise was given in between.
         self.check_promise()?;
         self.lease.give();
         self.check_promise()?;
-        // One that others went on without knows of them, and one that had to stop promises nobody anything.
+        // A halted node grants no leases. This includes a node that a promotion has left behind.
         if self.halt.reason().is_some() {
-            return Err(Fault::new(FaultKind::Failed, "this node takes part no more"));
+            return Err(Fault::new(FaultKind::Failed, "consensus has stopped on this node"));
         }
         Ok(Answer::head(()))
     }

@@ -1,7 +1,8 @@
-//! The state as one file: frames of length and record, closed by their BLAKE3. A head says what it holds, then come the
-//! rows of all tables, then their number.
+//! Snapshots, each of which is the entire state in one file. The file is a sequence of length-prefixed frames followed
+//! by their BLAKE3 hash. The frames are a header, the rows of all tables, and the row count.
 //!
-//! Invariant: a file named `*.snapshot` is whole and durable; it is written beside and renamed.
+//! Invariant: a file named `*.snapshot` is complete and synced, because it is written under a temporary name and then
+//! renamed.
 
 mod folder;
 mod frames;

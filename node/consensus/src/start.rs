@@ -40,13 +40,15 @@ use crate::{
     writer::Writer,
 };
 
-/// Replaying a full log takes seconds; what was replayed stays so if it is not enough.
+/// How long a single node may take to replay its log. A full log takes seconds. After a timeout, the replayed entries
+/// stay applied.
 const REPLAY: Duration = Duration::from_secs(120);
 
-/// Batches of other nodes, at most four of each at once: beyond this the leader is too slow to be waited for.
+/// Maximum number of batches forwarded by other nodes that wait at once. Each node sends at most four, so reaching this
+/// means that the leader is overloaded.
 const FORWARDED: usize = 256;
 
-/// [`Consensus::start`] over any home of the state.
+/// Implements [`Consensus::start`] for any store factory.
 pub(crate) async fn start(
     parts: Parts,
     home: Arc<dyn Home>,
@@ -62,7 +64,8 @@ pub(crate) async fn start(
         let greetings = Greetings::open(own_host.disk.clone(), dir.join("acknowledged"));
         let recovered = recover(&own_host, &dir, &own_config, home, control, speaks)?;
         let promises = Promises::open(own_host.disk.clone(), &dir.join("state"))?;
-        // Who waited here with the words of others waits no more (`word`).
+        // Drop an undecided promise to this node itself: the attempt ended with the previous process. The other nodes
+        // release theirs in `promotion::promise_cleanup`.
         let forgotten = promises.take_back(|promise| promise.to == node);
         forgotten.map_err(|source| StartError::Io {
             operation: "remove a promise from",
@@ -73,10 +76,11 @@ pub(crate) async fn start(
         let decided = promises.held().and_then(|promise| promise.decided).filter(|promotion| promotion.epoch > epoch);
         let is_promoted = decided.is_some();
         if let Some(promotion) = decided {
-            tracing::warn!(epoch = promotion.epoch.0, last = promotion.last.0, "this node goes on without the others");
+            tracing::warn!(epoch = promotion.epoch.0, last = promotion.last.0, "carrying out a forced promotion: this node continues without the others");
             let applied = recovered.state.0.applied().record.applied;
             go_on_alone(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
-            // The operations of this process are numbered from 0 on, too.
+            // Take a new boot id, because the promotion used sequence number 0 and this process's operations also start
+            // at 0.
             boot = next_boot(&*own_host.disk, &dir)?;
         }
         Ok::<_, StartError>((boot, greetings, recovered, promises, is_promoted))
@@ -102,8 +106,8 @@ pub(crate) async fn start(
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay(&raft, node, &halt).await?;
     if is_promoted {
-        // All others are about to come without a log, and a snapshot is installed much faster than the log is applied. The purge
-        // up to it follows by itself. Fails only when Raft is gone.
+        // All other nodes will rejoin with an empty log, and installing a snapshot is much faster than replaying the
+        // log. openraft purges the log afterwards. This fails only if Raft has shut down.
         let _ = raft.trigger().snapshot().await;
     }
     let (begun, epoch) = (promises.clone(), view.load().meta.cluster_epoch);
@@ -143,7 +147,7 @@ pub(crate) async fn start(
     let collector = Collector::new(way.clone(), numbers, proposals);
     host.tasks.spawn("propose", async move {
         collector.run().await;
-        // Nobody listens unless the node stops.
+        // The receiver is only awaited when the node stops.
         let _ = done.send(());
     });
     host.tasks.spawn("barrier", barrier::run(way.clone(), view.clone(), waiting, stopped.clone()));
@@ -205,20 +209,20 @@ pub(crate) async fn start(
         drained: Some(drained).into(),
     });
     if is_alone && consensus.view.load().is_founded() {
-        // Before anything is decided by a time that stood still while the node was off. Without it the next tick will do,
-        // which it must where others have a vote: what is held is served without waiting for them.
+        // Advance the state's time, which stood still while the node was off, before anything depends on it. With other
+        // voters this is left to the next tick, so that the node can serve stored content without waiting for them.
         if let Err(error) = consensus.propose(&PrincipalArn::system(), None, Op::Tick).await {
-            tracing::warn!(%error, "state time could not be moved at start");
+            tracing::warn!(%error, "failed to advance the state's time at startup");
         }
     }
     Ok(consensus)
 }
 
-/// A group of one leads itself and applies what its log holds: every entry of it is committed. Others hear from a leader
-/// in their own time. Whether it is a group of one.
+/// Returns whether this node is the only voter. If so, it first becomes leader and applies its entire log, all of which
+/// counts as committed. Other nodes catch up from a leader later.
 async fn replay(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartError> {
-    let stopped = || StartError::Raft(halt.reason().unwrap_or("it stopped").to_owned());
-    // Asked of the core: the metrics know no member before its first report.
+    let stopped = || StartError::Raft(halt.reason().unwrap_or("Raft stopped").to_owned());
+    // Ask Raft's core, because the metrics contain no members until its first report.
     let alone = raft.with_raft_state(move |state| {
         let members = state.membership_state.effective().membership();
         members.voter_ids().eq([node])

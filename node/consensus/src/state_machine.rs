@@ -1,8 +1,8 @@
-//! The only writer of the replicated state, and the only publisher of the view.
+//! The Raft state machine: the only writer of the replicated state, and the only publisher of the view.
 //!
-//! Persistence: each run of entries is one batch of the store together with the mark of what is applied, but nobody waits
-//! for the store to be durable: the log is, and after loss of power it is replayed from the store's mark. The log is
-//! purged only up to a snapshot, which is a durable file; a lost store is rebuilt from it (`recover`).
+//! Each group of entries is written to the store in one batch, together with the id of its last entry. The store is not
+//! synced, because the log is. After a power loss the log is replayed from the store's last applied entry. The log is
+//! only purged up to a snapshot on disk, so a lost store can be rebuilt (see `recover`).
 
 use std::{
     path::PathBuf,
@@ -34,7 +34,7 @@ use crate::{
 };
 
 pub(crate) const POINTER_FORMAT: u8 = 1;
-/// Log that is applied in one batch of the store: bounds what an overlay holds.
+/// Maximum bytes of log entries applied in one store batch. This bounds the memory of the overlay.
 const RUN_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -45,17 +45,17 @@ pub(crate) struct Inner {
     pub disk: Arc<dyn Disk>,
     pub halt: Halt,
     pub home: Arc<dyn Home>,
-    /// Names the generation in use.
+    /// The path of the file that names the current generation.
     pub pointer: PathBuf,
     pub marks: Marks,
     pub applied_mark: AppliedMark,
     pub snapshots: Folder,
     pub publisher: Publisher<View>,
-    /// Held inside blocking work only.
+    /// The applied state. The lock is held across disk I/O only on the blocking pool.
     pub applied: Mutex<Applied>,
     pub hashes: Hashes,
     pub builder: crate::builder::Control,
-    /// The highest level that this program applies.
+    /// The highest cluster level that this build can apply.
     pub speaks: u16,
 }
 
@@ -69,33 +69,34 @@ pub(crate) struct Applied {
 pub(crate) enum ApplyFailure {
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    #[error("the state's store failed")]
+    #[error("the state store failed")]
     Store(#[from] StoreError),
-    #[error("the mark of what is applied cannot be encoded")]
+    #[error("failed to encode the record of the last applied entry")]
     Record(#[from] CodecError),
 }
 
 impl Inner {
-    // Torn by a panic only if the store itself panicked; the next batch then starts from the store's own mark.
+    // Ignoring poisoning is safe: only a panic in the store can leave this inconsistent, and the next batch then starts
+    // from the store's own record.
     pub(crate) fn applied(&self) -> MutexGuard<'_, Applied> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until all that was applied survives loss of power, and notes that. Nothing is applied any more.
+    /// Syncs the state to disk and marks it as cleanly closed. Blocks. Nothing may be applied afterwards.
     pub(crate) fn close(&self) -> Result<(), StoreError> {
         let applied = self.applied();
         applied.generation.durable()?;
-        let operation = "mark the state as whole";
+        let operation = "mark the state as cleanly closed";
         let fingerprint = self.home.fingerprint(applied.generation.number());
         let marked = fingerprint.and_then(|fingerprint| self.marks.set(Mark::Clean, &fingerprint));
         marked.map_err(|source| StoreError::Io { operation, source })
     }
 
-    /// Records how far `entries` go, before any client can see their effect.
+    /// Records the last of `entries` as applied, before any client can see their effect.
     fn mark_applied(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last() else { return Ok(()) };
-        // A sync for every entry would double the cost of a change. It is spent on those that take something away, such as a
-        // block or a tag that moves, and not by a node that is alone and replays its whole log anyway.
+        // Syncing for every entry would double the cost of a change. Sync only for entries that revoke something, such
+        // as a block or a moved tag. A single node never syncs here, because it replays its whole log anyway.
         let is_alone = self.applied().record.members.membership().nodes().count() <= 1;
         let sync = !is_alone && entries.iter().any(is_obeyed_at_once);
         let operation = "record how far the log is applied";
@@ -105,12 +106,14 @@ impl Inner {
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<(), SnapshotError> {
         let mut applied = self.applied();
         let generation = restore(&self.home, applied.generation.number().saturating_add(1), file, Some(meta))?;
-        // From there on this program would apply otherwise than the rest (18).
+        // Refuse a newer state, because this build would apply later entries differently from the other nodes
+        // (invariant 18).
         let state = Tables::of(&*generation).meta()?.cluster_version;
         if state > self.speaks {
             return Err(SnapshotError::Newer { state, program: self.speaks });
         }
-        // The snapshot before the pointer: a state without its snapshot could not be told from a lost log.
+        // Store the snapshot before switching the pointer. A state without its snapshot would look like a lost log at
+        // the next start.
         self.snapshots.keep(meta, &*file.0)?;
         point(&*self.disk, &self.pointer, generation.number())?;
         let view = View::load(generation.clone())?;
@@ -131,7 +134,7 @@ fn is_obeyed_at_once(entry: &Entry) -> bool {
     batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().is_obeyed_at_once))
 }
 
-/// A new generation with the rows of a snapshot, durable, not yet pointed at.
+/// Creates and syncs a new generation with the rows of a snapshot. It does not make that generation current.
 pub(crate) fn restore(
     home: &Arc<dyn Home>,
     number: u64,
@@ -147,16 +150,16 @@ pub(crate) fn restore(
     Ok(generation)
 }
 
-/// Removes what an earlier attempt at this generation left.
+/// Removes anything that an earlier attempt left of this generation.
 pub(crate) fn vacate(home: &Arc<dyn Home>, number: u64) -> Result<(), SnapshotError> {
-    let io = |source| SnapshotError::Io { operation: "clear a place for", path: PathBuf::from("the state"), source };
+    let io = |source| SnapshotError::Io { operation: "clear the folder for", path: PathBuf::from("the state"), source };
     if home.generations().map_err(io)?.contains(&number) {
         home.discard(number).map_err(io)?;
     }
     Ok(())
 }
 
-/// Makes `number` the generation in use.
+/// Makes `number` the current generation.
 pub(crate) fn point(disk: &dyn Disk, pointer: &std::path::Path, number: u64) -> Result<(), SnapshotError> {
     let content = codec::encode(POINTER_FORMAT, &number)?;
     let io = |source| SnapshotError::Io { operation: "write", path: pointer.to_owned(), source };
@@ -195,7 +198,7 @@ impl Applied {
         Ok(replies)
     }
 
-    /// All of `entries` or none.
+    /// Applies `entries` atomically, in one store batch.
     fn batch(&mut self, entries: Vec<Entry>, hashes: &Hashes, speaks: u16) -> Result<Vec<Replies>, ApplyFailure> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut record = self.record.clone();
@@ -253,7 +256,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let inner = self.0.clone();
-        // Here, not when it is built: openraft counts on the order of applied entries and snapshots.
+        // Freeze the state here, not when the snapshot is built, because openraft relies on the order of applies and
+        // snapshots.
         let frozen = self.0.blocking.run(move || inner.applied().generation.freeze()).await;
         Builder::new(self.0.clone(), frozen)
     }

@@ -8,29 +8,31 @@ use crate::{
     writer::{ISOLATED_AFTER, Metrics},
 };
 
-/// This node's part in the group.
+/// This node's status in the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// As far as this node knows; it may be gone since.
+    /// The leader as far as this node knows. It may have failed since.
     pub leader: Option<NodeId>,
     pub is_leader: bool,
     pub term: u64,
     pub last_log: Option<LogIndex>,
     pub applied: Option<LogIndex>,
-    /// What the state came to at the last entry since this start: the same on every node at the same entry (9).
+    /// The latest log index applied since this start, and the state hash there. The hash is the same on every node at
+    /// the same index (invariant 9).
     pub state_hash: Option<(LogIndex, [u8; 32])>,
     pub health: Health,
     pub log_bytes: u64,
-    /// It has heard no leader for 10 s, or one that has had no majority for so long; or it has just started, and most
-    /// voters do not answer.
+    /// Whether the node is cut off. That is the case after 10 s without a leader that has a majority, or right after a
+    /// start if a majority of the voters is unreachable.
     pub is_isolated: bool,
-    /// Since it heard its leader, or led.
+    /// The time since this node last heard from its leader, or was the leader.
     pub leader_heard: Duration,
-    /// Of a leader: since a majority last answered; `None`: none has yet.
+    /// On the leader, the time since a majority last answered. `None` on other nodes, or if no majority has answered
+    /// yet.
     pub last_quorum_ack: Option<Duration>,
-    /// This node's clock against the median of the voters'; `None`: too few were heard lately.
+    /// The offset of this node's clock from the voters' median. `None` if too few voters have answered recently.
     pub clock_offset_ms: Option<i64>,
-    /// Voters and learners, by id.
+    /// All voters and learners, sorted by id.
     pub members: Vec<MemberStatus>,
 }
 
@@ -38,14 +40,15 @@ pub struct Status {
 pub struct MemberStatus {
     pub node: NodeId,
     pub is_voter: bool,
-    /// Up to where it has the log; the leader alone knows.
+    /// The last log index that the member has. Only the leader knows this.
     pub matched: Option<LogIndex>,
-    /// Entries that it lacks.
+    /// Number of log entries that the member lacks.
     pub lag: Option<u64>,
 }
 
 impl Consensus {
-    /// As [`Status::is_isolated`], for who asks with every pull: a few locks that nobody holds for long.
+    /// Returns [`ConsensusStatus::is_isolated`]. This is cheap enough to call for every pull, as it takes only a few
+    /// briefly held locks.
     pub fn is_isolated(&self) -> bool {
         self.is_on_its_own(&self.raft.metrics().borrow())
     }
@@ -57,8 +60,8 @@ impl Consensus {
         writer.leads(raft).is_err() && (self.heard.since() >= ISOLATED_AFTER || follows_none() || starts_alone())
     }
 
-    /// Returns whether no leader is heard and half of the voters or more do not answer. A node that starts into that need not
-    /// wait for [`ISOLATED_AFTER`] before it says so and reports ready.
+    /// Returns whether no leader is heard and at least half of the voters are unreachable. A node that starts in this
+    /// situation reports itself isolated and ready without waiting for [`ISOLATED_AFTER`].
     fn misses_most_voters(&self, raft: &Metrics) -> bool {
         let (health, membership) = (self.peers_health.load(), raft.membership_config.membership());
         let silent = membership.voter_ids().filter(|voter| *voter != self.node && health.is_suspect(*voter)).count();

@@ -1,6 +1,6 @@
-//! Changes that the regions for disaster recovery have before they are acknowledged, where the cluster says so (`dr.sync`,
-//! `protocols.md` §2.6). Nodes there are asked directly, as for what all must obey: what one of them has applied is in its log,
-//! and goes on with it.
+//! Waits until the disaster recovery regions have a change before it is acknowledged, if `dr.sync` is set. Their nodes
+//! are asked directly, as in `proposal::visibility`. An entry that a node has applied is in its log, and so survives
+//! that node's promotion.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,17 +13,17 @@ use tokio::{
 
 use crate::{Apart, Consensus, consensus::DEADLINE, protocol::CaughtUp};
 
-/// Nodes of a region that have a change: one of them may be lost with the others.
+/// Number of nodes per region that must have a change. With two, one of them may be lost in the disaster as well.
 const COPIES: usize = 2;
-/// Before a node is asked again that did not come as far in time.
+/// The delay before asking a node again that had not caught up.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Consensus {
-    /// Waits until two nodes in each region for disaster recovery have applied what this one has, or all of a region with fewer.
-    /// Cancel safe.
+    /// Waits until two nodes in each disaster recovery region, or the only node of a smaller one, have applied
+    /// everything that this node has. Cancel safe.
     ///
     /// # Errors
-    /// `Behind`, after 5 s.
+    /// `Behind` after 5 s.
     pub(crate) async fn until_synced(&self) -> Result<(), Apart> {
         let view = self.view.load();
         if !view.recovery().sync {
@@ -50,8 +50,8 @@ impl Consensus {
         if matches!(timeout(DEADLINE, synced).await, Ok(true)) { Ok(()) } else { Err(Apart::Behind) }
     }
 
-    /// Whether most nodes for disaster recovery have applied what this one has, or there is none. Waits for them for 5 s at
-    /// most. Cancel safe.
+    /// Waits up to 5 s for a majority of the disaster recovery nodes to apply everything that this node has, and
+    /// returns whether they did. Returns `true` if there are no such nodes. Cancel safe.
     pub async fn is_known_for_recovery(&self) -> bool {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -65,7 +65,7 @@ impl Consensus {
         timeout(DEADLINE, known).await.is_ok()
     }
 
-    /// Each of them, as soon as it has applied what this node has.
+    /// Returns a set of tasks that yields each of `nodes` as soon as it has applied everything that this node has.
     fn catch_up(&self, nodes: impl Iterator<Item = NodeId>) -> JoinSet<NodeId> {
         let mut following = JoinSet::new();
         for node in nodes {

@@ -6,8 +6,8 @@ use flotilla_runtime::File;
 use flotilla_state::Reply;
 use serde::{Deserialize, Serialize};
 
-/// One encoded `state::CommandBatch`. Opaque here: what it means is decided when it is applied, so that a command this
-/// program does not know travels and is kept like any other.
+/// An encoded `state::CommandBatch`. It is only decoded when applied, so a command that this build does not know is
+/// still replicated and stored.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal(pub Bytes);
 
@@ -17,11 +17,11 @@ impl fmt::Debug for Proposal {
     }
 }
 
-/// The answers, in the order of the commands.
+/// The results of an entry's commands, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Replies(pub Vec<Reply>);
 
-/// A snapshot is a file that stays readable after its name is gone; openraft only passes it along.
+/// An open snapshot file, which stays readable after it is unlinked. openraft only passes it along.
 pub(crate) struct SnapshotFile(pub Arc<dyn File>);
 
 impl fmt::Debug for SnapshotFile {

@@ -1,4 +1,5 @@
-//! What others must obey at once is acknowledged when they know it (`protocols.md` §3.1).
+//! Waits for the other nodes to apply a change that must take effect everywhere at once, before the change is
+//! acknowledged.
 
 use std::time::Duration;
 
@@ -12,11 +13,12 @@ use tokio::{
 
 use crate::protocol::CaughtUp;
 
-/// A node that takes longer learns it a moment later; the change stands.
+/// How long to wait for the other nodes. The change is acknowledged anyway after this, and a slower node applies it a
+/// moment later.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(1);
 
-/// Waits until `nodes`, but for those that are suspect anyway, have applied what this node has. Returns who did not say so
-/// in time.
+/// Waits until all `nodes` that are not suspect have applied everything that this node has. Returns the nodes that did
+/// not confirm in time.
 pub(crate) async fn seen_by(peers: &Peers, health: &Published<Health>, nodes: Vec<NodeId>) -> Vec<NodeId> {
     let known = health.load();
     let mut asked = JoinSet::new();

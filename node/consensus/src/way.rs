@@ -1,4 +1,4 @@
-//! The way of operations to the leader, wherever it is, and back (`protocols.md` §3.2).
+//! Sends operations and read index requests to the current leader, following redirects and retrying.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,14 +18,15 @@ use crate::{
     writer::{Metrics, NotWritten, Writer},
 };
 
-/// Before the same is asked again where nothing has changed.
+/// The delay before a retry if the leader has not changed.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Before operations are sent again whose answer may be lost, beside the time that their bytes need.
+/// How long to wait for the leader's response before resending, in addition to the time needed to transmit the request.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
-/// Of the slowest link that is borne, as for appends. Sent anew any earlier, a long batch would never arrive over it.
+/// The speed of the slowest supported link, the same as for appends. If a large batch were resent sooner than this
+/// allows, it would never get through such a link.
 const BYTES_PER_SECOND: u64 = 13_000;
 
-/// Finds the leader and asks it. Cheap to clone.
+/// Finds the leader and sends requests to it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Way {
     pub writer: Arc<Writer>,
@@ -37,17 +38,19 @@ pub(crate) struct Way {
 
 enum Sent {
     Committed(LogIndex, Replies),
-    /// Ask this one at once.
+    /// Retry immediately with this node as the leader.
     Redirected(NodeId),
-    /// Nobody to ask, or it did not help.
+    /// No leader is known, or the attempt failed. Retry after a pause.
     Again,
     Stopped,
 }
 
 impl Way {
-    /// Answers after the operations are committed and applied here. They carry their ids, so that they happen once however
-    /// often they are sent: while no leader answers they are sent again. Once the cluster is parted there is none to wait for.
-    /// `len_bytes` is what they take on the wire.
+    /// Sends the commands to the leader, and returns their results once they are committed and applied on this node.
+    /// `len_bytes` is their encoded size.
+    ///
+    /// The commands are resent while no leader answers. Their ids ensure that they take effect only once. The call
+    /// fails immediately when a promotion fences this node.
     pub(crate) async fn carry(
         &self,
         commands: &[Command],
@@ -88,13 +91,15 @@ impl Way {
                     let mut view = self.view.clone();
                     let applied = timeout_at(deadline, view.wait_until(|view| view.applied >= index)).await;
                     return match applied {
-                        // What those agreed on who were left behind is void (15).
+                        // A halted node must not acknowledge: entries committed by nodes that a promotion left behind
+                        // are discarded (invariant 15).
                         Ok(Some(_)) if self.halt.reason().is_none() => Ok(replies),
                         Ok(_) => Err(ProposeError::Stopped),
                         Err(_) => Err(unavailable()),
                     };
                 }
-                // Once in a row: two that point at each other are waited for.
+                // Follow only one redirect in a row, so that two nodes that point at each other do not cause a busy
+                // loop.
                 Sent::Redirected(to) if leader == metrics.borrow().current_leader => redirected = Some(to),
                 Sent::Redirected(_) | Sent::Again => {
                     if timeout_at(deadline, pause(&mut metrics, followed)).await.is_err() {
@@ -106,7 +111,8 @@ impl Way {
         }
     }
 
-    /// `followed` is the leader as this node knows it: another than `leader` when that one has sent it on.
+    /// Sends the commands to `leader` once. `followed` is the leader according to this node's Raft, which differs from
+    /// `leader` after a redirect.
     async fn send(&self, leader: NodeId, followed: Option<NodeId>, commands: &[Command], patience: Duration) -> Sent {
         if leader == self.writer.node {
             return match self.writer.write(commands.to_vec()).await {
@@ -118,7 +124,7 @@ impl Way {
         let mut metrics = self.writer.raft.metrics();
         tokio::select! {
             sent = timeout(patience, self.forward(leader, commands.to_vec())) => sent.unwrap_or(Sent::Again),
-            // Whom nobody follows any more does not answer in time.
+            // Stop waiting when a new leader appears, because the old one is unlikely to answer.
             _ = metrics.wait_for(|now| now.current_leader.is_some_and(|now| now != leader && Some(now) != followed)) => Sent::Again,
         }
     }
@@ -128,7 +134,7 @@ impl Way {
             Ok(answer) => answer,
             Err(error) => {
                 self.fence.look_at(leader, &error);
-                tracing::debug!(%leader, %error, "operations did not reach the leader");
+                tracing::debug!(%leader, %error, "failed to forward operations to the leader");
                 return Sent::Again;
             }
         };
@@ -136,7 +142,7 @@ impl Way {
             Proposed::Committed { index } => match Replies::of_body(answer.body).await {
                 Ok(replies) => Sent::Committed(index, replies),
                 Err(error) => {
-                    tracing::debug!(%leader, error = causes(&error), "the leader's answers did not arrive");
+                    tracing::debug!(%leader, error = causes(&error), "failed to receive the leader's replies");
                     Sent::Again
                 }
             },
@@ -145,7 +151,8 @@ impl Way {
         }
     }
 
-    /// Up to where must be applied here before a read shows all that was acknowledged before; waits for a leader.
+    /// Returns the log index that this node must apply before a read shows all changes acknowledged so far. Waits for a
+    /// leader if there is none.
     pub(crate) async fn read_index(&self) -> LogIndex {
         let mut metrics = self.writer.raft.metrics();
         let mut redirected = None;
@@ -158,7 +165,7 @@ impl Way {
                     Ok(answer) => answer.head,
                     Err(error) => {
                         self.fence.look_at(leader, &error);
-                        tracing::debug!(%leader, %error, "the leader was not asked what is committed");
+                        tracing::debug!(%leader, %error, "failed to get the read index from the leader");
                         ReadFrom::NoQuorum
                     }
                 },
@@ -175,26 +182,26 @@ impl Way {
     }
 }
 
-/// Until another leads than `followed`, or a moment has passed.
+/// Waits until a node other than `followed` is the leader, or for [`RETRY_DELAY`].
 async fn pause(metrics: &mut tokio::sync::watch::Receiver<Metrics>, followed: Option<NodeId>) {
-    // Whether it changed or not, it is looked at again.
+    // The caller checks the leader again whether or not it has changed.
     let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != followed);
     let is_over = timeout(PAUSE, changed).await.is_ok_and(|now| now.is_err());
     if is_over {
-        // Raft has ended: nothing will change, and whoever asks must not be asked without a pause.
+        // Raft has shut down, so the wait returned immediately. Sleep to keep the caller from spinning.
         sleep(PAUSE).await;
     }
 }
 
 impl Writer {
-    /// Asks a majority whether this node still leads.
+    /// Confirms with a majority that this node is still the leader, and returns the read index.
     pub(crate) async fn read_from(&self) -> ReadFrom {
         use openraft::error::{CheckIsLeaderError, RaftError};
         if self.promises.is_given() {
             return ReadFrom::NoQuorum;
         }
         match self.raft.get_read_log_id().await {
-            // By log id: what an older leader wrote and nobody committed may be gone.
+            // Compare by log id, not by index, because an older leader's uncommitted entries may have been truncated.
             Ok((read, _)) => ReadFrom::Index(LogIndex(read.max(self.begun_after).map_or(0, |id| id.index))),
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
                 ReadFrom::NotLeader(forward.leader_id.filter(|leader| *leader != self.node))

@@ -1,5 +1,5 @@
-//! States that should be equal, held against each other by the leader. One that differs was damaged or applied by a
-//! program that works otherwise: it must not answer, and nothing that came later can mend it.
+//! The leader periodically compares the members' state hashes with its own. A state that differs was damaged, or was
+//! applied by a build that behaves differently. Later entries cannot repair it, so that node is halted.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::{
 
 const LOOK: Duration = Duration::from_secs(10);
 
-/// What stops a node whose state is not that of the others.
+/// The halt reason of a node whose state differs from the other nodes' state.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the state of this node differs from that of the others since entry {} or before: move its folder away and let it \
-     join again as a new node", .0.0
+    "this node's state has differed from the other nodes' state since entry {} or earlier: move its folder \
+     away and let it join again as a new node", .0.0
 )]
 pub(crate) struct Diverged(pub LogIndex);
 
@@ -61,7 +61,7 @@ impl Witness {
         if against * 2 > voters.len()
             && let Some((_, (index, _))) = differing.first()
         {
-            // The others agree with each other, or at least none of them with this one.
+            // A majority of the voters differs from this leader, so treat the leader's own state as the wrong one.
             self.way.hand_over().await;
             self.halt.set(&Diverged(*index));
             if writer.raft.shutdown().await.is_err() {
@@ -73,7 +73,7 @@ impl Witness {
             let Some(hash) = self.hashes.at(index) else { continue };
             tracing::error!(%node, index = index.0, "the state of a node differs from the leader's");
             if let Err(error) = self.way.peers.call::<Differs>(node, &(index, hash)).await {
-                tracing::debug!(%node, %error, "a node was not told that its state differs");
+                tracing::debug!(%node, %error, "failed to notify a node that its state differs");
             }
         }
     }

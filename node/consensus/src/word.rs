@@ -1,8 +1,8 @@
-//! A word that nobody needs any more: who had asked for it was killed before he decided (`protocols.md` §2.6). His next start forgets
-//! that he asked, and those that he asked look after it here, or they would take no part for ever.
+//! Releases a promotion promise whose candidate crashed before deciding. The candidate forgets the attempt when it
+//! restarts, so without this check the promising node would stay out of Raft forever.
 //!
-//! Why it is safe: nobody decides without a word of his own, which he gives himself before he asks the others. When he has none, he
-//! asks anew before he decides, and a word that was asked for meanwhile is kept.
+//! This is safe because a candidate cannot decide without a promise to itself, which it gives before asking the other
+//! nodes. If it has none, it must ask them again, and a promise that was requested again meanwhile is kept.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use tokio::sync::watch;
 
 use crate::{looks::Looks, protocol::NeedsWord, way::Way};
 
-/// Nobody waits for it but an operator.
+/// How often to check for a stale promise. Only an operator waits for this, so it can be slow.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Until the node stops.
+/// Checks for a stale promise periodically, until the node stops.
 pub(crate) async fn look_after(way: Way, blocking: Blocking, stopping: watch::Receiver<bool>) {
     let mut looks = Looks::every(LOOK, stopping);
     while looks.next().await {
@@ -32,14 +32,15 @@ async fn look(way: &Way, blocking: Blocking) {
     let others = promises.held().filter(|promise| promise.decided.is_none() && promise.to != way.writer.node);
     let Some(promise) = others else { return };
     let (to, epoch) = (promise.to, promise.epoch);
-    // Who does not answer, or is in a later epoch, may need it.
+    // Keep the promise unless the candidate answers that it is not needed. An unreachable candidate, or one in a later
+    // epoch, may rely on it.
     if !way.peers.call::<NeedsWord>(to, &epoch).await.is_ok_and(|answer| !answer.head) {
         return;
     }
     let taken_back = move || promises.take_back(|held| *held == promise && promises.asked() == asked);
     match blocking.run(taken_back).await {
-        Ok(Some(_)) => tracing::info!(%to, "this node takes part again: its word is not needed any more"),
+        Ok(Some(_)) => tracing::info!(%to, "released a stale promotion promise, this node takes part in Raft again"),
         Ok(None) => {}
-        Err(error) => tracing::warn!(error = causes(&error), "a word that nobody needs could not be taken back"),
+        Err(error) => tracing::warn!(error = causes(&error), "failed to release a stale promotion promise"),
     }
 }

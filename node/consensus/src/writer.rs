@@ -1,4 +1,4 @@
-//! Operations into the log, where this node leads: it alone stamps time (`protocols.md` §2.3).
+//! Writes operations to the log while this node is the leader. Only the leader puts timestamps on entries.
 
 use std::{
     sync::{
@@ -24,14 +24,15 @@ use crate::{
     types::{LogId, Proposal, Raft, Replies},
 };
 
-/// A longer step of state time needs an entry of its own that says so (`protocols.md` §2.3).
+/// The largest jump of the state's time that a normal entry may make. A larger jump needs its own `AdvanceTime` entry.
 const STEP: Duration = Duration::from_secs(60 * 60);
 
-/// Without a leader for so long a node is on its own: what it serves may be old (`protocols.md` §3.1).
+/// After this long without a leader, a node counts as isolated and may be serving outdated data.
 pub(crate) const ISOLATED_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) type Metrics = RaftMetrics<NodeId, EmptyNode>;
 
+/// Appends entries to the Raft log on the leader.
 pub(crate) struct Writer {
     pub node: NodeId,
     pub raft: Raft,
@@ -39,35 +40,35 @@ pub(crate) struct Writer {
     pub clock: Clock,
     pub health: Published<Health>,
     pub numbers: Arc<Numbers>,
-    /// A leader that was not heard by a majority for longer may have been replaced.
+    /// A leader that has not heard from a majority for longer than this may have been replaced.
     pub quorum_within: Duration,
-    /// The time of entries that may not be applied yet.
+    /// The latest timestamp put on an entry, which may not be applied yet.
     pub stamped: Mutex<Timestamp>,
-    /// The end of the log when this process began. openraft goes on as the leader that it was, and knows of what was committed
-    /// before no more than what had been applied.
+    /// The last log id when this process started. openraft resumes as leader after a restart, but only knows the
+    /// applied entries to be committed. Reads must therefore wait for this id too.
     pub begun_after: Option<LogId>,
-    /// Whoever promised that another may go on without the rest writes nothing more.
+    /// This node's promotion promise. A node that has given one writes nothing more.
     pub promises: Promises,
-    /// While leadership is handed over nothing more is written.
+    /// Whether leadership is being handed over. Nothing is written meanwhile.
     pub is_leaving: AtomicBool,
 }
 
-/// Why an entry has no answer.
+/// The reason why a write did not return a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotWritten {
-    /// Nothing was written.
+    /// This node is not the leader, so nothing was written.
     NotLeader(Option<NodeId>),
-    /// Nothing was written.
+    /// The leader has no confirmed majority, so nothing was written.
     NoQuorum,
-    /// It may still be committed.
+    /// The entry may still be committed.
     Unknown,
-    /// This node takes part no more.
+    /// Raft has stopped on this node.
     Stopped,
 }
 
 impl Writer {
-    /// Commits one entry; returns when it is applied here. Waits without a bound of its own while a majority answers.
-    /// Cancel safe: what is written may then still be committed.
+    /// Commits one entry and returns once it is applied on this node. There is no timeout as long as a majority
+    /// answers. Cancel safe, but the entry may still be committed.
     pub(crate) async fn write(&self, commands: Vec<Command>) -> Result<(LogIndex, Replies), NotWritten> {
         self.leads(&self.raft.metrics().borrow())?;
         if self.is_leaving.load(Ordering::Relaxed) {
@@ -77,7 +78,7 @@ impl Writer {
         self.submit(CommandBatch { at, commands }).await
     }
 
-    /// Whether this node leads and a majority said so lately.
+    /// Checks that this node is the leader and that a majority has confirmed this recently.
     pub(crate) fn leads(&self, now: &Metrics) -> Result<(), NotWritten> {
         if now.running_state.is_err() {
             return Err(NotWritten::Stopped);
@@ -94,20 +95,21 @@ impl Writer {
         }
     }
 
-    /// Who leads, as far as this node knows; nobody when he was not heard for so long that another should lead by now.
+    /// Returns the leader as far as this node knows, or `None` if it has been silent for so long that it should have
+    /// been replaced.
     pub(crate) fn leader(&self, now: &Metrics, heard: &Heard) -> Option<NodeId> {
         let is_heard = |leader: &NodeId| *leader == self.node || heard.since() <= self.quorum_within * 2;
         now.current_leader.filter(is_heard)
     }
 
-    /// Whether somebody leads, this node or another, who has a majority as far as is known here.
+    /// Returns whether there is a leader, this node or another, that is not known to have lost its majority.
     pub(crate) fn has_leader(&self, now: &Metrics, heard: &Heard) -> bool {
         let other = || self.leader(now, heard).filter(|leader| *leader != self.node);
         self.leads(now).is_ok() || other().is_some_and(|leader| !self.has_lost_majority(leader))
     }
 
-    /// Whether `leader` itself says that no majority has answered it for [`ISOLATED_AFTER`]. It goes on talking to those that
-    /// are left with it, which hear a leader all the time.
+    /// Returns whether `leader` itself reports that no majority has answered it for [`ISOLATED_AFTER`]. Such a leader
+    /// keeps sending heartbeats to the remaining nodes, so they cannot tell from silence.
     pub(crate) fn has_lost_majority(&self, leader: NodeId) -> bool {
         self.health.load().get(leader).is_some_and(|peer| {
             let led = Duration::from_millis(peer.sample.leader_heard_ms);
@@ -115,7 +117,8 @@ impl Writer {
         })
     }
 
-    /// The time of the next entry: this node's clock while others agree with it, never below the state's.
+    /// Returns the timestamp for the next entry. That is this node's clock if the other nodes agree with it, and never
+    /// earlier than the state's time.
     async fn stamp(&self) -> Result<Timestamp, NotWritten> {
         let now = self.clock.now();
         let view = self.view.load();
@@ -139,7 +142,7 @@ impl Writer {
         clocks::judge(self.node, now, &voters, &self.health.load())
     }
 
-    /// `false`: too few nodes vouch for it.
+    /// Commits a large jump of the state's time. Returns `false` if too few nodes' clocks confirm it.
     async fn step(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, NotWritten> {
         let health = self.health.load();
         let takes_part = |node: &&ClusterNode| matches!(node.record.state, NodeState::Active | NodeState::Draining);
@@ -152,12 +155,12 @@ impl Writer {
         if vouching.len() * 2 <= nodes.len() {
             return Ok(false);
         }
-        tracing::warn!(from = from.0, to = to.0, "state time makes a long step");
+        tracing::warn!(from = from.0, to = to.0, "advancing the state's time by a large step");
         let op = Op::AdvanceTime { to, clocks: vouching };
         let command =
             Command { id: OpId::default(), acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };
         let command = self.numbers.give(command);
-        // Whoever waits for this may go away.
+        // Use a guard, because the caller may be cancelled during the wait.
         let _settled = self.numbers.settle_when_dropped(&command);
         let (_, Replies(replies)) = self.submit(CommandBatch { at: from, commands: vec![command] }).await?;
         Ok(replies.iter().all(Result::is_ok))
@@ -166,21 +169,21 @@ impl Writer {
     async fn submit(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), NotWritten> {
         let done = self.submit_now(batch).await;
         if done.is_err() {
-            // Its time may never become the state's.
+            // Forget the entry's timestamp, because the entry may never be applied.
             self.stamped(|stamped| *stamped = Timestamp(0));
         }
         done
     }
 
     async fn submit_now(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), NotWritten> {
-        // Who gathered the operations kept to the limit of an entry; another node's program may not have.
+        // This node's batcher respects the entry size limit, but a batch forwarded by another node might not.
         let bytes = batch.encode().map_err(|_| NotWritten::Unknown)?;
         let response = self.raft.client_write_ff(Proposal(bytes)).await.map_err(|_| NotWritten::Stopped)?;
         let mut metrics = self.raft.metrics();
         tokio::select! {
             biased;
             response = response => match response {
-                // This node gave its word meanwhile: whoever goes on may lack the entry.
+                // This node gave a promotion promise meanwhile, so the promoted node may lack the entry.
                 Ok(Ok(_)) if self.promises.is_given() => Err(NotWritten::Unknown),
                 Ok(Ok(response)) => Ok((LogIndex(response.log_id.index), response.data)),
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(NotWritten::NotLeader(forward.leader_id)),
@@ -191,7 +194,8 @@ impl Writer {
         }
     }
 
-    /// openraft keeps who wrote waiting for as long as it takes, and a leader that was cut off never learns it.
+    /// Resolves when this node loses leadership or its majority. openraft would keep the writer waiting indefinitely,
+    /// because a leader that is cut off never learns that it was replaced.
     async fn until_lost(&self, metrics: &mut watch::Receiver<Metrics>) -> NotWritten {
         match metrics.wait_for(|now| self.leads(now).is_err()).await.map(|now| self.leads(&now)) {
             Ok(Ok(()) | Err(NotWritten::NotLeader(_) | NotWritten::NoQuorum | NotWritten::Unknown)) => {

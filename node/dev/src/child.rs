@@ -1,7 +1,7 @@
-//! One node's process: started, listened to, stopped, waited for.
+//! Runs one node as a child process: starts it, forwards its output, and stops it.
 //!
-//! A process group of its own: Ctrl-C reaches the supervisor only, which stops the nodes in order. Its standard input
-//! ends when the supervisor does, however that dies, and the node then stops by itself (`--until-stdin-ends`).
+//! The child has its own process group, so Ctrl-C reaches only the supervisor, which stops the nodes in order. If the
+//! supervisor dies, the child's standard input is closed, and the node stops by itself (`--until-stdin-ends`).
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -19,17 +19,19 @@ use tokio::{
     time::timeout,
 };
 
-/// Above what a node takes to drain (`drain_timeout`, tasks, hand-over).
+/// How long to wait after SIGTERM before killing a node. It exceeds the time that a node needs to drain, stop its tasks
+/// and hand over leadership.
 const STOP_WITHIN: Duration = Duration::from_secs(60);
-/// A longer line is shown in pieces.
+/// Maximum length of a forwarded line. Longer lines are split.
 const LINE_LIMIT_BYTES: u64 = 64 * 1024;
-/// Green, yellow, blue, magenta, cyan, and their bright sisters; red is for errors.
+/// ANSI colours for the log prefixes: green, yellow, blue, magenta, cyan, and their bright variants. Red is left for
+/// errors.
 const COLOURS: [u8; 10] = [32, 33, 34, 35, 36, 92, 93, 94, 95, 96];
 
-/// What the supervisor hears of a process.
+/// Something that a child process reports to the supervisor.
 #[derive(Debug)]
 pub(super) enum Said {
-    /// A line of standard output that scripts wait for: its word and the rest.
+    /// A status line from standard output: its keyword (`ready` or `mirror`) and the rest of the line.
     Line(&'static str, String),
     Ended(io::Result<ExitStatus>),
 }
@@ -37,22 +39,22 @@ pub(super) enum Said {
 #[derive(Debug)]
 pub(super) struct Event {
     pub index: usize,
-    /// Which start of this node it is about: a word of an earlier process is no word of this one.
+    /// Which start of this node the event belongs to, so that events from an earlier process can be ignored.
     pub run: u64,
     pub said: Said,
 }
 
-/// How to start one.
+/// The parameters for starting one node's process.
 pub(super) struct Launch {
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub index: usize,
     pub run: u64,
-    /// Before each line of its log; `None` leaves the lines as they are, for programs that read them.
+    /// The prefix for each forwarded log line. `None` leaves the lines unchanged, so that programs can parse them.
     pub prefix: Option<String>,
 }
 
-/// A prefix as wide as that of the widest name, coloured on a terminal.
+/// Returns a node's log prefix, padded to `width` and coloured if standard error is a terminal.
 pub(super) fn prefix(index: usize, name: &str, width: usize) -> String {
     if io::stderr().is_terminal() {
         format!("\x1b[{}m{name:width$} |\x1b[0m ", COLOURS[index % COLOURS.len()])
@@ -62,10 +64,10 @@ pub(super) fn prefix(index: usize, name: &str, width: usize) -> String {
 }
 
 impl Launch {
-    /// Starts the process, and the tasks that follow it. Its process id.
+    /// Starts the process and the tasks that monitor it, and returns its process id.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the process cannot be spawned.
     pub(super) fn start(
         self,
         host: &Host,
@@ -112,14 +114,14 @@ impl Launch {
         let events = events.clone();
         host.tasks.spawn("child", async move {
             let event = |said| Event { index, run, said };
-            // `wait` would close it.
+            // Hold the child's standard input here, because `Child::wait` would close it and so stop the node.
             let _lives_as_long_as_we_do = stdin;
             let ended = loop {
                 tokio::select! {
                     ended = child.wait() => break ended,
                     () = at_least(&mut wish, Wish::Stop) => break end(&mut child, &mut wish).await,
                     Some((word, rest)) = lines_of.recv() => {
-                        // The supervisor is gone: so is the reason to live.
+                        // The supervisor has exited, so stop the node.
                         if events.send(event(Said::Line(word, rest))).await.is_err() {
                             break end(&mut child, &mut wish).await;
                         }
@@ -132,19 +134,19 @@ impl Launch {
     }
 }
 
-/// What a process is to do; it only ever goes up.
+/// The state that the supervisor wants a process to be in. It only ever advances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wish {
     Run,
-    /// SIGTERM, and SIGKILL when that is not enough.
+    /// Send SIGTERM, then SIGKILL after a timeout.
     Stop,
-    /// SIGKILL.
+    /// Send SIGKILL immediately.
     Kill,
 }
 
 async fn end(child: &mut Child, wish: &mut watch::Receiver<Wish>) -> io::Result<ExitStatus> {
     if *wish.borrow() < Wish::Kill {
-        // Not reaped yet, so that the number is still this child's.
+        // The child has not been reaped yet, so its process id cannot have been reused.
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
             let _ended_meanwhile = kill_process(pid, Signal::TERM);
         }
@@ -157,7 +159,7 @@ async fn end(child: &mut Child, wish: &mut watch::Receiver<Wish>) -> io::Result<
     child.wait().await
 }
 
-/// Whoever wished is gone: then it is as if the most had been wished for.
+/// Waits until the desired state reaches `level`, or the supervisor has dropped the sender.
 async fn at_least(wish: &mut watch::Receiver<Wish>, level: Wish) {
     let _ = wish.wait_for(|wish| *wish >= level).await;
 }
@@ -169,7 +171,7 @@ async fn lines(stream: impl AsyncRead + Unpin, mut each: impl FnMut(&[u8])) {
     }
 }
 
-/// The next line, or as much of it as the limit allows; `false` at the end.
+/// Reads the next line into `line`, up to the length limit. Returns `false` at the end of the stream.
 async fn read_line(reader: &mut (impl AsyncBufReadExt + Unpin), line: &mut Vec<u8>) -> bool {
     line.clear();
     let read = reader.take(LINE_LIMIT_BYTES).read_until(b'\n', line).await;
@@ -179,12 +181,12 @@ async fn read_line(reader: &mut (impl AsyncBufReadExt + Unpin), line: &mut Vec<u
     matches!(read, Ok(read) if read > 0)
 }
 
-/// One write a line, so that those of several nodes do not mix.
+/// Writes a prefixed line with a single write, so that lines from different nodes do not interleave.
 fn show(to: &mut dyn Write, prefix: Option<&str>, line: &[u8]) {
     let mut text = prefix.unwrap_or_default().as_bytes().to_vec();
     text.extend_from_slice(line);
     text.push(b'\n');
-    // Nobody looks any more: no reason to stop the nodes.
+    // A closed output is no reason to stop the nodes.
     let _ = to.write_all(&text);
 }
 

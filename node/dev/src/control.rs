@@ -1,6 +1,8 @@
-//! `DATA/control`: the socket by which `flotilla dev --restart` asks the one that runs. A line in, a line out.
+//! The Unix socket `DATA/control`, through which `flotilla dev --restart` talks to the running `flotilla dev`. Each
+//! request and each response is one line.
 //!
-//! The folder's path may be longer than a socket's may be, so the socket is reached through an open folder.
+//! The folder's path may exceed the length limit for socket paths, so the socket is addressed through a file descriptor
+//! of the folder.
 
 use std::{
     fs::{self, File, Permissions},
@@ -23,27 +25,27 @@ use tokio::{
 
 use crate::DevError;
 
-/// Longest request and longest answer.
+/// Maximum length of a request or response.
 const LINE_LIMIT_BYTES: u64 = 1024;
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
-/// After a failed accept (too many open files) the next would fail at once too.
+/// Pause after a failed `accept`, because with too many open files an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A node that stops and starts again on a busy machine.
+/// How long the client waits for a response. It allows for a node to stop and start on a busy machine.
 const ANSWER_WITHIN: Duration = Duration::from_secs(180);
 
-/// What somebody asks, and where the answer goes: `Err` says why not.
+/// A request line, and the channel for its response. An `Err` response gives the reason for the failure.
 pub(super) struct Request {
     pub line: String,
     pub answer: oneshot::Sender<Result<String, String>>,
 }
 
-/// The socket; removed when it goes.
+/// The control socket. Its file is removed on drop.
 pub(super) struct Control {
     path: PathBuf,
     listener: Option<UnixListener>,
 }
 
-/// A path to the socket that is short however long that of `data` is. Good while the folder is open.
+/// Returns a short path to the socket through `/proc`. It is valid while `folder` is open.
 fn short(folder: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/control", folder.as_raw_fd()))
 }
@@ -70,7 +72,7 @@ impl Control {
         Ok(Self { path, listener: Some(listener) })
     }
 
-    /// Hands each request to `requests` until that is closed or the tasks are to end.
+    /// Spawns a task that forwards each request to `requests`, until shutdown.
     pub(super) fn serve(&mut self, host: &Host, requests: mpsc::Sender<Request>) {
         let Some(listener) = self.listener.take() else { return };
         let (drain, tasks) = (host.tasks.drain(), host.clone());
@@ -86,7 +88,7 @@ impl Control {
                 };
                 let requests = requests.clone();
                 tasks.tasks.spawn("control-request", async move {
-                    // Whoever asks and goes away needs no answer.
+                    // Ignore errors, which mean that the client has disconnected or timed out.
                     let _ = answer(stream, &requests).await;
                 });
             }
@@ -107,7 +109,7 @@ async fn answer(mut stream: UnixStream, requests: &mpsc::Sender<Request>) -> io:
     timeout(REQUEST_WITHIN, reader.read_line(&mut line)).await??;
     let (answer, answered) = oneshot::channel();
     let request = Request { line: line.trim().to_owned(), answer };
-    let stopping = || Err("it is stopping".to_owned());
+    let stopping = || Err("`flotilla dev` is stopping".to_owned());
     let answer = match requests.send(request).await {
         Ok(()) => answered.await.unwrap_or_else(|_| stopping()),
         Err(_) => stopping(),
@@ -124,7 +126,8 @@ fn connect(data: &Path) -> Option<BlockingStream> {
     BlockingStream::connect(short(&folder)).ok()
 }
 
-/// Asks the `flotilla dev` that runs the nodes of `data`. `None`: there is none. Blocking, for minutes at most.
+/// Sends a request to the `flotilla dev` running in `data`, and returns `None` if there is none. Blocks for up to
+/// [`RESPONSE_TIMEOUT`].
 pub(super) fn ask(data: &Path, line: &str) -> Option<Result<String, String>> {
     let mut stream = connect(data)?;
     let mut exchange = || {
@@ -138,9 +141,9 @@ pub(super) fn ask(data: &Path, line: &str) -> Option<Result<String, String>> {
         Ok(answer) => match answer.trim().split_once(' ') {
             Some(("ok", text)) => Ok(text.to_owned()),
             Some(("error", why)) => Err(why.to_owned()),
-            _ => Err("the `flotilla dev` that runs ended before it answered".to_owned()),
+            _ => Err("the running `flotilla dev` exited before it answered".to_owned()),
         },
-        Err(error) => Err(format!("the `flotilla dev` that runs does not answer: {error}")),
+        Err(error) => Err(format!("the running `flotilla dev` does not answer: {error}")),
     })
 }
 

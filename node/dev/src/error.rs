@@ -14,6 +14,6 @@ pub enum DevError {
     Runtime(#[source] io::Error),
     #[error("cannot listen for signals")]
     Signals(#[source] io::Error),
-    #[error("cannot make the default rules")]
+    #[error("cannot create the default rules")]
     DefaultRules(#[source] ServiceError),
 }

@@ -1,10 +1,10 @@
-//! What a newcomer reads first.
+//! The text that `flotilla dev` prints when it is ready.
 
 use std::{fmt::Write, path::Path};
 
 use super::layout::DevNode;
 
-/// What to try, with `host` as the registry.
+/// Returns example commands for the registry at `host`.
 pub(super) fn commands(host: &str, data: &Path) -> String {
     let flag = data_flag(data);
     format!(
@@ -19,7 +19,7 @@ pub(super) fn data_flag(data: &Path) -> String {
     if data == Path::new("flotilla-data") { String::new() } else { format!(" --data {}", data.display()) }
 }
 
-/// A line a node: how it is called, where it is, how it is reached, which process it is.
+/// Formats a table with each node's name, location, addresses and process id.
 pub(super) fn table<'a>(nodes: impl IntoIterator<Item = (&'a DevNode, &'a str, Option<u32>)>) -> String {
     let rows: Vec<[String; 5]> = nodes
         .into_iter()

@@ -1,7 +1,7 @@
-//! Which nodes a development cluster has, and the file that each is started with.
+//! Plans the nodes of a development cluster, and writes their configuration files.
 //!
-//! A node's region, zone and peer port are kept from run to run in its own file: the others know it by them. Everything
-//! else in the file follows the command line of the latest run.
+//! A node's region, zone and peer port are carried over from its previous file, because the other nodes have recorded
+//! them. All other settings follow the current command line.
 
 use std::{
     fs,
@@ -17,16 +17,17 @@ use toml::{Table, Value};
 
 use crate::{DevArguments, DevError};
 
-/// More are more than one machine is good for, and than the letters of zones.
+/// Maximum number of nodes. More would overload one machine, and run out of zone letters.
 pub(super) const MOST_NODES: usize = 16;
-/// What blobs leave free: little, for the disk of a laptop is often nearly full, and a development cluster's state is small.
+/// Disk space that blobs leave free. It is small because a laptop's disk is often nearly full, and a development
+/// cluster has little state.
 pub const RESERVE: ByteLen = ByteLen::mib(512);
 /// Maximum size of a configuration file that is read back from an earlier run.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
-/// Of the first node when the command line says nothing, and of a folder that `flotilla dev` made alone.
+/// The region used without `--regions`, and for a folder that was created by a single-node `flotilla dev`.
 const REGION: &str = "us-east-1";
 
-/// One process to come.
+/// The plan for one node's process.
 #[derive(Clone, Debug)]
 pub struct DevNode {
     pub name: String,
@@ -36,7 +37,7 @@ pub struct DevNode {
     pub http: SocketAddr,
     pub peer: SocketAddr,
     pub mirror: Option<SocketAddr>,
-    /// It founds the cluster, or founded it; the others join.
+    /// Whether this node creates, or has created, the cluster. The other nodes join it.
     pub founds: bool,
 }
 
@@ -52,20 +53,21 @@ fn name(index: usize) -> String {
     format!("n{}", index + 1)
 }
 
-/// Whether a node has begun in this folder.
+/// Returns whether a node has ever been started in `folder`.
 pub(super) fn is_used(folder: &Path) -> bool {
     folder.join("node").is_file()
 }
 
-/// How many nodes an earlier run left in `data`: n1, n2, … up to the last one. Those before it that were removed from the
-/// cluster may be missing.
+/// Returns the number of the last node (n1, n2, …) that has a folder in `data`. Earlier nodes may be missing if they
+/// were removed from the cluster.
 pub(super) fn nodes_found(data: &Path) -> usize {
     let last = (0..MOST_NODES).rev().find(|index| is_used(&data.join(name(*index))));
     last.map_or(0, |last| last + 1)
 }
 
-/// Whether the first node founds the cluster, or founded it. One whose folder was deleted while others have theirs would found
-/// a second one: it joins them, and has a token from then on.
+/// Returns whether the first node creates, or has created, the cluster. If its folder was deleted while other nodes
+/// kept theirs, it must join them instead of creating a second cluster. Its token file marks it as a joiner from then
+/// on.
 fn first_founds(data: &Path) -> bool {
     let first = data.join(name(0));
     match is_used(&first) {
@@ -83,7 +85,7 @@ pub fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, DevError> 
         .iter()
         .map(|pair| {
             let wrong = |why: String| DevError::Usage(format!("--upstream {pair}: {why}"));
-            let (name, url) = pair.split_once('=').ok_or_else(|| wrong("want HOST=URL".to_owned()))?;
+            let (name, url) = pair.split_once('=').ok_or_else(|| wrong("expected HOST=URL".to_owned()))?;
             let host = upstream::parse_url(name).map_err(|error| wrong(error.to_string()))?.host;
             let url = url::Url::parse(url).map_err(|error| wrong(error.to_string()))?;
             if !["http", "https"].contains(&url.scheme()) {
@@ -109,21 +111,21 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
         [] => vec![REGION],
         regions => regions.iter().map(String::as_str).collect(),
     };
-    // Held until all are chosen, so that none is chosen twice.
+    // Keep each chosen port bound until all are chosen, so that no port is chosen twice.
     let mut held = Vec::new();
     let mut nodes: Vec<DevNode> = Vec::new();
     for index in 0..count {
         let name = name(index);
         let folder = data.join(&name);
         let kept = Kept::read(&config_file(&data, &name));
-        // A folder without a file is of a node that was alone.
+        // A used folder without a configuration file comes from a single-node run, which used the default region.
         let alone = is_used(&folder).then(|| REGION.to_owned());
         let region = kept.region.or(alone).unwrap_or_else(|| regions[index % regions.len()].to_owned());
         let peers_there = nodes.iter().filter(|other| other.region == region).count();
         let zone = kept.zone.unwrap_or_else(|| char::from(b"abcdefghijklmnop"[peers_there % MOST_NODES]).to_string());
         let port = |base: u16, what: &str| {
             let offset = u16::try_from(index).unwrap_or(u16::MAX);
-            base.checked_add(offset).ok_or_else(|| DevError::Usage(format!("{what} {base}: no room for {count} nodes")))
+            base.checked_add(offset).ok_or_else(|| DevError::Usage(format!("{what} {base}: not enough ports above it for {count} nodes")))
         };
         let http = match arguments.port {
             0 => free_tcp(kept.http, &mut held)?,
@@ -148,7 +150,7 @@ fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// A port that is kept from being chosen again while this lives.
+/// A bound socket that prevents its port from being chosen again.
 enum HeldPort {
     Tcp(#[expect(dead_code, reason = "held, not used")] TcpListener),
     Udp(#[expect(dead_code, reason = "held, not used")] UdpSocket),
@@ -165,7 +167,7 @@ fn free_tcp(wish: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<Socket
     address.map_err(no_port)
 }
 
-/// The same number as the node's HTTP port where that is free: easy to remember.
+/// Chooses a free UDP port. It prefers the number of the node's HTTP port, which is easy to remember.
 fn free_udp(wish: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
     let socket = UdpSocket::bind(local(wish)).or_else(|_| UdpSocket::bind(local(0)));
     let address = socket.and_then(|socket| {
@@ -180,7 +182,7 @@ fn no_port(error: std::io::Error) -> DevError {
     DevError::Usage(format!("no free port on 127.0.0.1: {error}"))
 }
 
-/// What a node's file of an earlier run says, as far as it can be read.
+/// The settings that could be read from a node's previous configuration file.
 #[derive(Default)]
 struct Kept {
     region: Option<String>,
@@ -215,7 +217,7 @@ pub fn write(host: &Host, arguments: &DevArguments, nodes: &[DevNode]) -> Result
     let upstreams = upstreams(&arguments.upstream)?;
     for node in nodes {
         let text = toml::to_string(&file(arguments, &upstreams, nodes, node))
-            .map_err(|error| DevError::Usage(format!("cannot write the file of {}: {error}", node.name)))?;
+            .map_err(|error| DevError::Usage(format!("cannot write the configuration of {}: {error}", node.name)))?;
         let head = "# Written by `flotilla dev`, each time it starts.\n\n";
         host.disk
             .create_private_dir(&node.folder)
@@ -244,7 +246,7 @@ fn file(arguments: &DevArguments, upstreams: &[(String, url::Url)], nodes: &[Dev
         ],
     );
     let seeds = nodes.iter().filter(|other| other.name != node.name).map(|other| other.peer.to_string()).collect();
-    // A founder has nobody to join.
+    // The founding node needs no join settings.
     if !node.founds {
         section(
             "cluster",

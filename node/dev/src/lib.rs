@@ -52,14 +52,14 @@ pub fn run(arguments: &DevArguments) -> Result<Next, DevError> {
             arguments.data.display()
         ))),
         1 if !arguments.regions.is_empty() => {
-            Err(DevError::Usage("--regions is for several nodes: say how many with --nodes".to_owned()))
+            Err(DevError::Usage("--regions needs several nodes: set their number with --nodes".to_owned()))
         }
         1 => single::create_folder(arguments).map(|()| Next::RunSingle),
         wanted => supervisor::run(arguments, wanted).map(|()| Next::Exit),
     }
 }
 
-/// Starts a node again: by the `flotilla dev` that runs, or in this process when there is none.
+/// Asks the running `flotilla dev` to restart a node. If none is running, runs the node in this process.
 fn restart(data: &Path, name: &str) -> Result<Next, DevError> {
     let config = layout::config_file(data, name);
     if !config.is_file() {
@@ -68,7 +68,7 @@ fn restart(data: &Path, name: &str) -> Result<Next, DevError> {
     }
     if let Some(answer) = control::ask(data, &format!("restart {name}")) {
         let url = answer.map_err(DevError::Usage)?;
-        #[expect(clippy::print_stdout, reason = "the line that scripts wait for")]
+        #[expect(clippy::print_stdout, reason = "prints the line that scripts wait for")]
         {
             println!("ready {url}");
         }

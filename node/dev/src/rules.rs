@@ -1,4 +1,4 @@
-//! The rules that a newcomer finds.
+//! Creates the default cache rules and settings of a development registry.
 
 use flotilla_admin::Admin;
 use flotilla_base::RequestId;
@@ -12,7 +12,7 @@ use flotilla_storage::data_folder::{DataFolder, write_private};
 
 use crate::DevError;
 
-/// Prefix and upstream of the registries that everybody pulls from.
+/// The repository prefix and upstream host of each well-known public registry.
 const DEFAULT_RULES: [(&str, &str); 7] = [
     ("docker-hub", "registry-1.docker.io"),
     ("quay", "quay.io"),
@@ -67,7 +67,7 @@ pub async fn import_by_rule(node: &LocalNode<'_>) -> Result<(), DevError> {
     };
     match set.await {
         Ok(()) => Ok(write_private(node.host, &mark, "set\n")?),
-        // Some node of the cluster is of an earlier version: the next start says it.
+        // A node of the cluster runs an older release. The next start tries again.
         Err(ServiceError::Refused(Refusal::TooEarly)) => Ok(()),
         Err(error) => Err(DevError::DefaultRules(error)),
     }
@@ -82,14 +82,14 @@ async fn create(node: &LocalNode<'_>, prefix: &str, upstream_host: &str) -> Resu
     let action = Action("ecr:CreatePullThroughCacheRule");
     let permit = node.services.access.allow(&caller, action, &Resource::Registry).await?;
     let rule = NewCacheRule {
-        prefix: prefix.parse().map_err(|_| ServiceError::Unexpected("a constant prefix"))?,
+        prefix: prefix.parse().map_err(|_| ServiceError::Unexpected("a default rule has an invalid prefix"))?,
         upstream_url: upstream_host.to_owned(),
         upstream_registry: None,
         upstream_prefix: None,
         credential_arn: None,
         custom_role_arn: None,
         is_default: true,
-        // One for each host, so that a mirror's client finds it.
+        // Make each rule the mirror rule of its host, so that requests to the mirror can be mapped to it.
         options: CacheRuleOptionsUpdate { mirror: Some(true), ..CacheRuleOptionsUpdate::default() },
     };
     node.services.rules.create(permit, rule).await.map(|_| ())

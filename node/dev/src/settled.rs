@@ -1,5 +1,5 @@
-//! When a development cluster is one: its nodes serve a moment before they vote, and until they do, the loss of the first
-//! one is the loss of all changes to come.
+//! Waits until a development cluster has all of its voters. Nodes start serving shortly before they become voters, and
+//! until then, losing the first node would block all further changes.
 
 use std::{path::Path, time::Duration};
 
@@ -7,11 +7,12 @@ use flotilla_aws::flotilla::{GetStatus, GetStatusInput};
 use flotilla_cli::{Client, read_credentials};
 use tokio::time::{Instant, sleep};
 
-/// Joining takes a second or two; nodes of an earlier run may be slow to find a majority.
+/// How long to wait for the voters. Joining takes a second or two, but nodes from an earlier run may be slow to form a
+/// majority.
 const WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Whether as many nodes vote as should among `nodes`, within half a minute.
+/// Waits until the cluster has the expected number of voters for `nodes` nodes. Returns `false` after [`TIMEOUT`].
 pub(super) async fn settled(url: &str, credentials: &Path, nodes: usize) -> bool {
     let Ok(Some(keys)) = read_credentials(credentials, "default") else { return false };
     let Ok(endpoint) = url.parse() else { return false };
@@ -28,7 +29,8 @@ pub(super) async fn settled(url: &str, credentials: &Path, nodes: usize) -> bool
     false
 }
 
-/// Two have one vote, since the loss of either would stop both.
+/// Returns the number of voters for a cluster of `nodes` nodes. Two nodes have one voter, because with two voters the
+/// loss of either would stop both.
 fn wanted(nodes: usize) -> usize {
     match nodes {
         0..=2 => 1,

@@ -48,16 +48,16 @@ pub async fn announce(
     Ok(())
 }
 
-/// Names the busy port, and the next one that is free.
+/// Returns an error message that names the busy port and suggests the next free one.
 pub fn busy(address: SocketAddr) -> String {
     let free = (address.port().saturating_add(1)..=u16::MAX)
         .take(100)
         .find(|port| TcpListener::bind((address.ip(), *port)).is_ok());
     let other = free.map_or_else(|| "0".to_owned(), |port| port.to_string());
-    format!("{address} is in use by another process: stop that, or take another port with --port {other}")
+    format!("{address} is in use by another process: stop it, or choose another port with --port {other}")
 }
 
-#[expect(clippy::print_stdout, reason = "what the newcomer reads first, and the line that scripts wait for")]
+#[expect(clippy::print_stdout, reason = "prints the banner, and the line that scripts wait for")]
 fn greet(url: &str, data: &Path, mirror_urls: &[String], storage_max: ByteLen) {
     let host = url.trim_start_matches("http://");
     println!("Flotilla {} keeps up to {} of images in {}", env!("CARGO_PKG_VERSION"), storage_max, data.display());

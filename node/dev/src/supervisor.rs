@@ -1,6 +1,8 @@
-//! Several nodes as processes of this one: founded through the first, joined with tokens, stopped in order.
+//! Runs several nodes as child processes. The first node creates the cluster, the others join with tokens, and all are
+//! stopped in order.
 //!
-//! Invariant: a node that ends by itself ends no other. Only before all have served once is such an end a failed start.
+//! Invariant: once all nodes have been ready, a node that exits does not stop the others. Before that, an exit fails
+//! the start.
 
 #[cfg(test)]
 mod tests;
@@ -21,33 +23,33 @@ use super::{
 };
 use crate::{DevArguments, DevError};
 
-/// Until the tasks that show what the nodes said last have shown it.
+/// How long to wait at exit for the nodes' last log lines to be forwarded.
 const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
 
 type Answer = oneshot::Sender<Result<String, String>>;
 
 enum State {
-    /// Has no place in the cluster yet.
+    /// The node has not been started, because it still needs a join token.
     Absent,
     Starting,
     Ready,
     Ended,
-    /// It ended with a word that another start does not change.
+    /// The node exited with a permanent error, so restarting it would not help.
     Gone,
 }
 
 struct Member {
     node: DevNode,
     state: State,
-    /// Counts starts.
+    /// Number of times that the node has been started.
     run: u64,
     wish: watch::Sender<Wish>,
     pid: Option<u32>,
     url: String,
     mirror: Option<String>,
-    /// Who waits until it serves again.
+    /// The restart requests that are waiting for the node to be ready again.
     waiting: Vec<Answer>,
-    /// It was asked to stop and is to start again when it has.
+    /// Whether the node is being stopped for a restart.
     again: bool,
 }
 
@@ -60,7 +62,7 @@ struct Supervisor<'a> {
     joined: mpsc::Sender<(usize, Result<(), String>)>,
     joining: BTreeSet<usize>,
     settled: mpsc::Sender<bool>,
-    /// All have served at once.
+    /// Whether all nodes have been ready at the same time, which ends the startup phase.
     complete: bool,
 }
 
@@ -85,7 +87,7 @@ pub(super) fn run(arguments: &DevArguments, count: usize) -> Result<(), DevError
     })
 }
 
-/// Until the first word in `stops`; a second ends all at once.
+/// Runs the nodes until the first signal arrives on `stops`. A second signal kills all nodes immediately.
 async fn supervise(
     host: &Host,
     arguments: &DevArguments,
@@ -162,7 +164,7 @@ impl Supervisor<'_> {
         stops: &mut mpsc::Receiver<&'static str>,
     ) -> Result<(), DevError> {
         for index in 0..self.members.len() {
-            // Who does not found needs a token before he can begin.
+            // A node that is neither the founder nor a member is started later, when it has a join token.
             let node = &self.members[index].node;
             if node.founds || data_folder::has_joined(&node.folder) {
                 self.start(index)?;
@@ -179,7 +181,7 @@ impl Supervisor<'_> {
                 }
                 Some(settled) = settles.recv() => {
                     if !settled {
-                        say("not all nodes that should vote do so yet; `flotilla status` shows them");
+                        say("some nodes have not become voters yet; `flotilla status` shows them");
                     }
                     self.greet();
                 }
@@ -188,7 +190,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Looks whether the nodes are one cluster, and greets then.
+    /// Spawns a task that waits for the cluster to have all of its voters. Its result triggers the banner.
     fn await_settled(&self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         let credentials = self.arguments.data.join("credentials");
@@ -225,12 +227,12 @@ impl Supervisor<'_> {
         let launch = Launch { program: self.program.clone(), arguments, index, run: member.run, prefix };
         let pid = launch.start(&self.host, member.wish.subscribe(), &self.events);
         member.pid = pid.map_err(|error| DevError::Usage(format!("cannot start {}: {error}", member.node.name)))?;
-        // Only now there is a process whose end somebody will tell.
+        // Change the state only after a successful spawn, because only a real process sends an exit event.
         member.state = State::Starting;
         Ok(())
     }
 
-    /// When it cannot be started, those who wait for it hear of that, and the others go on.
+    /// Restarts a node. A failure is reported to the waiting restart requests, and does not affect the other nodes.
     fn start_again(&mut self, index: usize) {
         if let Err(error) = self.start(index) {
             say(&error.to_string());
@@ -262,14 +264,15 @@ impl Supervisor<'_> {
                 }
                 let is_for_good = is_for_good(&status) && data_folder::has_joined(&member.node.folder);
                 let (name, how) = (member.node.name.clone(), told(status));
-                member.answer(&Err(format!("{name} ended before it served: {how}")));
+                member.answer(&Err(format!("{name} exited before it was ready: {how}")));
                 if is_for_good {
                     member.state = State::Gone;
                     let folder = member.node.folder.display().to_string();
                     let (count, flag) = (self.members.len(), greeting::data_flag(&self.arguments.data));
                     say(&format!(
-                        "{name} has ended for good; the reason is above. If it was removed from the cluster, delete {folder}: \
-                         the next `flotilla dev --nodes {count}{flag}` then makes another one"
+                        "{name} has exited permanently; the reason is above. If it was removed from the \
+                         cluster, delete {folder}: the next `flotilla dev --nodes {count}{flag}` then \
+                         creates a new node"
                     ));
                     if self.first_ready().is_some() {
                         self.write_endpoints()?;
@@ -282,7 +285,8 @@ impl Supervisor<'_> {
                 }
                 let flag = greeting::data_flag(&self.arguments.data);
                 say(&format!(
-                    "{name} ended: {how}. The others continue; start it again with `flotilla dev --restart {name}{flag}`"
+                    "{name} exited: {how}. The other nodes continue; restart it with `flotilla dev \
+                     --restart {name}{flag}`"
                 ));
                 self.write_endpoints()?;
             }
@@ -294,7 +298,7 @@ impl Supervisor<'_> {
         self.members.iter().find(|member| matches!(member.state, State::Ready))
     }
 
-    /// Once, when all serve that will.
+    /// Ends the startup phase, the first time that every node is ready or has failed permanently.
     fn note_complete(&mut self) {
         let is_there = |member: &Member| matches!(member.state, State::Ready | State::Gone);
         if !self.complete && self.first_ready().is_some() && self.members.iter().all(is_there) {
@@ -303,7 +307,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Asks a node that serves for the tokens of those that have none; once for each.
+    /// Requests a join token from a ready node for each node that needs one, once per node.
     fn join_the_rest(&mut self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         for (index, member) in self.members.iter().enumerate() {
@@ -335,7 +339,7 @@ impl Supervisor<'_> {
             return;
         };
         if !self.complete {
-            let _asker_gone = answer.send(Err("not all nodes have served yet".to_owned()));
+            let _asker_gone = answer.send(Err("not all nodes are ready yet".to_owned()));
             return;
         }
         let member = &mut self.members[index];
@@ -348,7 +352,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Every node's URL, a line each, in `endpoints`; that of the first which serves in `endpoint`.
+    /// Writes every node's URL to `endpoints`, one per line, and the URL of the first ready node to `endpoint`.
     fn write_endpoints(&self) -> Result<(), DevError> {
         let serving = || self.members.iter().filter(|member| matches!(member.state, State::Ready));
         let all: String = self.members.iter().map(|member| format!("http://{}\n", member.node.http)).collect();
@@ -365,7 +369,7 @@ impl Supervisor<'_> {
         }
     }
 
-    #[expect(clippy::print_stdout, reason = "what the newcomer reads first, and the line that scripts wait for")]
+    #[expect(clippy::print_stdout, reason = "prints the banner, and the line that scripts wait for")]
     fn greet(&self) {
         let data = &self.arguments.data;
         let nodes: Vec<&Member> = self.members.iter().filter(|member| !matches!(member.state, State::Gone)).collect();
@@ -390,8 +394,8 @@ impl Supervisor<'_> {
         println!("ready {}", urls.join(" "));
     }
 
-    /// The last one first, and one after the other, so that the nodes that are left have a majority for as long as there
-    /// can be one. A second signal ends all at once.
+    /// Stops the nodes one at a time, last node first, so that the remaining nodes keep a majority as long as possible.
+    /// A second signal kills all nodes immediately.
     async fn stop(&mut self, heard: &mut mpsc::Receiver<Event>, stops: &mut mpsc::Receiver<&'static str>) {
         for index in (0..self.members.len()).rev() {
             self.members[index].again = false;
@@ -425,7 +429,7 @@ fn told(status: std::io::Result<ExitStatus>) -> String {
     status.map_or_else(|error| error.to_string(), |status| status.to_string())
 }
 
-#[expect(clippy::print_stderr, reason = "beside the log lines of the nodes, for who looks at the terminal")]
+#[expect(clippy::print_stderr, reason = "prints to the terminal, beside the nodes' log lines")]
 fn say(text: &str) {
     eprintln!("flotilla dev: {text}");
 }

@@ -1,4 +1,4 @@
-//! Join tokens for the nodes of a development cluster, from one that serves.
+//! Obtains join tokens for the nodes of a development cluster from a running node.
 
 use std::{path::Path, time::Duration};
 
@@ -8,14 +8,15 @@ use flotilla_aws::flotilla::{
 use flotilla_cli::{CliError, Client, read_credentials};
 use tokio::time::{Instant, sleep};
 
-/// A cluster of an earlier run needs a majority before it can let somebody in.
+/// How long to retry. A cluster from an earlier run must regain its majority before it can issue a token.
 const ISSUE_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
-/// A token that lets one node of this name in, with root's keys. One that `is_new` takes the place of whoever had the name.
+/// Creates a join token for the node named `node`, using root's keys. If `is_new` is set, first removes any existing
+/// member with that name.
 ///
 /// # Errors
-/// Why there is none, after a minute of trying where trying may help.
+/// Returns the reason as text. Transient errors are retried for a minute.
 pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: bool) -> Result<String, String> {
     let keys = read_credentials(credentials, "default").map_err(|error| error.to_string())?;
     let keys = keys.ok_or_else(|| format!("{} has no keys", credentials.display()))?;
@@ -25,7 +26,7 @@ pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: boo
     loop {
         match ask(&client, node, is_new).await {
             Ok(token) => return Ok(token),
-            // A token that was made though its answer was lost expires unused.
+            // Retrying is safe: a token whose response was lost expires unused.
             Err(error) if (error.may_pass() || is_too_early(&error)) && Instant::now() < deadline => {
                 sleep(RETRY_EVERY).await;
             }
@@ -35,7 +36,7 @@ pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: boo
 }
 
 async fn ask(client: &Client, node: &str, is_new: bool) -> Result<String, CliError> {
-    // Its folder was deleted, and it cannot come back.
+    // The folder of the previous node with this name was deleted, so that node cannot return.
     if is_new {
         let nodes = client.call::<ListNodes>(&ListNodesInput::default()).await?.nodes;
         if nodes.iter().any(|former| former.node_name == node) {
@@ -46,7 +47,8 @@ async fn ask(client: &Client, node: &str, is_new: bool) -> Result<String, CliErr
     Ok(client.call::<CreateJoinToken>(&input).await?.token)
 }
 
-/// The others have not noticed yet that the former node is silent, or do not all serve yet.
+/// Returns whether the cluster refused to remove the previous node for now, because it does not see that node as down
+/// yet, or not all nodes are serving.
 fn is_too_early(error: &CliError) -> bool {
     matches!(error, CliError::Call(error) if error.code() == Some("ConflictException"))
 }

@@ -1,4 +1,4 @@
-//! The command line, and which exit code means what.
+//! Parses the command line, dispatches to the commands, and maps their errors to exit codes.
 
 use std::{
     ffi::OsString,
@@ -25,7 +25,7 @@ use crate::{
     serve::{self, ServeArguments},
 };
 
-/// A link to this program of this name is docker's helper `flotilla`.
+/// When invoked through a link with this name, the program acts as docker's credential helper `flotilla`.
 const DOCKER_HELPER: &str = "docker-credential-flotilla";
 
 const ABOUT: &str = "A pull through cache for container images that behaves like Amazon ECR.\n\n\
@@ -42,12 +42,12 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a registry on 127.0.0.1 that works at once: data in ./flotilla-data, rules for the public registries,
-    /// anonymous pull
+    /// Run a ready-to-use registry on 127.0.0.1: data in ./flotilla-data, rules for the public registries, anonymous
+    /// pull
     Dev(DevArguments),
     /// Run a node from a configuration file
     Serve(ServeArguments),
-    /// Found a cluster
+    /// Create a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Test the connection to other nodes
@@ -67,7 +67,7 @@ enum Command {
 
 #[derive(Subcommand)]
 enum ClusterCommand {
-    /// Found a cluster in an empty data folder, write root's keys, and end; `flotilla serve` then runs its first node
+    /// Create a cluster in an empty data folder, write root's keys, and exit; `flotilla serve` then runs its first node
     Init {
         /// The configuration file of the first node
         #[arg(long, value_name = "FILE")]
@@ -95,7 +95,7 @@ enum PeerCommand {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Read a file and the files that it names as `serve` would, and say what is wrong
+    /// Read a configuration file and the files that it names, as `serve` would, and report any problems
     Check {
         /// The configuration file
         file: PathBuf,
@@ -107,12 +107,13 @@ enum ConfigCommand {
     Default,
 }
 
-/// Parses the command line, runs it to its end and says how that was.
+/// Parses the command line, runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
     main_speaking(CLUSTER_VERSION)
 }
 
-/// [`main`] of a program whose nodes know no level of the state above `speaks`: what an upgrade begins with, for tests.
+/// Like [`main`], but nodes support state levels only up to `max_level`. Upgrade tests use this to imitate an older
+/// release.
 pub fn main_speaking(speaks: u16) -> ExitCode {
     let Arguments { client, command } = Arguments::parse_from(line(std::env::args_os()));
     match command {
@@ -135,7 +136,8 @@ pub fn main_speaking(speaks: u16) -> ExitCode {
     }
 }
 
-/// docker calls its credential helpers by a name of their own, with the action alone.
+/// Collects the arguments, inserting the `credential-provider` subcommand if the program was invoked as docker's
+/// credential helper. docker passes only the action.
 fn line(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut line: Vec<_> = arguments.collect();
     let name = line.first().and_then(|program| Path::new(program).file_name());
@@ -157,14 +159,14 @@ fn is_for_good(error: &NodeError) -> bool {
             true
         }
         NodeError::Start(StartError::Member(error)) => error.needs_token(),
-        // A file that is missing, or an address that is not up, may be there at the next attempt. These cannot.
+        // These errors are permanent, unlike a missing file or an unavailable address, which a retry may find fixed.
         NodeError::Start(StartError::NoPeerPort(_))
         | NodeError::Bind(BindError::NoAddress | BindError::TooFewConnections { .. } | BindError::Host(_)) => true,
         _ => false,
     }
 }
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the answer of a command")]
+#[expect(clippy::print_stdout, clippy::print_stderr, reason = "prints the command's output")]
 fn peer_checked(outcome: Result<Result<String, String>, NodeError>) -> ExitCode {
     match outcome {
         Ok(Ok(found)) => {
@@ -179,7 +181,7 @@ fn peer_checked(outcome: Result<Result<String, String>, NodeError>) -> ExitCode 
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the answer of a command")]
+#[expect(clippy::print_stdout, reason = "prints the command's output")]
 fn configuration(command: &ConfigCommand) -> ExitCode {
     match command {
         ConfigCommand::Default => {
@@ -204,7 +206,7 @@ fn configuration(command: &ConfigCommand) -> ExitCode {
 }
 
 /// Prints the warnings about `config` and the problems with its paths, and returns whether it can be used.
-#[expect(clippy::print_stderr, reason = "the answer of a command")]
+#[expect(clippy::print_stderr, reason = "prints the command's output")]
 fn report_problems(file: &Path, config: &Config) -> bool {
     if let Some(warning) = config.plain_mirror_warning() {
         eprintln!("warning: {warning}");
@@ -219,8 +221,8 @@ fn report_problems(file: &Path, config: &Config) -> bool {
     problems.is_empty()
 }
 
-/// The error with its causes, on one line, where a person looks.
-#[expect(clippy::print_stderr, reason = "the process ends here, and logging may not have begun")]
+/// Prints an error and its causes as one line on standard error.
+#[expect(clippy::print_stderr, reason = "the process is exiting, and logging may not be set up")]
 fn print_error(error: &dyn std::error::Error) {
     eprintln!("flotilla: {}", causes(error));
 }

@@ -1,4 +1,5 @@
-//! One node from the bottom floor to the top. What differs between a machine and a simulation comes in by `Host`.
+//! Assembles a node from the other crates, lowest layer first. Everything that differs between a real machine and a
+//! simulation is passed in through `Host`.
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -28,49 +29,49 @@ use crate::{
     roots::Roots,
 };
 
-/// Kept free for metadata: the larger of this share and of [`RESERVE_MIN`] (`requirements.md` A).
+/// The default share of the disk kept free for metadata. At least [`MIN_RESERVE`] is kept free.
 const RESERVE_PERCENT: u64 = 5;
 const RESERVE_MIN: ByteLen = ByteLen::gib(4);
 
-/// A node that serves nobody yet.
+/// An assembled node that does not serve clients yet.
 pub struct Assembled {
     pub consensus: Arc<Consensus>,
     pub services: Arc<Services>,
     pub admin: Admin,
     pub blobs: BlobStore,
-    /// `None` for a node without a peer port. Answers already.
+    /// The peer port, which is already serving. `None` for a standalone node.
     pub port: Option<PeerPort>,
     pub registry: Registry,
     pub storage_max: ByteLen,
-    /// A cluster was founded just now.
+    /// Whether this start created the cluster.
     pub founded: bool,
 }
 
-/// What the node has to know of the process it runs in.
+/// The facts about the running process that a node needs.
 pub struct Surroundings {
-    /// Of the listeners that were bound, to which no upstream may lead.
+    /// The addresses of this node's listeners. Upstream connections to them are refused.
     pub own_addresses: Vec<SocketAddr>,
     pub proxies: EnvironmentProxies,
-    /// Where the node is reached.
+    /// The addresses at which peers and clients reach this node.
     pub addresses: Addresses,
-    /// The highest level of the replicated state that this program applies.
+    /// The highest level of the replicated state that this program supports.
     pub speaks: u16,
 }
 
-/// What comes with a node that is not simply there.
+/// The node's membership, and the options for creating a cluster if it has none.
 pub struct Beginning<'a> {
-    /// Root's keys when a cluster is founded: taken from there, or written to it.
+    /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a Path,
-    /// An empty folder founds a cluster.
+    /// Whether to create a cluster if the data folder is empty.
     pub init: bool,
     pub standing: Standing,
 }
 
-/// From the folder's keys and state up to the use cases. On return the peer port answers: a node that joined takes over the
-/// state of the others, and must have it before it serves clients.
+/// Opens the data folder's keys, state and blobs, and starts all services and background jobs. The peer port is serving
+/// on return, because a newly joined node must receive the cluster's state before it serves clients.
 ///
 /// # Errors
-/// [`StartError`]; what was opened is closed again.
+/// Any [`StartError`]. Components that were already opened are closed.
 pub async fn assemble(
     config: &Config,
     host: &Host,
@@ -229,7 +230,7 @@ pub async fn assemble(
     Ok(Assembled { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
-/// Lets eviction look again at the blobs that it had to keep while the node was catching up.
+/// Spawns a task that, once the node has caught up, makes eviction reconsider the blobs that it had to keep until then.
 fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     let (mut caught_up, blobs, drain) = (consensus.caught_up(), blobs.clone(), host.tasks.drain());
     host.tasks.spawn("caught up", async move {
@@ -240,7 +241,7 @@ fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     });
 }
 
-/// What the node tells of the copies that it owes.
+/// Returns a callback that reports this node's repair and rebalancing progress.
 fn ask_work(host: &Host, replicas: &Replicas) -> AskWork {
     let (clock, progress) = (host.clock.clone(), replicas.progress());
     Arc::new(move || {
@@ -261,8 +262,8 @@ fn ask_work(host: &Host, replicas: &Replicas) -> AskWork {
     })
 }
 
-/// What a node without a peer port does with an empty folder, which it founds a cluster in when there is somewhere to write
-/// root's keys, and with one of an older program. Whether it founded.
+/// Prepares the state of a node without a peer port. Creates a cluster if the folder is empty and `credentials` is
+/// given, and raises the level of a state written by an older release. Returns whether a cluster was created.
 async fn found_alone(
     config: &Config,
     host: &Host,
@@ -292,7 +293,7 @@ async fn found_alone(
     Ok(founds)
 }
 
-/// The first command of a cluster.
+/// Creates a cluster by proposing its first command, which records this node and root's access key.
 pub(crate) async fn found(
     config: &Config,
     host: &Host,
@@ -320,15 +321,15 @@ pub(crate) async fn found(
     };
     match consensus.found(founding).await {
         Ok(()) | Err(ProposeError::Refused(Refusal::AlreadyFounded)) => {
-            tracing::info!(credentials = %credentials.display(), "a cluster was founded");
+            tracing::info!(credentials = %credentials.display(), "created a new cluster");
             Ok(())
         }
         Err(error) => Err(StartError::Found(error)),
     }
 }
 
-/// A folder of an older program: its only node speaks what this program does from now on, so nothing newer is proposed
-/// before the log says that it may be (`protocols.md` §2.2).
+/// Upgrades a single-node state written by an older release. Records this program's level for the node, then raises the
+/// cluster's level, which must happen before any newer operation is proposed.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
     let (view, speaks) = (consensus.view().load(), consensus.speaks());
     if view.meta.cluster_version >= speaks {
@@ -342,11 +343,11 @@ pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> R
     }
     let raise = Op::RaiseClusterVersion { to: speaks };
     consensus.propose(&PrincipalArn::system(), None, raise).await.map_err(StartError::Raise)?;
-    tracing::info!(from = view.meta.cluster_version, to = speaks, "the state's level was raised");
+    tracing::info!(from = view.meta.cluster_version, to = speaks, "raised the level of the replicated state");
     Ok(())
 }
 
-/// What `[access.anonymous]` says of misses goes before `[limits.anonymous]`.
+/// Returns the rate limits. `access.anonymous.misses_per_minute`, if set, overrides `[limits.anonymous]`.
 fn limits(config: &Config) -> LimitsConfig {
     let mut limits = config.limits.clone();
     if let Some(misses) = config.access.anonymous.misses_per_minute {
@@ -355,8 +356,8 @@ fn limits(config: &Config) -> LimitsConfig {
     limits
 }
 
-/// The file's table, with the cluster's mark and our own addresses against loops, the environment's proxies where the file
-/// names none, and the plain origins that rules may name.
+/// Completes the `[upstream]` section. Adds the cluster id and this node's addresses for loop detection, the
+/// environment's proxies where the file sets none, and the plain-HTTP hosts in `rules.allowed_upstreams`.
 fn upstream_config(config: &Config, cluster: ClusterId, surroundings: Surroundings) -> UpstreamConfig {
     let mut upstream = config.upstream.clone();
     upstream.hop_header_id = cluster.to_string();

@@ -1,5 +1,5 @@
-//! A clean stop is maintenance: for a while the node is not taken for lost, keeps its vote, and nothing that it holds is
-//! repaired (`requirements.md` B, "Maintenance is not drain").
+//! Treats a clean shutdown as maintenance. For a limited time the cluster does not declare the node lost, does not take
+//! away its vote, and does not repair its replicas.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +10,13 @@ use flotilla_runtime::{Backoff, Host};
 use flotilla_state::{Op, View};
 use tokio::time::{sleep, timeout};
 
-/// For a restart, an upgrade, a new disk.
+/// How long maintenance lasts after a clean shutdown: enough for a restart, an upgrade or a disk replacement.
 const AWAY: Duration = Duration::from_secs(15 * 60);
-/// What a stop waits for it, at most: without a majority nobody hears it.
+/// How long shutdown waits for maintenance to be recorded. Without a majority that would never happen.
 const TOLD_WITHIN: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
-/// Tells the others that this node will be back, unless an operator has told them so for longer.
+/// Puts this node into maintenance, unless it is the only node or an operator has already set a longer window.
 pub(crate) async fn leave(host: &Host, consensus: &Consensus, node: NodeId) {
     let (view, until) = (consensus.view().load(), host.clock.now().plus(AWAY));
     if view.cluster.present().count() <= 1 || told(&view, node).is_some_and(|told| told >= until) {
@@ -25,11 +25,12 @@ pub(crate) async fn leave(host: &Host, consensus: &Consensus, node: NodeId) {
     let (by, op) = (PrincipalArn::system(), Op::SetMaintenance { node, until: Some(until) });
     let telling = timeout(TOLD_WITHIN, consensus.propose(&by, None, op));
     if !matches!(telling.await, Ok(Ok(_))) {
-        tracing::info!("the other nodes were not told that this one will be back");
+        tracing::info!("failed to record maintenance for this node before shutdown");
     }
 }
 
-/// Ends what [`leave`] began. What an operator has set meanwhile, or for longer, stays.
+/// Ends the maintenance that [`begin`] started, in a background task. A window that an operator set meanwhile, or a
+/// longer one, is left unchanged.
 pub(crate) fn come_back(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
     let left = told(&consensus.view().load(), node).filter(|until| *until <= host.clock.now().plus(AWAY));
     let Some(left) = left else { return };
@@ -40,7 +41,7 @@ pub(crate) fn come_back(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
             while told(&consensus.view().load(), node) == Some(left) {
                 let op = Op::SetMaintenance { node, until: None };
                 if let Err(error) = consensus.propose(&PrincipalArn::system(), None, op).await {
-                    tracing::debug!(%error, "the cluster does not know yet that this node is back");
+                    tracing::debug!(%error, "failed to end this node's maintenance; retrying");
                     sleep(pause).await;
                     pause = RETRY.next(pause);
                 }

@@ -1,5 +1,6 @@
-//! An upstream's budget is the cluster's: its places are divided, and what it tells one node to wait for all wait for
-//! (`protocols.md` §1). Lower floors know nodes or upstreams; here they meet.
+//! Shares upstream limits across the cluster. Each upstream's concurrency limit is divided among the live nodes, and
+//! when an upstream tells one node to back off, all nodes do. The code is here because it needs both `peer` and
+//! `upstream`, which cannot import each other.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use flotilla_upstream::Upstreams;
 
-/// Follows the failure detector until the node drains.
+/// Spawns a task that updates `upstreams` whenever the failure detector publishes, until the node shuts down.
 pub(crate) fn share(
     host: &Host,
     node: NodeId,
@@ -36,7 +37,7 @@ pub(crate) fn share(
     });
 }
 
-/// What is left of it by now.
+/// Shortens `pause` by `age`. Returns `None` if it has expired.
 fn aged(pause: Pause, age: Duration) -> Option<Pause> {
     let left_ms = pause.left_ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
     (left_ms > 0).then_some(Pause { left_ms, ..pause })

@@ -1,4 +1,5 @@
-//! `flotilla.toml`. Each crate owns its table; this one owns the file. Unknown keys are errors.
+//! Reads `flotilla.toml`. Most sections are defined by the crate that uses them, and this module combines them. Unknown
+//! keys are errors.
 
 mod check;
 mod paths;
@@ -21,10 +22,10 @@ use serde::{Deserialize, Deserializer, de};
 
 use crate::{reload::Keys, toml_error};
 
-/// What `flotilla config default` prints. A test holds it against the defaults in code.
+/// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
 pub const DEFAULT_FILE: &str = include_str!("default.toml");
 
-/// Longest configuration file that is read.
+/// Maximum size of a configuration file.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
 
 #[derive(Clone, Debug, Deserialize)]
@@ -69,44 +70,45 @@ pub struct Config {
     pub log: LogConfig,
 }
 
-/// `[node]`: who this node is.
+/// `[node]`: this node's identity and data folder.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Folder for all that this node keeps.
+    /// The folder for all of this node's data.
     pub data_dir: PathBuf,
-    /// How people call the node. Default `n1`.
+    /// The node's human-readable name. Default `n1`.
     #[serde(default = "default_name")]
     pub name: String,
-    /// Default `us-east-1`.
+    /// The node's region. Default `us-east-1`.
     #[serde(default = "default_region")]
     pub region: String,
-    /// What fails together: a rack, a data centre. Default `a`.
+    /// The node's failure domain, such as a rack or a data centre. Default `a`.
     #[serde(default = "default_zone")]
     pub zone: String,
-    /// Its region is there for disaster recovery, if all nodes of it say so. Read when the node joins. Default `false`.
+    /// Whether the node's region is for disaster recovery. This takes effect only if all nodes of the region set it,
+    /// and is read when the node joins. Default `false`.
     #[serde(default)]
     pub dr: bool,
-    /// Lets the system write the process's memory, with every secret in it, to a file when it crashes. Default `false`.
+    /// Whether to allow core dumps, which would contain every secret in plaintext. Default `false`.
     #[serde(default)]
     pub core_dumps: bool,
-    /// File with the passphrase of the keyring. Absent: the keyring is protected by its file's mode alone.
+    /// The file with the keyring's passphrase. Without a passphrase, only file permissions protect the keyring.
     #[serde(default)]
     pub keyring_passphrase_file: Option<PathBuf>,
-    /// Program and arguments whose output is the passphrase instead.
+    /// A program and its arguments that print the passphrase, as an alternative to the file.
     #[serde(default)]
     pub keyring_passphrase_command: Vec<String>,
 }
 
-/// `[cluster]`: read while the folder is empty; afterwards the cluster's own state counts.
+/// `[cluster]`: how to create or join a cluster. It applies only while the data folder is empty.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterConfig {
-    /// 12 digits; appears in ARNs. Of the node that founds.
+    /// The 12-digit account id that appears in ARNs. Only the founding node's value is used.
     pub account_id: String,
-    /// Peer addresses (`host:port`) of nodes whose cluster an empty folder joins, asked in turn.
+    /// Peer addresses (`host:port`) of the cluster to join, tried in order.
     pub join: Vec<String>,
-    /// File with the join token; read while the folder is empty.
+    /// The file with the join token. It is read only while the data folder is empty.
     pub join_token_file: Option<PathBuf>,
 }
 
@@ -114,14 +116,14 @@ pub struct ClusterConfig {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PeerSection {
-    /// UDP addresses. None: this node is alone, and nobody can join it.
+    /// The UDP addresses to listen on. If there are none, the node is standalone and cannot be joined.
     pub listen: Vec<SocketAddr>,
-    /// What others dial, as `host:port`, in order of preference. Absent: the addresses of `listen`, where they are of one
-    /// machine.
+    /// The addresses (`host:port`) that other nodes dial, in order of preference. Defaults to `listen`, which must then
+    /// have no wildcard address.
     pub advertise: Vec<String>,
-    /// Largest UDP payload that is sent, in bytes. Absent: found by probing, up to 1452; 6500 on loopback.
+    /// Maximum UDP payload to send, in bytes. By default it is probed, up to 1452, or 6500 on loopback.
     pub mtu: Option<u16>,
-    /// As [`PeerConfig::loss_tolerance`].
+    /// See [`PeerConfig::loss_tolerance`].
     pub loss_tolerance: f64,
 }
 
@@ -131,24 +133,25 @@ impl PeerSection {
     }
 }
 
-/// `[storage]`: what blobs may take.
+/// `[storage]`: limits on the disk space for blobs.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StorageConfig {
-    /// Most bytes of blobs. Absent: 80 % of what is free when the node first starts, kept from then on.
+    /// Maximum total size of blobs. Defaults to 80 % of the space that was free at the node's first start.
     #[serde(deserialize_with = "optional_size")]
     pub max_bytes: Option<ByteLen>,
-    /// Free space of the file system that fills leave to metadata. Absent: the larger of 5 % and 4 GiB.
+    /// Free disk space that blobs must leave for metadata. Defaults to 5 % of the disk, but at least 4 GiB.
     #[serde(deserialize_with = "optional_size")]
     pub reserve: Option<ByteLen>,
     /// Seconds for which reads of a piece are verified by checksums alone, before its BLAKE3 hash is checked again.
     pub verify_interval_seconds: u64,
-    /// Pulls of a blob within this many seconds count as one. A blob that is pulled again after them is not displaced by
-    /// blobs that are pulled once.
+    /// Pulls of a blob within this many seconds count as one use. A blob that is used twice is not displaced by blobs
+    /// that are used once.
     pub reuse_after_seconds: u64,
-    /// Percent of what blobs may take above which cached ones are evicted before a fill needs their room. 100: never.
+    /// Usage, in percent of the capacity, above which cached blobs are evicted in the background. 100 disables
+    /// background eviction.
     pub high_watermark: u8,
-    /// Percent at which that ends.
+    /// Usage, in percent of the capacity, at which background eviction stops.
     pub low_watermark: u8,
 }
 
@@ -156,7 +159,7 @@ pub struct StorageConfig {
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
     pub format: LogFormat,
-    /// `error`, `warn`, `info`, `debug`, `trace`, or directives as `info,flotilla_upstream=debug`.
+    /// `error`, `warn`, `info`, `debug`, `trace`, or directives such as `info,flotilla_upstream=debug`.
     pub level: String,
 }
 
@@ -230,7 +233,7 @@ impl StorageConfig {
 }
 
 impl Config {
-    /// What `flotilla dev` starts from.
+    /// Returns the default configuration for a node in `data_dir`.
     pub fn for_folder(data_dir: PathBuf) -> Self {
         Self {
             node: NodeConfig {
@@ -264,16 +267,18 @@ impl Config {
         }
     }
 
+    /// Reads and validates a configuration file, without binding ports or touching the data folder.
+    ///
     /// # Errors
-    /// [`ConfigError`] with the file, the key and the reason; no port is bound and no folder touched.
+    /// A [`ConfigError`] that names the file, the key and the reason.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         Self::read_with_keys(path).map(|(config, _)| config)
     }
 
-    /// As [`Config::read`], with what tells the file from a later one.
+    /// Like [`Config::read`], but also returns the flattened keys, which a reload compares to find changes.
     ///
     /// # Errors
-    /// As [`Config::read`].
+    /// Same as [`Config::read`].
     pub fn read_with_keys(path: &Path) -> Result<(Self, Keys), ConfigError> {
         let read = |source| ConfigError::Read { path: path.to_owned(), source };
         let text = std::fs::File::open(path).and_then(|file| text::read(file, FILE_LIMIT)).map_err(read)?;

@@ -12,8 +12,10 @@ use crate::{
     serve::{self, ServeArguments},
 };
 
+/// Runs `flotilla dev` until it is stopped.
+///
 /// # Errors
-/// [`NodeError`].
+/// Any [`NodeError`].
 pub fn run(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
     match flotilla_dev::run(arguments)? {
         Next::Exit => Ok(()),
@@ -36,7 +38,8 @@ pub fn run(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
 
 fn run_single(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
     let config = config(arguments)?;
-    // Written anew when the node serves: an endpoint of an earlier run must not be believed meanwhile.
+    // Remove the endpoint file of an earlier run, so that clients do not use it before this node serves and rewrites
+    // it.
     single::remove_endpoint(&arguments.data);
     let plan = Plan { credentials: arguments.data.join("credentials"), init: true, ..Plan::of(config, speaks) };
     let outcome = node::run(plan, async |ready| {

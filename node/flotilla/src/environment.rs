@@ -3,7 +3,7 @@ use std::{env, ffi::OsString};
 use flotilla_base::Secret;
 use flotilla_upstream::UpstreamConfig;
 
-/// The proxies that the environment names, as it does for most programs; lower case goes before upper case.
+/// The proxy settings from the usual environment variables. Lower-case names take precedence over upper-case ones.
 #[derive(Debug, Default)]
 pub struct EnvironmentProxies {
     https: Option<Secret>,
@@ -12,13 +12,13 @@ pub struct EnvironmentProxies {
 }
 
 impl EnvironmentProxies {
-    /// Of this process; read once, at its start.
+    /// Reads the proxy settings from this process's environment. It is called once, at startup.
     pub fn of_process() -> Self {
         Self::read(|name| env::var_os(name))
     }
 
     fn read(variable: impl Fn(&str) -> Option<OsString>) -> Self {
-        // One that is empty is as good as none. One that is not UTF-8 is neither a URL nor a list of hosts.
+        // Empty values count as unset. So do values that are not UTF-8, which cannot be a URL or a host list.
         let text = |names: [&str; 2]| {
             let values = names.into_iter().filter_map(&variable).filter_map(|value| value.into_string().ok());
             values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
@@ -26,7 +26,7 @@ impl EnvironmentProxies {
         let direct = text(["no_proxy", "NO_PROXY"]);
         Self {
             https: text(["https_proxy", "HTTPS_PROXY"]).map(Secret::from),
-            // Upper case is dangerous only where a web server sets variables by the headers of requests.
+            // `HTTP_PROXY` is unsafe only under CGI, where request headers set environment variables.
             http: text(["http_proxy", "HTTP_PROXY"]).map(Secret::from),
             direct: direct.map(|list| {
                 let entries = list.split(|c: char| c == ',' || c.is_whitespace());
@@ -35,7 +35,7 @@ impl EnvironmentProxies {
         }
     }
 
-    /// Takes the place of what the file does not say, key by key.
+    /// Applies each proxy setting that the configuration file does not set.
     pub fn fill(self, config: &mut UpstreamConfig) {
         config.https_proxy = config.https_proxy.take().or(self.https);
         config.http_proxy = config.http_proxy.take().or(self.http);

@@ -1,5 +1,8 @@
-//! The binary: command line, configuration, assembly, the order of starting and stopping. [`main`] is here so that the
-//! tests have a binary of their own and the simulation can assemble the same node from other parts.
+//! The `flotilla` program: its command line and configuration, the assembly of a node from the other crates, and the
+//! order of startup and shutdown. Start reading at `node.rs`, then `member.rs` and `assemble.rs`.
+//!
+//! [`main`] lives in this library so that tests can build their own binary, and so that the simulation can assemble the
+//! same node on a simulated host.
 
 mod args;
 mod assemble;

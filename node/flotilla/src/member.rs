@@ -1,8 +1,8 @@
-//! How the node of a folder came to be what it is: alone, the founder of a cluster, or one that joined.
+//! Establishes a node's membership at startup: it runs standalone, founds a cluster, or joins one.
 //!
-//! Its papers (`identity/`, `members`, `keyring/`) are what makes it a member. They are made or received here, before
-//! anything is assembled on them; each step may be the last one before a crash, and the next start goes on from there:
-//! the key comes first and stays, the certificate is written last.
+//! A member's credentials are the files `identity/`, `members` and `keyring/`. They are created or received here,
+//! before the node is assembled. After a crash at any step, the next start continues from there: the node's key is
+//! written first and never changes, and the certificate is written last.
 
 mod bootstrap;
 mod directory;
@@ -40,7 +40,7 @@ pub(crate) use life::Life;
 pub(crate) use place::warn_if_moved;
 pub(crate) use rejoining::{others, rejoin};
 
-/// What somebody who watches a start wants to hear again.
+/// How often a waiting start repeats its log message.
 const SAY_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum MemberError {
     Record { path: PathBuf, source: codec::CodecError },
     #[error(transparent)]
     Folder(#[from] FolderError),
-    #[error("the keys that the cluster gave cannot be kept")]
+    #[error("cannot store the keys received from the cluster")]
     Keyring(#[from] KeyringError),
     #[error("cannot make this node the first of a cluster")]
     Found(#[source] ProposeError),
@@ -63,29 +63,30 @@ pub enum MemberError {
     NoToken,
     #[error("{} holds no join token", path.display())]
     Token { path: PathBuf, source: InvalidJoinToken },
-    #[error("the cluster does not let this node in")]
+    #[error("the cluster refused to admit this node")]
     Refused(#[source] Refusal),
-    #[error("the cluster takes this node for a stranger")]
+    #[error("the cluster does not recognise this node")]
     Unproven,
-    #[error("the papers that were given to this node are of another cluster than its own")]
+    #[error("this node received a certificate of another cluster")]
     OtherCluster,
-    #[error("cannot ask to be let in")]
+    #[error("cannot send the join request")]
     Enrol(#[source] EnrolError),
     #[error("the cluster's answer cannot be read: is it of a newer flotilla?")]
     Answer(#[source] codec::CodecError),
     #[error("the cluster is at level {cluster} and this program at {own}: it needs a newer flotilla")]
     Newer { cluster: u16, own: u16 },
-    #[error("{seed} answers as a node of a cluster: join it, or take it off cluster.join")]
+    #[error("{seed} already belongs to a cluster: join it, or remove it from cluster.join")]
     SeedAnswers { seed: String },
     #[error(
-        "{} is of a cluster of several nodes, and this node's certificate is gone from it: empty the folder and join again",
+        "{} belongs to a cluster of several nodes, but this node's certificate is missing: empty the folder \
+         and join again",
         .0.display()
     )]
     NoCertificate(PathBuf),
 }
 
 impl MemberError {
-    /// Every start ends like this one until somebody makes another token.
+    /// Returns whether every start will fail the same way until an operator provides a new join token.
     pub(crate) fn needs_token(&self) -> bool {
         match self {
             Self::NoToken | Self::Token { .. } => true,
@@ -101,24 +102,24 @@ impl MemberError {
     }
 }
 
-/// What makes a node one of a cluster.
+/// A member's certificate and key, and the peers that it contacts first.
 pub struct Papers {
     pub(crate) identity: NodeIdentity,
-    /// The others, as of when it joined.
+    /// The other nodes, from the `members` file.
     pub(crate) told: Vec<Told>,
 }
 
-/// Where the others and clients reach this node.
+/// The addresses at which other nodes and clients reach this node.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses {
-    /// `host:port`.
+    /// Peer addresses, as `host:port`.
     pub peer: Vec<String>,
-    /// URLs.
+    /// URLs of the HTTP API.
     pub http: Vec<String>,
 }
 
 impl Addresses {
-    /// What the file says, or else what was bound as far as others can use it.
+    /// Returns the configured addresses to advertise. Falls back to the bound addresses, except wildcard ones.
     pub fn of(config: &Config, bound: &[SocketAddr]) -> Self {
         let scheme = if config.http.tls.is_some() { "https" } else { "http" };
         let usable = |address: &&SocketAddr| !address.ip().is_unspecified();
@@ -135,35 +136,34 @@ impl Addresses {
     }
 }
 
-/// What a folder is of, once it is of something.
+/// The result of [`establish_membership`].
 pub struct Standing {
-    /// `None` without a peer port.
+    /// The node's credentials, or `None` for a standalone node without a peer port.
     pub papers: Option<Papers>,
-    /// A cluster was founded just now.
+    /// Whether this start created the cluster.
     pub founded: bool,
 }
 
-/// What decides over an empty folder.
+/// The inputs that decide whether a node with an empty folder founds or joins a cluster.
 pub struct Wish<'a> {
     pub config: &'a Config,
     pub addresses: &'a Addresses,
-    /// Root's keys when a cluster is founded: taken from there, or written to it.
+    /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a std::path::Path,
     pub init: bool,
-    /// The highest level of the replicated state that this program applies.
+    /// The highest level of the replicated state that this program supports.
     pub speaks: u16,
 }
 
-/// Finds a node's papers, or gets them: by founding, by joining, or, for a node that was alone until now, by making it
-/// the first that others can join. Waits as long as a cluster that is to be joined makes it wait. Cancel safe: what was
-/// reached is on disk.
+/// Loads the node's credentials, or obtains them by founding a cluster, joining one, or turning a standalone node into
+/// a cluster's first member. Joining may wait indefinitely. Cancel safe, because each completed step is on disk.
 ///
 /// # Errors
-/// [`StartError`].
+/// Any [`StartError`].
 pub async fn take_place(host: &Host, folder: &mut DataFolder, wish: &Wish<'_>) -> Result<Standing, StartError> {
     let config = wish.config;
     if config.peer.listen.is_empty() {
-        // Founded where it is assembled, if it is to be.
+        // A standalone node needs no credentials. `assemble` creates its cluster if necessary.
         return Ok(Standing { papers: None, founded: false });
     }
     let (opener, dir) = (host.clone(), folder.join(IDENTITY_FOLDER));
@@ -178,7 +178,7 @@ pub async fn take_place(host: &Host, folder: &mut DataFolder, wish: &Wish<'_>) -
         let told = host.blocking.run(move || bootstrap::read(&reader, &path)).await?;
         if identity.not_after() <= host.clock.now() && !told.is_empty() {
             identity = match rejoining::renew(host, folder, identity, wish.speaks, &told, &config.cluster.join).await {
-                // It was off for so long that it counts as lost.
+                // The node was down for so long that the cluster has declared it lost.
                 Err(MemberError::Refused(Refusal::NodeGone(_))) => {
                     let papers = rejoin(host, folder, wish.addresses, wish.speaks, told, true, None).await?;
                     return Ok(Standing { papers: Some(papers), founded: false });
@@ -200,7 +200,7 @@ pub async fn take_place(host: &Host, folder: &mut DataFolder, wish: &Wish<'_>) -
     Ok(Standing { papers: Some(papers), founded: false })
 }
 
-/// The node's own state, for as long as there is nobody to share it with.
+/// A temporary single-node Raft group over the node's own state, used before the node has credentials.
 struct Alone {
     host: Host,
     consensus: Arc<Consensus>,
@@ -208,7 +208,7 @@ struct Alone {
 
 impl Alone {
     async fn start(host: &Host, wish: &Wish<'_>, folder: &DataFolder) -> Result<Self, StartError> {
-        // Tasks of its own: they end before the node begins.
+        // Use a separate task set, so that these tasks can be stopped before the real node starts.
         let host = Host { tasks: flotilla_runtime::Tasks::default(), ..host.clone() };
         let mut parts = flotilla_consensus::Parts::alone(
             folder.record.node,
@@ -251,13 +251,13 @@ impl Alone {
     async fn stop(self) {
         self.consensus.stop().await;
         if !self.host.tasks.finish(TASKS_DEADLINE).await {
-            tracing::warn!("tasks of the founding are still at work");
+            tracing::warn!("some tasks of the temporary Raft group did not stop in time");
         }
     }
 }
 
-/// Until this node has applied that it is a member, and so all that came before: from then on what it serves is not older
-/// than its own joining. Says what it waits for. Cancel safe.
+/// Waits until this node has applied the log entry that made it a member, so that it never serves state from before it
+/// joined. Logs periodically while waiting. Cancel safe.
 pub(crate) async fn until_taken_over(view: &mut Published<View>, node: NodeId) {
     while !has_taken_over(&view.load(), node) {
         let waiting = view.wait_until(|view| has_taken_over(view, node));

@@ -1,4 +1,5 @@
-//! A node's life: assemble, bind, serve, wait for a signal, drain in order.
+//! The life cycle of a node process: bind the ports, assemble the node, serve until a signal arrives, and shut down in
+//! order.
 
 mod alone;
 mod ending;
@@ -40,7 +41,7 @@ use crate::{
 
 pub(crate) use self::alone::start_for_drill;
 
-/// How long a node that lost its supervisor may take to stop.
+/// How long to wait for a node whose supervisor died to stop and release the data folder.
 const LEFT_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -59,47 +60,47 @@ pub enum NodeError {
     Bind(#[from] BindError),
     #[error("cannot start the runtime")]
     Runtime(#[source] std::io::Error),
-    #[error("cannot start this program anew: start it again, and it continues where it was")]
+    #[error("cannot restart this program: start it again manually, and it continues where it was")]
     Restart(#[source] std::io::Error),
     #[error("cannot listen for signals")]
     Signals(#[source] std::io::Error),
     #[error("cannot find a free port for peers")]
     PeerPort(#[source] std::io::Error),
-    #[error("the cluster does not let this node in any more: {0}")]
+    #[error("the cluster no longer admits this node: {0}")]
     NotLetIn(Refusal),
     #[error(transparent)]
     Dev(#[from] DevError),
 }
 
-/// How a node is started.
+/// The options for running a node.
 pub struct Plan {
     pub config: Config,
-    /// Root's keys when a cluster is founded: taken from there, or written to it.
+    /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: PathBuf,
     pub init: bool,
-    /// Ends when a cluster is founded, before anything is served.
+    /// Whether to exit after creating the cluster, without serving.
     pub only_found: bool,
-    /// Reads the configuration again on SIGHUP.
+    /// Reloads the configuration on SIGHUP, if set.
     pub reloader: Option<Reloader>,
-    /// The end of standard input is a signal to stop.
+    /// Whether to stop when standard input is closed.
     pub until_stdin_ends: bool,
-    /// The highest level of the replicated state that this program applies.
+    /// The highest level of the replicated state that this program supports.
     pub speaks: u16,
 }
 
 impl Plan {
-    /// To serve what is there, and nothing else.
+    /// Returns the options for serving an existing data folder, with all other options off.
     pub fn of(config: Config, speaks: u16) -> Self {
         let credentials = config.node.data_dir.join("credentials");
         Self { config, credentials, init: false, only_found: false, reloader: None, until_stdin_ends: false, speaks }
     }
 }
 
-/// What a starting node tells whoever started it.
+/// The details of a node that has become ready, passed to the callback of [`run`].
 pub struct Ready<'a> {
     pub addresses: &'a [SocketAddr],
     pub mirror_addresses: &'a [SocketAddr],
-    /// Without TLS.
+    /// The addresses of the admin listeners, which never use TLS.
     pub admin_addresses: &'a [SocketAddr],
     pub services: &'a Services,
     pub admin: &'a Admin,
@@ -110,7 +111,7 @@ pub struct Ready<'a> {
 }
 
 impl Ready<'_> {
-    /// How a client on this machine reaches the node.
+    /// Returns the URL at which a client on this machine reaches the listener at `address`.
     pub fn url(&self, address: SocketAddr) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         format!("{scheme}://{address}")
@@ -121,10 +122,11 @@ impl Ready<'_> {
     }
 }
 
-/// Runs a node until it is told to stop. `ready` is called when it serves, and has caught up or is isolated.
+/// Runs a node until a signal stops it. Calls `ready` once the node is serving and has either caught up or found itself
+/// isolated.
 ///
 /// # Errors
-/// [`NodeError`], before it serves.
+/// A [`NodeError`] if the node cannot start, or the cluster no longer admits it.
 pub fn run(plan: Plan, ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeError>) -> Result<(), NodeError> {
     let sockets = restart::inherited_sockets();
     let level = telemetry::start(&plan.config.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })?;
@@ -134,7 +136,7 @@ pub fn run(plan: Plan, ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeErro
     open_files::allow_all();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
     let outcome = runtime.block_on(live(plan, sockets, level, ready));
-    // What a second signal left behind must not hold the process.
+    // Tasks abandoned after a second signal must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome? {
         After::Nothing => Ok(()),
@@ -142,11 +144,11 @@ pub fn run(plan: Plan, ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeErro
     }
 }
 
-/// A core dump holds what is sealed on disk, in the open. The limit on its size would not do: the kernel does not keep it
-/// where dumps go to a program (core(5)), as to systemd's.
+/// Disables core dumps, which would contain secrets in plaintext. A size limit is not enough, because the kernel
+/// ignores it when dumps are piped to a program such as systemd's (see core(5)).
 fn forbid_dumps() {
     if let Err(error) = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "core dumps cannot be switched off; one would hold secrets");
+        tracing::warn!(%error, "failed to disable core dumps, which would contain secrets");
     }
 }
 
@@ -166,12 +168,12 @@ async fn live(
     }
     let speaks = plan.speaks;
     let mut plan = plan;
-    // That of a supervisor that was killed may still be stopping.
+    // The node of a killed supervisor may still be stopping, and holding the folder and the ports.
     let early = match plan.until_stdin_ends {
         true => Some(patiently(&plan.config.node.data_dir).await?),
         false => None,
     };
-    // First of all: a busy port is told before a folder is touched.
+    // Bind the ports first, so that a busy port is reported before the data folder is modified.
     let bound = Bound::take_over(plan.config.doors(), sockets)?;
     if let Some(warning) = plan.config.plain_mirror_warning() {
         tracing::warn!("{warning}");
@@ -194,21 +196,21 @@ async fn live(
             }
             () = notify::ask_for_time() => Ok(After::Nothing),
             signal = signals.next_stop() => {
-                tracing::info!(signal, "stopped before it had joined again under a new id");
+                tracing::info!(signal, "stopped before rejoining under a new id");
                 Ok(After::Nothing)
             }
         },
     }
 }
 
-/// What the process does when its node has ended.
+/// What the process does after its node has stopped.
 enum After {
     Nothing,
-    /// It begins anew with the same command line, and the sockets that clients wait in.
+    /// Re-execute with the same command line, passing on these listening sockets so that clients can keep connecting.
     SameAgain(Vec<TcpListener>),
 }
 
-/// Waits for a process that is about to leave the folder.
+/// Locks the data folder, waiting up to [`FOLDER_RELEASE_TIMEOUT`] for another process to release it.
 async fn patiently(path: &Path) -> Result<DataFolder, FolderError> {
     let host = Host::system();
     let deadline = tokio::time::Instant::now() + LEFT_WITHIN;
@@ -217,7 +219,7 @@ async fn patiently(path: &Path) -> Result<DataFolder, FolderError> {
         match take_folder(&host, path).await {
             Err(error @ FolderError::Used { .. }) if tokio::time::Instant::now() < deadline => {
                 if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!(%error, "waiting for that process to stop, half a minute at most");
+                    tracing::warn!(%error, "waiting up to 30 s for the other process to stop");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -226,8 +228,8 @@ async fn patiently(path: &Path) -> Result<DataFolder, FolderError> {
     }
 }
 
-/// From an open folder to closed stores.
-#[expect(clippy::too_many_arguments, reason = "what a process has, each once")]
+/// Runs a node in a locked data folder, from establishing its membership to closing its stores.
+#[expect(clippy::too_many_arguments, reason = "the arguments are the process's distinct resources")]
 async fn life(
     plan: Plan,
     host: &Host,
@@ -240,13 +242,13 @@ async fn life(
 ) -> Result<End, NodeError> {
     let Plan { config, credentials, init, mut reloader, speaks, until_stdin_ends, .. } = plan;
     let wish = Wish { config: &config, addresses, credentials: &credentials, init, speaks };
-    // A cluster that is to be joined may make this wait for long.
+    // Joining a cluster may wait for a long time, so keep handling signals.
     let standing = tokio::select! {
         standing = member::take_place(host, folder, &wish) => standing?,
         () = bound.wait() => return Ok(End::Stopped),
         () = notify::ask_for_time() => return Ok(End::Stopped),
         signal = signals.next_stop() => {
-            tracing::info!(signal, "stopped before it was a member");
+            tracing::info!(signal, "stopped before becoming a member");
             return Ok(End::Stopped);
         }
     };
@@ -275,7 +277,7 @@ async fn life(
             return refused_for_good(refusal, &consensus, folder.record.node);
         }
         signal = signals.next_stop() => {
-            tracing::info!(signal, "stopped before it had taken over the cluster's state");
+            tracing::info!(signal, "stopped before receiving the cluster's state");
             end(host, &services, &consensus, port.as_ref()).await;
             return Ok(End::Stopped);
         }
@@ -308,7 +310,7 @@ async fn life(
         storage_max,
         tls: config.http.tls.is_some(),
     };
-    // The node serves meanwhile, and obeys signals.
+    // The node already serves requests and handles signals while it waits to become ready.
     let mut announce = Some((ready, told));
     let mut outcome = loop {
         let asked = tokio::select! {
@@ -365,8 +367,8 @@ async fn life(
             outcome
         }
         signal = signals.next_stop() => {
-            tracing::warn!(signal, "stopped at once, at a signal while it was stopping");
-            // What it was to be from now on its next start makes of it, too.
+            tracing::warn!(signal, "stopped immediately by a signal during shutdown");
+            // Skipping a pending restart or rejoin is safe, because the next start performs it.
             outcome.map(|_| End::Stopped)
         }
     }
@@ -384,7 +386,7 @@ async fn until_ready(consensus: &Consensus) {
     }
 }
 
-/// Says once what of this machine could hurt the node: `flotilla doctor` says it again. Beside the node's work.
+/// Runs the machine checks of `flotilla doctor` once in the background, and logs each warning or failure.
 fn look_at_machine(host: &Host, data: &Path) {
     let options = DoctorOptions { data: Some(data.to_owned()), ..DoctorOptions::default() };
     let (blocking, runtime) = (host.blocking, tokio::runtime::Handle::current());
@@ -397,7 +399,7 @@ fn look_at_machine(host: &Host, data: &Path) {
     });
 }
 
-/// Never, as long as the others let this node in. Cancel safe.
+/// Waits until the other nodes permanently refuse this node. Never completes otherwise. Cancel safe.
 async fn not_let_in(refused: &mut Option<watch::Receiver<Option<Refusal>>>) -> Refusal {
     if let Some(refused) = refused
         && let Ok(refusal) = refused.wait_for(Option::is_some).await
@@ -408,7 +410,7 @@ async fn not_let_in(refused: &mut Option<watch::Receiver<Option<Refusal>>>) -> R
     std::future::pending().await
 }
 
-/// `flotilla cluster init`.
+/// Runs `flotilla cluster init`: creates the cluster, then returns without serving.
 async fn found_only(host: &Host, plan: Plan, signals: &mut Signals) -> Result<(), NodeError> {
     let Plan { mut config, credentials, speaks, .. } = plan;
     fix_ports(&mut config.peer.listen).map_err(NodeError::PeerPort)?;
@@ -437,10 +439,10 @@ async fn found_only(host: &Host, plan: Plan, signals: &mut Signals) -> Result<()
         signal = signals.next_stop() => return Err(NodeError::Usage(format!("stopped by {signal}"))),
     };
     let path = folder.path().display();
-    if founded { Ok(()) } else { Err(NodeError::Usage(format!("{path} is of a cluster already"))) }
+    if founded { Ok(()) } else { Err(NodeError::Usage(format!("{path} already belongs to a cluster"))) }
 }
 
-/// A port that is to be any is chosen before others are told of it.
+/// Replaces each port 0 with a free UDP port, because the port must be known before it is advertised.
 fn fix_ports(addresses: &mut [SocketAddr]) -> std::io::Result<()> {
     for address in addresses.iter_mut().filter(|address| address.port() == 0) {
         *address = UdpSocket::bind(*address)?.local_addr()?;

@@ -1,22 +1,23 @@
-//! What the service manager is told (`sd_notify(3)`), and what its watchdog is shown. Without `NOTIFY_SOCKET` nothing.
+//! Sends status and watchdog notifications to the service manager (`sd_notify(3)`). Does nothing without
+//! `NOTIFY_SOCKET`.
 
 use std::time::Duration;
 
 use flotilla_runtime::Host;
 use sd_notify::NotifyState;
 
-/// What a start that takes long asks for, again and again.
+/// The extension of the start timeout that a slow start requests repeatedly, in microseconds.
 const ASKED_USEC: u32 = 120_000_000;
 
 pub fn ready() {
     tell(&[NotifyState::Ready]);
 }
 
-/// [`ready`] ends it.
+/// Reports that a reload has begun. [`ready`] reports its end.
 pub fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => tell(&[NotifyState::Reloading, now]),
-        Err(error) => tracing::debug!(%error, "no monotonic clock for the service manager"),
+        Err(error) => tracing::debug!(%error, "failed to read the monotonic clock for the service manager"),
     }
 }
 
@@ -24,15 +25,15 @@ pub fn stopping() {
     tell(&[NotifyState::Stopping]);
 }
 
-/// The process begins anew under its number, and is the same service. Told of a stop, the service manager would kill it a minute
-/// later; so it is told nothing, but not to look for life until [`watch`] shows it again.
+/// Disables the watchdog before the process re-executes itself, until [`start_watchdog`] enables it again. No stop is
+/// reported, because the process keeps its id, and the service manager would kill a stopping service a minute later.
 pub fn beginning_anew() {
     if watchdog_period().is_some() {
         tell(&[NotifyState::WatchdogUsec(0)]);
     }
 }
 
-/// A start that waits for others says so, for as long as it is polled. Never ends. Cancel safe.
+/// Keeps extending the service manager's start timeout for as long as it is polled. Never completes. Cancel safe.
 pub async fn ask_for_time() {
     loop {
         tell(&[NotifyState::ExtendTimeoutUsec(ASKED_USEC)]);
@@ -40,11 +41,11 @@ pub async fn ask_for_time() {
     }
 }
 
-/// Shows life twice in each period of the watchdog, as long as timers fire, tasks run and blocking work is begun. Ends
-/// when the node stops: from then on the service manager counts otherwise.
+/// Spawns a task that pings the watchdog twice per period, which shows that timers, tasks and the blocking pool all
+/// work. The task ends at shutdown, when the service manager's stop timeout applies instead.
 pub fn watch(host: &Host) {
     let Some(period) = watchdog_period() else { return };
-    // Also after `beginning_anew`.
+    // Set the period explicitly, because `restarting` may have disabled the watchdog.
     tell(&[NotifyState::Custom(&format!("WATCHDOG_USEC={}", period.as_micros())), NotifyState::Watchdog]);
     let (work, drain) = (host.clone(), host.tasks.drain());
     host.tasks.spawn("watchdog", async move {
@@ -61,13 +62,13 @@ pub fn watch(host: &Host) {
 fn watchdog_period() -> Option<Duration> {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let period = number("WATCHDOG_USEC").filter(|usec| *usec > 0)?;
-    // It may be meant for the process that started us.
+    // The variables may have been inherited from a parent process that the watchdog is meant for.
     let ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
     ours.then(|| Duration::from_micros(period))
 }
 
 fn tell(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(false, state) {
-        tracing::warn!(%error, "the service manager cannot be told how this node is");
+        tracing::warn!(%error, "failed to notify the service manager");
     }
 }

@@ -1,12 +1,12 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises what this process may open to what its machine allows. Usual is 1,024, for programs of old that cannot count
-/// further; a log that cannot be opened for want of a descriptor ends the node's part in consensus.
+/// Raises the soft limit of open files to the hard limit. The usual soft limit of 1,024 exists only for old programs,
+/// and a node that cannot open its Raft log drops out of consensus.
 pub(crate) fn allow_all() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => tracing::debug!(before = ?current, now = ?maximum, "the limit of open files is raised"),
-        Err(error) => tracing::warn!(%error, limit = ?current, "the limit of open files cannot be raised"),
+        Ok(()) => tracing::debug!(before = ?current, now = ?maximum, "raised the limit of open files"),
+        Err(error) => tracing::warn!(%error, limit = ?current, "failed to raise the limit of open files"),
     }
 }
 

@@ -9,7 +9,8 @@ use tokio::{io::AsyncReadExt, process::Command, time::timeout};
 
 use crate::config::NodeConfig;
 
-/// Whoever asks a person, or a service that is away, must not hold up a start for ever.
+/// How long the passphrase command may run. It may be waiting for a person or an unavailable service, and must not
+/// block the start forever.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LIMIT_BYTES: u64 = 4096;
 
@@ -21,16 +22,18 @@ pub enum PassphraseError {
     Command { program: String, source: io::Error },
     #[error("node.keyring_passphrase_command: '{program}' ended with {status}")]
     Failed { program: String, status: std::process::ExitStatus },
-    #[error("node.keyring_passphrase_command: '{0}' did not end within a minute")]
+    #[error("node.keyring_passphrase_command: '{0}' did not finish within a minute")]
     Late(String),
     #[error("the keyring's passphrase is empty, or longer than 4 KiB")]
     Unfit,
 }
 
-/// Returns the form of the configured passphrase that opens the keyring of `folder`, or `None` if none is configured.
+/// Returns the form of the configured passphrase that opens the keyring of `folder`, or `None` if no passphrase is
+/// configured.
 ///
 /// # Errors
-/// [`PassphraseError`]. A wrong passphrase is reported later, when the keyring is opened for use.
+/// A [`PassphraseError`] if the passphrase cannot be read. A wrong passphrase is reported later, when the keyring is
+/// opened for use.
 pub(crate) async fn for_keyring(
     host: &Host,
     config: &NodeConfig,
@@ -84,7 +87,7 @@ async fn said_by(program: &str, arguments: &[String]) -> Result<Secret, Passphra
     timeout(PATIENCE, running).await.map_err(|_| PassphraseError::Late(program.to_owned()))?
 }
 
-/// One more than may be there.
+/// Reads at most one byte more than [`LIMIT_BYTES`], so that the caller can detect an overlong passphrase.
 async fn first_bytes(from: impl tokio::io::AsyncRead + Unpin) -> io::Result<Secret> {
     let mut text = Vec::with_capacity(LIMIT_BYTES as usize + 1);
     from.take(LIMIT_BYTES + 1).read_to_end(&mut text).await?;

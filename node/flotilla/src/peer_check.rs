@@ -1,4 +1,5 @@
-//! `flotilla peer check`: the way from this machine to another node's peer port, with this node's papers.
+//! `flotilla peer check`: tests the connection from this machine to another node's peer port, using this node's
+//! certificate if it has one.
 
 use std::{
     fmt::Write,
@@ -18,13 +19,13 @@ use flotilla_state::CLUSTER_VERSION;
 
 use crate::{Config, MemberError, node::NodeError};
 
-/// What was found, for people; `Err` when something is in the way.
+/// The human-readable result of a check. `Err` describes why the connection failed.
 type Finding = Result<String, String>;
 
-/// Looks at `address` (`host:port`) as the node of the configuration file `config`, or as nobody.
+/// Checks `address` (`host:port`) as the node configured in the file `config`, or anonymously without one.
 ///
 /// # Errors
-/// [`NodeError`] when it cannot even be tried.
+/// A [`NodeError`] if the check cannot be started.
 pub fn run(config: Option<&Path>, address: &str) -> Result<Finding, NodeError> {
     let config = config.map(Config::read).transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeError::Runtime)?;
@@ -32,7 +33,7 @@ pub fn run(config: Option<&Path>, address: &str) -> Result<Finding, NodeError> {
         let host = Host::system();
         let Some(config) = config else { return Ok(as_stranger(&host, address).await) };
         let folder = config.node.data_dir.join(IDENTITY_FOLDER);
-        // A folder without papers is not given any by a look at the network.
+        // Test for the key first, because a network check must not create one.
         let identity = match folder.join("key.pem").is_file() {
             true => {
                 let key = Arc::new(NodeKey::open_or_create(&host, &folder).map_err(member)?);
@@ -52,7 +53,7 @@ fn member(error: flotilla_peer::IdentityError) -> NodeError {
 }
 
 async fn as_member(host: &Host, config: &Config, identity: NodeIdentity, address: &str) -> Result<Finding, NodeError> {
-    // Ports of its own: the node itself may be running.
+    // Bind ephemeral ports, because the node itself may be running.
     let mut listen: Vec<SocketAddr> = vec![(Ipv4Addr::UNSPECIFIED, 0).into()];
     if config.peer.listen.iter().any(SocketAddr::is_ipv6) {
         listen.push((Ipv6Addr::UNSPECIFIED, 0).into());
@@ -73,7 +74,7 @@ async fn as_member(host: &Host, config: &Config, identity: NodeIdentity, address
     Ok(finding.map(|checked| told(address, &checked)).map_err(|error| explained(&error)))
 }
 
-/// As `peer` chooses it where all is loopback.
+/// The MTU that `peer` uses when all addresses are on loopback.
 const LOOPBACK_MTU: u16 = 6500;
 
 fn told(name: &str, checked: &Checked) -> String {
@@ -84,7 +85,8 @@ fn told(name: &str, checked: &Checked) -> String {
         false => writeln!(text, "packets of {mtu} bytes pass"),
         true => writeln!(
             text,
-            "packets of {mtu} bytes pass, those of {tried_mtu} do not: the path, or peer.mtu over there, takes no more"
+            "packets of {mtu} bytes pass, but packets of {tried_mtu} do not: the network path or the other \
+             node's peer.mtu limits them"
         ),
     };
     text
@@ -94,13 +96,13 @@ fn explained(error: &CheckError) -> String {
     let hint = match error {
         CheckError::Silent(_) => "a firewall that drops UDP, another port, or no node there",
         CheckError::Handshake { .. } => "its certificate is not of this cluster, or something else answers there",
-        CheckError::Refused { .. } => "`flotilla node list` says who is a member",
+        CheckError::Refused { .. } => "`flotilla node list` shows the members",
         CheckError::Resolve(_) | CheckError::NoListener(_) => return error.to_string(),
     };
     format!("{error}: {hint}")
 }
 
-/// Without papers only whether a node answers can be told.
+/// Checks without a certificate, which can only show whether a node responds.
 async fn as_stranger(host: &Host, address: &str) -> Finding {
     let asked = match NodeKey::generate() {
         Ok(key) => enrol::join(host, &[address.to_owned()], [0; 32], &key, Bytes::new()).await,

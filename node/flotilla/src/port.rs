@@ -1,5 +1,5 @@
-//! The peer port: bound before the node's state is opened, so that a busy port is told early; answering when everything
-//! that answers is assembled.
+//! The node's QUIC port for peers. It is bound before the state is opened, so that a busy port is reported early, and
+//! starts serving once all of its handlers are assembled.
 
 use std::{
     sync::{
@@ -29,7 +29,8 @@ use crate::{
     member::{Members, Papers},
 };
 
-/// The node's consensus, once there is one: what opens connections asks it, and is made before it.
+/// A reference to consensus that is filled in later. The transport needs consensus to open connections, but is created
+/// first.
 type Slot = Arc<OnceLock<Weak<Consensus>>>;
 
 pub struct PeerPort {
@@ -45,7 +46,7 @@ pub struct PeerPort {
 }
 
 impl PeerPort {
-    /// `reserve`: with less free space than that, this node takes no fills, and says so.
+    /// Binds the port without serving it yet. The node reports its disk as full while less than `reserve` is free.
     ///
     /// # Errors
     /// [`StartError::Peer`].
@@ -92,18 +93,18 @@ impl PeerPort {
         })
     }
 
-    /// What is known of the others.
+    /// Returns the failure detector's view of the other nodes.
     pub fn health(&self) -> Published<Health> {
         self.detector.health()
     }
 
-    /// The others ask somebody else from now on.
+    /// Reports this node as draining, so that other nodes send their requests elsewhere.
     pub fn leave(&self) {
         self.leaving.store(true, Ordering::Relaxed);
     }
 
-    /// The way to the others: for consensus, which has the view first. Nobody is dialled before there is a log to speak of
-    /// in the greeting: [`PeerPort::has`] says so.
+    /// Returns the factory with which consensus creates its peer client once it has a view. That client dials no node
+    /// until [`PeerPort::set_consensus`] is called, because the connection greeting must describe this node's log.
     pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
         let (quic, told, consensus) = (self.quic.clone(), self.papers.told.clone(), self.consensus.clone());
         let greeting = Arc::new(Marks { consensus: consensus.clone(), refused: self.refused.clone() });
@@ -115,7 +116,7 @@ impl PeerPort {
         })
     }
 
-    /// For everybody else who asks other nodes.
+    /// Returns a peer client for components other than consensus.
     pub fn peers(&self, view: Published<View>) -> Peers {
         Peers::new(self.quic.clone(), view)
     }
@@ -129,7 +130,7 @@ impl PeerPort {
         let _set_once = self.blobs.set(blobs.clone());
     }
 
-    /// The others hear what these are told to wait for.
+    /// Provides the upstreams, whose rate-limit pauses are passed to other nodes in ping responses.
     pub fn asks(&self, upstreams: &Upstreams) {
         let _set_once = self.upstreams.set(upstreams.clone());
     }
@@ -138,29 +139,30 @@ impl PeerPort {
         &self.quic
     }
 
-    /// Begins to answer, and to look after the others.
+    /// Starts serving requests and running the failure detector.
     pub fn serve(&self, router: Router, view: Published<View>) {
         self.quic.serve(Arc::new(self.detector.mount(router)));
         self.detector.start(self.peers(view.clone()), view);
     }
 
-    /// That others do not let this node in, and why: of what it cannot mend by trying again.
+    /// Watches for a permanent refusal of this node by another node, which retrying cannot fix.
     pub fn refused(&self) -> watch::Receiver<Option<Refusal>> {
         self.refused.subscribe()
     }
 
-    /// For who hears it in another way than at this port.
+    /// Returns a sender for reporting refusals that were received elsewhere, such as at a join port.
     pub(crate) fn refusals(&self) -> watch::Sender<Option<Refusal>> {
         self.refused.clone()
     }
 
-    /// The last step of a drain. Cancel safe.
+    /// Closes the port, as the last step of shutdown. Cancel safe.
     pub async fn close(&self) {
         self.quic.close().await;
     }
 }
 
-/// Exchanges wait, within their own deadlines, until the node can greet.
+/// A peer network that delays each exchange until consensus has started and can supply a greeting. The exchange's own
+/// deadline still applies.
 struct Later {
     quic: Arc<Quic>,
     opened: watch::Receiver<bool>,
@@ -170,7 +172,7 @@ impl PeerNetwork for Later {
     fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
         let mut opened = self.opened.clone();
         Box::pin(async move {
-            // The sender goes with the port: then the exchange fails for its own reason.
+            // If the port was dropped, continue anyway, and the exchange fails with its own error.
             let _ = opened.wait_for(|opened| *opened).await;
             self.quic.exchange(to, request).await
         })
@@ -185,7 +187,7 @@ impl PeerNetwork for Later {
     }
 }
 
-/// What this node says of itself with each answer to a ping.
+/// Produces the status that this node includes in each ping response.
 struct Own {
     host: Host,
     consensus: Slot,
@@ -216,7 +218,8 @@ impl Own {
     }
 }
 
-/// What a node remembers of the log (`protocols.md` §2.5).
+/// Exchanges log positions when two nodes connect, to detect a node whose disk was rolled back (see
+/// `docs/protocols.md#connections`).
 struct Marks {
     consensus: Slot,
     refused: watch::Sender<Option<Refusal>>,
@@ -229,7 +232,7 @@ impl Marks {
 }
 
 impl Greeting for Marks {
-    /// Nothing, until there is a log to speak of: the other side then asks again later.
+    /// Returns an empty greeting until consensus has started. The other node refuses it, and retries later.
     fn own(&self) -> Bytes {
         self.consensus().map(|consensus| consensus.greeting()).unwrap_or_default()
     }
@@ -240,18 +243,19 @@ impl Greeting for Marks {
         }
         let Some(consensus) = self.consensus() else { return Ok(()) };
         consensus.check_greeting(from.node, marks).map_err(|reason| {
-            tracing::error!(node = %from.node, reason, "a node came back with less than it had acknowledged");
+            tracing::error!(node = %from.node, reason, "a node reconnected with a shorter log than it had acknowledged");
             Refusal::RolledBack
         })
     }
 
     fn refused(&self, by: NodeId, why: Refusal) {
         if matches!(why, Refusal::RolledBack | Refusal::Lost | Refusal::Removed) {
-            tracing::error!(%by, %why, "this node is not let in any more");
+            tracing::error!(%by, %why, "another node no longer admits this node");
             if why == Refusal::Lost
                 && let Some(consensus) = self.consensus()
             {
-                // Those that went on without it count it so: what it still agrees on with others is void (15).
+                // A promotion may have left this node behind, so it must stop acknowledging changes, which would be
+                // void (invariant 15).
                 consensus.hear_lost(by);
             }
             self.refused.send_replace(Some(why));

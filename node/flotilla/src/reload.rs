@@ -1,5 +1,5 @@
-//! SIGHUP: the configuration file is read again, and what can change in a running node changes. A file that cannot be
-//! used changes nothing.
+//! Reloads the configuration file on SIGHUP, and applies the settings that can change while the node runs. An invalid
+//! file changes nothing.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::{
     telemetry::{LogLevel, UnusableLevel},
 };
 
-/// What a running node takes over. The rest needs a restart.
+/// The keys that a reload applies. All others need a restart.
 pub const LIVE_KEYS: [&str; 13] = [
     "http.allowed_hosts",
     "http.ecr_hosts",
@@ -44,12 +44,12 @@ enum ReloadError {
     Level(#[from] UnusableLevel),
 }
 
-/// Every key with the value that counts, by its whole name.
+/// The effective value of every configuration key, by its full dotted name.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Keys(BTreeMap<String, Value>);
 
 impl Keys {
-    /// Of a file that [`Config`] has accepted.
+    /// Flattens a valid configuration file, on top of the defaults.
     pub fn of(text: &str) -> Result<Self, toml::de::Error> {
         let mut keys = BTreeMap::new();
         for text in [DEFAULT_FILE, text] {
@@ -58,7 +58,7 @@ impl Keys {
         Ok(Self(keys))
     }
 
-    /// The names of the keys that differ, in order.
+    /// Returns the sorted names of the keys whose values differ.
     fn changed(&self, other: &Self) -> Vec<String> {
         let mut names: Vec<&String> = self.0.keys().chain(other.0.keys()).collect();
         names.sort_unstable();
@@ -79,13 +79,13 @@ fn flatten(keys: &mut BTreeMap<String, Value>, above: &str, table: Table) {
     }
 }
 
-/// A file, and what of it the node runs with.
+/// Holds the configuration file's path, and the values that the node is currently running with.
 pub struct Reloader {
     path: PathBuf,
     running: Keys,
 }
 
-/// What came of reading the file again.
+/// The changed keys of a reload, split by whether they were applied.
 #[derive(Debug, PartialEq, Eq)]
 struct Outcome {
     applied: Vec<String>,
@@ -97,11 +97,11 @@ impl Reloader {
         Self { path: path.to_owned(), running }
     }
 
-    /// Reads the file and applies it, or says why not.
+    /// Reads and applies the file, and logs the outcome.
     pub async fn reload(&mut self, host: &Host, server: &Server, level: &LogLevel) {
         match self.apply(host, server, level).await {
             Ok(Outcome { applied, needs_restart }) => {
-                tracing::info!(applied = ?applied, "configuration was read again");
+                tracing::info!(applied = ?applied, "reloaded the configuration");
                 if !needs_restart.is_empty() {
                     tracing::warn!(keys = ?needs_restart, "needs a restart: the node keeps the old values until then");
                 }

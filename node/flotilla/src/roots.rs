@@ -1,5 +1,5 @@
-//! The BLAKE3 roots of blobs that this node has fetched, on their way into the state: from then on no holder can supply
-//! a root of its own.
+//! Records the BLAKE3 hashes (roots) of blobs that this node has fetched in the replicated state, in batches. Copies
+//! are then verified against the recorded hash, not against one supplied by the sending node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,17 +14,17 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Of one proposal; apply takes no more.
+/// Maximum number of roots per proposal, which is the most that `apply` accepts.
 const BATCH: usize = 256;
-/// Beyond it they are forgotten: such a blob is verified by its digest alone.
+/// Maximum number of queued roots. Further roots are dropped, and those blobs are verified by their digest alone.
 const WAITING: usize = 4 * BATCH;
-/// A pull of an image seals a dozen blobs within it.
+/// How long to collect roots for one batch. An image pull completes about a dozen blobs in this time.
 const GATHER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Roots(mpsc::Sender<(Digest, [u8; 32])>);
 
 impl Roots {
-    /// Proposes until the node drains.
+    /// Spawns the task that proposes the roots, until the node shuts down.
     pub(crate) fn start(host: &Host, consensus: &Arc<Consensus>) -> Arc<Self> {
         let (sender, receiver) = mpsc::channel(WAITING);
         let (consensus, drain) = (consensus.clone(), host.tasks.drain());
@@ -59,7 +59,7 @@ async fn propose(mut roots: mpsc::Receiver<(Digest, [u8; 32])>, consensus: Arc<C
         let _time_is_up = timeout(GATHER, gather).await;
         let proposed = consensus.propose(&PrincipalArn::system(), None, Op::RecordRoots(batch)).await;
         if let Err(error) = proposed {
-            tracing::debug!(%error, "roots of blobs are not recorded");
+            tracing::debug!(%error, "failed to record the BLAKE3 roots of blobs");
             sleep(GATHER).await;
         }
     }

@@ -1,4 +1,5 @@
-//! `flotilla serve`: a node from a configuration file; `flotilla cluster init`: the same, until it has founded.
+//! `flotilla serve`, which runs a node from a configuration file, and `flotilla cluster init`, which only creates the
+//! cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -15,33 +16,35 @@ pub struct ServeArguments {
     /// The configuration file; `flotilla config default` prints one
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Found a cluster in an empty data folder; without it an empty folder joins one, or is refused
+    /// Create a cluster if the data folder is empty; without this flag, a node with an empty folder must join a cluster
     #[arg(long)]
     pub init: bool,
-    /// Peer address (host:port) of a node of the cluster to join, if the folder is empty (repeatable); in addition to
-    /// the file's
+    /// Peer address (host:port) of a node of the cluster to join if the folder is empty (repeatable); adds to those in
+    /// the configuration file
     #[arg(long, value_name = "ADDR")]
     pub join: Vec<String>,
     /// File with the join token, instead of the one that the configuration names
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// File for root's keys when a cluster is founded: they are read from it if it exists, otherwise written to it;
+    /// File for root's keys when a cluster is created: they are read from it if it exists, otherwise written to it;
     /// default: `credentials` in the data folder
     #[arg(long, value_name = "FILE")]
     pub credentials: Option<PathBuf>,
-    /// Make the rules that `flotilla dev` makes
+    /// Create the same default rules as `flotilla dev`
     #[arg(long, hide = true)]
     pub default_rules: bool,
-    /// Let who may pull what a rule covers also cause its import, as `flotilla dev` does
+    /// Let every caller who may pull from a rule's repositories also trigger imports, as `flotilla dev` does
     #[arg(long, hide = true)]
     pub import_by_rule: bool,
-    /// Stop when standard input ends, as it does when the process that started this one is gone
+    /// Stop when standard input is closed, which happens when the parent process exits
     #[arg(long, hide = true)]
     pub until_stdin_ends: bool,
 }
 
+/// Runs `flotilla serve` until the node is stopped.
+///
 /// # Errors
-/// [`NodeError`]; a bad configuration before any port is bound.
+/// Any [`NodeError`]. An invalid configuration is reported before any port is bound.
 pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
     let (mut config, keys) = Config::read_with_keys(&arguments.config)?;
     for address in &arguments.join {
@@ -70,23 +73,23 @@ pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
     })
 }
 
-/// Founds a cluster in the folder that the file names, and ends.
+/// Runs `flotilla cluster init`: creates a cluster in the configured data folder, and returns.
 ///
 /// # Errors
-/// [`NodeError`]; also when the folder is of a cluster already.
+/// Any [`NodeError`], also if the folder already belongs to a cluster.
 pub fn found(file: &Path, credentials: Option<PathBuf>, speaks: u16) -> Result<(), NodeError> {
     let config = Config::read(file)?;
     let credentials = credentials.unwrap_or_else(|| config.node.data_dir.join("credentials"));
     let plan = Plan { credentials: credentials.clone(), init: true, only_found: true, ..Plan::of(config, speaks) };
     node::run(plan, async |_| Ok(()))?;
-    #[expect(clippy::print_stdout, reason = "the answer of a command")]
+    #[expect(clippy::print_stdout, reason = "prints the command's output")]
     {
         println!("founded: root's keys are in {}", credentials.display());
     }
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "the lines that scripts wait for")]
+#[expect(clippy::print_stdout, reason = "prints the lines that scripts wait for")]
 fn say(ready: &Ready<'_>) {
     for address in ready.mirror_addresses {
         println!("mirror {}", ready.url(*address));

@@ -15,11 +15,12 @@ pub enum StartError {
     #[error("cannot open the replicated state")]
     Consensus(#[from] flotilla_consensus::StartError),
     #[error(
-        "{} holds no cluster: found one with `serve --init`, or join one with `serve --join HOST:PORT --token-file FILE`",
+        "{} contains no cluster: create one with `serve --init`, or join one with `serve --join HOST:PORT \
+         --token-file FILE`",
         .0.display()
     )]
     NotFounded(std::path::PathBuf),
-    #[error("{} is of a cluster of several nodes: it needs peer.listen to reach the others", .0.display())]
+    #[error("{} belongs to a cluster of several nodes: set peer.listen so that this node can reach the others", .0.display())]
     NoPeerPort(std::path::PathBuf),
     #[error(transparent)]
     Member(#[from] MemberError),
@@ -27,7 +28,7 @@ pub enum StartError {
     Peer(#[from] flotilla_peer::BindError),
     #[error(transparent)]
     RootKeys(#[from] RootKeysError),
-    #[error("cannot found a cluster")]
+    #[error("cannot create a cluster")]
     Found(#[source] ProposeError),
     #[error("cannot raise the level of the replicated state")]
     Raise(#[source] ProposeError),
@@ -37,6 +38,6 @@ pub enum StartError {
     Blobs(#[from] flotilla_storage::StorageError),
     #[error("[upstream]")]
     Upstream(#[from] flotilla_upstream::UpstreamConfigError),
-    #[error("cannot measure the disk of {}", path.display())]
+    #[error("cannot query the disk space of {}", path.display())]
     Disk { path: std::path::PathBuf, source: std::io::Error },
 }

@@ -1,4 +1,4 @@
-//! Logs: one line an event on standard error, as text for people or JSON for programs.
+//! Sets up logging to standard error, with one line per event, as text or JSON.
 
 use std::io::IsTerminal;
 
@@ -6,35 +6,39 @@ use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload,
 
 use crate::config::{LogConfig, LogFormat};
 
-/// Libraries that speak of their own insides at `info`. openraft writes several lines a second for a member that is down;
-/// consensus tells once, and what ends it.
+/// Default filters for libraries that log their internals at `info`. openraft logs several lines a second while a
+/// member is down, so it is switched off. `consensus` logs that condition once, and also openraft's fatal errors.
 const QUIET: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=warn";
 
 fn filter(level: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(format!("{QUIET},{level}")).map_err(|error| error.to_string())
 }
 
+/// Validates the configured log level.
+///
 /// # Errors
-/// Why the level cannot be used.
+/// Returns the reason why the level is invalid.
 pub fn check(config: &LogConfig) -> Result<(), String> {
     filter(&config.level).map(|_| ())
 }
 
-/// What is logged, while the node runs.
+/// A handle for changing the log level while the node runs.
 pub struct LogLevel {
     handle: reload::Handle<EnvFilter, Registry>,
-    /// `FLOTILLA_LOG` wins, also over later values.
+    /// Whether `FLOTILLA_LOG` is set, which overrides the configured level even after a reload.
     fixed: bool,
 }
 
-/// A level that says nothing.
+/// The error for a log level that cannot be parsed or applied.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct UnusableLevel(String);
 
 impl LogLevel {
+    /// Changes the log level, unless `FLOTILLA_LOG` overrides it.
+    ///
     /// # Errors
-    /// Why the level cannot be used; the former counts on.
+    /// Fails if the level is invalid, in which case the previous level stays in effect.
     pub fn set(&self, level: &str) -> Result<(), UnusableLevel> {
         let filter = filter(level).map_err(UnusableLevel)?;
         if !self.fixed {
@@ -44,10 +48,10 @@ impl LogLevel {
     }
 }
 
-/// Starts logging. `FLOTILLA_LOG` wins over the configured level. A second call changes nothing.
+/// Starts logging. `FLOTILLA_LOG` overrides the configured level. A second call has no effect.
 ///
 /// # Errors
-/// Why the level cannot be used.
+/// Returns the reason why the level is invalid.
 pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     let given = std::env::var("FLOTILLA_LOG").ok();
     let (layer, handle) = reload::Layer::new(filter(given.as_deref().unwrap_or(&config.level))?);

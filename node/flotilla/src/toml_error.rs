@@ -1,6 +1,7 @@
-//! What is wrong with a configuration file, without what is written in it: a line may hold a proxy's password.
+//! Formats errors in a configuration file without quoting its values, because a line may contain a proxy's password.
 
-/// Where, and what was expected there. toml's own text shows the whole line, and the value in it.
+/// Returns the error's position, key and expected value. The `toml` crate's own message would print the entire line,
+/// including the value.
 pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
     let what = without_value(error.message());
     let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return what };
@@ -13,18 +14,20 @@ pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
-/// The key of a line, of which `begun` leads up to its value. Only what a key may look like: nothing of a value.
+/// Extracts the key from `line_start`, the part of a line before the error. Returns only a bare key, so that no part of
+/// a value can leak.
 fn key(begun: &str) -> Option<&str> {
     let key = begun.split_once('=')?.0.trim();
     let is_bare = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
     (!key.is_empty() && key.chars().all(is_bare)).then_some(key)
 }
 
-/// serde says "invalid type: string "x", expected a sequence": what it found goes, what our types expect stays.
+/// Removes the offending value from a serde message such as `invalid type: string "x", expected a sequence`, and keeps
+/// the expected type.
 fn without_value(message: &str) -> String {
     for kind in ["invalid type", "invalid value", "invalid length"] {
         if let Some(found) = message.strip_prefix(kind) {
-            // The last one: what was found may have the word, too.
+            // Split at the last occurrence, because the offending value may also contain ", expected ".
             let expected = found.rsplit_once(", expected ").map_or("something else", |(_, expected)| expected);
             return format!("{kind}, expected {expected}");
         }

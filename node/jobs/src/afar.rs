@@ -1,6 +1,6 @@
-//! Copies that this node owes, that only other regions have, and that come over a link with a limit: one after the other, in
-//! walks of their own, so that no copy that is near waits for them. The blob's head in this region takes them; for the other
-//! owners they are near then.
+//! Repairs replicas that can only be copied from another region over a bandwidth-limited link. They are copied one at a
+//! time, in a separate walk, so that they do not delay local copies. Only the blob's region head copies it; the other
+//! owners then copy from the region head.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,11 +8,11 @@ use flotilla_transfer::Kept;
 
 use crate::{plan::Fate, replicas::Replicas, run_error::RunError, walk::Walk};
 
-/// Between a push and the walk for it, so that a series of pushes shares one.
+/// The delay between a push and the walk that it triggers, so that a series of pushes shares one walk.
 const GATHER: Duration = Duration::from_secs(5);
 
 impl Replicas {
-    /// Walks at the start, after a push or a change of the ring, and as often as the runs for the rest.
+    /// Runs a walk at startup, after a push or a ring change, and at the interval of the regular repair runs.
     pub(crate) async fn live_afar(self: Arc<Self>) {
         let drain = self.host.tasks.drain();
         let every = Duration::from_secs(self.config.every_seconds.max(1));
@@ -39,7 +39,7 @@ impl Replicas {
             }
             if let Err(error) = walked {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "blobs that this node should have could not be copied from other regions");
+                tracing::warn!(error, "failed to copy required replicas from other regions");
             }
         }
     }
@@ -48,10 +48,11 @@ impl Replicas {
         let mut walk = Walk::new();
         while let Some(mut page) = self.next_missing(&mut walk).await? {
             page.retain(|missing| missing.fate() == Fate::Slow && self.transfer.is_head(&missing.digest));
-            // What is in danger first, and small ones, so that many are safe early.
+            // Copy the blobs with the fewest copies first, and among those the small ones, so that many blobs are safe
+            // early.
             page.sort_by_key(|missing| (missing.holders.len(), missing.len));
             for copy in page {
-                // A rule, or a client, may have brought it since.
+                // Replication or a pull may have fetched the blob in the meantime.
                 if self.transfer.holds(&copy.digest).await?
                     || !copy.promised && !self.transfer.has_room_for_copy(copy.len).await?
                 {
@@ -65,7 +66,7 @@ impl Replicas {
                     }
                     kept => {
                         self.metrics.failures.inc();
-                        tracing::debug!(%digest, ?kept, "a copy could not be taken from another region");
+                        tracing::debug!(%digest, ?kept, "failed to copy a blob from another region");
                     }
                 }
             }

@@ -1,9 +1,9 @@
-//! The end of blobs that nothing needs any more (`protocols.md` §3.9). The leader ends the records of those that nothing
-//! refers to (`records`); each node removes what lies on its disk without a record, and what others own by now (`disk`).
-//! Neither waits for the other: a node that was away for weeks finds out by itself.
+//! Garbage collection of blobs (see `docs/protocols.md#deleting-a-blob`). The leader deletes the records of
+//! unreferenced blobs (`records`). Each node deletes the blobs on its disk that have no record, or that other nodes own
+//! instead (`disk`). The two parts are independent, so a node that was down for weeks cleans up by itself.
 //!
-//! Invariants: nothing goes that is referred to, read, or younger than the grace (8), nor anything without a barrier; what
-//! is removed is not brought back by a node that still had it (16).
+//! Invariants: no blob is deleted without a read barrier, or while it is referenced, being read, or within the grace
+//! period (invariant 8). A node that still has a deleted blob does not bring it back (invariant 16).
 
 mod disk;
 mod records;
@@ -17,9 +17,9 @@ use prometheus_client::registry::Registry;
 
 use crate::{CollectionConfig, Govern, metrics::Removed, run_error::RunError};
 
-/// Blobs that are looked at together.
+/// Number of blobs examined at a time.
 const PAGE: usize = 256;
-/// Between two pages: a million blobs take a minute, and nobody notices.
+/// The pause between two pages. A million blobs then take about a minute, without noticeable load.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub struct CollectionParts {
@@ -30,7 +30,7 @@ pub struct CollectionParts {
     pub config: CollectionConfig,
 }
 
-/// The job.
+/// The garbage collection job.
 pub struct Collection {
     host: Host,
     view: Published<View>,
@@ -41,7 +41,7 @@ pub struct Collection {
 }
 
 impl Collection {
-    /// Starts the job; it ends with the node.
+    /// Starts the job, which runs until the node stops.
     pub fn start(parts: CollectionParts, registry: &mut Registry) -> Arc<Self> {
         let CollectionParts { host, view, transfer, group, config } = parts;
         let job = Arc::new(Self { host, view, transfer, group, config, removed: Removed::register(registry) });
@@ -60,7 +60,7 @@ impl Collection {
             tokio::select! {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(every) => {}
-                // What this node owned until now may go.
+                // A new ring has settled, so the blobs that this node no longer owns can be deleted.
                 moved = view.wait_until(is_news) => if moved.is_none() { return },
             }
             seen = settled(&view.load());
@@ -70,12 +70,12 @@ impl Collection {
             };
             if let Err(error) = outcome {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "blobs that nothing needs any more could not be looked for");
+                tracing::warn!(error, "garbage collection failed");
             }
         }
     }
 
-    /// Cancel safe: the next run finds what is left.
+    /// Runs one collection. Cancel safe: the next run finds the remaining work.
     pub(crate) async fn run(&self) -> Result<(), RunError> {
         if self.group.leads() {
             self.end_links().await?;
@@ -89,7 +89,7 @@ impl Collection {
     }
 }
 
-/// The ring epoch, when it is the only one that counts.
+/// Returns the current ring epoch if it is settled.
 fn settled(view: &View) -> Option<u64> {
     let map = &view.cluster.map;
     (map.epochs().count() == 1).then(|| map.epoch())

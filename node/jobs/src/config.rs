@@ -3,21 +3,21 @@ use std::path::PathBuf;
 use flotilla_base::ByteLen;
 use serde::{Deserialize, Serialize};
 
-/// `[repair]` of the configuration: how this node takes the copies that it owes.
+/// The `[repair]` section of the configuration: how this node fetches and verifies its required replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RepairConfig {
-    /// Most bytes a second that this node copies from others for repair and rebalance; pulls are not counted. Default:
-    /// 64 MiB.
+    /// Maximum bytes per second that this node copies from other nodes for repair and rebalancing. Pulls are not
+    /// counted. Default: 64 MiB.
     pub bytes_per_second: ByteLen,
-    /// Blobs that are copied at once. Default: 2.
+    /// Number of blobs that are copied at once. Default: 2.
     pub concurrent: usize,
-    /// Seconds between two looks at everything, when nothing asked for one earlier. Default: 600.
+    /// Seconds between two full repair runs, unless an event triggers one earlier. Default: 600.
     pub every_seconds: u64,
     /// Seconds between the starts of two scrubs. Default: 604800, a week.
     pub scrub_every_seconds: u64,
-    /// Most bytes a second that this node reads for a scrub, or to verify its copies while another node is drained. Default:
-    /// 128 MiB.
+    /// Maximum bytes per second that this node reads for a scrub, or to verify its copies while another node is
+    /// drained. Default: 128 MiB.
     pub scrub_bytes_per_second: ByteLen,
 }
 
@@ -33,14 +33,15 @@ impl Default for RepairConfig {
     }
 }
 
-/// `[replication]` of the configuration: how images come to this node's region where a replication rule names it.
+/// The `[replication]` section of the configuration: how images are copied to this node's region when a replication
+/// rule names it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReplicationConfig {
-    /// Most bytes a second that the nodes of this region together copy from other regions, for it and as repair; each node
-    /// takes an equal share, and pulls are not counted. Absent: no limit.
+    /// Maximum bytes per second that all nodes of this region together copy from other regions, for replication and
+    /// repair. Each node gets an equal share, and pulls are not counted. Default: no limit.
     pub bandwidth: Option<ByteLen>,
-    /// Blobs that are copied at once. Default: 4.
+    /// Number of blobs that are copied at once. Default: 4.
     pub concurrent: usize,
 }
 
@@ -50,17 +51,17 @@ impl Default for ReplicationConfig {
     }
 }
 
-/// `[collection]` of the configuration: when blobs go that nothing needs any more.
+/// The `[collection]` section of the configuration: when unreferenced blobs are deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CollectionConfig {
-    /// Seconds for which a blob stays after the last reference to it, and after it was put or used; at least
+    /// Seconds for which a blob is kept after it lost its last reference, and after it was written or used. At least
     /// [`flotilla_state::BLOB_GRACE_MIN`]. Default: 3600.
     pub grace_seconds: u64,
-    /// Seconds between two looks at everything. Default: 600.
+    /// Seconds between two collection runs. Default: 600.
     pub every_seconds: u64,
-    /// Seconds after its last pull for which a cached image without a tag is remembered, and a cached repository in which
-    /// nothing is left. Default: 2592000, 30 days.
+    /// Seconds for which an untagged cached image is kept after its last pull. Also the minimum age at which an empty
+    /// cached repository is deleted. Default: 2592000, 30 days.
     pub metadata_retention_seconds: u64,
 }
 
@@ -70,18 +71,18 @@ impl Default for CollectionConfig {
     }
 }
 
-/// `[events]` of the configuration: who is told what happened to images, beside the receivers of event rules.
+/// The `[events]` section of the configuration: the local event file, and how long webhook deliveries are retried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EventsConfig {
-    /// File to which this node writes every event, a line of JSON each; below the data folder, unless it is an absolute path.
-    /// Default: none.
+    /// The file to which this node writes every event as a line of JSON. A relative path is resolved against the data
+    /// folder. Default: none.
     pub file: Option<PathBuf>,
-    /// Length at which another file is begun. Default: 16 MiB.
+    /// The size at which the event file is rotated. Default: 16 MiB.
     pub file_bytes: ByteLen,
-    /// What all these files may take together; the oldest go. Default: 128 MiB.
+    /// Maximum total size of the event files. The oldest are deleted first. Default: 128 MiB.
     pub all_files_bytes: ByteLen,
-    /// Seconds after an event for which it is brought to a receiver that does not take it; then it is a dead letter.
+    /// Seconds after an event during which failed deliveries are retried. The event then becomes a dead letter.
     /// Default: 3600.
     pub retry_seconds: u64,
 }

@@ -1,5 +1,5 @@
-//! The record of the copies that this node found damaged or missing, and of what became of them. `status`, metrics and events
-//! report from it.
+//! Tracks the copies that this node found damaged or missing, and the outcome of their repair. `flotilla status`,
+//! metrics and events report from this log.
 
 mod report;
 
@@ -16,11 +16,11 @@ use tokio::sync::Notify;
 
 use crate::metrics::Metrics;
 
-/// Most blobs that are tracked while they are not repaired. Further ones are counted, and left to the repair round.
+/// Maximum number of unrepaired blobs that are tracked. Further ones are only counted, and left to the full repair run.
 const MAX_OPEN: usize = 16_384;
-/// Most blobs that a report names.
+/// Maximum number of blobs that a report lists.
 const MAX_LISTED: usize = 20;
-/// Most changes that wait for the names of their images and for their event. Further ones get neither.
+/// Maximum number of state changes that wait for their image names and their event. Further changes get neither.
 const MAX_UNREPORTED: usize = 256;
 
 #[derive(Default)]
@@ -34,16 +34,16 @@ pub(crate) struct DamageLog {
 struct State {
     /// The blobs that are damaged or unrecoverable.
     open: BTreeMap<Digest, OpenDamage>,
-    /// The latest ones that were repaired or discarded, the newest first.
+    /// The most recently repaired or discarded blobs, newest first.
     closed: VecDeque<DamagedBlob>,
     unreported: VecDeque<(Digest, CopyState)>,
-    /// Blobs that the prompt repair has not been told of.
+    /// Blobs that have not been passed to the immediate repair yet.
     unscheduled: Vec<Digest>,
 }
 
 struct OpenDamage {
     blob: DamagedBlob,
-    /// The first attempts at its repair have failed.
+    /// Whether the first repair attempts have failed.
     is_stuck: bool,
 }
 
@@ -54,7 +54,7 @@ impl DamageLog {
 
     /// Records the damage that the store has found. Returns whether there was more than can be tracked.
     pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
-        // The lock comes first, so that a report never misses a blob that has left the store's list.
+        // Take the lock first, so that a concurrent report cannot miss a blob that has already left the store's list.
         let mut state = self.state();
         let found = blobs.take_damaged();
         self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
@@ -66,7 +66,7 @@ impl DamageLog {
         has_overflowed
     }
 
-    /// Has the prompt repair look at a blob that the repair round found on no node.
+    /// Schedules an immediate repair for a blob that the full repair run found on no node.
     pub(crate) fn suspect_lost(&self, digest: Digest) {
         let mut state = self.state();
         if !state.open.contains_key(&digest) {
@@ -98,7 +98,7 @@ impl DamageLog {
         }
     }
 
-    /// Fills in the members of a report that are about damage.
+    /// Returns an integrity report with only the damage fields filled in.
     pub(crate) fn report(&self) -> IntegrityReport {
         let state = self.state();
         let with = |wanted| state.open.values().map(|open| &open.blob).filter(move |blob| blob.state == wanted);
@@ -115,7 +115,7 @@ impl DamageLog {
         }
     }
 
-    /// Returns `false` if there is no room to track the blob.
+    /// Sets a blob's state and queues its event. Returns `false` if there is no room to track the blob.
     fn change(&self, state: &mut State, digest: Digest, to: CopyState) -> bool {
         let before = state.open.remove(&digest).map(|open| open.blob);
         if before.is_none() && state.open.len() >= MAX_OPEN {

@@ -1,9 +1,9 @@
-//! Tells others what happened to images. The leader brings the events that a rule wants to its receiver (`receiver`, `window`):
-//! in the order of each repository, at least once, for `retry_seconds` after they happened; then they are written down as dead
-//! letters. Each node writes all of them to a file of its own where its operator wants one (`file`).
+//! Delivers image events. The leader sends each rule's matching events to its webhook (`receiver`, `window`), at least
+//! once and in order within each repository. An event that is still undelivered after `retry_seconds` is written to the
+//! dead letter file. If configured, each node also writes all events to a local file (`file`).
 //!
-//! Invariants: an event is in a receiver's hands, or a dead letter, before the state says that it is done; memory is bounded by
-//! a window per rule (12).
+//! Invariants: an event is delivered or written as a dead letter before the state marks it as done. Memory use is
+//! bounded by one window per rule (invariant 12).
 
 mod file;
 mod letters;
@@ -28,12 +28,12 @@ use crate::{EventsConfig, Govern, metrics::EventMetrics};
 
 pub use post::{DeliveryError, Post};
 
-/// How soon a new rule, or a new leader, is noticed.
+/// How often to check for changed rules and for a change of leadership.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The way to receivers.
+/// The transport that sends events to a rule's receiver.
 pub trait Deliver: Send + Sync + 'static {
-    /// One attempt; `id` is that of the event, and `event` what is sent.
+    /// Makes one delivery attempt. `id` is the event's id, and `event` the request body.
     fn deliver<'a>(
         &'a self,
         rule: &'a EventRule,
@@ -47,12 +47,12 @@ pub struct EventsParts {
     pub view: Published<View>,
     pub group: Arc<dyn Govern>,
     pub deliver: Arc<dyn Deliver>,
-    /// For the dead letters.
+    /// The folder of the dead letter file.
     pub dir: PathBuf,
     pub config: EventsConfig,
 }
 
-/// The job.
+/// The event delivery job.
 pub struct Events {
     host: Host,
     view: Published<View>,
@@ -63,11 +63,11 @@ pub struct Events {
     metrics: EventMetrics,
 }
 
-/// Who brings a rule's events, and the rule's revision.
+/// The running delivery tasks by rule name, each with the revision of its rule.
 type Receivers = BTreeMap<String, (u64, AbortHandle)>;
 
 impl Events {
-    /// Starts the job; it ends with the node.
+    /// Starts the job, which runs until the node stops.
     pub fn start(parts: EventsParts, registry: &mut Registry) {
         let EventsParts { host, view, group, deliver, dir, config } = parts;
         let dead = DeadLetters::new(&host, dir.join("dead-letters.jsonl"));
@@ -86,7 +86,8 @@ impl Events {
         let (mut receivers, mut tasks) = (Receivers::new(), JoinSet::new());
         let mut led = false;
         while !drain.is_begun() {
-            // What the leader of before has noted is here then: less comes twice.
+            // A new leader first passes a read barrier. It then sees the positions that its predecessor recorded, and
+            // sends fewer duplicates.
             let leads = self.group.leads() && (led || self.group.barrier().await);
             led = leads;
             self.look(leads, &mut receivers, &mut tasks);
@@ -96,11 +97,12 @@ impl Events {
                 Some(_) = tasks.join_next() => {}
             }
         }
-        // They note how far they are.
+        // Wait for the delivery tasks to record their positions.
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Makes those who bring events those that there should be.
+    /// Starts and stops delivery tasks, so that the leader has exactly one for the current revision of each enabled
+    /// rule.
     fn look(self: &Arc<Self>, leads: bool, receivers: &mut Receivers, tasks: &mut JoinSet<()>) {
         let view = self.view.load();
         let rules = view.documents.all::<EventRule>().filter(|(_, rule)| leads && rule.enabled);
@@ -123,5 +125,5 @@ impl Events {
 }
 
 fn json<T: Serialize>(value: &T) -> String {
-    serde_json::to_string(value).expect("names of members are texts, and nothing else can fail")
+    serde_json::to_string(value).expect("events have only string keys, so serializing them cannot fail")
 }

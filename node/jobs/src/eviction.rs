@@ -1,5 +1,6 @@
-//! Keeps room free, so that a fill seldom waits for it: above the high watermark cached blobs go until the low one is reached,
-//! and so do those of a rule that take more than its budget. What may go, and in which order, is `storage`'s to know.
+//! Evicts cached blobs in advance, so that fills rarely wait for disk space. Above the high watermark, blobs are
+//! evicted until the low watermark is reached. The blobs of a cache rule that exceeds its budget are evicted too.
+//! `storage` decides which blobs can be evicted, and in which order.
 
 use std::time::Duration;
 
@@ -11,17 +12,17 @@ use flotilla_state::View;
 use flotilla_storage::{BlobStore, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, StorageError};
 use tokio::time::Instant;
 
-/// At 1 GiB/s a node takes in a hundredth of half a terabyte meanwhile.
+/// How often the watermark is checked. At 1 GiB/s, a node fills about 1 % of a 500 GB disk in this time.
 const EVERY: Duration = Duration::from_secs(5);
-/// After nothing more could go, or the disk failed.
+/// The longer pause after nothing more could be evicted, or after a disk error.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Budgets are counted anew this often, and seldom enough to cost no more than a [`SHARE`]th of the time.
+/// Minimum pause between two budget checks. It is at least [`PAUSE_FACTOR`] times as long as the last check took.
 const COUNT_EVERY: Duration = Duration::from_secs(60);
 const SHARE: u32 = 20;
-/// Of one go: the end of a node waits for no more.
+/// The time limit of one eviction call, which also bounds how long shutdown waits for it.
 const GO: Duration = Duration::from_secs(2);
 
-/// Starts the job; it ends with the node.
+/// Starts the job that keeps disk usage below the high watermark. It runs until the node stops.
 pub fn keep_watermarks(host: &Host, blobs: BlobStore) {
     let drain = host.tasks.drain();
     host.tasks.spawn("eviction", async move {
@@ -35,7 +36,7 @@ pub fn keep_watermarks(host: &Host, blobs: BlobStore) {
                 Ok(EvictionEnd::NothingLeft) => PATIENCE,
                 Ok(_) => EVERY,
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "cached blobs could not be evicted");
+                    tracing::warn!(error = &error as &dyn std::error::Error, "failed to evict cached blobs");
                     PATIENCE
                 }
             };
@@ -56,7 +57,8 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
         gone_blobs += evicted.blobs();
         edge_bytes = edge_bytes.saturating_add(edge_copies.bytes);
         replica_bytes = replica_bytes.saturating_add(replicas.bytes);
-        // With nothing gone it is for later: what there is has just come.
+        // Continue only while there is progress. If nothing was evicted, the remaining blobs are too new, so try again
+        // later.
         if end == EvictionEnd::OutOfTime && evicted.blobs() > 0 && !drain.is_begun() {
             continue;
         }
@@ -68,7 +70,7 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
     }
 }
 
-/// As [`keep_watermarks`], for the budgets of rules.
+/// Starts the job that enforces the disk budgets of cache rules. It runs until the node stops.
 pub fn keep_budgets(host: &Host, blobs: BlobStore, view: Published<View>) {
     let drain = host.tasks.drain();
     host.tasks.spawn("budgets", async move {
@@ -80,7 +82,7 @@ pub fn keep_budgets(host: &Host, blobs: BlobStore, view: Published<View>) {
             }
             let began = Instant::now();
             if let Err(error) = trim_rules(&blobs, &view, &drain).await {
-                tracing::warn!(error = &error as &dyn std::error::Error, "budgets of rules could not be kept");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to enforce the budgets of cache rules");
             }
             pause = COUNT_EVERY.max(began.elapsed() * SHARE);
         }
@@ -111,7 +113,7 @@ async fn trim_rules(blobs: &BlobStore, view: &Published<View>, drain: &Drain) ->
                 break;
             }
         }
-        tracing::info!(%rule, %budget, held = held.bytes, blobs = gone, "a rule's blobs were evicted down to its budget");
+        tracing::info!(%rule, %budget, held = held.bytes, blobs = gone, "evicted blobs of a cache rule that exceeded its budget");
     }
     Ok(())
 }

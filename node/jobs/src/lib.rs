@@ -1,12 +1,17 @@
-//! Work that nobody asked for: what must become true again after the cluster has changed. Each job gathers a page of
-//! facts, plans purely, executes step by step, and may be cut anywhere: the next run finds what is left.
+//! A node's background jobs: replica repair, scrubbing, cross-region replication, eviction, garbage collection,
+//! lifecycle policies, cache warming and event delivery. Start at [`Replicas`], the repair job. Most jobs read a page
+//! of records, plan with pure functions and then execute the plan. A job can be interrupted anywhere, because the next
+//! run finds the remaining work.
 //!
-//! Invariants: a ring epoch settles only after its owners hold what was promised to be kept, and have verified what a leaving
-//! node holds too (7, 17); a copy comes from
-//! a node that holds the blob and is verified like any other (2); nothing goes that is referred to (8); no upstream is
-//! asked but for what somebody wants fetched ahead; work is paced, so that pulls come first; memory is bounded by a page (12).
+//! Invariants:
+//! - A ring epoch settles only after its owners have their durable blobs, and have verified those that a leaving node
+//!   also has (invariants 7 and 17).
+//! - A copy comes from a node that has the blob, and is verified like any other download (invariant 2).
+//! - Nothing that is still referenced is deleted (invariant 8).
+//! - Only cache warming contacts an upstream.
+//! - Work is throttled so that pulls come first, and memory use is bounded by a page (invariant 12).
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod afar;
 mod collection;

@@ -1,4 +1,4 @@
-//! Lifecycle policies, obeyed by the leader every hour. What a policy says is `service`'s to know.
+//! Runs the lifecycle policies on the leader, once an hour. The policies themselves are evaluated in `service`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,10 +7,10 @@ use flotilla_service::Lifecycle;
 
 use crate::{Govern, rounds::Rounds};
 
-/// AWS takes up to a day. A policy counts in days, so that nobody notices an hour.
+/// How often the policies run. They count in days, and AWS takes up to a day, so an hour is frequent enough.
 const EVERY: Duration = Duration::from_secs(3600);
 
-/// Starts the job; it ends with the node. What it was doing then the next leader does.
+/// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.
 pub fn obey_lifecycles(host: &Host, group: Arc<dyn Govern>, lifecycle: Arc<Lifecycle>) {
     let rounds = Rounds::new(host, group, EVERY);
     host.tasks.spawn("lifecycle", async move {
@@ -20,7 +20,7 @@ pub fn obey_lifecycles(host: &Host, group: Arc<dyn Govern>, lifecycle: Arc<Lifec
                 outcome = lifecycle.run_all() => outcome,
             };
             if let Err(error) = outcome {
-                tracing::warn!(error = &error as &dyn std::error::Error, "lifecycle policies could not be applied");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to apply the lifecycle policies");
             }
         }
     });

@@ -1,4 +1,4 @@
-//! The way from other regions to this one, as far as nobody waits for what comes.
+//! Limits the bandwidth of background copies from other regions. Copies that a client waits for are not limited.
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_runtime::{Published, Throttle};
@@ -6,15 +6,15 @@ use flotilla_state::View;
 
 use crate::ReplicationConfig;
 
-/// Level of the cluster from which on all nodes know how to send a blob slowly.
+/// The cluster level from which all nodes support sending a blob at a limited rate.
 const LEVEL: u16 = 5;
 
-/// What a region's nodes copy from others ahead of any pull, since a rule says so or they owe it, is together no more than the
-/// configured bandwidth. Nodes do not talk about it: each takes its share, also while the others take nothing.
+/// Keeps a region's replication and repair copies from other regions within the configured bandwidth. The nodes do not
+/// coordinate: each uses a fixed, equal share, even while the others are idle.
 pub struct Link {
     node: NodeId,
     view: Published<View>,
-    /// Bytes a second of the region; `None`: as fast as it goes.
+    /// The region's limit in bytes per second, and this node's throttle. `None` means unlimited.
     limit: Option<(ByteLen, Throttle)>,
 }
 
@@ -28,22 +28,24 @@ impl Link {
         self.limit.is_some()
     }
 
-    /// Whether what comes from `holders` has to wait for its turn.
+    /// Returns whether a copy from `holders` is subject to the bandwidth limit.
     pub(crate) fn is_slow(&self, holders: &[NodeId]) -> bool {
         self.is_limited() && self.crossing(holders).is_some()
     }
 
-    /// Waits until `len` bytes may come from `holders`, and tells how many of them a second. `None`, at once: they cross no
-    /// link, or one without a limit. Cancel safe: what was taken is spent.
+    /// Waits until `len` bytes may be copied from `holders`, and returns the rate to use in bytes per second. Returns
+    /// `None` immediately if the copy is not limited. Cancel safe, but the reserved bandwidth is not given back.
     pub(crate) async fn turn(&self, len: ByteLen, holders: &[NodeId]) -> Option<ByteLen> {
         let (bandwidth, throttle) = self.limit.as_ref()?;
         let nodes = self.crossing(holders)?;
-        // While this node takes a byte, each of the others may take one.
+        // Multiply by the number of nodes, because the throttle has the whole region's rate and this node gets an equal
+        // share.
         throttle.turn(len.0.saturating_mul(nodes)).await;
         Some(ByteLen((bandwidth.0 / nodes).max(1)))
     }
 
-    /// How many nodes share the link; `None` when one of `holders` is on this side of it.
+    /// Returns the number of nodes that share the limit. Returns `None` if one of `holders` is in this region, or the
+    /// cluster's level is too low.
     fn crossing(&self, holders: &[NodeId]) -> Option<u64> {
         let view = self.view.load();
         let map = &view.cluster.map;

@@ -34,7 +34,7 @@ impl Metrics {
         );
         registry.register(
             "flotilla_blobs_lost",
-            "Blobs that this node owns, that were promised to be kept, and that no node has",
+            "Durable blobs that this node owns and that no node has",
             metrics.lost.clone(),
         );
         registry.register(
@@ -51,7 +51,7 @@ impl Metrics {
         registry.register("flotilla_blobs_damaged", help, metrics.damaged.clone());
         let help = "Damaged or missing copies on this node that were replaced by good ones";
         registry.register("flotilla_blobs_repaired", help, metrics.repaired.clone());
-        let help = "Blobs that this node has to keep or had a copy of, that must not be lost, and of which no good copy is left";
+        let help = "Durable blobs that this node must keep or had a copy of, and of which no good copy is left";
         registry.register("flotilla_blobs_unrecoverable", help, metrics.unrecoverable.clone());
         registry.register(
             "flotilla_scrub_bytes",
@@ -64,7 +64,7 @@ impl Metrics {
     }
 }
 
-/// Blobs that left this node for good.
+/// Counts the blobs that garbage collection deleted from this node, by reason.
 #[derive(Clone, Default)]
 pub(crate) struct Removed(Family<ReasonLabels, Counter>);
 
@@ -78,7 +78,7 @@ impl Removed {
         let removed = Self::default();
         registry.register(
             "flotilla_blobs_removed",
-            "Blobs removed from this node that it is not to keep any more, by reason",
+            "Blobs deleted from this node because it no longer has to keep them, by reason",
             removed.0.clone(),
         );
         removed
@@ -93,7 +93,7 @@ impl Removed {
     }
 }
 
-/// Events on their way to those who want to hear of them.
+/// Metrics of event delivery.
 pub(crate) struct EventMetrics {
     deliveries: Family<ResultLabels, Counter>,
     missed: Counter,
@@ -105,13 +105,13 @@ struct ResultLabels {
     result: &'static str,
 }
 
-/// There are at most as many as rules.
+/// The label for per-rule metrics. The number of event rules bounds the number of series.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RuleLabels {
     rule: String,
 }
 
-/// What a receiver does not have yet; shown while somebody brings it.
+/// The gauge of a rule's undelivered events. The series is removed when this is dropped.
 pub(crate) struct Lag {
     waiting: Family<RuleLabels, Gauge>,
     of: RuleLabels,
@@ -122,17 +122,17 @@ impl EventMetrics {
         let metrics = Self { deliveries: Family::default(), missed: Counter::default(), waiting: Family::default() };
         registry.register(
             "flotilla_event_deliveries",
-            "Attempts to bring an event to a receiver, by how they ended",
+            "Attempts to deliver an event to a receiver, by result",
             metrics.deliveries.clone(),
         );
         registry.register(
             "flotilla_events_missed",
-            "Events that were forgotten before a receiver, or the file of this node, had them",
+            "Events that were discarded before they reached a receiver or this node's event file",
             metrics.missed.clone(),
         );
         registry.register(
             "flotilla_events_waiting",
-            "Events that the receiver of a rule does not have yet, on the node that brings them",
+            "Events not yet delivered to a rule's receiver, reported by the delivering node",
             metrics.waiting.clone(),
         );
         metrics

@@ -1,4 +1,4 @@
-//! What a page of missing blobs means for this node. Pure.
+//! Pure functions that classify missing blobs and decide the order in which they are copied.
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
@@ -8,22 +8,22 @@ use flotilla_oci::Digest;
 pub(crate) struct Missing {
     pub digest: Digest,
     pub len: ByteLen,
-    /// Somebody was promised that this region keeps it; the rest can be had from elsewhere again.
+    /// Whether this region must keep the blob durably. Other blobs can be fetched again from elsewhere.
     pub promised: bool,
-    /// It is only copied from nodes of this region: what none of them has no client here wanted.
+    /// Whether the blob is only copied within this region. If no node here has it, no client here has needed it.
     pub is_shared: bool,
-    /// Nodes that have it whole, the best one first.
+    /// The nodes that have a complete copy, best source first.
     pub holders: Vec<NodeId>,
-    /// All that may have it were heard.
+    /// Whether all nodes that may have the blob responded.
     pub is_complete: bool,
-    /// Its holders are in other regions, and the link to them has a limit.
+    /// Whether all holders are in other regions, behind a bandwidth limit.
     pub is_slow: bool,
 }
 
-/// In the order in which copies are taken (`requirements.md` B, "Repair order").
+/// The urgency of a copy. Tiers are copied in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
-    /// One copy is left.
+    /// Only one copy is left.
     Endangered,
     Promised,
     Cached,
@@ -33,13 +33,13 @@ pub(crate) enum Tier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Copied(Tier),
-    /// Copied apart from the others, so that these do not wait for it (`afar`).
+    /// The blob is copied separately, so that it does not delay the others (see `cross_region_repair`).
     Slow,
-    /// Whoever may have it did not answer.
+    /// No holder was found, but some nodes that may have the blob did not respond.
     Unheard,
-    /// Not promised here, and nobody who was asked has it: the next pull fetches it.
+    /// The blob is not durable here, and none of the queried nodes has it. The next pull fetches it again.
     Nowhere,
-    /// Promised to be kept, and nobody has it.
+    /// The blob is durable, and no node has it.
     Lost,
 }
 
@@ -57,7 +57,8 @@ impl Missing {
     }
 }
 
-/// Those of the page that are copied with this tier: promised ones first, then the small ones, so that many are safe early.
+/// Returns the page's blobs that belong to `tier`, in copy order: durable blobs first, and small before large, so that
+/// many are safe early.
 pub(crate) fn plan(page: Vec<Missing>, tier: Tier) -> Vec<Missing> {
     let mut copies: Vec<Missing> = page.into_iter().filter(|missing| missing.fate() == Fate::Copied(tier)).collect();
     copies.sort_by_key(|copy| (!copy.promised, copy.len, copy.digest));

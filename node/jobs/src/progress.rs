@@ -2,38 +2,38 @@ use std::time::Duration;
 
 use flotilla_base::Timestamp;
 
-/// How far this node is with the copies that it owes.
+/// This node's progress in fetching its required replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub phase: Phase,
-    /// The ring epoch that is worked for.
+    /// The ring epoch that the current run is for.
     pub epoch: u64,
-    /// This node holds all that it owns at this epoch and can have.
+    /// The latest epoch for which this node has all obtainable blobs that it owns.
     pub placed: u64,
-    /// Runs with something to look at that ended, for whatever reason.
+    /// Number of finished runs that had work to check, whatever their outcome.
     pub runs: u64,
     /// When copying began.
     pub copying_since: Timestamp,
-    /// What had one copy left: in the cluster, or of cached content in this region.
+    /// Blobs that had only one copy left: in the cluster or, for cached content, in this region.
     pub repair: Moves,
-    /// What had enough, on nodes that do not own it any more.
+    /// Blobs that had enough copies, but on nodes that no longer own them.
     pub rebalance: Moves,
-    /// Cached, and held by nobody of this region: the next pull fetches them.
+    /// Number of cached blobs that no node of this region has. The next pull fetches them.
     pub nowhere_blobs: u64,
-    /// Promised to be kept, and nobody has them.
+    /// Number of durable blobs that no node has.
     pub lost_blobs: u64,
-    /// Nobody who answered has them, and not all answered.
+    /// Number of blobs with no known holder, where some nodes did not respond.
     pub unheard_blobs: u64,
-    /// Cached ones that found no room.
+    /// Number of cached blobs that were skipped for lack of disk space.
     pub no_room_blobs: u64,
-    /// Copies that were read in this run because a node that holds them too is leaving.
+    /// Number of copies that this run verified because another node that has them is leaving.
     pub verified_blobs: u64,
-    /// Copies that failed in this run; the next one tries again.
+    /// Number of copies that failed in this run. The next run retries them.
     pub failed_blobs: u64,
 }
 
-/// Blobs that this node owned and lacked when the run began, without cached ones that found no room; and those of them
-/// that came.
+/// Counts the blobs that this node lacked when the run began, and how many of them have been copied. Cached blobs that
+/// did not fit are excluded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moves {
     pub blobs: u64,
@@ -44,15 +44,15 @@ pub struct Moves {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// All that could be done was done.
+    /// No run is in progress.
     #[default]
     Idle,
-    /// Reads the copies that replace those of a leaving node.
+    /// The run is verifying the copies that replace those of a leaving node.
     Verifying,
-    /// Counts what is missing.
+    /// The run is counting the missing blobs.
     Counting,
     Copying,
-    /// No room for what was promised to be kept.
+    /// The run stopped because the disk has no room for durable blobs.
     DiskFull,
 }
 
@@ -70,7 +70,7 @@ impl Moves {
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// One that will not come.
+    /// Removes a blob that will not be copied from the totals.
     pub(crate) fn left_out(&mut self, bytes: u64) {
         self.blobs = self.blobs.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -83,29 +83,29 @@ impl Moves {
 }
 
 impl Progress {
-    /// Says what keeps this node from confirming the ring of `epoch`, as the rest of a sentence that begins with its name.
+    /// Describes why this node has not confirmed the ring of `epoch`, worded to follow the node's name.
     pub(crate) fn describe(&self, epoch: u64) -> String {
         let left = self.repair.blobs_left() + self.rebalance.blobs_left();
         match self.phase {
-            _ if self.epoch != epoch => "has not begun with the new ring yet".to_owned(),
-            Phase::Verifying => format!("verifies its copies ({} so far)", self.verified_blobs),
-            Phase::Counting => "counts the blobs that it lacks".to_owned(),
+            _ if self.epoch != epoch => "has not started on the new ring yet".to_owned(),
+            Phase::Verifying => format!("is verifying its copies ({} so far)", self.verified_blobs),
+            Phase::Counting => "is counting the blobs that it lacks".to_owned(),
             Phase::DiskFull => "has no room for blobs that it must keep".to_owned(),
-            Phase::Copying if left > 0 => format!("copies {left} blobs"),
-            Phase::Copying => "checks for blobs that were pushed meanwhile".to_owned(),
+            Phase::Copying if left > 0 => format!("is copying {left} blobs"),
+            Phase::Copying => "is checking for recently pushed blobs".to_owned(),
             Phase::Idle if self.unheard_blobs > 0 => {
                 format!("needs {} blobs from nodes that do not answer", self.unheard_blobs)
             }
             Phase::Idle if self.failed_blobs > 0 => {
-                format!("could not copy or read {} blobs, and tries again", self.failed_blobs)
+                format!("could not copy or read {} blobs, and will retry", self.failed_blobs)
             }
-            Phase::Idle if left > 0 => format!("waits for {left} blobs from another region"),
+            Phase::Idle if left > 0 => format!("is waiting for {left} blobs from another region"),
             Phase::Idle => "has not confirmed its copies yet".to_owned(),
         }
     }
 
-    /// Until all of `repair`, and after it all of `rebalance`, is here at the pace so far; `None` when nothing is under way
-    /// or nothing came yet.
+    /// Estimates, at the rate so far, the time until the repairs are done, and until the rebalancing that follows them
+    /// is done too. Returns `None` for both unless copying is in progress and has made some progress.
     pub fn eta(&self, now: Timestamp) -> (Option<Duration>, Option<Duration>) {
         let moved = self.repair.moved_bytes.saturating_add(self.rebalance.moved_bytes);
         if self.phase != Phase::Copying || moved == 0 {

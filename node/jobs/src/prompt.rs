@@ -1,5 +1,5 @@
-//! Repairs single blobs as soon as there is a reason: a blob was pushed, or this node's copy was found damaged. The repair round
-//! (`run`) walks all records, and catches whatever is missed here.
+//! Repairs individual blobs immediately after a blob was pushed or this node's copy was found damaged. The full repair
+//! run (`run`) walks all records, and catches anything that is missed here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,13 +23,13 @@ use crate::{
     run_error::RunError,
 };
 
-/// Blobs that are repaired at once, so that a large one does not hold up the others.
+/// Number of blobs that are repaired at once, so that a large one does not hold up the others.
 const CONCURRENT: usize = 8;
-/// Most blobs that wait for an attempt.
+/// Maximum number of blobs that wait for an attempt.
 const MAX_WAITING: usize = 32_768;
-/// The wait after a failed attempt. It doubles each time, up to the period of the repair round.
+/// The pause after the first failed attempt. It doubles each time, up to the interval of the full repair run.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
-/// Failed attempts after which `flotilla scrub --wait` stops waiting for a repair.
+/// Number of failed attempts after which `flotilla scrub --wait` stops waiting for a repair.
 const ATTEMPTS_AWAITED: u32 = 3;
 
 /// The blobs that wait for an attempt, with the number of attempts that have failed.
@@ -40,7 +40,8 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Replaces a later attempt at the same blob. Returns `false` if there is no room.
+    /// Schedules an attempt, keeping the earlier time if the blob is already scheduled. Returns `false` if the schedule
+    /// is full.
     fn add(&mut self, digest: Digest, at: Instant, failures: u32) -> bool {
         match self.by_digest.get(&digest) {
             Some((earlier, _)) if *earlier <= at => return true,
@@ -115,35 +116,36 @@ impl Replicas {
         }
     }
 
-    /// Returns whether nothing is left to do about the blob.
+    /// Makes one repair attempt. Returns whether the blob needs no further attempts.
     async fn attempt(&self, digest: Digest, failures: u32) -> bool {
         match self.repair(digest, failures).await {
             Ok(Some(outcome)) => {
                 self.damage.settle(digest, outcome);
-                // It stays under watch: a push, or a node that returns, may bring it back.
+                // Keep retrying an unrecoverable blob: a push or a returning node may bring it back.
                 outcome != CopyState::Unrecoverable
             }
             Ok(None) => false,
             Err(error) => {
                 self.metrics.failures.inc();
-                tracing::debug!(%digest, error = causes(&error), "a copy could not be taken");
+                tracing::debug!(%digest, error = causes(&error), "failed to copy a blob");
                 false
             }
         }
     }
 
-    /// Returns `None` if it is too early to say what becomes of the copy.
+    /// Tries to fetch the blob and returns the new state of the copy, or `None` if the outcome is still open.
     async fn repair(&self, digest: Digest, failures: u32) -> Result<Option<CopyState>, RunError> {
         if self.transfer.holds(&digest).await? {
             return Ok(Some(CopyState::Repaired));
         }
         let is_damaged = self.damage.is_open(&digest);
         let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
-        // The record of a pushed blob names its holders, which saves the first attempt a question to other nodes.
+        // The record of a pushed blob lists its holders, so the first attempt does not need to ask other nodes.
         if is_damaged || failures > 0 || missing.holders.is_empty() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
-        // The first copy in a region is left to replication, so that it crosses the link once and is counted there.
+        // Leave a region's first copy to the replication job, so that the blob crosses between regions only once and is
+        // counted there.
         if !is_damaged && !missing.holders.is_empty() && !missing.holders.iter().any(|node| self.is_near(*node)) {
             return Ok(None);
         }
@@ -152,7 +154,7 @@ impl Replicas {
                 Some(CopyState::Discarded)
             }
             Fate::Copied(_) => {
-                // Pushes are not throttled, so their copies must not be either.
+                // Throttle only repairs of damage. Pushes are not throttled, so their copies have to keep up.
                 if is_damaged {
                     self.throttle.turn(missing.len.0).await;
                 }
@@ -166,14 +168,16 @@ impl Replicas {
                 None
             }
             Fate::Nowhere => Some(CopyState::Discarded),
-            // A copy that is on its way, or hidden for a moment, looks like none at the first attempt.
+            // Declare a blob unrecoverable only on a retry. A copy that is in transit or briefly hidden looks like no
+            // copy at all.
             Fate::Lost if failures > 0 => Some(CopyState::Unrecoverable),
             Fate::Lost | Fate::Unheard => None,
         })
     }
 
-    /// Describes the blob if this node should copy it now, with the holders in this region that its record names. A damaged
-    /// copy is replaced even if this node does not own the blob. Cached blobs reach their owners with the fill that fetches them.
+    /// Returns the blob's description if this node should copy it immediately, with the holders in this region that its
+    /// record lists. A damaged copy is replaced even if this node does not own the blob. Cached blobs are skipped,
+    /// because their fill already brings them to their owners.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<Missing>, RunError> {
         let view = self.view.load();
         let map = &view.cluster.map;

@@ -5,29 +5,29 @@ use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::BoxFuture;
 use flotilla_state::Op;
 
-/// A clock that is further off the voters' says nothing about how old a file is.
+/// If this node's clock differs from the voters' by more than this, it cannot be trusted to tell the age of a file.
 const SKEW: Duration = Duration::from_secs(5);
 
-/// Changes the replicated state.
+/// The ability to change the replicated state.
 pub trait Propose: Send + Sync + 'static {
     /// # Errors
     /// As [`Consensus::propose`].
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>>;
 }
 
-/// Also knows this node's place in the group.
+/// The jobs' interface to consensus: proposals, plus leadership, clock status and read barriers.
 pub trait Govern: Propose {
-    /// One node does what all would do alike.
+    /// Returns whether this node is the leader. Cluster-wide jobs run only there.
     fn leads(&self) -> bool;
 
     fn is_clock_wrong(&self) -> bool;
 
-    /// Waits until this node's state is as new as any that was acknowledged before; `false` when nobody can say. Cancel
-    /// safe.
+    /// Waits until this node has applied every change that was acknowledged before the call. Returns `false` if that
+    /// cannot be confirmed. Cancel safe.
     fn barrier(&self) -> BoxFuture<'_, bool>;
 }
 
-/// In the name of the system.
+/// Proposes changes as the system principal.
 impl Propose for Consensus {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move { Self::propose(self, &PrincipalArn::system(), None, op).await.map(drop) })

@@ -1,9 +1,11 @@
-//! The copies that this node owes: of what its region is to have, every blob that the ring gives it and that some node
-//! holds. One job serves repair after a lost node, rebalance after a new one, and drain: the ring says who owns, owners
-//! fetch what they lack, and an epoch settles when all have.
+//! The repair job: fetches this node's required replicas. These are the blobs that its region must have, that the ring
+//! assigns to this node, and that some other node has.
 //!
-//! What a node holds beyond what it owns by any ring that counts goes first when room is needed: the store asks the ring
-//! then, nothing is marked here.
+//! The same job handles repair after a node is lost, rebalancing after a node joins, and draining. The ring determines
+//! the owners, the owners fetch what they lack, and the ring epoch settles when all of them are done.
+//!
+//! This job does not mark or delete copies that the node no longer owns. The blob store consults the ring when it needs
+//! room, and evicts those first.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -19,9 +21,9 @@ use tokio::sync::Notify;
 
 use crate::{Link, Progress, Propose, RepairConfig, damage::DamageLog, metrics::Metrics};
 
-/// Between a change of the ring and the run for it: a second change soon after shares it.
+/// The delay between a ring change and its run, so that several changes in quick succession share one run.
 const SETTLE: Duration = Duration::from_millis(500);
-/// After a run in which a copy failed: whoever was away may be back. Doubled each time that it fails again.
+/// The pause after a run that left work undone, to let unreachable nodes return. It doubles with each such run.
 const RETRY: Duration = Duration::from_secs(15);
 
 pub struct Parts {
@@ -34,7 +36,7 @@ pub struct Parts {
     pub config: RepairConfig,
 }
 
-/// The job and what it tells of itself.
+/// The repair job, with its published progress.
 pub struct Replicas {
     pub(crate) node: NodeId,
     pub(crate) host: Host,
@@ -50,13 +52,13 @@ pub struct Replicas {
     pub(crate) wake_prompt: Notify,
     pub(crate) wake_afar: Notify,
     pub(crate) damage: DamageLog,
-    /// The last ring epoch for which the copies that replace those of leaving nodes were verified.
+    /// The last ring epoch for which this node verified its copies of the blobs that leaving nodes have.
     pub(crate) verified_epoch: AtomicU64,
     pub(crate) metrics: Metrics,
 }
 
 impl Replicas {
-    /// Starts the job; it ends with the node.
+    /// Starts the job, which runs until the node stops.
     pub fn start(parts: Parts, registry: &mut Registry) -> Arc<Self> {
         let Parts { node, host, view, transfer, proposer, link, config } = parts;
         let (publisher, progress) = Publisher::new(Progress::default());
@@ -81,7 +83,7 @@ impl Replicas {
             metrics,
         });
         let (prompt, drain) = (job.clone(), job.host.tasks.drain());
-        job.host.tasks.spawn("prompt repair", async move {
+        job.host.tasks.spawn("immediate repair", async move {
             tokio::select! {
                 () = drain.begun() => {}
                 () = prompt.clone().repair_promptly() => {}
@@ -91,7 +93,7 @@ impl Replicas {
         let running = job.clone();
         job.host.tasks.spawn("replicas", async move { running.live().await });
         if job.link.is_limited() {
-            job.host.tasks.spawn("replicas from afar", job.clone().live_afar());
+            job.host.tasks.spawn("cross-region repair", job.clone().live_afar());
         }
         job
     }
@@ -100,12 +102,12 @@ impl Replicas {
         self.progress.clone()
     }
 
-    /// Runs as soon as it can, whatever the schedule says.
+    /// Triggers a run as soon as possible, regardless of the schedule.
     pub fn run_now(&self) {
         self.wake.notify_one();
     }
 
-    /// Hands the damage that the store has found to the prompt repair.
+    /// Passes the damage that the store has found to the immediate repair.
     pub(crate) fn collect_damage(&self) {
         if self.damage.collect(self.transfer.blobs()) {
             self.run_now();
@@ -118,7 +120,7 @@ impl Replicas {
         let mut view = self.view.clone();
         let mut seen = 0;
         let mut wait = Duration::ZERO;
-        // Runs for this epoch that left something undone.
+        // Counts the consecutive runs for this epoch that left work undone.
         let mut tries = 0;
         while !drain.is_begun() {
             let due = tokio::select! {
@@ -148,7 +150,7 @@ impl Replicas {
             };
             let left = outcome.unwrap_or_else(|error| {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "the copies that this node owes could not be taken");
+                tracing::warn!(error, "failed to fetch this node's required replicas");
                 true
             });
             let every = Duration::from_secs(self.config.every_seconds.max(1));

@@ -1,9 +1,13 @@
-//! Images that are to be in this node's region beside the one that they came to: a replication rule says so, or the region is
-//! there for recovery. What waits is a queue of the replicated state, so it outlives restarts and leaders. Of the nodes of a
-//! region one brings an image (`copies`): the first live owner of its manifest's digest.
+//! Copies images into this node's region, because a replication rule names it or because it is a disaster recovery
+//! region. Pending images are in a per-region queue in the replicated state, which survives restarts and leader
+//! changes. One node of the region is responsible for each image: the first live owner of its manifest digest (see
+//! `copies`).
 //!
-//! Invariants: an image is complete only when as many owners as a region has copies hold each of its blobs; the way between
-//! two regions carries a blob once; no upstream is asked; memory is bounded by a page and a few images (12).
+//! Invariants:
+//! - An image is complete only when the required number of owners in the region have each of its blobs.
+//! - Each blob crosses between two regions only once.
+//! - No upstream is contacted.
+//! - Memory use is bounded by one page and a few images (invariant 12).
 
 mod backfill;
 mod backlog;
@@ -28,15 +32,15 @@ use self::{
 };
 use crate::{Govern, Link, ReplicationConfig};
 
-/// Images that one node brings at once.
+/// Maximum number of images that one node replicates at once.
 const IMAGES_MOST: usize = 8;
-/// Between two reports: what is told of images meanwhile is one entry of the log (`protocols.md` §4.6).
+/// Minimum time between two reports. All results from that time are recorded in one log entry.
 const REPORT_AGAIN: Duration = Duration::from_millis(100);
-/// Between two looks at the queue, however much comes to it.
+/// Minimum time between two scans of the queue, however many images arrive.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// The same when nothing does: another node may have died, whose images are this one's now.
+/// Maximum time between two scans of an unchanged queue. Another node may have died, leaving its images to this one.
 const LOOK_AT_LEAST: Duration = Duration::from_secs(30);
-/// After an attempt that came to nothing; the state says when the next one is due.
+/// How soon to scan again after a failed attempt. The image's record says when its next attempt is due.
 const LOOK_AFTER_SETBACK: Duration = Duration::from_secs(5);
 
 pub struct ReplicationParts {
@@ -49,7 +53,7 @@ pub struct ReplicationParts {
     pub config: ReplicationConfig,
 }
 
-/// The job.
+/// The replication job.
 pub struct Replication {
     node: NodeId,
     host: Host,
@@ -57,13 +61,13 @@ pub struct Replication {
     transfer: Arc<Transfer>,
     group: Arc<dyn Govern>,
     link: Arc<Link>,
-    /// One for each blob that is copied.
+    /// Limits concurrent blob copies, with one permit per copy.
     places: Arc<Semaphore>,
     metrics: Metrics,
 }
 
 impl Replication {
-    /// Starts the job; it ends with the node.
+    /// Starts the job, which runs until the node stops.
     pub fn start(parts: ReplicationParts, registry: &mut Registry) {
         let ReplicationParts { node, host, view, transfer, group, link, config } = parts;
         let places = Arc::new(Semaphore::new(config.concurrent.max(1)));
@@ -86,7 +90,7 @@ impl Replication {
             if let Err(error) = begun {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "images that wait for replication cannot be read"
+                    "failed to read the replication queue"
                 );
                 work.end_look();
             }
@@ -95,8 +99,9 @@ impl Replication {
                 () = drain.begun() => return,
                 Some(ended) = work.tasks.join_next() => match ended {
                     Ok(report) => work.tell(report),
-                    // A task of ours neither panics nor is aborted; its image would wait for the next start.
-                    Err(error) => tracing::error!(%error, "an image was not replicated"),
+                    // These tasks do not panic and are never aborted. If one did, its image would wait until the node
+                    // restarts.
+                    Err(error) => tracing::error!(%error, "a replication task failed"),
                 },
                 () = tokio::time::sleep_until(work.report_at), if !work.reports.is_empty() => {
                     tokio::select! {
@@ -117,7 +122,7 @@ impl Replication {
         }
     }
 
-    /// Takes images from the queue until enough are under way, or none is left that is due.
+    /// Starts replicating images from the queue, until enough are running or no more are due.
     async fn begin(self: &Arc<Self>, work: &mut Work) -> Result<(), StoreError> {
         while !work.looks.is_through && work.tasks.len() < IMAGES_MOST && work.reports.len() < REPLICATIONS_MAX {
             let Some(image) = self.next(work).await? else {
@@ -143,7 +148,7 @@ impl Replication {
                 }
                 Step::List(listed) => {
                     if let Err(error) = self.group.propose(Op::ReplicateListed(Box::new(listed))).await {
-                        tracing::debug!(%error, "images that a list names do not wait for the region yet");
+                        tracing::debug!(%error, "failed to queue the children of an index for replication");
                         work.looks.wait(LOOK_AFTER_SETBACK, Instant::now());
                     }
                 }
@@ -152,7 +157,7 @@ impl Replication {
         Ok(())
     }
 
-    /// What cannot be recorded now is told again.
+    /// Records the pending results in the replicated state. On failure they are kept for the next attempt.
     async fn report(&self, work: &mut Work) {
         let reports: Vec<ReplicationReport> = work.reports.iter().take(REPLICATIONS_MAX).cloned().collect();
         let told = reports.len();
@@ -169,7 +174,7 @@ impl Replication {
                 work.report_at = now + REPORT_AGAIN;
             }
             Err(error) => {
-                tracing::debug!(%error, "what became of replicated images is not recorded yet");
+                tracing::debug!(%error, "failed to record replication results; retrying later");
                 work.report_at = Instant::now() + LOOK_AGAIN;
             }
         }
@@ -180,7 +185,7 @@ impl Replication {
     }
 }
 
-/// Whether an image of the queue is still to be in the region.
+/// Returns whether a queued image should still be replicated to the region.
 fn is_wanted(view: &View, region: &str, image: &WaitingImage, record: &ReplicationRecord) -> Result<bool, StoreError> {
     if status_of_backfill(view, record)? == Some(BackfillStatus::Stopping) {
         return Ok(false);
@@ -188,7 +193,7 @@ fn is_wanted(view: &View, region: &str, image: &WaitingImage, record: &Replicati
     Ok(view.wanted_regions(Some(&image.repository)).contains(region))
 }
 
-/// Of the one that waits for an image.
+/// Returns the status of the backfill that queued the image, if any.
 fn status_of_backfill(view: &View, record: &ReplicationRecord) -> Result<Option<BackfillStatus>, StoreError> {
     let Some(number) = record.backfill else { return Ok(None) };
     Ok(view.tables().backfill(number)?.map(|backfill| backfill.status))

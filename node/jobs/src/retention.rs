@@ -1,8 +1,8 @@
-//! The end of cached metadata that nobody uses any more: images without a tag that were not pulled for long, and repositories
-//! that have nothing left. The next pull brings them back as the first one did. Their blobs follow by collection.
+//! Deletes unused cached metadata: untagged images that have not been pulled for a long time, and empty cached
+//! repositories. The next pull recreates them. Garbage collection then deletes their blobs.
 //!
-//! Invariant: nothing goes that was pushed or archived, that a list names, or whose upstream is not asked any more (4); and no
-//! repository to which somebody gave settings of its own.
+//! Invariant: this never deletes an image that was pushed or archived, that an index references, or whose upstream can
+//! no longer be asked (invariant 4). It also never deletes a repository whose settings were customized.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,11 +19,11 @@ use flotilla_state::{Op, Tables, View};
 
 use crate::{Govern, Propose, rounds::Rounds, run_error::RunError};
 
-/// What is forgotten after weeks is not looked for more often.
+/// How often the job runs. The retention period is weeks, so hourly is enough.
 const EVERY: Duration = Duration::from_secs(3600);
-/// Rows that are read at once, and images that go at once.
+/// Number of rows read at a time, and maximum number of images deleted at a time.
 const PAGE: usize = 100;
-/// Between two repositories' pages.
+/// The pause between two pages of repositories.
 const PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) struct Forgotten {
     pub(crate) repositories: usize,
 }
 
-/// Starts the job, which the leader does; it ends with the node.
+/// Starts the job, which runs until the node stops. It only does work on the leader.
 pub fn forget_abandoned(host: &Host, group: Arc<dyn Govern>, view: Published<View>, retention: Duration) {
     let rounds = Rounds::new(host, group.clone(), EVERY);
     host.tasks.spawn("retention", async move {
@@ -44,17 +44,17 @@ pub fn forget_abandoned(host: &Host, group: Arc<dyn Govern>, view: Published<Vie
             match outcome {
                 Ok(Forgotten { images: 0, repositories: 0 }) => {}
                 Ok(Forgotten { images, repositories }) => {
-                    tracing::info!(images, repositories, "removed cached metadata that nobody used any more");
+                    tracing::info!(images, repositories, "deleted unused cached metadata");
                 }
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "abandoned metadata was not looked for");
+                    tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete unused cached metadata");
                 }
             }
         }
     });
 }
 
-/// Cancel safe: the next run finds what is left.
+/// Runs one pass over all cached repositories. Cancel safe: the next run finds the remaining work.
 pub(crate) async fn forget<G: Propose + ?Sized>(
     group: &G,
     view: &Published<View>,
@@ -106,7 +106,7 @@ async fn forget_images<G: Propose + ?Sized>(
     }
 }
 
-/// Somebody may have changed what was to go: then it stays.
+/// Returns whether a deletion was applied. A refusal is not an error: the item was changed concurrently, and is kept.
 fn done(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     match outcome {
         Ok(()) => Ok(true),
@@ -115,7 +115,8 @@ fn done(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     }
 }
 
-/// By the state's time, which stands still while it is suspect.
+/// Returns whether a cached image has been unused for `retention`. `now` is the state's time, which stops while the
+/// cluster's clocks are unreliable.
 fn is_old(image: &ImageRecord, now: Timestamp, retention: Duration) -> bool {
     let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
     image.provenance == Provenance::Cached && now.since(used_at) >= retention
@@ -128,12 +129,12 @@ fn is_abandoned(tables: Tables<'_>, repository: &Name, image: &ImageRecord) -> R
         && !tables.is_child(repository, &image.digest)?)
 }
 
-/// Its rule still leads to an upstream that is asked.
+/// Returns whether a cache rule that is not offline still covers the repository.
 fn comes_back(view: &View, repository: &Name) -> bool {
     view.rules.resolve(repository).origin.is_some_and(|origin| !view.is_offline(&origin.rule))
 }
 
-/// Nothing is in it, and a pull would make it anew as it is.
+/// Returns whether the repository is old and empty, and a pull would recreate it with the same settings.
 fn is_left(view: &View, repository: &Repository, retention: Duration) -> Result<bool, StoreError> {
     let name = &repository.name;
     if view.meta.time.since(repository.created_at) < retention

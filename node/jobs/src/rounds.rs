@@ -4,7 +4,7 @@ use flotilla_runtime::{Drain, Host};
 
 use crate::Govern;
 
-/// When it is time for what one node does for all: the leader, with a clock that is right.
+/// A timer for cluster-wide jobs. It ticks only while this node is the leader and its clock is correct.
 pub(crate) struct Rounds {
     group: Arc<dyn Govern>,
     drain: Drain,
@@ -16,7 +16,7 @@ impl Rounds {
         Self { group, drain: host.tasks.drain(), every }
     }
 
-    /// Waits for the next one that is this node's; `false` when the node stops. Cancel safe.
+    /// Waits for the next tick. Returns `false` when the node stops. Cancel safe.
     pub(crate) async fn next(&self) -> bool {
         loop {
             tokio::select! {

@@ -1,6 +1,6 @@
-//! One run for one ring epoch. It looks for files that have disappeared, and then walks the blob records: to count what is missing here, then for what has one copy left,
-//! for what was promised to be kept, and for the rest. What was copied stays copied, so a run that is cut costs nothing but
-//! the walk.
+//! One full repair run for one ring epoch. It first checks for files that have disappeared. Then it walks the blob
+//! records once to count the missing blobs, and once per tier to copy them: blobs with one copy left, durable blobs,
+//! and the rest. Finished copies are kept, so an interrupted run only has to repeat the walk.
 
 use std::time::Duration;
 
@@ -16,24 +16,24 @@ use crate::{
     walk::Walk,
 };
 
-/// Runs in which cached content that could not be copied holds up its epoch: it can be had upstream again, and the ring must
-/// move on.
+/// Number of runs for which failed copies of cached blobs delay the epoch. After that the ring settles without them,
+/// because they can be fetched from the upstream again.
 const CACHED_TRIES: u32 = 3;
 
-/// Lost blobs that one run names in the log.
+/// Maximum number of lost blobs that one run logs.
 const TOLD_MOST: u64 = 10;
 
-/// Why a run ends early, without an error.
+/// The reason why a run ended early without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stop {
-    /// The ring moved on; the next run is for the new one.
+    /// The ring has changed. The next run handles the new epoch.
     Moved,
     DiskFull,
 }
 
 impl Replicas {
-    /// Whether something was left undone that a later run may do. `tries`: runs for this epoch that left something. Cancel
-    /// safe.
+    /// Performs one run, and returns whether work remains for a later one. `tries` is the number of earlier runs for
+    /// this epoch that left work undone. Cancel safe.
     pub(crate) async fn run(&self, epoch: u64, tries: u32) -> Result<bool, RunError> {
         self.tell(|progress| {
             let Progress { placed, runs, .. } = *progress;
@@ -41,7 +41,7 @@ impl Replicas {
         });
         self.transfer.blobs().check_files().await;
         if !self.has_work() {
-            // A node alone has nobody to copy from, and still has to say what it has lost.
+            // A single node has no peers to copy from, but it still has to report the durable blobs that it has lost.
             let mut walk = Walk::new();
             while let Some(page) = self.next_promised(&mut walk).await? {
                 page.iter().for_each(|missing| self.suspect_lost(missing));
@@ -93,13 +93,14 @@ impl Replicas {
         Ok(None)
     }
 
-    /// Copies the promised blobs that came while the run was walking, and then confirms the ring. It does not wait for a moment
-    /// in which nothing is missing, which never comes under pushes: what is pushed behind it is on two nodes of the new ring.
+    /// Copies the durable blobs that arrived during the run, and then confirms the ring. It does not wait until nothing
+    /// is missing, which would never happen under continuous pushes. Blobs pushed after this walk are already on two
+    /// nodes of the new ring.
     async fn finish(&self, epoch: u64) -> Result<Option<Stop>, RunError> {
         let mut walk = Walk::new();
         while let Some(mut page) = self.next_promised(&mut walk).await? {
             self.find_holders(&mut page, false).await;
-            // A blob that no node has holds up nothing.
+            // A blob that no node has must not keep the ring from settling.
             page.retain(|missing| missing.fate() != Fate::Lost);
             let copies = page.iter().filter(|missing| matches!(missing.fate(), Fate::Copied(_))).cloned().collect();
             if let Some(stop) = self.execute(copies, epoch).await? {
@@ -124,7 +125,7 @@ impl Replicas {
         self.wake_prompt.notify_one();
     }
 
-    /// Counts what is missing, and returns the tiers in which there is something to copy.
+    /// Counts the missing blobs, and returns the tiers in which there is something to copy.
     async fn count(&self) -> Result<Vec<Tier>, RunError> {
         let (mut walk, mut tiers) = (Walk::new(), Vec::new());
         while let Some(page) = self.next_missing(&mut walk).await? {
@@ -137,7 +138,7 @@ impl Replicas {
                             tiers.push(tier);
                         }
                     }
-                    // Awaited, and not by this run.
+                    // Count the blob as outstanding, although the cross-region repair copies it rather than this run.
                     Fate::Slow => moves_of(&mut progress, &missing).add(missing.len.0),
                     Fate::Unheard => progress.unheard_blobs += 1,
                     Fate::Nowhere => progress.nowhere_blobs += 1,
@@ -156,7 +157,7 @@ impl Replicas {
         Ok(tiers)
     }
 
-    /// Takes the copies in their order, a few at once.
+    /// Copies the blobs in the given order, a few at a time.
     async fn execute(&self, copies: Vec<Missing>, epoch: u64) -> Result<Option<Stop>, RunError> {
         let mut view = self.view.clone();
         let mut running = JoinSet::new();
@@ -172,7 +173,7 @@ impl Replicas {
                         return Ok((copy, Err(None)));
                     }
                     throttle.turn(copy.len.0).await;
-                    // Its turn may have come much later.
+                    // Check for room again, because the throttle may have waited for a long time.
                     if !has_room().await? {
                         return Ok((copy, Err(None)));
                     }
@@ -182,11 +183,12 @@ impl Replicas {
             }
             let ended = tokio::select! {
                 ended = running.join_next() => ended,
-                // What is under way goes on without us for a while; much of it is still owed.
+                // The ring has changed. Copies that have started continue for a while, and most are still needed under
+                // the new ring.
                 _ = view.wait_until(|view| view.cluster.map.epoch() != epoch) => return Ok(Some(Stop::Moved)),
             };
             let Some(ended) = ended else { return Ok(None) };
-            // A task of ours neither panics nor is aborted.
+            // These tasks do not panic and are never aborted, so the join does not fail.
             let Ok(ended) = ended else { continue };
             let (copy, taken) = ended?;
             match taken {
@@ -194,7 +196,7 @@ impl Replicas {
                 Err(Some(error)) if error.is_disk_full() && copy.promised => return Ok(Some(Stop::DiskFull)),
                 Err(Some(error)) if !error.is_disk_full() => {
                     self.metrics.failures.inc();
-                    tracing::debug!(digest = %copy.digest, %error, "a copy could not be taken");
+                    tracing::debug!(digest = %copy.digest, %error, "failed to copy a blob");
                     self.tell(|progress| progress.failed_blobs += 1);
                 }
                 Err(_) => self.tell(|progress| {
@@ -233,7 +235,8 @@ impl Replicas {
         self.view.load().cluster.map.epoch()
     }
 
-    /// It owns something, and others may have it, or wait for it to say that it has.
+    /// Returns whether this node has a share of the ring, and either has peers to copy from or has to confirm an
+    /// unsettled ring.
     fn has_work(&self) -> bool {
         let cluster = &self.view.load().cluster;
         let shares = |is_self: bool| {
@@ -251,7 +254,7 @@ impl Replicas {
     }
 }
 
-/// Where a copy counts.
+/// Returns the counters that a copy belongs to: repair or rebalance.
 fn moves_of<'a>(progress: &'a mut Progress, copy: &Missing) -> &'a mut Moves {
     match copy.fate() {
         Fate::Copied(Tier::Endangered) => &mut progress.repair,

@@ -6,10 +6,10 @@ use flotilla_transfer::TransferError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
-    #[error("the state cannot be read")]
+    #[error("failed to read the replicated state")]
     State(#[from] StoreError),
     #[error("the blob store failed")]
     Transfer(#[from] TransferError),
-    #[error("what this node has placed could not be recorded")]
+    #[error("failed to record a change in the replicated state")]
     Propose(#[from] ProposeError),
 }

@@ -1,5 +1,5 @@
-//! Reads every blob on this node and checks it against its digest, once per period or when an operator asks. Its position is
-//! saved, so a restart does not make it begin again. What it finds is repaired by `prompt`.
+//! Reads every blob on this node and checks it against its digest, once per period or on an operator's request. The
+//! position is saved, so a scrub resumes after a restart. The `immediate` module repairs any damage found.
 
 use std::{
     path::PathBuf,
@@ -21,9 +21,9 @@ use crate::Replicas;
 
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 4_096;
-/// Longest sleep before the clock is read again, which may have been set.
+/// Maximum sleep before the clock is read again, in case it was changed.
 const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
-/// A scheduled scrub reads at least this fraction of the configured rate.
+/// A scheduled scrub reads at least at the configured rate divided by this.
 const SLOWEST_DIVISOR: u64 = 16;
 
 pub struct Scrub {
@@ -33,13 +33,13 @@ pub struct Scrub {
     requested: Notify,
 }
 
-/// The content of the file. Without it a scrub begins at once.
+/// The scrub state that is saved to disk. If there is no saved state, a scrub starts immediately.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
     running: Option<Pass>,
     last: Option<Pass>,
-    /// When the last scrub began that skipped nothing.
+    /// The start time of the last scrub that skipped no blobs.
     verified_at: Option<Timestamp>,
 }
 
@@ -52,12 +52,12 @@ struct Pass {
     /// The last blob that was read.
     after: Option<Digest>,
     bytes_read: u64,
-    /// Blobs or folders that could not be opened.
+    /// Number of blobs or folders that could not be opened.
     skipped: u64,
 }
 
 impl Scrub {
-    /// Starts the job, which keeps its position in `file`; it ends with the node.
+    /// Starts the job, which saves its position in `file` and runs until the node stops.
     pub async fn start(replicas: Arc<Replicas>, file: PathBuf) -> Arc<Self> {
         let (host, path) = (replicas.host.clone(), file.clone());
         let saved = host.blocking.run(move || read_file(&*host.disk, &path, MAX_FILE_BYTES)).await;
@@ -87,7 +87,8 @@ impl Scrub {
         loop {
             let wait = {
                 let (now, mut state) = (self.replicas.host.clock.now(), self.state());
-                // The absolute difference: a date from a clock that was far ahead must not stop scrubs for years.
+                // Use the absolute difference, so that a timestamp from a clock that was far ahead cannot stop scrubs
+                // for years.
                 let since_last = state.last.map(|last| Duration::from_millis(now.0.abs_diff(last.began_at.0)));
                 let wait = since_last.map_or(Duration::ZERO, |since| self.period().saturating_sub(since));
                 if state.running.is_some() || wait.is_zero() {
@@ -105,7 +106,8 @@ impl Scrub {
         let mut saved_at = Instant::now();
         let (mut rate, mut throttle) = (ByteLen(0), Throttle::new(ByteLen(0)));
         for folder in pass.after.map_or(0, folder_of)..=u8::MAX {
-            // A node counts its blobs while it serves, so the rate may rise.
+            // Recompute the rate for each folder. After a start, the store is still counting its blobs, so the required
+            // rate may rise.
             if self.rate(&pass) > rate {
                 rate = self.rate(&pass);
                 throttle = Throttle::new(rate);
@@ -142,7 +144,7 @@ impl Scrub {
         }
     }
 
-    /// Changes the state, unless an operator's scrub has replaced `pass`.
+    /// Changes the state, unless a requested scrub has replaced `pass`.
     fn update(&self, pass: &Pass, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         if state.running.is_some_and(|running| running.is_requested == pass.is_requested) {
@@ -150,7 +152,8 @@ impl Scrub {
         }
     }
 
-    /// Returns the bytes a second to read. A scheduled scrub goes as slowly as lets it end within half of its period.
+    /// Returns the read rate in bytes per second. A scheduled scrub uses the lowest rate that finishes within half of
+    /// its period.
     fn rate(&self, pass: &Pass) -> ByteLen {
         let most = self.replicas.config.scrub_bytes_per_second.0.max(1);
         let needed = self.replicas.transfer.blobs().usage().used.0 / (self.period().as_secs() / 2).max(1);
@@ -165,7 +168,7 @@ impl Scrub {
         let (host, path, state) = (self.replicas.host.clone(), self.file.clone(), self.state().clone());
         let save = move || write_file(&*host.disk, &path, &serde_json::to_vec(&state)?);
         if let Err(error) = self.replicas.host.blocking.run(save).await {
-            tracing::warn!(%error, "the position of the scrub could not be saved");
+            tracing::warn!(%error, "failed to save the scrub position");
         }
     }
 
@@ -194,7 +197,8 @@ impl Integrity for Scrub {
 
     fn start_scrub(&self) {
         let mut state = self.state();
-        // A scheduled scrub is replaced, because it has read its first blobs before the operator had a reason to ask.
+        // Replace a running scheduled scrub, because it read some blobs before the operator had a reason to request
+        // one.
         if !state.running.is_some_and(|running| running.is_requested) {
             let began_at = self.replicas.host.clock.now();
             state.running = Some(Pass { began_at, is_requested: true, ..Pass::default() });

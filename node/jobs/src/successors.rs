@@ -1,5 +1,5 @@
-//! Before a ring without a drained node settles, each owner reads its copies of the blobs that the drained node holds. A damaged
-//! copy is then still repaired from that node, which may have the last good one.
+//! Verifies copies before a drain completes. Each owner reads its own copies of the blobs that the draining node has. A
+//! damaged copy can then still be repaired from that node, which may have the last good one.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering};
 
@@ -10,8 +10,9 @@ use flotilla_runtime::Throttle;
 use crate::{Phase, Replicas, run_error::RunError, walk::Walk};
 
 impl Replicas {
-    /// Returns whether all those copies were read. A damaged one is missing from then on. This may take hours, so it comes
-    /// after the copying, and stops when the ring changes: blobs with a single copy must not wait for it.
+    /// Verifies this node's copies of the blobs that leaving nodes have, and returns whether all were read. A damaged
+    /// copy counts as missing afterwards. This can take hours, so it runs after the copying and stops when the ring
+    /// changes: blobs with a single copy must not wait for it.
     pub(crate) async fn verify_succession(&self, epoch: u64) -> Result<bool, RunError> {
         let leaving = self.leaving_nodes();
         if leaving.is_empty() || self.verified_epoch.load(Ordering::Relaxed) == epoch {
@@ -26,10 +27,10 @@ impl Replicas {
                 if self.epoch() != epoch {
                     return Ok(false);
                 }
-                // A node that does not answer may hold any of them.
+                // If a leaving node does not respond, it may have any blob, so verify all of them.
                 if !holders.is_empty() || answering != leaving {
                     if let Err(error) = self.transfer.blobs().scrub(digest, &throttle).await {
-                        tracing::warn!(%digest, error = causes(&error), "a drain waits for a blob that cannot be read");
+                        tracing::warn!(%digest, error = causes(&error), "failed to verify a blob; the drain cannot finish yet");
                         self.tell(|progress| progress.failed_blobs += 1);
                         return Ok(false);
                     }

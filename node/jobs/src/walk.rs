@@ -1,5 +1,6 @@
-//! Goes through the blob records a page at a time and tells what this node owns and lacks. A region owes what it promised,
-//! and shares what came to it for a client; what only other regions have crosses no link for it.
+//! Walks the blob records page by page, to find the blobs that this node owns but lacks. A region must have its durable
+//! blobs, wherever they have to come from. Cached blobs are only copied within the region, and never fetched from
+//! another region just for repair.
 
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::Digest;
@@ -9,21 +10,22 @@ use flotilla_transfer::{COPIES, Owed, PROMISED_COPIES, Surveyed, TransferError, 
 
 use crate::{plan::Missing, replicas::Replicas, run_error::RunError};
 
-/// Blob records that are looked at together; also what one question about presence, or one command, may name.
+/// Number of blob records examined at a time. This is also the maximum for one presence query or one command.
 const PAGE: usize = 256;
 
-/// Records of one page that concern this node.
+/// The records of one page that concern this node.
 #[derive(Default)]
 struct Page {
     owned: Vec<Missing>,
     /// Blobs that this node owns and has, after they are moved out of `owned`.
     held: Vec<(Digest, Option<ByteLen>)>,
-    /// Acknowledged where they are, with all nodes that are to keep them; this one is the first of these.
+    /// Blobs whose record still lists the nodes that acknowledged the push, each with the nodes that must keep it. Only
+    /// includes blobs for which this node is the first of those.
     to_place: Vec<(Digest, Vec<NodeId>)>,
     next: Option<Digest>,
 }
 
-/// Where a walk is.
+/// The position of a walk through the blob records.
 pub(crate) struct Walk {
     after: Option<Digest>,
     ended: bool,
@@ -36,8 +38,8 @@ impl Walk {
 }
 
 impl Replicas {
-    /// The blobs of the next page that this node owns and lacks, with their holders; `None` at the end. In passing it has
-    /// recorded as placed what all owners have.
+    /// Returns the blobs of the next page that this node owns but lacks, with their holders, or `None` at the end. Also
+    /// marks blobs as placed once all of their owners have them.
     pub(crate) async fn next_missing(&self, walk: &mut Walk) -> Result<Option<Vec<Missing>>, RunError> {
         let Some(Page { owned: mut lacked, to_place, .. }) = self.next_page(walk).await? else { return Ok(None) };
         self.place(to_place).await?;
@@ -45,14 +47,15 @@ impl Replicas {
         Ok(Some(lacked))
     }
 
-    /// With `is_damaged`, every node is asked as a last resort even for cached blobs.
+    /// Fills in the holders of each blob. With `is_damaged`, all nodes are asked as a last resort even for cached
+    /// blobs.
     pub(crate) async fn find_holders(&self, lacked: &mut [Missing], is_damaged: bool) {
         let (shared, owed): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
         fill_in(shared, surveyed);
         let surveyed = self.transfer.survey(&digests_of(&owed)).await;
         fill_in(owed, surveyed);
-        // Of what was promised nobody may have it by the rings: whoever keeps an edge copy saves it.
+        // If no owner has a durable or damaged blob, ask all nodes: an edge copy can still save it.
         let in_need =
             lacked.iter_mut().filter(|missing| (missing.promised || is_damaged) && missing.holders.is_empty());
         let in_need: Vec<&mut Missing> = in_need.collect();
@@ -63,7 +66,7 @@ impl Replicas {
         }
     }
 
-    /// Returns the promised blobs of the next page that this node owns and lacks, without their holders.
+    /// Returns the durable blobs of the next page that this node owns but lacks, without their holders.
     pub(crate) async fn next_promised(&self, walk: &mut Walk) -> Result<Option<Vec<Missing>>, RunError> {
         let page = self.next_page(walk).await?;
         Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.promised).collect()))
@@ -74,8 +77,8 @@ impl Replicas {
         Ok(self.next_page(walk).await?.map(|page| page.held))
     }
 
-    /// Returns whether the blob is here with the length that its record has. A file that was cut while the node was off is
-    /// counted with the wrong one.
+    /// Returns whether the blob is stored here with the length in its record. This detects files that were truncated
+    /// while the node was down.
     async fn holds_whole(&self, blob: &Missing) -> Result<bool, TransferError> {
         let blobs = self.transfer.blobs();
         Ok(self.transfer.holds(&blob.digest).await?
@@ -83,7 +86,8 @@ impl Replicas {
                 || blobs.verify(&blob.digest).await?))
     }
 
-    /// Describes a blob that something needs, and says whether this node owns it. Its holders are not known yet.
+    /// Returns the description of a blob, without its holders, and whether this node owns it. Returns `None` if nothing
+    /// needs the blob.
     pub(crate) fn describe(&self, map: &ClusterMap, digest: Digest, record: &BlobRecord) -> Option<(Missing, bool)> {
         let len = record.size.filter(|_| is_needed(record))?;
         let region = map.region_of(self.node).unwrap_or_default();
@@ -115,7 +119,7 @@ impl Replicas {
         Ok(Some(page))
     }
 
-    /// Before it is known what is here.
+    /// Reads one page of records, without checking yet which blobs are on this node's disk.
     fn page(&self, view: &View, after: Option<&Digest>) -> Result<Page, StoreError> {
         let records = view.tables().blobs_page(after, PAGE)?;
         let map = &view.cluster.map;
@@ -135,7 +139,8 @@ impl Replicas {
         Ok(page)
     }
 
-    /// Records those that all who are to keep them hold: where they were acknowledged counts no more (`protocols.md` §3.8).
+    /// Marks blobs as placed once all nodes that must keep them have a copy. From then on the ring locates them,
+    /// instead of the list of nodes that acknowledged the push.
     async fn place(&self, to_place: Vec<(Digest, Vec<NodeId>)>) -> Result<(), RunError> {
         let (mut held, mut keepers) = (Vec::new(), Vec::new());
         for (digest, of_blob) in to_place {

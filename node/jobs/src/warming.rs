@@ -1,4 +1,5 @@
-//! Images that somebody wants fetched ahead, by the leader: one node works on a job at a time. How is `service`'s to know.
+//! Runs the background warming jobs on the leader, so that only one node works on a job at a time. The work itself is
+//! implemented in `service`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,10 +8,10 @@ use flotilla_service::Warmings;
 
 use crate::{Govern, rounds::Rounds};
 
-/// What had begun goes on meanwhile.
+/// The pause between two steps. Fills that have started continue during it.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// Starts the job; it ends with the node. What it was doing then the next leader does.
+/// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.
 pub fn fetch_ahead(host: &Host, group: Arc<dyn Govern>, warmings: Arc<Warmings>) {
     let rounds = Rounds::new(host, group, EVERY);
     host.tasks.spawn("warming", async move {
@@ -20,7 +21,7 @@ pub fn fetch_ahead(host: &Host, group: Arc<dyn Govern>, warmings: Arc<Warmings>)
                 outcome = warmings.work() => outcome,
             };
             if let Err(error) = outcome {
-                tracing::warn!(error = &error as &dyn std::error::Error, "images could not be fetched in advance");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to run a warming job");
             }
         }
     });

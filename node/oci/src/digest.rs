@@ -2,27 +2,27 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// Which hash names a blob (OCI image spec, "Digests").
+/// The hash algorithm of a digest (OCI image spec, "Digests").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Algorithm {
     Sha256,
     Sha512,
 }
 
-/// `sha256:…` or `sha512:…`, hex in lower case. An array, so that a digest is `Copy` and a map key without an
-/// allocation.
+/// A content digest, written as `sha256:…` or `sha512:…` in lower-case hex. The hash is stored inline, so a digest is
+/// `Copy` and needs no allocation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Digest {
     Sha256([u8; 32]),
     Sha512(Wide),
 }
 
-/// 64 bytes in two halves: serde knows arrays up to 32.
+/// A SHA-512 hash, split into two halves because serde supports arrays of at most 32 elements.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Wide([u8; 32], [u8; 32]);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a digest: want sha256: and 64, or sha512: and 128, lower-case hexadecimal digits")]
+#[error("not a digest: expected sha256: with 64 or sha512: with 128 lower-case hexadecimal digits")]
 pub struct InvalidDigest;
 
 impl Digest {
@@ -33,10 +33,10 @@ impl Digest {
         }
     }
 
-    /// From a finished hash.
+    /// Builds a digest from the raw bytes of a hash.
     ///
     /// # Errors
-    /// [`InvalidDigest`] when `hash` has not the length of `algorithm`.
+    /// Returns [`InvalidDigest`] if `hash` has the wrong length for `algorithm`.
     pub fn from_hash(algorithm: Algorithm, hash: &[u8]) -> Result<Self, InvalidDigest> {
         match algorithm {
             Algorithm::Sha256 => Ok(Self::Sha256(hash.try_into().map_err(|_| InvalidDigest)?)),
@@ -48,7 +48,7 @@ impl Digest {
         }
     }
 
-    /// The hash alone: 32 or 64 bytes.
+    /// Returns the raw hash: 32 or 64 bytes.
     pub fn hash(&self) -> Vec<u8> {
         match self {
             Self::Sha256(hash) => hash.to_vec(),
@@ -56,7 +56,7 @@ impl Digest {
         }
     }
 
-    /// A key for ordered tables: the algorithm's number, then the hash.
+    /// Encodes the digest as a key for ordered tables: one byte for the algorithm, then the hash.
     pub fn key(&self) -> Vec<u8> {
         let algorithm = match self {
             Self::Sha256(_) => 1,
@@ -65,10 +65,10 @@ impl Digest {
         [&[algorithm], self.hash().as_slice()].concat()
     }
 
-    /// The inverse of [`Digest::key`].
+    /// Decodes a key that [`Digest::key`] produced.
     ///
     /// # Errors
-    /// [`InvalidDigest`] for anything that `key` does not make.
+    /// Returns [`InvalidDigest`] for any other input.
     pub fn from_key(key: &[u8]) -> Result<Self, InvalidDigest> {
         match key.split_first() {
             Some((1, hash)) => Self::from_hash(Algorithm::Sha256, hash),
@@ -77,7 +77,7 @@ impl Digest {
         }
     }
 
-    /// The hexadecimal part alone: what file names are made of.
+    /// Returns the hash in hexadecimal without the algorithm prefix, as used in file names.
     pub fn hex(&self) -> String {
         let mut text = String::with_capacity(128);
         for byte in self.hash() {

@@ -1,4 +1,4 @@
-/// The error codes of the distribution spec 1.1, and the two that registries in the field use beside them.
+/// The error codes of the distribution spec 1.1, and some further codes that existing registries use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorCode {
     BlobUnknown,
@@ -14,10 +14,10 @@ pub enum ErrorCode {
     TooManyRequests,
     Unauthorized,
     Unsupported,
-    /// 500 and 503: the spec has no code for a registry in trouble.
+    /// For status 500 and 503. The spec defines no code for server errors.
     Unavailable,
     Unknown,
-    /// A frozen tag (`ecr-api.md` §7), and a reference that is no tag.
+    /// A push to an immutable tag (as in ECR), or a reference that is not a valid tag.
     TagInvalid,
     RangeInvalid,
     SizeInvalid,

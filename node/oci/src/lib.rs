@@ -1,4 +1,7 @@
-//! The OCI formats: digests, names, tags, manifests, media types, ranges, error codes. Pure.
+//! Parses and validates the OCI formats: digests, repository names, tags, manifests, media types, byte ranges and error
+//! codes. The crate does no I/O.
+//!
+//! Start at [`Manifest`], [`Digest`] and [`Reference`].
 
 mod digest;
 mod error_code;

@@ -8,7 +8,8 @@ pub const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
 
 /// Longest media type: RFC 6838 allows 127 characters on each side of the slash.
 const MEDIA_TYPE_MAX: usize = 255;
-/// As much of what an author wrote as an error repeats: errors go into logs and replies.
+/// Maximum number of characters of a manifest's content that an error message quotes, since errors go into logs and
+/// responses.
 const SHOWN_CHARS: usize = 255;
 
 /// A media type as written, without parameters.
@@ -22,7 +23,7 @@ impl MediaType {
     pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
     const DOCKER_SCHEMA_1: &str = "application/vnd.docker.distribution.manifest.v1+json";
 
-    /// Whether it is that of an index or a list: a manifest of manifests.
+    /// Returns whether this is the type of an OCI index or a Docker manifest list.
     pub fn is_index(&self) -> bool {
         matches!(self.0.as_str(), Self::OCI_INDEX | Self::DOCKER_LIST)
     }
@@ -35,16 +36,17 @@ pub struct Descriptor {
     pub size: ByteLen,
 }
 
-/// What a manifest names. Its bytes are kept verbatim beside it, never written from this.
+/// The media type and references of a parsed manifest. The original bytes are stored separately and are never
+/// regenerated from this struct.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     pub media_type: MediaType,
-    /// `artifactType`, or the config's media type of an image manifest.
+    /// The `artifactType` member or, if an image manifest has none, the media type of its config.
     pub artifact_type: Option<MediaType>,
     pub subject: Option<Descriptor>,
     /// Config and layers, in the order of the manifest; without foreign layers (those with `urls`).
     pub blobs: Vec<Descriptor>,
-    /// Manifests that an index or a list names.
+    /// The child manifests of an index or manifest list.
     pub children: Vec<Descriptor>,
 }
 
@@ -52,17 +54,18 @@ pub struct Manifest {
 pub enum InvalidManifest {
     #[error("manifest is longer than {MANIFEST_LIMIT}")]
     TooLong,
-    #[error("manifest is not JSON of the image spec: {0}")]
+    #[error("manifest does not follow the image spec: {0}")]
     Syntax(String),
-    #[error("media type '{0}' is not one of a manifest")]
+    #[error("'{0}' is not a supported manifest media type")]
     MediaType(String),
     #[error("Content-Type '{header}' disagrees with the manifest's own '{body}'")]
     Disagrees { header: String, body: String },
-    #[error("a manifest has either layers or manifests, not both")]
+    #[error("a manifest must not have both layers and manifests")]
     Ambiguous,
 }
 
-/// The members that decide anything. Absent and `null` are one, as Go's encoders write both.
+/// The JSON members of a manifest that the parser needs. `null` is treated like an absent member, because Go's encoders
+/// write either.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawManifest {
@@ -73,7 +76,7 @@ struct RawManifest {
     layers: Option<Vec<RawDescriptor>>,
     manifests: Option<Vec<RawDescriptor>>,
     subject: Option<RawDescriptor>,
-    /// Schema 1 has these instead of layers.
+    /// Present only in Docker schema 1 manifests, which are rejected.
     fs_layers: Option<serde::de::IgnoredAny>,
 }
 
@@ -87,13 +90,14 @@ struct RawDescriptor {
 }
 
 impl Manifest {
-    /// Reads a manifest of one of the allowed media types: OCI image manifest and index, Docker schema 2 manifest and
-    /// list. The media type is the body's own; without one it is `content_type` (its parameters do not count), and
-    /// without both the one that the members imply. A manifest with both `layers` and `manifests` is refused
-    /// (`requirements.md` A). What it names depends on `bytes` alone.
+    /// Parses an OCI image manifest or index, or a Docker schema 2 manifest or list.
+    ///
+    /// The media type is taken from the body, or else from `content_type` without its parameters, or else inferred from
+    /// the members. The blobs and children in the result depend only on `bytes`.
     ///
     /// # Errors
-    /// [`InvalidManifest`].
+    /// Returns [`InvalidManifest`] if the manifest is too long, is malformed, has another media type, or has both
+    /// `layers` and `manifests`.
     pub fn parse(content_type: Option<&str>, bytes: &[u8]) -> Result<Self, InvalidManifest> {
         if bytes.len() as u64 > MANIFEST_LIMIT.0 {
             return Err(InvalidManifest::TooLong);
@@ -130,7 +134,8 @@ impl Manifest {
 }
 
 impl RawManifest {
-    /// The one media type that body, header and members agree on.
+    /// Determines the media type, and fails if the body's `mediaType`, the `Content-Type` header and the members
+    /// contradict each other.
     fn agreed_media_type(&self, content_type: Option<&str>) -> Result<MediaType, InvalidManifest> {
         let header = content_type.map(|text| text.split(';').next().unwrap_or_default().trim());
         let header = header.filter(|text| !text.is_empty());
@@ -159,7 +164,7 @@ impl RawManifest {
 }
 
 impl RawDescriptor {
-    /// Its bytes are somewhere else, and no registry is asked for them.
+    /// Returns whether this is a foreign layer, which clients download from its `urls` rather than from a registry.
     fn is_foreign(&self) -> bool {
         self.urls.as_ref().is_some_and(|urls| !urls.is_empty())
     }
@@ -175,18 +180,19 @@ impl TryFrom<RawDescriptor> for Descriptor {
     }
 }
 
-/// Media types go into records, replies and headers: short, and nothing that a header cannot hold.
+/// Checks that a media type is short and printable ASCII, because it is stored in records and sent in response headers.
 fn checked(text: String) -> Result<MediaType, InvalidManifest> {
     let fits = text.len() <= MEDIA_TYPE_MAX && text.bytes().all(|c| (b' '..=b'~').contains(&c));
     if fits { Ok(MediaType(text)) } else { Err(syntax("a media type is too long or not text")) }
 }
 
-/// What the parser quotes it has escaped, but not shortened.
+/// Builds a syntax error with a truncated reason. The JSON parser escapes the input that it quotes, but does not
+/// shorten it.
 fn syntax(reason: impl AsRef<str>) -> InvalidManifest {
     InvalidManifest::Syntax(reason.as_ref().chars().take(SHOWN_CHARS).collect())
 }
 
-/// What an author wrote, fit for one line of a log.
+/// Escapes and truncates text from a manifest, so that it is safe to quote in one log line.
 fn shown(text: &str) -> String {
     text.escape_debug().take(SHOWN_CHARS).collect()
 }

@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use crate::Digest;
 
-/// What an image runs on, as `docker pull --platform` takes it: `linux/amd64`, `linux/arm/v7`.
+/// The platform that an image runs on, written as for `docker pull --platform`: `linux/amd64`, `linux/arm/v7`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Platform {
     #[serde(default)]
@@ -32,19 +32,21 @@ struct Child {
 }
 
 impl Platform {
-    /// Whether an image for `other` is what is asked for; without a variant any of them is.
+    /// Returns whether an image for `other` satisfies a request for this platform. A request without a variant accepts
+    /// any variant.
     pub fn is_met_by(&self, other: &Self) -> bool {
         let is_same = self.os == other.os && self.architecture == other.architecture;
         is_same && (self.variant.is_none() || self.normal_variant() == other.normal_variant())
     }
 
-    /// 64 bits of Arm are v8, whether it is written or not.
+    /// Returns the variant, which defaults to `v8` for `arm64`.
     fn normal_variant(&self) -> Option<&str> {
         let default = (self.architecture == "arm64").then_some("v8");
         self.variant.as_deref().filter(|variant| !variant.is_empty()).or(default)
     }
 
-    /// Of the images that an index or a list names, those that say one. Nothing for what is no index.
+    /// Returns the digest and platform of each child of an index that declares a platform. Returns an empty list if
+    /// `bytes` is not an index.
     pub fn of_index(bytes: &[u8]) -> Vec<(Digest, Self)> {
         let index = serde_json::from_slice::<Index>(bytes).unwrap_or(Index { manifests: Vec::new() });
         let children = index.manifests.into_iter();

@@ -1,24 +1,27 @@
-//! Ranges of bytes: those that a download asks for, and those that the chunks of an upload say they are.
+//! Parses the `Range` header of downloads and the `Content-Range` header of upload chunks.
 
 use flotilla_base::ByteRange;
 
-/// Ranges of one request. podman asks for up to 1,024 chunks of a zstd:chunked layer at once, and for fewer after a 400.
+/// Maximum number of ranges in one request. podman asks for up to 1,024 chunks of a zstd:chunked layer at once, and
+/// retries with fewer after a 400.
 const MAX_RANGES: usize = 1024;
 
-/// What a Range header asks of a body.
+/// The part of a body that a `Range` header requests.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// The header is none that must be obeyed.
+    /// Serve the complete body, because the header is malformed or may be ignored.
     Whole,
-    /// In the order of the request, none empty, none overlapping; at least one.
+    /// One or more non-empty, non-overlapping ranges, in the order of the request.
     Ranges(Vec<ByteRange>),
     Unsatisfiable,
     TooMany,
 }
 
-/// Reads a Range header (RFC 9110, 14.2) for a body of `len` bytes. Ranges that overlap are answered with the whole body,
-/// which the RFC allows: no honest client sends them, and each part would be read anew. None are merged: podman matches
-/// parts to its request by their position.
+/// Parses a `Range` header (RFC 9110, 14.2) for a body of `len` bytes.
+///
+/// Overlapping ranges are answered with the complete body, as the RFC allows. No legitimate client sends them, and they
+/// would make the node read the same bytes repeatedly. Ranges are never merged, because podman matches the parts to its
+/// request by position.
 pub fn parse(header: &str, len: u64) -> Wanted {
     let Some((unit, specs)) = header.split_once('=') else { return Wanted::Whole };
     if !unit.trim().eq_ignore_ascii_case("bytes") {
@@ -46,8 +49,9 @@ pub fn parse(header: &str, len: u64) -> Wanted {
     }
 }
 
-/// Reads the Content-Range of a chunk: `<first byte>-<last byte>` (distribution spec 1.1, "Pushing a blob in chunks"), or
-/// HTTP's own form. The last byte may stand before the first: that is how some clients write a chunk of nothing.
+/// Parses the `Content-Range` of an upload chunk into its first and last byte. Accepts `<first>-<last>` (distribution
+/// spec 1.1, "Pushing a blob in chunks") and HTTP's form. The last byte may be less than the first, which is how some
+/// clients describe an empty chunk.
 pub fn parse_chunk(header: &str) -> Option<(u64, u64)> {
     let text = header.trim();
     let text = text.strip_prefix("bytes").map_or(text, |rest| rest.trim_start_matches([' ', '=']));
@@ -59,7 +63,7 @@ pub fn parse_chunk(header: &str) -> Option<(u64, u64)> {
 
 struct Malformed;
 
-/// `None` for a range that the body has nothing of.
+/// Resolves one range against a body of `len` bytes. Returns `None` if it selects no bytes.
 fn resolve(spec: &str, len: u64) -> Result<Option<ByteRange>, Malformed> {
     let (first, last) = spec.split_once('-').ok_or(Malformed)?;
     let (start, end) = match (position(first.trim())?, position(last.trim())?) {
@@ -72,7 +76,8 @@ fn resolve(spec: &str, len: u64) -> Result<Option<ByteRange>, Malformed> {
     Ok((start < end).then_some(ByteRange { start, end }))
 }
 
-/// A position beyond any body is as good as the largest.
+/// Parses a byte position, or returns `None` for empty text. A number that overflows becomes `u64::MAX`, which is also
+/// beyond any body.
 fn position(text: &str) -> Result<Option<u64>, Malformed> {
     if text.is_empty() {
         return Ok(None);

@@ -4,16 +4,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::Digest;
 
-/// Longest repository name: 255 characters in the distribution spec's practice, 256 in ECR (`ecr-api.md` §3).
+/// Maximum length of a repository name. Most registries allow 255 characters, and ECR allows 256.
 const NAME_MAX: usize = 256;
 const TAG_MAX: usize = 128;
 
-/// A repository's name: `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*` parts between slashes (distribution spec 1.1).
+/// A repository name: slash-separated components that each match `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*` (distribution spec
+/// 1.1).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(Arc<str>);
 
-/// `[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}` (distribution spec 1.1).
+/// An image tag, which matches `[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}` (distribution spec 1.1).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Tag(Arc<str>);
@@ -28,7 +29,7 @@ pub enum Reference {
 #[error("not a valid {0}")]
 pub struct InvalidReference(pub &'static str);
 
-/// One part of a name between slashes.
+/// Returns whether `part` is a valid component of a repository name, that is, the text between two slashes.
 fn is_component(part: &str) -> bool {
     let alphanumeric = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit();
     let bytes = part.as_bytes();
@@ -64,7 +65,7 @@ impl FromStr for Tag {
 impl FromStr for Reference {
     type Err = InvalidReference;
 
-    /// A digest has a colon, a tag cannot have one.
+    /// Parses text with a colon as a digest and other text as a tag, since a tag cannot contain a colon.
     fn from_str(text: &str) -> Result<Self, InvalidReference> {
         if text.contains(':') {
             text.parse().map(Self::Digest).map_err(|_| InvalidReference("digest"))

@@ -1,7 +1,9 @@
-//! The failure detector: a ping a second to the nodes that matter, and what their answers say of them.
+//! The failure detector. It pings the relevant nodes once a second and publishes their health.
 //!
-//! Invariants: liveness is this node's own opinion, gathered by its own pings; it is published as a whole, in one order;
-//! a round is over before the next begins, so that pings never pile up.
+//! Invariants:
+//! - Liveness is this node's own opinion, based only on its own pings.
+//! - The health of all nodes is published as one value, in a single order of updates.
+//! - A round of pings ends before the next one begins, so pings never pile up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,19 +27,19 @@ use crate::{
 };
 
 const EVERY: Duration = Duration::from_secs(1);
-/// Shorter than `EVERY`: a round ends before the next.
+/// The timeout of a ping. It is shorter than `PING_INTERVAL`, so a round ends before the next one.
 const DEADLINE: Duration = Duration::from_millis(900);
-/// Missed in a row until a node is suspect.
+/// Number of consecutive missed pings after which a node is suspect.
 const MISSES: u32 = 3;
-/// Up to so many nodes everybody pings everybody; in a larger cluster the voters do.
+/// In a cluster of up to this many nodes, every node pings all others. In a larger cluster only the voters do.
 const ALL: usize = 16;
-/// Of each other region in a larger cluster.
+/// Number of nodes in each other region that a non-voter pings in a large cluster.
 const PER_REGION: usize = 3;
 
-/// Asks a node how it is.
+/// Asks a node for its current status.
 pub struct Ping;
 
-/// Room to grow: what a later ping carries.
+/// The ping request. It is empty, but leaves room for future fields.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PingRequest {}
 
@@ -45,13 +47,13 @@ impl Protocol for Ping {
     const KIND: Kind = Kind(0x0001);
     const CLASS: Class = Class::Control;
     const DEADLINE: Duration = DEADLINE;
-    // A node that is behind lives.
+    // A node that is behind with the log is still alive, so it answers without catching up.
     const AFTER_SEEN: bool = false;
     type Request = PingRequest;
     type Response = Sample;
 }
 
-/// What a node says of itself; asked for each ping, so it reads what is in memory.
+/// A callback that returns this node's own status. It is called for every ping, so it must only read from memory.
 pub type Own = Arc<dyn Fn() -> Sample + Send + Sync>;
 
 /// Answers pings, and sends them once started.
@@ -64,7 +66,7 @@ pub struct Detector {
     health: Published<Health>,
 }
 
-/// What this node remembers of another between rounds.
+/// The detector's state for one other node.
 #[derive(Clone, Debug, Default)]
 struct Watched {
     health: PeerHealth,
@@ -83,13 +85,13 @@ impl Detector {
         self.health.clone()
     }
 
-    /// Adds what answers pings.
+    /// Registers the handler for pings.
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         router.mount::<Ping>(self)
     }
 
-    /// Pings until the node drains. Once.
+    /// Starts pinging the other nodes, until this node begins to stop. Call this only once.
     pub fn start(self: &Arc<Self>, peers: Peers, view: Published<View>) {
         let detector = self.clone();
         self.host.tasks.spawn("failure detector", async move { detector.run(peers, view).await });
@@ -106,7 +108,7 @@ impl Detector {
             tokio::select! {
                 () = drain.begun() => return,
                 _ = ticks.tick() => {
-                    // Those that did not end in their deadline, on a machine that was stopped meanwhile.
+                    // Abort pings that outlived their deadline, which happens if the machine was suspended.
                     pings.abort_all();
                     let whom = whom(self.node, &view.load().cluster);
                     watched.retain(|node, _| whom.contains(node));
@@ -122,9 +124,9 @@ impl Detector {
                 Some(node) = next_lost(&mut lost) => if let Some(watched) = watched.get_mut(&node) {
                     watched.misses = MISSES;
                     if !std::mem::replace(&mut watched.health.suspect, true) {
-                        tracing::info!(peer = %node, "the connection to a node ended");
+                        tracing::info!(peer = %node, "the connection to a node was closed");
                     }
-                    // It may only have changed its connection: then it answers at once.
+                    // Ping again immediately, because the node may only have replaced its connection.
                     let peers = peers.clone();
                     pings.spawn(async move { ping(&peers, node).await });
                 },
@@ -141,13 +143,13 @@ impl Detector {
                 health.rtt = Some(smoothed(health.rtt, took));
                 health.sample = sample;
             }
-            // It lives, and does not like the question.
+            // An error response still proves that the node is alive.
             Err(PeerError::Fault { .. } | PeerError::Malformed { .. }) => {}
             Err(error) => {
                 watched.misses = watched.misses.saturating_add(1);
                 if watched.misses >= MISSES && !health.suspect {
                     health.suspect = true;
-                    tracing::warn!(peer = %node, %error, "a node does not answer");
+                    tracing::warn!(peer = %node, %error, "a node is not answering");
                 }
                 return;
             }
@@ -155,7 +157,7 @@ impl Detector {
         watched.misses = 0;
         health.last_heard = self.host.clock.now();
         if std::mem::take(&mut health.suspect) {
-            tracing::info!(peer = %node, "a node answers again");
+            tracing::info!(peer = %node, "a node is answering again");
         }
     }
 
@@ -188,7 +190,8 @@ async fn next_lost(lost: &mut Option<mpsc::Receiver<NodeId>>) -> Option<NodeId> 
     }
 }
 
-/// Falls quickly, rises slowly: the first ping also dials.
+/// Returns the smoothed round-trip time. It falls quickly and rises slowly, because the first ping includes the time to
+/// connect.
 fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
     match before {
         None => took,
@@ -197,9 +200,11 @@ fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
     }
 }
 
-/// All of a small cluster, and all for a voter: as the leader it needs the clocks of most nodes (`protocols.md` §2.3). The
-/// others of a large one watch their own region, the voters, and a few of each other region, spread so that each node is
-/// somebody's few.
+/// Returns the nodes that this node should ping.
+///
+/// In a small cluster that is all nodes. A voter also pings all nodes, because as leader it needs the clocks of a
+/// majority. Any other node pings its own region, the voters, and a few nodes of each other region. Different nodes
+/// pick different ones, so that every node is covered.
 pub(crate) fn whom(own: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
     let others: Vec<_> = cluster.present().filter(|node| node.id() != own).collect();
     if others.len() < ALL || cluster.voters.set.contains(&own) {

@@ -4,23 +4,23 @@ use flotilla_runtime::BoxFuture;
 
 use crate::{Peer, Refusal};
 
-/// What is recorded about a node.
+/// A node's entry in the directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
-    /// `host:port`, tried in this order and resolved at each dial.
+    /// The node's `host:port` addresses. They are tried in order and resolved on every dial.
     pub addresses: Vec<String>,
-    /// SHA-256 of the SubjectPublicKeyInfo its certificate must have.
+    /// The SHA-256 of the SubjectPublicKeyInfo that the node's certificate must have.
     pub spki: [u8; 32],
-    /// It is neither let in nor dialled.
+    /// Set if the node is no longer a member. It is then neither admitted nor dialled.
     pub gone: Option<Gone>,
 }
 
-/// Why a node is no member any more.
+/// The reason why a node is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// It was silent for too long. With its pinned key it may come back as another one.
+    /// The node was unreachable for too long. It may rejoin under a new id, using its pinned key.
     Lost,
-    /// For good.
+    /// The node was removed permanently.
     Removed,
 }
 
@@ -33,34 +33,36 @@ impl From<Gone> for Refusal {
     }
 }
 
-/// Who is a member. Asked at each handshake and about the caller of each exchange: it reads what is in memory.
+/// The list of cluster members. It is consulted for every handshake and every request, so it must only read from
+/// memory.
 pub trait Directory: Send + Sync + 'static {
-    /// `None` for an id that this node has not heard of.
+    /// Returns the node's entry, or `None` if this node does not know the id.
     fn lookup(&self, node: NodeId) -> Option<Known>;
 
-    /// Catches up with the cluster, because a node came that is not known here: it may have joined a moment ago. Called
-    /// at most once a second, and dropped after 2 s.
+    /// Catches up with the cluster's log, because an unknown node has connected and may have just joined. This is
+    /// called at most once a second, and cancelled after 2 s.
     fn refresh(&self) -> BoxFuture<'_, ()>;
 }
 
-/// What opens every connection, both ways, beside the names: what a node remembers of the log (`protocols.md` §2.5).
+/// Application data that both sides exchange when a connection opens. Consensus uses it to send a node's log position
+/// and detect a rolled-back disk.
 pub trait Greeting: Send + Sync + 'static {
-    /// At most 1 KiB.
+    /// Returns this node's greeting, which must be at most 1 KiB.
     fn own(&self) -> Bytes;
 
-    /// Holds `marks` of `from` against what is known of it.
+    /// Checks the greeting `payload` from the node `from` against what is known about that node.
     ///
     /// # Errors
-    /// The [`Refusal`] ends the connection, and is told to the other side.
+    /// The [`PeerRefusal`] closes the connection and is sent to the other side.
     fn check(&self, from: Peer, marks: &[u8]) -> Result<(), Refusal>;
 
-    /// `by`, which proved to be that member, did not let this node in.
+    /// Called when the authenticated member `by` has refused this node.
     fn refused(&self, by: NodeId, why: Refusal) {
         let _ = (by, why);
     }
 }
 
-/// Says nothing and accepts everything.
+/// A [`Greeting`] that sends nothing and accepts everything.
 #[cfg(any(test, feature = "test-support"))]
 pub struct NoMarks;
 

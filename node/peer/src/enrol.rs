@@ -1,9 +1,10 @@
-//! Enrolment: how a stranger becomes a member, and how a member whose certificate ran out gets a new one. One request,
-//! one answer, on an ALPN of its own, so that nothing here leads to the exchanges of members.
+//! The enrolment protocol, by which a new node becomes a member and a member renews an expired certificate. It is one
+//! request and one response on a separate ALPN, so it gives no access to the members' protocols. See
+//! `docs/protocols.md#joining`.
 //!
-//! The server is authenticated by its authority's fingerprint, which the join token carries, or by its pinned key. The
-//! asker proves a key pair, so that a request is worth nothing to whoever else has it. What is in the payloads is the
-//! business of who answers them.
+//! The client authenticates the server by its authority's fingerprint, which is in the join token, or by its pinned
+//! key. The client proves that it owns its key pair, so a stolen request is useless. The payloads are opaque to this
+//! crate.
 
 mod client;
 mod server;
@@ -19,33 +20,33 @@ use crate::Fault;
 pub use client::{EnrolError, join, renew};
 pub(crate) use server::{Doorman, answer};
 
-/// Longest request and longest answer.
+/// Maximum size of a request, and of a response.
 pub(crate) const LIMIT_BYTES: usize = 64 << 10;
 
-/// First byte of an answer: what the rest is.
+/// The first byte of a response says whether an answer or a fault follows.
 const ANSWER: u8 = 0;
 const FAULT: u8 = 1;
 const FAULT_FORMAT: u8 = 1;
 const MESSAGE_LIMIT: usize = 4 << 10;
 
-/// Who asks, as the handshake proves it.
+/// The client's identity, as proven by the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proven {
-    /// The node whose record pins the key: a member, or one that was lost. `None` for a stranger.
+    /// The node whose record pins the client's key, which is a member or a lost node. `None` for a new node.
     pub node: Option<NodeId>,
     pub spki: [u8; 32],
 }
 
-/// Who answers. Called for at most a few requests a second; dropped after 10 s.
+/// The handler for enrolment requests. It is called at most a few times a second, and cancelled after 10 s.
 pub trait Enrol: Send + Sync + 'static {
-    /// A member may renew its papers; a stranger may only show a token.
+    /// Handles one request. A member may renew its certificate, and an unknown node may only present a join token.
     fn enrol(&self, from: SocketAddr, proven: Proven, request: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>>;
 }
 
 fn encode_fault(mut fault: Fault) -> Bytes {
     let end = fault.message.floor_char_boundary(MESSAGE_LIMIT);
     fault.message.truncate(end);
-    // Its `Serialize` refuses nothing.
+    // Serializing a `Fault` cannot fail.
     codec::encode(FAULT_FORMAT, &fault).unwrap_or_default().into()
 }
 

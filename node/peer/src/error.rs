@@ -1,28 +1,29 @@
 use flotilla_base::{NodeId, codec::CodecError};
 use serde::{Deserialize, Serialize};
 
-/// A failure told by the other side. What is an *answer* (a refusal, "not here") belongs into the response type.
+/// An error reported by the other node. Expected outcomes, such as a refusal or "not found", belong in the protocol's
+/// response type instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{kind:?}: {message}")]
 pub struct Fault {
     pub kind: FaultKind,
-    /// For logs; decides nothing.
+    /// A description for logs. No code may depend on it.
     pub message: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultKind {
-    /// The other runs a program that does not know this exchange, or has not mounted it.
+    /// The other node's release does not know this protocol, or has not mounted it.
     UnknownProtocol,
     Malformed,
-    /// The caller's cluster epoch is older than the other's: its cluster was taken over.
+    /// The caller's cluster epoch is older than the other node's, because a promotion has left the caller behind.
     Fenced,
-    /// The other did not come to apply what the caller had seen.
+    /// The other node did not apply the log up to the caller's index in time.
     Behind,
-    /// A bound of the other is reached; come again.
+    /// The other node has reached a limit. Retry later.
     Busy,
     Failed,
-    /// It has no room for what it was to keep.
+    /// The other node has no room for the data that it was asked to store.
     Full,
 }
 
@@ -36,16 +37,17 @@ impl Fault {
     }
 }
 
-/// Why an exchange has no answer. Whether the other did what was asked is unknown, except for `Fault`.
+/// The reason why a request got no response. Except for `Fault`, it is unknown whether the other node processed the
+/// request.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("node {node} is unreachable: {reason}")]
     Unreachable { node: NodeId, reason: String },
     #[error("node {0} did not answer in time")]
     TimedOut(NodeId),
-    #[error("node {node} answered malformed")]
+    #[error("node {node} sent a malformed response")]
     Malformed { node: NodeId, source: CodecError },
-    #[error("node {node} failed")]
+    #[error("node {node} answered with an error")]
     Fault { node: NodeId, source: Fault },
 }
 
@@ -54,7 +56,7 @@ impl PeerError {
         Self::Unreachable { node, reason: reason.into() }
     }
 
-    /// What the other side told, if it told anything.
+    /// Returns the kind of fault, if the other node reported one.
     pub fn fault(&self) -> Option<FaultKind> {
         match self {
             Self::Fault { source, .. } => Some(source.kind),

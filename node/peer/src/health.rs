@@ -3,24 +3,24 @@ use std::{collections::BTreeMap, time::Duration};
 use flotilla_base::{NodeId, Pause, Seen, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// What a node says of itself with each ping (`protocols.md` §4.4).
+/// A node's own status, which it sends in response to each ping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     pub seen: Seen,
     pub clock: Timestamp,
-    /// As this node knows it now.
+    /// The current leader as far as the node knows.
     pub leader: Option<NodeId>,
-    /// It takes no fills.
+    /// Whether the node's disk is full, so that it accepts no fills.
     pub disk_full: bool,
-    /// It is about to stop: ask others first.
+    /// Whether the node is about to stop, so that other nodes should be preferred.
     pub draining: bool,
-    /// Highest cluster version it speaks.
+    /// The highest cluster version that the node supports.
     pub level: u16,
-    /// When it last heard a leader, in milliseconds before `clock`.
+    /// How long before `clock` the node last heard from a leader, in milliseconds.
     pub leader_heard_ms: u64,
-    /// Of its `raft.profile`; 0 when it does not say.
+    /// The heartbeat interval of the node's `raft.profile`, or 0 if it is not reported.
     pub heartbeat_ms: u64,
-    /// What upstreams have told it to wait for; at most [`PAUSES_MOST`].
+    /// The pauses that upstreams have demanded from the node, up to [`MAX_PAUSES`].
     pub pauses: Vec<Pause>,
 }
 
@@ -29,23 +29,22 @@ pub const PAUSES_MOST: usize = 16;
 /// What the failure detector knows of one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerHealth {
-    /// Three pings went unanswered, or its connection closed: it is skipped at once, never waited for.
+    /// Whether three pings went unanswered or the connection closed. A suspect node is skipped without waiting for it.
     pub suspect: bool,
-    /// Smoothed; `None` before the first answer.
+    /// The smoothed round-trip time, or `None` before the first answer.
     pub rtt: Option<Duration>,
-    /// By this node's wall clock; 0 before the first answer.
+    /// The time of the last answer on this node's wall clock, or 0 before the first answer.
     pub last_heard: Timestamp,
     pub sample: Sample,
 }
 
-/// All that is known of the others' liveness, published as a whole. Liveness chooses whom to ask; it never changes the
-/// ring (`protocols.md` §3.7).
+/// The health of all watched nodes, published as one value. It affects which node is asked first, but never the ring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     peers: BTreeMap<NodeId, PeerHealth>,
 }
 
-/// Assumed until it is measured.
+/// The round-trip time that is assumed until one is measured.
 const RTT_GUESS: Duration = Duration::from_millis(50);
 
 impl Health {
@@ -53,7 +52,7 @@ impl Health {
         Self { peers }
     }
 
-    /// A node of which nothing is known is not suspect: it may have joined a moment ago.
+    /// Returns whether `node` is suspect. An unknown node is not, because it may have just joined.
     pub fn is_suspect(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.suspect)
     }

@@ -11,10 +11,10 @@ use tokio::sync::oneshot;
 
 use crate::{Peer, PeerError, PeerNetwork, Request, Response, Router};
 
-/// How long an answer is waited for that cannot come: as QUIC does until it gives a silent connection up.
+/// How long a caller waits for a response that cannot arrive. This matches QUIC's idle timeout.
 const IDLE: Duration = Duration::from_secs(12);
 
-/// A network in memory, for tests: every node's port in one process, with links that can be cut.
+/// An in-memory network for tests. It connects all nodes in one process, with links that can be cut.
 #[derive(Clone, Default)]
 pub struct Hub(Arc<Mutex<Wires>>);
 
@@ -26,10 +26,10 @@ struct Wires {
     watch: Option<Watch>,
 }
 
-/// Bodies of answers are counted, and one of them stops in the middle.
+/// The state of [`MemoryNetwork::stall`], which counts response bytes and stalls one response midway.
 struct Watch {
     after_bytes: usize,
-    /// Until it has.
+    /// Notified when a response stalls. `None` after that has happened.
     tell: Option<oneshot::Sender<(NodeId, NodeId)>>,
     received_bytes: BTreeMap<NodeId, usize>,
 }
@@ -48,12 +48,12 @@ impl Hub {
         Arc::new(Port { hub: self.clone(), node })
     }
 
-    /// Both directions of the link; what is under way arrives.
+    /// Cuts the link in both directions. Data that is already in flight still arrives.
     pub fn cut(&self, one: NodeId, other: NodeId) {
         self.wires().cut.extend([(one, other), (other, one)]);
     }
 
-    /// From now on `from` does not reach `to`; the other direction is as it was.
+    /// Cuts the link from `from` to `to`, and leaves the other direction unchanged.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         self.wires().cut.insert((from, to));
     }
@@ -62,25 +62,25 @@ impl Hub {
         self.wires().cut.clear();
     }
 
-    /// Takes the node off the network, as a crash does.
+    /// Takes the node off the network, as a crash would.
     pub fn remove(&self, node: NodeId) {
         self.wires().routers.remove(&node);
     }
 
-    /// Of each exchange, one way.
+    /// Sets the one-way delay of each exchange.
     pub fn set_delay(&self, delay: Duration) {
         self.wires().delay = delay;
     }
 
-    /// Of the answers from now on the first one that is longer stops after so many bytes, and says nothing more: the moment to
-    /// kill one of the two nodes that are told, who sends it and who takes it.
+    /// Makes the next response body that is longer than `after_bytes` stall forever at that point. The returned channel
+    /// then receives its sender and receiver, so that a test can kill one of them mid-transfer.
     pub fn stall(&self, after_bytes: usize) -> oneshot::Receiver<(NodeId, NodeId)> {
         let (tell, told) = oneshot::channel();
         self.wires().watch = Some(Watch { after_bytes, tell: Some(tell), received_bytes: BTreeMap::new() });
         told
     }
 
-    /// Of the bodies of answers since [`Hub::stall`].
+    /// Returns the bytes of response bodies that `node` has received since [`MemoryNetwork::stall`] was called.
     pub fn received_bytes(&self, node: NodeId) -> usize {
         let wires = self.wires();
         wires.watch.as_ref().and_then(|watch| watch.received_bytes.get(&node)).copied().unwrap_or_default()
@@ -101,14 +101,14 @@ impl Hub {
         }))
     }
 
-    /// Whether the next `len` bytes of a body never arrive.
+    /// Returns whether the body should stall instead of delivering its next `len` bytes.
     fn stops(&self, from: NodeId, to: NodeId, before: usize, len: usize) -> bool {
         let mut wires = self.wires();
         let Some(watch) = &mut wires.watch else { return false };
         if before + len > watch.after_bytes
             && let Some(tell) = watch.tell.take()
         {
-            // Nobody may wait for it.
+            // The test may have dropped the receiver.
             let _ = tell.send((from, to));
             return true;
         }

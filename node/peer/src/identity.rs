@@ -1,8 +1,9 @@
-//! Who a node is, and how others know: the cluster's authorities, this node's key and certificate, and what a presented
-//! certificate proves. Pure but for [`NodeKey::open_or_create`] and the load and save of [`NodeIdentity`], which block.
+//! Node identities: the cluster's certificate authorities, this node's key and certificate, and the verification of
+//! other nodes' certificates. Everything is pure, except [`NodeKey::open_or_create`] and loading and saving a
+//! [`NodeIdentity`], which block.
 //!
-//! Invariant: a certificate alone admits nobody. It names a node and a cluster; the caller holds the proven key against
-//! the one pinned in the node's record (`protocols.md` §4.1), so that a stolen authority key is not a way in.
+//! Invariant: a certificate alone never admits a node. It only names a node and a cluster. The caller must also compare
+//! the key with the one pinned in the node's record, so a stolen authority key does not give access.
 
 mod authority;
 mod certificate;
@@ -23,37 +24,37 @@ pub use server::{ServerAuthority, ServerCertificate, certificate_pem};
 pub(crate) use tls::{client_config, join_client_config, renew_client_config, server_config};
 pub(crate) use trust::{Claim, Proof, Trust};
 
-/// ALPN of exchanges between members.
+/// The ALPN for requests between members.
 pub(crate) const PEER_ALPN: &[u8] = b"flotilla-peer/1";
-/// ALPN of a node that wants to become a member, or to stay one.
+/// The ALPN for joining a cluster or renewing a certificate.
 pub(crate) const JOIN_ALPN: &[u8] = b"flotilla-join/1";
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: std::path::PathBuf, source: std::io::Error },
-    #[error("{} is open to others (mode {mode:o}): take their rights away with chmod go= {}", path.display(), path.display())]
+    #[error("{} is accessible to other users (mode {mode:o}): remove their access with chmod go= {}", path.display(), path.display())]
     Exposed { path: std::path::PathBuf, mode: u32 },
-    #[error("{} is not what it should be: {reason}", path.display())]
+    #[error("{} is malformed: {reason}", path.display())]
     Malformed { path: std::path::PathBuf, reason: &'static str },
-    #[error("cannot make a key or certificate")]
+    #[error("cannot create a key or certificate")]
     Make(#[source] rcgen::Error),
-    #[error("not a certificate request that its own key signed")]
+    #[error("the certificate request is malformed or not signed by its own key")]
     Request(#[source] rcgen::Error),
-    #[error("not a certificate of a node")]
+    #[error("not a node certificate")]
     NotOurs,
-    #[error("the certificate is of another key than this node's")]
+    #[error("the certificate does not match this node's key")]
     OtherKey,
     #[error("none of the authorities issued the certificate")]
     NoAuthority,
-    #[error("TLS refuses the certificate or its key")]
+    #[error("TLS rejected the certificate or its key")]
     Tls(#[source] rustls::Error),
 }
 
-/// The folder of `NodeKey` and `NodeIdentity` below the data folder.
+/// The subfolder of the data folder that holds the files of `NodeKey` and `NodeIdentity`.
 pub const IDENTITY_FOLDER: &str = "identity";
 
-/// Longest file of this folder that is read: a dozen certificates are far below it.
+/// Maximum size of a file in the identity folder. A dozen certificates are far smaller.
 const FILE_LIMIT_BYTES: u64 = 64 << 10;
 
 fn read(host: &Host, path: &std::path::Path) -> Result<Option<Vec<u8>>, IdentityError> {

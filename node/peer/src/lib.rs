@@ -1,10 +1,16 @@
-//! Node to node: typed exchanges, who the other is, whether it lives, and the seam under which a simulated network fits.
+//! Node-to-node communication: typed requests over QUIC, node identities, failure detection and joining a cluster.
+//! Tests replace the network through [`PeerNetwork`].
 //!
-//! This crate knows no message. A [`Protocol`] is declared in the crate that answers it, beside its [`Serve`]; assembly
-//! mounts each on the [`Router`], and only then does the network begin to accept.
+//! An *exchange* is one request and its response. Each direction has a small typed *head*, followed by an optional body
+//! of raw bytes. This crate defines no application messages. A [`Protocol`] is declared next to its [`Serve`]
+//! implementation, in the crate that handles it. Assembly mounts them all on the [`Router`] before the network starts
+//! accepting. Start reading at [`Peers`] and [`Router`], and see `docs/protocols.md#connections`.
 //!
-//! Invariants: nothing is dispatched for a caller of an older cluster epoch (15); what a caller had seen when it asked is
-//! applied here before it is answered, unless the protocol says otherwise (13); a head is bounded before it is decoded.
+//! Invariants:
+//! - A request from an older cluster epoch is never dispatched (invariant 15).
+//! - Before a request is served, this node has applied as much of the log as the caller had, unless the protocol opts
+//!   out (invariant 13).
+//! - The size of a head is checked before it is decoded.
 
 mod detector;
 mod directory;

@@ -9,7 +9,7 @@ use prometheus_client::{
 
 use crate::{Class, Refusal};
 
-/// Labels are bounded: classes, reasons, and the nodes of the cluster.
+/// The metrics of the peer network. All labels have bounded values: classes, reasons and the cluster's nodes.
 #[derive(Clone, Default)]
 pub struct PeerMetrics {
     pub(crate) refusals: Refusals,
@@ -23,7 +23,7 @@ pub struct PeerMetrics {
     pub(crate) proofs: Counter,
 }
 
-/// Counted where the refusal is decided.
+/// Counts refusals by reason. The node that refuses does the counting.
 #[derive(Clone, Default)]
 pub(crate) struct Refusals(Family<Reason, Counter>);
 
@@ -66,11 +66,11 @@ impl PeerMetrics {
         let metrics = Self::default();
         registry.register(
             "flotilla_peer_refused",
-            "Connections and exchanges that were refused, by what was wrong with them",
+            "Refused connections and requests, by reason",
             metrics.refusals.0.clone(),
         );
         registry.register("flotilla_peer_connections", "Open connections to other nodes", metrics.connections.clone());
-        registry.register("flotilla_peer_exchanges", "Exchanges begun with other nodes", metrics.exchanges.clone());
+        registry.register("flotilla_peer_exchanges", "Requests sent to and received from other nodes", metrics.exchanges.clone());
         registry.register(
             "flotilla_peer_bytes",
             "Bytes of bodies sent to and received from other nodes",
@@ -78,7 +78,7 @@ impl PeerMetrics {
         );
         registry.register(
             "flotilla_peer_lost_packets",
-            "Packets to another node that were found lost",
+            "Packets to another node that were lost",
             metrics.lost_packets.clone(),
         );
         registry.register("flotilla_peer_rtt_seconds", "Round trip time to another node", metrics.rtt.clone());
@@ -86,7 +86,7 @@ impl PeerMetrics {
         registry.register("flotilla_peer_suspects", "Nodes that do not answer", metrics.suspects.clone());
         registry.register(
             "flotilla_peer_address_proofs",
-            "Handshakes that went on only after their sender had proved its address",
+            "Handshakes whose sender was first asked to prove its address",
             metrics.proofs.clone(),
         );
         metrics
@@ -104,7 +104,8 @@ impl PeerMetrics {
         self.bytes.get_or_create(&Way::new(class, direction)).clone()
     }
 
-    /// `lost_before` as this returned for the same connection before.
+    /// Updates the metrics of a connection's path and returns its total of lost packets. Pass that total as
+    /// `lost_before` in the next call for the same connection.
     pub(crate) fn path(&self, peer: NodeId, class: Class, path: &quinn::PathStats, lost_before: u64) -> u64 {
         let of = Of { peer: peer.to_string(), class: class.label() };
         self.rtt.get_or_create(&of).set(path.rtt.as_secs_f64());
@@ -113,7 +114,7 @@ impl PeerMetrics {
         path.lost_packets
     }
 
-    /// The connection is closed: its last figures mean nothing any more.
+    /// Removes the gauges of a closed connection.
     pub(crate) fn forget_path(&self, peer: NodeId, class: Class) {
         let of = Of { peer: peer.to_string(), class: class.label() };
         self.rtt.remove(&of);

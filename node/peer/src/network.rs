@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use crate::{Class, Fault, Kind, PeerError, Router};
 
-/// Encoded head and raw body. The rest is what both sides check before they look inside.
+/// A request with an encoded head and a raw body. The other fields are checked before the head is decoded.
 pub struct Request {
     pub kind: Kind,
     pub class: Class,
@@ -18,16 +18,18 @@ pub struct Request {
 
 pub type Response = Result<(Bytes, ByteStream), Fault>;
 
-/// The simulation seam. One box per exchange; bytes of a body pay one virtual call per chunk.
+/// The transport between nodes: QUIC in production, in-memory in tests. It costs one allocation per exchange and one
+/// virtual call per body chunk.
 pub trait PeerNetwork: Send + Sync + 'static {
-    /// Cancel safe: dropping the future resets the stream, which the other's `serve` future sees as being dropped. The
-    /// same holds for an answer's body.
+    /// Sends a request and waits for the response. Cancel safe: dropping the future, or the response's body, resets the
+    /// stream and cancels the handler on the other node.
     fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>>;
 
-    /// Begins to accept. Outgoing exchanges work before.
+    /// Starts accepting requests. Outgoing requests already work before this call.
     fn serve(&self, router: Arc<Router>);
 
-    /// Nodes whose connection ended, as it happens; for one listener. `None` for a network without connections.
+    /// Returns a channel that reports each node whose connection closes. There can be only one subscriber. Returns
+    /// `None` if the network has no connections.
     fn lost(&self) -> Option<mpsc::Receiver<NodeId>> {
         None
     }

@@ -10,7 +10,7 @@ use crate::{
     router::{FORMAT, HEAD_LIMIT, seen},
 };
 
-/// The typed way to ask another node. Cheap to clone.
+/// The typed client for requests to other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
     network: Arc<dyn PeerNetwork>,
@@ -22,20 +22,20 @@ impl Peers {
         Self { network, view }
     }
 
-    /// Of a node without a peer port: whoever is asked is unreachable.
+    /// Returns a client for a node without a peer port. Every request fails as unreachable.
     pub fn none(view: Published<View>) -> Self {
         Self::new(Arc::new(Nobody), view)
     }
 
-    /// Asks without a body. Cancel safe.
+    /// Sends a request without a body. Cancel safe.
     ///
     /// # Errors
-    /// [`PeerError`]; `TimedOut` after the protocol's deadline.
+    /// [`PeerError`], which is `TimedOut` after the protocol's deadline.
     pub async fn call<P: Protocol>(&self, to: NodeId, request: &P::Request) -> Result<Answer<P::Response>, PeerError> {
         self.send::<P>(to, request, ByteStream::empty()).await
     }
 
-    /// Asks with a body. Cancel safe: a dropped call is dropped on the other side too.
+    /// Sends a request with a body. Cancel safe: dropping the call also cancels the handler on the other node.
     ///
     /// # Errors
     /// As [`Peers::call`].
@@ -55,12 +55,12 @@ impl Peers {
         Ok(Answer { head, body })
     }
 
-    /// As [`PeerNetwork::lost`].
+    /// Returns the channel of [`PeerNetwork::disconnects`].
     pub fn lost(&self) -> Option<mpsc::Receiver<NodeId>> {
         self.network.lost()
     }
 
-    /// Begins to accept what others ask.
+    /// Starts accepting other nodes' requests.
     pub fn serve(&self, router: Arc<Router>) {
         self.network.serve(router);
     }

@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::Fault;
 
-/// The number of a protocol on the wire; never reused. 0x00 peer, 0x01 consensus, 0x02 transfer, 0x03 service, 0x04 jobs.
+/// A protocol's number on the wire. Numbers are never reused. The high byte names the crate: 0x00 peer, 0x01 consensus,
+/// 0x02 transfer, 0x03 service, 0x04 jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Kind(pub u16);
 
-/// Which connection an exchange takes: bulk never queues before Raft (`protocols.md` §2.1).
+/// The traffic class of a request. Each class has its own connection, so Raft messages never queue behind bulk data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
     Raft,
@@ -30,25 +31,27 @@ impl Class {
     }
 }
 
-/// The other side, as its certificate proves it.
+/// The other node, as authenticated by its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub node: NodeId,
 }
 
-/// One kind of exchange: a typed head and a body of raw bytes, each way.
+/// One kind of request and response. Each direction has a typed head and a body of raw bytes.
 pub trait Protocol: Send + Sync + 'static {
     const KIND: Kind;
     const CLASS: Class;
-    /// Until the answer's head; bodies end by lack of progress.
+    /// The timeout until the response's head arrives. Bodies only time out when they stop making progress.
     const DEADLINE: Duration;
-    /// Serve only after this node has applied what the caller had applied when it asked. This is why a rule made on one
-    /// node is known to the owner that another node asks. Raft's own protocols must not wait.
+    /// Whether to serve a request only after this node has applied as much of the log as the caller had. This ensures,
+    /// for example, that the receiver knows any cache rule that the caller refers to. Raft's own protocols must not
+    /// wait.
     const AFTER_SEEN: bool = true;
     type Request: Serialize + DeserializeOwned + Send + Sync + 'static;
     type Response: Serialize + DeserializeOwned + Send + Sync + 'static;
 }
 
+/// A response: its typed head and its body of raw bytes.
 pub struct Answer<T> {
     pub head: T,
     pub body: ByteStream,
@@ -60,7 +63,7 @@ impl<T> Answer<T> {
     }
 }
 
-/// Who answers a protocol. The future is dropped when the asker goes away: it must be cancel safe.
+/// The handler of a protocol. Its future is dropped when the requester cancels, so it must be cancel safe.
 pub trait Serve<P: Protocol>: Send + Sync + 'static {
     fn serve(
         self: Arc<Self>,

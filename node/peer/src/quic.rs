@@ -1,11 +1,15 @@
-//! Exchanges over QUIC. Each node dials its own connections, one for each class and peer, and serves those that others
-//! dial: bulk never queues before Raft, and a restarted peer is a new connection, never half of an old one.
+//! The QUIC transport. Each node dials its own connections, one per peer and traffic class, and serves the connections
+//! that other nodes dial. Bulk data therefore never delays Raft, and a restarted peer always gets a fresh connection.
 //!
-//! A connection's life: TLS (authority, cluster) → admission (pin, member, time) → greeting both ways → exchanges, one
-//! stream each → closed, with a code that says why.
+//! A connection goes through these stages:
+//! 1. The TLS handshake checks the authority and the cluster.
+//! 2. Admission checks the pinned key, the membership and the expiry.
+//! 3. Both sides send a greeting.
+//! 4. Requests are served, one stream each.
+//! 5. The connection is closed with a code that gives the reason.
 //!
-//! Invariants: nothing of a connection is dispatched before it was admitted and greeted; every wait here has a deadline
-//! and every table a bound; who a peer is comes from its certificate, never from a frame.
+//! Invariants: no request is dispatched before admission and greeting. Every wait has a timeout and every table has a
+//! size limit. A peer's identity comes from its certificate, never from a frame.
 
 mod accept;
 mod admission;
@@ -48,18 +52,18 @@ pub use frame::rewrite_frames;
 pub(crate) use gate::who;
 use shared::{Context, Shared};
 
-/// The node stops: ask others.
+/// The close code for a node that is stopping.
 const STOPPING: VarInt = VarInt::from_u32(4);
-/// Closing frames are sent within it, or not at all.
+/// How long to wait for the close frames to be sent at shutdown.
 const CLOSE: Duration = Duration::from_secs(1);
 
-/// What the peer port is made of.
+/// The dependencies and settings of a [`Quic`] transport.
 pub struct QuicParts {
     pub host: Host,
     pub config: PeerConfig,
     pub identity: NodeIdentity,
     pub boot: BootId,
-    /// Highest cluster version this program speaks.
+    /// The highest cluster version that this build supports.
     pub level: u16,
     pub metrics: PeerMetrics,
 }
@@ -70,15 +74,16 @@ pub enum BindError {
     Config(String),
     #[error("cannot listen for other nodes on {address} (UDP)")]
     Bind { address: SocketAddr, source: io::Error },
-    #[error("the papers of this node are not usable")]
+    #[error("this node's key or certificates are not usable")]
     Identity(#[from] IdentityError),
 }
 
-/// The peer port. Bound first; exchanges work after [`Quic::connect`]; others are served after [`PeerNetwork::serve`].
+/// The node's peer port. After [`Quic::bind`], call [`Quic::connect`] to enable outgoing requests and
+/// [`PeerNetwork::serve`] to accept incoming ones.
 pub struct Quic(Arc<Shared>);
 
 impl Quic {
-    /// Binds the sockets; nothing is sent or answered yet. Within a tokio runtime.
+    /// Binds the sockets, without sending or accepting anything yet. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// [`BindError`].
@@ -93,7 +98,7 @@ impl Quic {
         Ok(Self(Arc::new(Shared::new(parts, endpoints)?)))
     }
 
-    /// Says who is a member and what opens connections; from now on others are dialled. Once, by assembly.
+    /// Sets the member directory and the greeting, which enables dialling other nodes. Assembly calls this once.
     pub fn connect(&self, view: Published<View>, directory: Arc<dyn Directory>, greeting: Arc<dyn Greeting>) {
         if self.0.context.set(Context { view, directory, greeting }).is_ok() {
             let shared = self.0.clone();
@@ -101,20 +106,22 @@ impl Quic {
         }
     }
 
-    /// Who answers nodes that want to join, or whose certificate ran out. Once, before [`PeerNetwork::serve`].
+    /// Sets the handler for nodes that want to join or to renew their certificate. Call this once, before
+    /// [`PeerNetwork::serve`].
     pub fn enrol_by(&self, enrol: Arc<dyn Enrol>) {
         let _ = self.0.enrol.set(enrol);
     }
 
-    /// Where it really listens: port 0 is replaced.
+    /// Returns the addresses that are actually bound, with port 0 replaced by the assigned port.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.0.endpoints.iter().filter_map(|endpoint| endpoint.local_addr().ok()).collect()
     }
 
-    /// New papers, after a renewal or a rotation: for every handshake from now on. What is open stays open.
+    /// Replaces the node's credentials after a renewal or rotation. New handshakes use them, and open connections stay
+    /// open.
     ///
     /// # Errors
-    /// [`IdentityError::Tls`]; the old papers then stay.
+    /// [`IdentityError::Tls`]. The old credentials then stay in use.
     pub fn set_identity(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
         self.0.set_identity(identity)
     }
@@ -123,15 +130,16 @@ impl Quic {
         self.0.credentials().identity.clone()
     }
 
-    /// Looks at the way to the member at `address` (`host:port`). Cancel safe.
+    /// Tests the connection to the member at `address` (`host:port`). Cancel safe.
     ///
     /// # Errors
-    /// [`CheckError`] says how far it came.
+    /// [`CheckError`] says which step failed.
     pub async fn check(&self, address: &str) -> Result<Checked, CheckError> {
         check::check(&self.0, address).await
     }
 
-    /// Ends every connection and stops accepting: the last step of a drain, after what needs the others. Cancel safe.
+    /// Closes all connections and stops accepting. This is the last step of a shutdown, after everything that needs
+    /// other nodes. Cancel safe.
     pub async fn close(&self) {
         self.0.closing.cancel();
         for endpoint in &self.0.endpoints {
@@ -144,13 +152,14 @@ impl Quic {
     }
 }
 
-/// The port is free for the process's next life, though this endpoint is still held: by whoever greets through it, whom it
-/// holds. An endpoint keeps the socket before its own one until it has heard from the new one: hence twice.
+/// Frees the endpoint's port for an in-process restart by rebinding it to a throwaway socket. Dropping the endpoint is
+/// not enough, because it is in a reference cycle with the greeting. It is rebound twice because quinn keeps the
+/// previous socket until the new one has received data.
 fn give_back(endpoint: &Endpoint) {
     for _ in 0..2 {
         let other = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0));
         if let Err(error) = other.and_then(|socket| endpoint.rebind(socket)) {
-            tracing::debug!(%error, "the port of an endpoint that was closed stays taken");
+            tracing::debug!(%error, "failed to release the port of a closed endpoint");
         }
     }
 }

@@ -1,13 +1,14 @@
 use quinn::VarInt;
 
-/// Why a node was not let in, or a connection ended. Travels as the close code, so that the refused node can say why.
+/// The reason why a node was refused or its connection was closed. It is sent as the QUIC close code, so the refused
+/// node can report it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum Refusal {
-    #[error("its certificate is of an authority that this cluster does not know")]
+    #[error("its certificate was issued by an authority that this cluster does not know")]
     ForeignAuthority,
-    #[error("its certificate is of another cluster")]
+    #[error("its certificate belongs to another cluster")]
     ForeignCluster,
-    #[error("its certificate is expired: it may only be renewed")]
+    #[error("its certificate has expired and must be renewed")]
     Expired,
     #[error("it presented no certificate")]
     NoCertificate,
@@ -19,21 +20,21 @@ pub enum Refusal {
     Unknown,
     #[error("another node answers at its address")]
     WrongNode,
-    /// What it remembers is less than what it once acknowledged: its disk was lost or rolled back.
-    #[error("it came back with less than it had acknowledged")]
+    /// The node no longer has everything that it once acknowledged, because its disk was lost or rolled back.
+    #[error("it has lost data that it had acknowledged")]
     RolledBack,
-    /// By the marks in its greeting, for another reason than `RolledBack`.
+    /// The node's greeting was rejected for a reason other than `RolledBack`.
     #[error("its greeting was not accepted")]
     Unwelcome,
-    #[error("it did not keep to the protocol")]
+    #[error("it violated the protocol")]
     Malformed,
-    #[error("it sent more than is allowed")]
+    #[error("it sent more data than allowed")]
     Oversized,
     #[error("it was silent for too long")]
     Silent,
     #[error("too many handshakes")]
     Crowded,
-    #[error("enrolment is not offered here")]
+    #[error("this node does not accept join requests")]
     NoEnrolment,
     #[error("the cluster counts it as lost: it was silent for too long, or another node was promoted")]
     Lost,
@@ -58,22 +59,22 @@ const ALL: [(Refusal, &str); 16] = [
     (Refusal::Lost, "lost"),
 ];
 
-/// Close codes below are of what is no refusal.
+/// The close code of the first refusal. Lower codes are for closes that are not refusals.
 const FIRST_CODE: u32 = 0x100;
 
 impl Refusal {
-    /// For metrics; never renamed.
+    /// Returns the metric label. Labels must never be renamed.
     pub fn label(self) -> &'static str {
         ALL.iter().find(|(refusal, _)| *refusal == self).map_or("other", |(_, label)| label)
     }
 
-    /// Whether only an operator, or the refused node itself, can change it. The others pass by themselves: a node that is
-    /// unknown may have joined a moment ago.
+    /// Returns whether the refusal lasts until an operator or the refused node does something about it. Other refusals
+    /// can pass by themselves. For example, an unknown node may have just joined.
     pub(crate) fn stays(self) -> bool {
         !matches!(self, Self::Unknown | Self::Crowded | Self::Silent | Self::Unwelcome)
     }
 
-    /// Its place in `ALL` is its number on the wire.
+    /// Returns the close code, which is derived from the refusal's position in `ALL`.
     pub(crate) fn code(self) -> VarInt {
         let place = ALL.iter().position(|(refusal, _)| *refusal == self).unwrap_or(ALL.len());
         VarInt::from_u32(FIRST_CODE + u32::try_from(place).unwrap_or(u32::MAX - FIRST_CODE))

@@ -8,19 +8,20 @@ use tokio::time::timeout;
 
 use crate::{Fault, FaultKind, Kind, Peer, Protocol, Request, Response, Serve};
 
-/// The one format of heads that there is so far.
+/// The format version of request and response heads.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Heads are small, bulk travels behind them. The largest is an append of the log, at most 128 KiB of entries
-/// (`protocols.md` §2.1), with room for the framing.
+/// Maximum size of a head. Bulk data goes in the body instead. The largest head is a Raft append, with at most 128 KiB
+/// of entries plus framing.
 pub(crate) const HEAD_LIMIT: ByteLen = ByteLen::kib(512);
 
-/// Longest wait until this node has applied what a caller had seen. A node that is further behind is better not asked.
+/// How long a request waits for this node to apply the log up to the caller's index. If this node is further behind,
+/// the caller should ask another one.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 type Mounted = Box<dyn Fn(Peer, Bytes, ByteStream) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// Which protocol is answered by whom.
+/// Dispatches each incoming request to the handler of its protocol.
 pub struct Router {
     view: Published<View>,
     mounted: BTreeMap<Kind, (Mounted, bool)>,
@@ -31,8 +32,10 @@ impl Router {
         Self { view, mounted: BTreeMap::new() }
     }
 
+    /// Registers `server` as the handler for protocol `P`.
+    ///
     /// # Panics
-    /// When two protocols share a number: a mistake of assembly, found by its first start.
+    /// Panics if two protocols have the same number. That is a bug in assembly, and shows at the first start.
     #[must_use]
     pub fn mount<P: Protocol>(mut self, server: &Arc<impl Serve<P>>) -> Self {
         let server = server.clone();
@@ -51,20 +54,21 @@ impl Router {
         self
     }
 
-    /// Answers one exchange. Cancel safe as far as the server behind it is.
+    /// Handles one request. This is cancel safe if the handler is.
     pub async fn dispatch(&self, from: Peer, request: Request) -> Response {
         let Some((mounted, after_seen)) = self.mounted.get(&request.kind) else {
             return Err(Fault::new(FaultKind::UnknownProtocol, format!("{:?}", request.kind)));
         };
         let view = self.view.load();
         let own = view.seen();
-        // Epoch 0: a node that has no state yet, and therefore nothing of an older cluster. A promotion makes all others lost: one
-        // that is not has joined since, and is on its way through the log.
+        // Two kinds of caller are not fenced despite an older epoch. Epoch 0 means that the caller has no state yet. A
+        // caller that is a current member must have joined after the promotion, which marked all other nodes as lost,
+        // and is still replaying the log.
         let has_joined = || view.cluster.get(from.node).is_some_and(|node| !node.record.state.is_gone());
         if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch && !has_joined() {
             return Err(Fault::new(FaultKind::Fenced, format!("cluster epoch {}", own.epoch.0)));
         }
-        // Its store is not to be kept open for as long as the exchange takes.
+        // Drop the view, so that its store is not kept open for the duration of the request.
         drop(view);
         if *after_seen && own.index < request.seen.index {
             self.catch_up(request.seen.index).await?;

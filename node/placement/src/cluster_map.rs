@@ -7,15 +7,18 @@ use flotilla_base::NodeId;
 
 use crate::{Owners, RingKey, RingNode, ring::Ring};
 
-/// What a key is asked for beyond its copies: an owner may be gone, and its successor not have the key yet.
+/// Number of nodes beyond a key's owners that a read asks. An owner may be gone, and its successor may not have the key
+/// yet.
 const READ_BEYOND: usize = 2;
 
-/// A majority of three outlives one of them.
+/// Number of members of a lease. With three, a majority survives the loss of one.
 const LEASE_MEMBERS: usize = 3;
 
-/// The rings of the current epoch and of those before it that are not settled, with the last settled one among them:
-/// what was placed by it lies there until a newer one is settled. Newest first. The current one has all nodes that take
-/// part, also without a share.
+/// The rings of all epochs that are in effect, newest first: the current epoch, earlier unsettled epochs, and the last
+/// settled one. An epoch is *settled* once every node has the data that it owns. Until then, data may still be where an
+/// older ring placed it.
+///
+/// The current epoch lists all participating nodes, including those without a share.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
     epochs: Vec<EpochRings>,
@@ -24,21 +27,22 @@ pub struct ClusterMap {
 #[derive(Clone, Debug)]
 struct EpochRings {
     epoch: u64,
-    /// By id; also those without a share.
+    /// All nodes sorted by id, including those without a share.
     nodes: Vec<RingNode>,
-    /// Of regions where somebody has a share.
+    /// The ring of each region in which some node has a share.
     regions: BTreeMap<String, Arc<Ring>>,
-    /// Of all regions, without those for disaster recovery if there are others.
+    /// The cluster-wide ring. It excludes disaster recovery nodes, unless there are no others.
     cluster: Arc<Ring>,
 }
 
 impl ClusterMap {
-    /// In any order; never empty in a founded cluster. A node that comes twice counts as it comes first.
+    /// Builds the map from each epoch's nodes, in any order. A founded cluster has at least one epoch. If a node is
+    /// listed twice, its first entry is used.
     pub fn new(epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
         Self::default().renewed(epochs)
     }
 
-    /// As [`ClusterMap::new`]; what is the same in this one is shared and not made again.
+    /// Like [`ClusterMap::new`], but reuses the rings of `self` whose members are unchanged.
     #[must_use]
     pub fn renewed(&self, mut epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
         epochs.sort_by_key(|(epoch, _)| std::cmp::Reverse(*epoch));
@@ -65,7 +69,7 @@ impl ClusterMap {
         next
     }
 
-    /// One that is there already, or a new one.
+    /// Returns an existing ring with these members, or builds a new one.
     fn ring(&self, next: &Self, made: &[(String, Arc<Ring>)], members: Vec<RingNode>) -> Arc<Ring> {
         let known = self.epochs.iter().chain(&next.epochs);
         let known = known.flat_map(|rings| rings.regions.values().chain([&rings.cluster]));
@@ -76,58 +80,59 @@ impl ClusterMap {
         }
     }
 
-    /// The current one; 0 before the cluster is founded.
+    /// Returns the current epoch, or 0 before the cluster is founded.
     pub fn epoch(&self) -> u64 {
         self.current().map_or(0, |rings| rings.epoch)
     }
 
-    /// All epochs that count, newest first.
+    /// Returns all epochs that are in effect, newest first.
     pub fn epochs(&self) -> impl Iterator<Item = u64> + '_ {
         self.epochs.iter().map(|rings| rings.epoch)
     }
 
-    /// Everybody has what he owns by the current epoch: no ring of before counts any more.
+    /// Returns whether every node has the data that it owns in the current epoch, so that no older ring is in effect.
     pub fn is_settled(&self) -> bool {
         self.epochs.len() <= 1
     }
 
-    /// The nodes of the current epoch by id, also those without a share.
+    /// Returns the nodes of the current epoch sorted by id, including those without a share.
     pub fn nodes(&self) -> &[RingNode] {
         self.current().map_or(&[], |rings| &rings.nodes)
     }
 
-    /// Where somebody has a share at the current epoch.
+    /// Returns the regions in which some node has a share in the current epoch.
     pub fn regions(&self) -> impl Iterator<Item = &str> {
         self.current().into_iter().flat_map(|rings| rings.regions.keys().map(String::as_str))
     }
 
-    /// Who share the region's own keys at the current epoch; nobody where no node has a share.
+    /// Returns the nodes on the region's ring in the current epoch. The list is empty if no node there has a share.
     pub fn sharing(&self, region: &str) -> &[RingNode] {
         self.current().and_then(|rings| rings.regions.get(region)).map_or(&[], |ring| ring.members())
     }
 
-    /// Also of a node without a share.
+    /// Returns the region of `node`, even if the node has no share.
     pub fn region_of(&self, node: NodeId) -> Option<&str> {
         self.epochs.iter().find_map(|rings| rings.node(node)).map(|node| node.region.as_str())
     }
 
-    /// How many copies of a key there can be: at most one per node of the region.
+    /// Returns `wanted`, capped at the number of nodes on the region's ring.
     pub fn copies(&self, region: &str, wanted: usize) -> usize {
         self.current().map_or(0, |rings| rings.ring(region).members().len().min(wanted))
     }
 
-    /// At the current epoch: distinct nodes in ring order, one of each zone first. A region where nobody has a share is
-    /// served by the whole cluster.
+    /// Returns up to `limit` distinct nodes for `key` in the current epoch, in ring order, starting with one from each
+    /// zone. A region in which no node has a share uses the cluster-wide ring.
     pub fn candidates(&self, region: &str, key: RingKey, most: usize) -> Owners {
         self.current().map_or_else(Owners::default, |rings| rings.ring(region).candidates(key, most))
     }
 
-    /// Those that keep the `copies` copies of a key: fewer when the region has fewer nodes with a share.
+    /// Returns the nodes that store the `copies` copies of a key. There are fewer if the region has fewer nodes with a
+    /// share.
     pub fn owners(&self, region: &str, key: RingKey, copies: usize) -> Owners {
         self.candidates(region, key, copies)
     }
 
-    /// Whether `node` owns the key in its region at any epoch that counts.
+    /// Returns whether `node` owns the key in its region, in any epoch that is in effect.
     pub fn is_owner(&self, node: NodeId, key: RingKey, copies: usize) -> bool {
         self.epochs.iter().any(|rings| {
             let ring = rings.node(node).and_then(|node| rings.regions.get(&node.region));
@@ -135,8 +140,8 @@ impl ClusterMap {
         })
     }
 
-    /// Who may hold the key by the rings: S(D) of `protocols.md` §1, without the copies that its record names. The newest
-    /// epoch's first. Whom the current epoch does not know at all is gone, and not asked.
+    /// Returns the nodes that may have the key according to the rings of all regions and epochs, newest epoch first.
+    /// Nodes that have left the cluster are omitted. Copies that are named in a blob's record are not included.
     pub fn read_set(&self, key: RingKey, copies: usize) -> Vec<NodeId> {
         let is_here = |node: NodeId| self.current().is_some_and(|rings| rings.node(node).is_some());
         let mut seen = BTreeSet::new();
@@ -148,8 +153,8 @@ impl ClusterMap {
         nodes
     }
 
-    /// Who decides about the lease of a key: G(key, epoch) of `protocols.md` §1, on the ring of a region or of the whole
-    /// cluster. One node where there are fewer than three.
+    /// Returns the nodes that grant the lease for a key, from the ring of `region` or else the cluster-wide ring. These
+    /// are three nodes, or one if the ring has fewer than three.
     pub fn lease_members(&self, key: RingKey, region: Option<&str>) -> Owners {
         let Some(rings) = self.current() else { return Owners::default() };
         let ring = region.map_or(&rings.cluster, |region| rings.ring(region));
@@ -157,7 +162,7 @@ impl ClusterMap {
         ring.candidates(key, members)
     }
 
-    /// The part of its region's keys that `node` answers for first, of 1.
+    /// Returns the fraction of its region's keys for which `node` is the first candidate.
     pub fn share(&self, node: NodeId) -> f64 {
         let ring = self.current().and_then(|rings| rings.regions.get(&rings.node(node)?.region));
         ring.map_or(0.0, |ring| ring.share(node))

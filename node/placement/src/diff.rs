@@ -1,18 +1,18 @@
 use crate::{ClusterMap, Owners, RingKey};
 
-/// Keys that an estimate looks at: enough for an error of about one in a hundred.
+/// Number of keys sampled for an estimate. This gives an error of about 1 %.
 const SAMPLES: u64 = 4_096;
 
-/// What a change of the ring does to one key.
+/// The effect of a ring change on one key's owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// Owners now, and not before.
+    /// The nodes that became owners.
     pub gained: Owners,
-    /// Owners before, and not now.
+    /// The nodes that are no longer owners.
     pub lost: Owners,
 }
 
-/// `None` when the key's owners are the same, in whatever order.
+/// Returns how the key's owners differ between two maps, or `None` if they are the same set.
 pub fn ring_diff(before: &ClusterMap, after: &ClusterMap, region: &str, key: RingKey, copies: usize) -> Option<Move> {
     let (old, new) = (before.owners(region, key, copies), after.owners(region, key, copies));
     let gained: Owners = new.iter().filter(|node| !old.contains(*node)).collect();
@@ -20,7 +20,8 @@ pub fn ring_diff(before: &ClusterMap, after: &ClusterMap, region: &str, key: Rin
     (!gained.is_empty() || !lost.is_empty()).then_some(Move { gained, lost })
 }
 
-/// An estimate of the part of all copies that a change gives to another node, of 1: what has to be sent.
+/// Estimates the fraction of all copies that a ring change assigns to a different node, and that must therefore be
+/// transferred.
 pub fn moved_share(before: &ClusterMap, after: &ClusterMap, region: &str, copies: usize) -> f64 {
     let (mut moved, mut all) = (0, 0);
     for key in (0..SAMPLES).map(|n| RingKey::of(&n.to_le_bytes())) {

@@ -1,4 +1,5 @@
-//! Where the leader is best: among most voters, so that a change crosses the way between regions for its own sake only.
+//! Chooses the best region for the leader: the one with the most voters, so that committing a change crosses between
+//! regions as little as possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,11 +7,11 @@ use flotilla_base::NodeId;
 
 use crate::VoterCandidate;
 
-/// Voters that would lead better than `leader`: those of the region with most of them, the home one if it has as many as any,
-/// who are ready. Nobody when `leader` is in a region that is as good.
+/// Returns the voters that are better placed to lead than `leader`. These are the ready voters in the region with the
+/// most voters, with ties going to the home region. The set is empty if the leader's own region is as good.
 pub fn better_leaders(nodes: &[VoterCandidate], voters: &BTreeSet<NodeId>, leader: NodeId) -> BTreeSet<NodeId> {
     let voting: Vec<&VoterCandidate> = nodes.iter().filter(|node| voters.contains(&node.node)).collect();
-    // By the number of its voters, then by whether it is home.
+    // Regions are ranked by their number of voters, then by whether they are the home region.
     let mut regions: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for node in &voting {
         let (count, is_home) = regions.entry(&node.region).or_default();

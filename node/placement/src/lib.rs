@@ -1,10 +1,13 @@
-//! Which node answers for which key. Pure functions of the node records: equal records give equal owners on every node,
-//! whatever order they come in. Knows no digest: a key is 64 bits of BLAKE3, and what was hashed is its caller's
-//! business.
+//! Decides which nodes own which keys, using consistent hashing, and which nodes should vote and lead in Raft.
+//! Everything is a pure function of the node records, so all nodes compute the same owners from the same records, in
+//! any order. A key is 64 bits of a BLAKE3 hash, and the caller decides what is hashed. Start reading at
+//! [`ClusterMap`], and see `docs/protocols.md#the-ring`.
 //!
-//! Invariants: the owners of a key are distinct nodes, of distinct zones while there are enough; the first `n` of more
-//! candidates are the candidates for `n`; a node that comes or goes moves its own share and nothing else. Liveness never
-//! changes a ring (`protocols.md` §3.7).
+//! Invariants:
+//! - The owners of a key are distinct nodes, in distinct zones as long as there are enough zones.
+//! - Asking for more candidates only appends to the list. The first `n` stay the same.
+//! - Adding or removing a node moves only that node's share of the keys.
+//! - Whether a node is alive never changes a ring.
 
 mod cluster_map;
 mod diff;

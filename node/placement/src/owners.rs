@@ -2,7 +2,7 @@ use std::fmt;
 
 use flotilla_base::NodeId;
 
-/// Most nodes that one question is answered with.
+/// Maximum number of nodes that one ring lookup returns.
 pub const OWNERS_MAX: usize = 8;
 
 /// A position on a ring.
@@ -10,17 +10,17 @@ pub const OWNERS_MAX: usize = 8;
 pub struct RingKey(pub u64);
 
 impl RingKey {
-    /// The first 8 bytes of BLAKE3.
+    /// Hashes `bytes` to a ring position, using the first 8 bytes of their BLAKE3.
     pub fn of(bytes: &[u8]) -> Self {
         let [a, b, c, d, e, f, g, h, ..] = *blake3::hash(bytes).as_bytes();
         Self(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
     }
 }
 
-/// Distinct nodes in order of preference, inline: asking a ring allocates nothing.
+/// A list of distinct nodes in order of preference. It is stored inline, so a ring lookup does not allocate.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Owners {
-    /// Behind `len`: zeros, so that equal answers are equal values.
+    /// Elements after `len` are zero, so that equal lists compare equal.
     nodes: [NodeId; OWNERS_MAX],
     len: usize,
 }
@@ -50,7 +50,7 @@ impl Owners {
         self.len == 0
     }
 
-    /// Nothing when it is full: nobody asks for more than [`OWNERS_MAX`].
+    /// Appends a node. Does nothing if the list already has [`MAX_OWNERS`] nodes.
     pub(crate) fn push(&mut self, node: NodeId) {
         if let Some(place) = self.nodes.get_mut(self.len) {
             *place = node;

@@ -1,4 +1,4 @@
-//! One ring: the virtual nodes of those that share the keys of a region, or of the whole cluster.
+//! One consistent-hashing ring, made of the virtual nodes of a region's members or of the whole cluster.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,37 +7,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::{OWNERS_MAX, Owners, RingKey};
 
-/// Virtual nodes per unit of weight: a node's share deviates by 1 ÷ √n of it, and a tenth is 4.5 times that. With the 1,024
-/// that two copies on one ring need (`protocols.md` §0), small zones are beyond a tenth now and then.
+/// Number of virtual nodes per unit of weight. A node's share has a relative standard deviation of 1/√n, so a 10 %
+/// deviation is 4.5 of those. With 1,024, which is enough for two copies on one ring, small zones would sometimes
+/// deviate by more than 10 %.
 pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
-/// Largest weight that counts: a ring of 32 such nodes has a million points.
+/// The maximum effective weight. A ring of 32 nodes with this weight has a million points.
 pub const WEIGHT_MAX: u32 = 16;
 
-/// What a ring knows of a node.
+/// The properties of a node that determine its place on a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingNode {
     pub id: NodeId,
     pub region: String,
     pub zone: String,
-    /// 0: no share. At most [`crate::WEIGHT_MAX`] counts.
+    /// The node's relative share of the keys, or 0 for none. Values above [`crate::MAX_WEIGHT`] are capped.
     pub weight: u32,
-    /// Of a region for disaster recovery: it decides for no other.
+    /// Whether the node is in a disaster recovery region. Such a node is left off the cluster-wide ring if there are
+    /// other nodes.
     pub dr: bool,
 }
 
-/// Invariants: `points` is sorted and names every member; members are sorted by id.
+/// A consistent-hashing ring. Invariants: `points` is sorted and includes every member, and `members` is sorted by id.
 pub(crate) struct Ring {
     members: Vec<RingNode>,
-    /// Of each member; nodes with the same number share a zone.
+    /// The zone number of each member. Members with the same number are in the same zone.
     zones: Vec<u16>,
-    /// Position, member.
+    /// The virtual nodes, each as a position and an index into `members`.
     points: Vec<(u64, u16)>,
-    /// By n: how many zones have more than n members.
+    /// Element `n` is the number of zones that have more than `n` members.
     zones_above: [usize; OWNERS_MAX],
 }
 
-/// What is picked so far, with the zones.
+/// The candidates picked so far, with their zones.
 #[derive(Default)]
 struct Picked {
     owners: Owners,
@@ -45,7 +47,8 @@ struct Picked {
 }
 
 impl Ring {
-    /// `members` have a share, are sorted by id and distinct. A zone is one only within its region.
+    /// Builds a ring. `members` must be distinct, sorted by id, and have a share. Zones with the same name in different
+    /// regions are different zones.
     pub(crate) fn of(members: Vec<RingNode>) -> Self {
         let mut numbers: BTreeMap<(&str, &str), (u16, usize)> = BTreeMap::new();
         let mut zones = Vec::with_capacity(members.len());
@@ -60,7 +63,7 @@ impl Ring {
         for (index, member) in (0..=u16::MAX).zip(&members) {
             points.extend(positions(member).map(|position| (position, index)));
         }
-        // Two nodes at one position are ordered by id: the members are.
+        // Points at the same position end up ordered by node id, because the members are sorted by id.
         points.sort_unstable();
         Self { members, zones, points, zones_above }
     }
@@ -69,8 +72,8 @@ impl Ring {
         &self.members
     }
 
-    /// The first distinct nodes from `key` on: one of each zone, then a second one of each, and so on. At most
-    /// [`OWNERS_MAX`].
+    /// Returns the first distinct nodes on the ring from `key` on: one from each zone, then a second from each, and so
+    /// on. Returns at most `limit` nodes, and never more than [`MAX_OWNERS`].
     pub(crate) fn candidates(&self, key: RingKey, most: usize) -> Owners {
         let most = most.min(OWNERS_MAX).min(self.members.len());
         let start = self.points.partition_point(|(position, _)| *position < key.0);
@@ -102,7 +105,7 @@ impl Ring {
         true
     }
 
-    /// The part of all keys whose first candidate is `node`, of 1.
+    /// Returns the fraction of all keys whose first candidate is `node`.
     pub(crate) fn share(&self, node: NodeId) -> f64 {
         let mut before = self.points.last().map_or(0, |(position, _)| *position);
         let mut sum = 0.0;
@@ -121,13 +124,14 @@ impl Ring {
 }
 
 impl fmt::Debug for Ring {
-    /// Without thousands of points, which follow from the members.
+    /// Prints only the members. The thousands of points are derived from them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Ring").field(&self.members).finish()
     }
 }
 
-/// Of a node's virtual nodes: the stream that BLAKE3 makes of its id, 8 bytes each. More weight only adds some.
+/// Returns the positions of a member's virtual nodes, read 8 bytes at a time from the BLAKE3 output stream of its id. A
+/// higher weight only adds positions.
 fn positions(member: &RingNode) -> impl Iterator<Item = u64> {
     let mut stream = blake3::Hasher::new().update(&member.id.0.to_le_bytes()).finalize_xof();
     let count = member.weight.min(WEIGHT_MAX) * POINTS_PER_WEIGHT;

@@ -1,21 +1,21 @@
-//! Who votes: a proposal from what is known of the nodes; the membership task drives consensus to it.
+//! Chooses which nodes should be Raft voters. The membership task in `consensus` moves the group towards that set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::NodeId;
 
-/// A newcomer is nearer than this to the end of the log, in entries (`protocols.md` §3.3).
+/// A node must lag fewer than this many log entries to become a voter.
 pub const VOTER_LAG_MAX: u64 = 100;
-/// The fewest voters of which one may be lost.
+/// The smallest number of voters that tolerates the loss of one.
 const BEAR_A_LOSS: usize = 3;
 
-/// What becomes of a node.
+/// Whether a node is staying in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Stays,
-    /// By an operator's wish: the number of voters may fall with it.
+    /// An operator is removing the node, so the number of voters may shrink.
     Leaves,
-    /// Silent for too long: replaced when somebody can take its place.
+    /// The node was unreachable for too long. It loses its vote once another node can replace it.
     Lost,
 }
 
@@ -24,26 +24,31 @@ pub struct VoterCandidate {
     pub node: NodeId,
     pub region: String,
     pub zone: String,
-    /// Of the region where the cluster is at home: of two regions it is the one that can go on without the other.
+    /// Whether the node is in the cluster's home region. Of two regions, that one gets the majority and can continue
+    /// without the other.
     pub home: bool,
     pub dr: bool,
     pub alive: bool,
-    /// Entries behind the end of the log; `None`: unknown.
+    /// Number of log entries that the node lacks, or `None` if unknown.
     pub lag: Option<u64>,
     pub fate: Fate,
 }
 
 impl VoterCandidate {
-    /// It answers, and has next to all of the log.
+    /// Returns whether the node is alive and nearly caught up with the log.
     pub(crate) fn is_ready(&self) -> bool {
         self.alive && self.lag.is_some_and(|lag| lag < VOTER_LAG_MAX)
     }
 }
 
-/// The set to strive for; `current` when nothing should change. `wanted` is 1, 3 or 5; with fewer nodes it is the
-/// largest odd number of them. Voters that stay are kept, in an outage too; newcomers are alive and near the end of the
-/// log. The spread over regions and zones is mended by one exchange at a time. Nodes of a region for disaster recovery do
-/// not vote, unless there are only such, or they do and too few others could take it over. A voter that is no candidate leaves.
+/// Returns the desired set of voters, which is `current` if nothing should change. `wanted` is 1, 3 or 5. With fewer
+/// nodes, the largest possible odd number is used.
+///
+/// - Staying voters keep their vote, even during an outage. A voter that is not in `nodes` counts as leaving.
+/// - New voters must be alive and nearly caught up.
+/// - The spread over regions and zones is improved by one swap at a time.
+/// - Disaster recovery nodes do not vote, unless there are no other nodes, or they already vote and too few other nodes
+///   could replace them.
 pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wanted: usize) -> BTreeSet<NodeId> {
     let nodes: BTreeMap<NodeId, &VoterCandidate> = nodes.iter().map(|node| (node.node, node)).collect();
     let fate = |node: &NodeId| nodes.get(node).map_or(Fate::Leaves, |node| node.fate);
@@ -58,7 +63,7 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     let leaving = current.iter().filter(|node| fate(node) == Fate::Leaves).count();
     let available = chosen.len() + newcomers.len();
     let target = odd(wanted.max(1)).min(odd(available));
-    // A loss lowers the number of voters no more than an outage does; only a wish may.
+    // Only an operator's removal may reduce the number of voters. A lost node or an outage does not.
     let least = if leaving == 0 { current.len() } else { odd(current.len() - leaving) };
     let least = least.min(odd(wanted.max(1)));
 
@@ -81,12 +86,12 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
             set.insert(*lost);
         }
     }
-    // Nobody else can take it over: the last voter stays one until somebody can.
+    // The last voter keeps its vote until another node can take over.
     if set.is_empty() { current.clone() } else { set }
 }
 
-/// Whether nodes for disaster recovery may vote. After a promotion they do, and the first other node that comes back must not
-/// take the place of three.
+/// Returns whether disaster recovery nodes may vote. They do after a promotion, and the first other node to return must
+/// not replace three of them.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
     let staying = || nodes.values().filter(|node| node.fate == Fate::Stays);
     let others = || staying().filter(|node| !node.dr);
@@ -95,13 +100,13 @@ fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTree
     others().next().is_none() || (does_vote && heirs < odd(current.len()).min(BEAR_A_LOSS))
 }
 
-/// The largest odd number up to `n`; 0 for 0.
+/// Returns the largest odd number up to `n`, or 0 for 0.
 fn odd(n: usize) -> usize {
     if n.is_multiple_of(2) { n.saturating_sub(1) } else { n }
 }
 
-/// How badly a set is spread: the loss of one region, then of one zone, takes as few as possible; where two are alike, the
-/// one with more voters at home is better.
+/// Scores how unevenly a set of voters is spread. Lower is better. The score compares the concentration in regions
+/// first, then in zones, and then the number of voters outside the home region.
 fn crowding<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usize, usize, usize) {
     let mut regions: BTreeMap<&str, usize> = BTreeMap::new();
     let mut zones: BTreeMap<(&str, &str), usize> = BTreeMap::new();
@@ -115,20 +120,20 @@ fn crowding<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usize, us
     (squares(&mut regions.values()), squares(&mut zones.values()), abroad)
 }
 
-/// Whose going leaves the best spread: rather one that is not alive, then the one of the highest id.
+/// Returns the voter whose removal leaves the best spread. Ties go to a node that is down, then to the highest id.
 fn worst(chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
     let without = |gone: NodeId| crowding(chosen.values().filter(move |node| node.node != gone));
     let rank = |node: &VoterCandidate| (without(node.node), node.alive, std::cmp::Reverse(node.node));
     chosen.values().min_by_key(|node| rank(node)).map(|node| node.node)
 }
 
-/// Whose coming makes the best spread, then the one of the lowest id.
+/// Returns the new voter that gives the best spread. Ties go to the lowest id.
 fn best(newcomers: &BTreeMap<NodeId, &VoterCandidate>, chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
     let with = |node: &VoterCandidate| crowding(chosen.values().chain([&node]));
     newcomers.values().min_by_key(|node| (with(node), node.node)).map(|node| node.node)
 }
 
-/// One voter for one newcomer, if the spread gets better by it.
+/// Swaps one voter for one new node, if that improves the spread.
 fn exchange<'a>(chosen: &mut BTreeMap<NodeId, &'a VoterCandidate>, newcomers: &BTreeMap<NodeId, &'a VoterCandidate>) {
     let now = crowding(chosen.values());
     let pairs = chosen.keys().flat_map(|out| newcomers.values().map(move |new| (*out, *new)));

@@ -1,6 +1,7 @@
-//! Backups, what is made of them, and whether they are good for it: `flotilla backup`, `restore`, `dr drill`.
+//! The commands that create, verify, restore and test backups: `flotilla backup`, `restore` and `dr drill`.
 //!
-//! A backup is a client's: it asks one node for what the cluster has. Everything else needs no node, only the folder.
+//! Creating a backup is a client operation that reads from one node. The other commands need only the backup folder,
+//! and no running node.
 
 mod arguments;
 mod contents;
@@ -30,24 +31,24 @@ use folder::BackupFolder;
 
 pub use arguments::{BackupArguments, RestoreArguments};
 
-/// What a command found or did, for people and for programs.
+/// The result of a command, printable as text or as JSON.
 trait Told: Serialize {
     fn text(&self) -> String;
 
-    /// Why it is no success all the same.
+    /// Returns a problem that makes the command exit with a failure, although it produced a report.
     fn trouble(&self) -> Option<String> {
         None
     }
 }
 
-/// Makes a backup, or looks whether what is there is good.
+/// Runs `flotilla backup` or `flotilla backup verify`.
 pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     let json = client.json;
     if let Some(BackupCommand::Verify { dir }) = &arguments.command {
         return finished(json, async { with_progress(async |progress| verify::verify(dir, progress)).await });
     }
     finished(json, async {
-        let Some(to) = &arguments.to else { return Err(BackupError::Usage("where to? give --to DIR")) };
+        let Some(to) = &arguments.to else { return Err(BackupError::Usage("no destination: give --to DIR")) };
         let node = connect(client, arguments.data.as_deref())?;
         let wish = take::Wish {
             blobs: arguments.blobs,
@@ -58,7 +59,7 @@ pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     })
 }
 
-/// `speaks`: the highest level of the state that this program applies.
+/// Runs `flotilla restore`. `max_level` is the highest level of the state that this program supports.
 pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, speaks: u16) -> ExitCode {
     finished(client.json, async {
         let folder = BackupFolder::open(&arguments.from)?;
@@ -76,11 +77,12 @@ pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, speaks: u16
     })
 }
 
-/// Makes what a restore makes, serves it, and removes it; also when it is told to stop, for it may be all that was pushed.
+/// Runs `flotilla dr drill`: restores a backup into a temporary folder, serves it, and deletes the folder. The folder
+/// is also deleted after a signal, because it may hold a copy of every pushed image.
 pub fn drill(options: &DrillOptions, client: &ClientOptions, speaks: u16, start_node: StartNode) -> ExitCode {
     let mut scratch = Scratch::default();
     let work = with_progress(async |progress| {
-        // Also when its terminal is closed, unless it is to outlive that.
+        // Also clean up on SIGHUP, unless the process was started to ignore it, as with `nohup`.
         let mut signals = Signals::listen(!outlives_terminal()).map_err(BackupError::Signals)?;
         let drilled = tokio::select! {
             drilled = drill::drill(options, client, speaks, start_node, &mut scratch, progress) => drilled,
@@ -89,7 +91,7 @@ pub fn drill(options: &DrillOptions, client: &ClientOptions, speaks: u16, start_
                 Asked::Reload => "SIGHUP",
             })),
         };
-        // As that of any node, its end is cut short by one more signal.
+        // As with any node, a second signal cuts the shutdown short.
         tokio::select! {
             () = scratch.end() => {}
             _ = signals.next() => {}
@@ -99,7 +101,7 @@ pub fn drill(options: &DrillOptions, client: &ClientOptions, speaks: u16, start_
     finished(client.json, work)
 }
 
-/// Leaves the terminal's line to what comes after.
+/// Runs `work` with a progress line, and ends that line afterwards.
 async fn with_progress<T>(work: impl AsyncFnOnce(&mut Progress) -> Result<T, BackupError>) -> Result<T, BackupError> {
     let mut progress = Progress::new();
     let done = work(&mut progress).await;
@@ -107,7 +109,7 @@ async fn with_progress<T>(work: impl AsyncFnOnce(&mut Progress) -> Result<T, Bac
     done
 }
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the answer of a command")]
+#[expect(clippy::print_stdout, clippy::print_stderr, reason = "prints the command's output")]
 fn finished<T: Told>(json: bool, work: impl Future<Output = Result<T, BackupError>>) -> ExitCode {
     let outcome = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(work),
@@ -121,7 +123,7 @@ fn finished<T: Told>(json: bool, work: impl Future<Output = Result<T, BackupErro
         }
     };
     if json {
-        println!("{}", serde_json::to_string_pretty(&told).expect("keys are text and nothing refuses to be written"));
+        println!("{}", serde_json::to_string_pretty(&told).expect("the report has only string keys, so serialising cannot fail"));
     } else {
         print!("{}", told.text());
     }

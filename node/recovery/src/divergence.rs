@@ -1,5 +1,8 @@
-//! `flotilla dr divergence`: what somebody asked for on the side that lost, after others had gone on without it. Read from the
-//! logs that a node put aside. The list needs no node; only a running one knows which images can be replayed, and replays them.
+//! `flotilla dr divergence`: lists the *void* changes, which a node accepted after the rest of the cluster had
+//! continued without it in a forced promotion.
+//!
+//! The changes are read from the former Raft logs that the node set aside when it rejoined. Listing them needs no
+//! running node. Checking whether an image can be replayed (pushed again), and replaying it, does.
 
 mod error;
 mod keep;
@@ -26,12 +29,12 @@ use crate::parting::{self, Ending, Parting, PartingError};
 
 pub use self::keep::keep_replayable;
 
-/// Changes of a log that are told of at once: some megabytes.
+/// Maximum number of changes listed per log and invocation. They take a few megabytes.
 const MOST: usize = 10_000;
 
 #[derive(Debug, Serialize)]
 struct Divergence {
-    /// In the order in which they were put aside.
+    /// The former logs, in the order in which they were set aside.
     logs: Vec<PartedLog>,
 }
 
@@ -40,27 +43,27 @@ struct Divergence {
 struct PartedLog {
     folder: String,
     reason: Reason,
-    /// Known with the reason `PROMOTION` alone.
+    /// The promotion that ended this log. Set only if `reason` is `PROMOTION`.
     #[serde(skip_serializing_if = "Option::is_none")]
     promotion: Option<PromotionRecord>,
     changes: Vec<Change>,
-    /// Until then the node that was left behind keeps the layers of the images.
+    /// The time until which this node keeps the layers of the listed images.
     #[serde(skip_serializing_if = "Option::is_none")]
     replayable_until: Option<String>,
     #[serde(skip)]
     manifests: Manifests,
-    /// Up to this entry the log was cut, and void changes with it.
+    /// The index up to which the log was purged, if that removed void changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     gone_up_to: Option<u64>,
-    /// There are more behind this entry.
+    /// The last listed log index, if more changes follow it.
     #[serde(skip_serializing_if = "Option::is_none")]
     more_after: Option<u64>,
-    /// Why the rest cannot be read.
+    /// The error that prevented reading the rest of the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     trouble: Option<String>,
 }
 
-/// Why the log was put aside.
+/// The reason why a log was set aside.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum Reason {
@@ -71,7 +74,7 @@ enum Reason {
     Unknown,
 }
 
-/// With the words of the audit log.
+/// One void change, described in the terms of the audit log.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Change {
@@ -82,14 +85,14 @@ struct Change {
     resource: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
-    /// Of a push.
+    /// Whether the image can be replayed. Set only for pushes.
     #[serde(skip_serializing_if = "Option::is_none")]
     replay: Option<Replay>,
     #[serde(skip)]
     pushed: Option<Pushed>,
 }
 
-/// An image, as it was pushed.
+/// The repository, tag and digest of a pushed image.
 #[derive(Debug, PartialEq, Eq)]
 struct Pushed {
     repository: Name,
@@ -97,27 +100,27 @@ struct Pushed {
     digest: Digest,
 }
 
-/// Whether an image can be pushed again without its layers being sent.
+/// Whether an image can be pushed again without uploading its layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum Replay {
     Possible,
-    /// The log has no manifest of it.
+    /// The log does not contain the image's manifest.
     NoManifest,
-    /// Some are on no node that answers.
+    /// Some of the image's layers are on no reachable node.
     NoLayers,
-    /// The node does not run that could say.
+    /// The layers could not be checked, because the node is not running.
     Unknown,
 }
 
-/// What the command says.
+/// The output of the command.
 struct Answer {
     text: String,
-    /// What makes it no success all the same.
+    /// Problems that make the command exit with a failure.
     troubles: Vec<String>,
 }
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the answer of a command")]
+#[expect(clippy::print_stdout, clippy::print_stderr, reason = "prints the command's output")]
 pub fn run(options: &DivergenceOptions, client: &ClientOptions) -> ExitCode {
     let folder = options.data.clone().unwrap_or_else(usual_folder);
     let outcome = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -148,14 +151,14 @@ async fn answer(folder: &Path, options: &DivergenceOptions, client: &ClientOptio
     found.judge(&node).await;
     let text = match found.logs.as_slice() {
         _ if client.json => json(&found),
-        [] => format!("no log was put aside in {}: nobody went on without this node\n", folder.display()),
+        [] => format!("no former log in {}: the cluster never continued without this node\n", folder.display()),
         logs => logs.iter().map(PartedLog::text).collect::<Vec<_>>().join("\n"),
     };
     Ok(Answer { text, troubles: found.logs.into_iter().filter_map(|log| log.trouble).collect() })
 }
 
 fn json(told: &impl Serialize) -> String {
-    serde_json::to_string_pretty(told).expect("keys are text and nothing refuses to be written") + "\n"
+    serde_json::to_string_pretty(told).expect("the output has only string keys, so serialising cannot fail") + "\n"
 }
 
 fn look(folder: &Path, after: Option<u64>) -> Result<Divergence, PartingError> {
@@ -165,7 +168,7 @@ fn look(folder: &Path, after: Option<u64>) -> Result<Divergence, PartingError> {
 }
 
 impl Divergence {
-    /// Says of each image whether it can be replayed, as far as the folder's node knows.
+    /// Asks the running node which layers are missing, and marks each pushed image as replayable or not.
     async fn judge(&mut self, node: &Client) {
         let layers: BTreeSet<Digest> = self.logs.iter().flat_map(PartedLog::layers).collect();
         let missing = replay::missing_layers(node, &layers).await.ok();
@@ -174,7 +177,7 @@ impl Divergence {
 }
 
 impl PartedLog {
-    /// As much as can be read of it.
+    /// Reads as much of the former log in `folder` as possible. An error is recorded in the result.
     fn read(disk: &Arc<dyn Disk>, folder: &Path, after: Option<u64>) -> Self {
         let mut log = Self { folder: folder.display().to_string(), ..Self::default() };
         let ending = match parting::read(&**disk, folder) {
@@ -191,7 +194,7 @@ impl PartedLog {
             Ending::Unknown => (Reason::Unknown, None),
         };
         (log.reason, log.promotion) = (reason, promotion.as_ref().map(shape));
-        // Where nobody wrote down what is void, whoever asks may know.
+        // If the divergence point was not recorded, the operator can supply it with `--after`.
         let may_be_told = promotion.is_some() || (after.is_some() && reason != Reason::Absence);
         if may_be_told && let Err(error) = log.fill(disk, folder, promotion.as_ref(), after) {
             log.trouble = Some(causes(&error));
@@ -215,7 +218,7 @@ impl PartedLog {
         let mut last = None;
         for read in former {
             let (index, batch) = read?;
-            // Also of what is not told of: images behind it may name these.
+            // Collect manifests even from entries that are not listed, because later images may refer to them.
             batch.commands.iter().for_each(|command| self.manifests.note(&command.op));
             if after.is_some_and(|after| index.0 <= after) {
                 continue;
@@ -234,12 +237,13 @@ impl PartedLog {
         self.changes.iter().filter_map(|change| change.pushed.as_ref())
     }
 
-    /// Of all images that were pushed.
+    /// Returns the layers of all listed pushes.
     fn layers(&self) -> BTreeSet<Digest> {
         self.pushes().filter_map(|push| self.manifests.layers_of(&push.digest)).flatten().collect()
     }
 
-    /// `missing`: the layers that no node has which answers; `None` when nobody could say.
+    /// Sets the replay status of each push. `missing` holds the layers that no reachable node has, or is `None` if that
+    /// could not be checked.
     fn judge(&mut self, missing: Option<&BTreeSet<Digest>>) {
         for change in &mut self.changes {
             let Some(push) = &change.pushed else { continue };
@@ -266,10 +270,10 @@ impl PartedLog {
             text += &format!("Layers are kept until {until}: --replay REPOSITORY:TAG pushes an image again.\n");
         }
         if self.changes.iter().any(|change| change.replay == Some(Replay::Unknown)) {
-            text += "Which images can be pushed again is known when the node runs.\n";
+            text += "Start the node to see which images can be pushed again.\n";
         }
         if let Some(entry) = self.gone_up_to {
-            text += &format!("The log was cut up to entry {entry}: void changes before it are not known any more.\n");
+            text += &format!("The log was purged up to entry {entry}: earlier void changes are no longer known.\n");
         }
         if let Some(entry) = self.more_after {
             text += &format!("There are more: --after {entry}\n");
@@ -281,18 +285,18 @@ impl PartedLog {
         match (self.reason, &self.promotion) {
             (Reason::Promotion, Some(promotion)) => {
                 let at = Timestamp((promotion.promoted_at * 1000.0).round() as u64).to_rfc3339();
-                let found = if self.changes.is_empty() { "no void change was found" } else { "void since then" };
+                let found = if self.changes.is_empty() { "no void change was found" } else { "void changes since then" };
                 format!(
-                    "others went on without this node at {at}, in epoch {}, behind entry {}; {found}",
+                    "the cluster continued without this node at {at}, in epoch {}, after entry {}; {found}",
                     promotion.cluster_epoch, promotion.last_index
                 )
             }
             (Reason::Absence, _) => {
                 "nothing is void: the node had been away for too long, or its disk was rolled back".to_owned()
             }
-            (Reason::NotJoinedYet, _) => "what is void is known when this node has joined the others again".to_owned(),
-            _ => "behind which entry others went on is not known here; `flotilla dr status --json` names it in \
-                  promotion.lastIndex, if that was the last promotion: give it as --after"
+            (Reason::NotJoinedYet, _) => "the void changes will be known once this node has rejoined the cluster".to_owned(),
+            _ => "the entry after which the cluster continued was not recorded; if that was the last \
+                 promotion, pass promotion.lastIndex from `flotilla dr status --json` as --after"
                 .to_owned(),
         }
     }
@@ -353,11 +357,12 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<Change> {
     changes
 }
 
-/// What nodes do by themselves they do again where the others went on. The layers of a push are told of with its image.
+/// Returns whether a command is listed as a change. System commands are omitted, because the surviving cluster repeats
+/// them by itself. The layers of a push are covered by its image.
 fn is_told(command: &Command) -> bool {
     match command.op {
         Op::PushBlob(_) | Op::PutManifestPart { .. } => false,
-        // The others do not know a node that joined here.
+        // Joins are listed, because the surviving cluster does not know a node that joined on this side.
         Op::Join(_) => true,
         _ => command.by != PrincipalArn::system(),
     }

@@ -1,6 +1,8 @@
-//! What is known of a log that was put aside: in which epoch of the cluster it was written, and how the others went on. A file
-//! beside the log, written when it is put aside, and completed once the node has taken over the state of those that it
-//! joined. `flotilla dr divergence` reads it.
+//! Records where a former (set-aside) Raft log diverged from the cluster: the epoch in which it was written, and how
+//! the cluster continued. `flotilla dr divergence` uses this to find the void entries.
+//!
+//! The record is a file beside the log. It is written when the log is set aside, and completed once the node has
+//! rejoined and received the cluster's state.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +11,8 @@ use flotilla_runtime::{Disk, Host, read_file, write_file};
 use flotilla_state::{Promotion, View};
 use serde::{Deserialize, Serialize};
 
-/// Before the time of putting aside, in milliseconds.
+/// The prefix of a former log's folder name. It is followed by the time at which the log was set aside, in
+/// milliseconds.
 const FORMER_LOG: &str = "raft.former-";
 const FILE: &str = "parting";
 const FORMAT: u8 = 1;
@@ -25,30 +28,30 @@ pub(crate) enum PartingError {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Parting {
-    /// In which the log was written.
+    /// The epoch in which the log was written.
     epoch: Epoch,
-    /// `None` until the node has joined again.
+    /// The cluster's state when the node rejoined, or `None` until it has.
     found: Option<Found>,
 }
 
-/// The others, when the node was one of them again.
+/// The cluster's epoch and latest promotion at the time when the node rejoined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Found {
     pub epoch: Epoch,
-    /// The last one.
+    /// The cluster's latest promotion, if there was one.
     pub promotion: Option<Promotion>,
 }
 
-/// Why the log counts no more.
+/// The reason why a former log was abandoned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// Others went on without the node.
+    /// The cluster continued without this node, through this promotion.
     Promotion(Promotion),
-    /// The node was away for too long, or its disk was rolled back: the others have all that was agreed on.
+    /// The node was down for too long, or its disk was rolled back. The cluster has all of the log's committed entries.
     Absence,
-    /// The node has not joined again yet.
+    /// The node has not rejoined yet, so the reason is not known.
     Open,
-    /// There were several promotions since, or nobody wrote it down.
+    /// Several promotions have happened since, or the record is missing.
     Unknown,
 }
 
@@ -64,27 +67,28 @@ impl Parting {
     }
 }
 
-/// Before the log of `folder` is put aside. A node joins all the same when this fails. Blocks.
+/// Records the epoch of the current log, just before the log is set aside. A failure is only logged, because it must
+/// not prevent rejoining. Blocks.
 pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     if let Err(error) = write(host, &folder.join("raft"), &Parting { epoch, found: None }) {
-        tracing::warn!(error = causes(&error), "what is void in this node's log will not be known");
+        tracing::warn!(error = causes(&error), "failed to record the epoch of this node's log: its void entries will be unknown");
     }
 }
 
-/// After the node has taken over the cluster's state, as `view` has it.
+/// Completes the records of former logs from `view`. Call this once the node has received the cluster's state.
 pub async fn end(host: &Host, folder: &Path, view: &View) {
     let promotion = match view.tables().promotion() {
         Ok(promotion) => promotion,
-        // Whatever else needs the state says so louder.
+        // A warning is enough: other readers of the state report a broken store as an error.
         Err(error) => {
-            tracing::warn!(%error, "how this epoch began cannot be read");
+            tracing::warn!(%error, "failed to read the promotion that began this epoch");
             return;
         }
     };
     let found = Found { epoch: view.meta.cluster_epoch, promotion };
     let (writer, folder) = (host.clone(), folder.to_owned());
     if let Err(error) = host.blocking.run(move || complete(&writer, &folder, &found)).await {
-        tracing::warn!(error = causes(&error), "what is void in this node's former log will not be known");
+        tracing::warn!(error = causes(&error), "failed to record where this node's former log diverged: its void entries will be unknown");
     }
 }
 
@@ -101,10 +105,10 @@ pub(crate) fn complete(host: &Host, folder: &Path, found: &Found) -> Result<(), 
     Ok(())
 }
 
-/// The logs that were put aside in a node's folder, in the order in which they were. Blocks.
+/// Lists the former logs in a data folder, oldest first. Blocks.
 ///
 /// # Errors
-/// `Io`.
+/// Fails if the folder cannot be listed.
 pub(crate) fn former_logs(folder: &Path) -> Result<Vec<PathBuf>, PartingError> {
     let failed = |source| PartingError::Io { operation: "list", path: folder.to_owned(), source };
     let mut logs = Vec::new();
@@ -114,12 +118,12 @@ pub(crate) fn former_logs(folder: &Path) -> Result<Vec<PathBuf>, PartingError> {
             logs.push(entry.path());
         }
     }
-    // Their times have as many digits until the year 2286.
+    // Sorting by name sorts by time, because the timestamps have equal length until the year 2286.
     logs.sort();
     Ok(logs)
 }
 
-/// When the log was put aside, by this node's clock.
+/// Returns when the log was set aside, by this node's clock, parsed from its folder name.
 pub(crate) fn put_aside_at(log: &Path) -> Option<Timestamp> {
     let time = log.file_name()?.to_str()?.strip_prefix(FORMER_LOG)?;
     time.parse().ok().map(Timestamp)

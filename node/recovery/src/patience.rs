@@ -1,4 +1,4 @@
-//! Calls of this program's own commands to a node that may be busy, or begin anew.
+//! Retries the API calls that this program's commands make to a node that may be busy or restarting.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use flotilla_runtime::Backoff;
 const TRIES: u32 = 6;
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::MAX };
 
-/// For calls that come to the same when they are made twice: made again while that may help.
+/// Makes an idempotent call, and retries transient errors with exponential backoff.
 ///
 /// # Errors
-/// Those of the last attempt.
+/// Returns the error of the last attempt.
 pub(crate) async fn ask<O: Operation>(node: &Client, input: &O::Input) -> Result<O::Output, CliError> {
     for retries in 0..TRIES - 1 {
         match node.call::<O>(input).await.map_err(CliError::from) {

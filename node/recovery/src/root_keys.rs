@@ -1,4 +1,4 @@
-//! Root's access key, which a cluster is founded with.
+//! Creates or loads root's access key, which is recorded when a cluster is founded.
 
 use std::path::{Path, PathBuf};
 
@@ -13,15 +13,15 @@ use flotilla_storage::{
     data_folder::{FolderError, write_private},
 };
 
-/// A secret that was thought up by a person is refused, not made root's.
+/// Minimum length of root's secret key, so that a weak, hand-picked secret is refused.
 const SECRET_LEAST: usize = 32;
 const LEN_MOST: usize = 128;
-/// Keys that are read at once.
+/// Number of access keys read from the state per page.
 const PAGE: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RootKeysError {
-    #[error("cannot take root's keys")]
+    #[error("cannot load root's keys")]
     Read(#[from] CredentialsError),
     #[error("{} has no profile 'default' with root's keys", .0.display())]
     None(PathBuf),
@@ -29,9 +29,9 @@ pub enum RootKeysError {
     Unfit { path: PathBuf, key: &'static str, least: usize, signs: &'static str },
     #[error(transparent)]
     Write(#[from] FolderError),
-    #[error("the state has no key of root that counts")]
+    #[error("the state has no enabled access key for root")]
     NoneInState,
-    #[error("root's key does not open")]
+    #[error("cannot decrypt root's key")]
     Sealed(#[from] OpenError),
     #[error("cannot read root's keys")]
     State(#[from] StoreError),
@@ -43,7 +43,7 @@ pub struct RootKeys {
 }
 
 impl RootKeys {
-    /// As a new cluster records them.
+    /// Converts the keys into the record that a new cluster stores, with the secret encrypted.
     pub fn record(self, account_id: &str, keyring: &Keyring, now: Timestamp) -> AccessKey {
         AccessKey {
             id: self.id,
@@ -56,11 +56,12 @@ impl RootKeys {
     }
 }
 
-/// The keys in `file` when it is there: an operator's own, or those of a founding that a crash cut. Else new ones, which
-/// are in it before a cluster knows them: there is never one whose root nobody knows.
+/// Loads root's keys from `file`, which an operator or an interrupted founding may have written. If the file does not
+/// exist, generates keys and writes them to it. Writing them before the cluster is founded ensures that they are never
+/// lost.
 ///
 /// # Errors
-/// [`RootKeysError`]; a file that is there is never written over.
+/// Any [`RootKeysError`]. An existing file is never overwritten.
 pub fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
     match read_credentials(file, "default") {
         Ok(Some(given)) => {
@@ -75,10 +76,10 @@ pub fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError
     }
 }
 
-/// One of those that count in a state, opened by the keyring of its cluster.
+/// Returns one of root's enabled access keys from the state, decrypted with `keyring`.
 ///
 /// # Errors
-/// [`RootKeysError`].
+/// Any [`RootKeysError`].
 pub(crate) fn of_state(tables: Tables<'_>, keyring: &Keyring) -> Result<RootKeys, RootKeysError> {
     let root = PrincipalArn::root(&tables.settings()?.account_id);
     let mut after: Option<String> = None;
@@ -115,7 +116,8 @@ fn make(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
     Ok(RootKeys { id, secret: Secret::from(secret) })
 }
 
-/// Uniform letters: both alphabets have a length that divides 256.
+/// Returns `count` random characters from `alphabet`. They are uniform because the length of both alphabets divides
+/// 256.
 fn letters(host: &Host, count: usize, alphabet: &[u8]) -> String {
     let mut random = vec![0; count];
     host.entropy.fill(&mut random);

@@ -1,4 +1,4 @@
-//! Who asks and what for.
+//! Principals, their credentials, and the actions and resources that permissions refer to.
 
 use std::fmt;
 
@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Glob, Sealed};
 
-/// `arn:aws:iam::<account>:root`, `…:user/<name>`; anonymous callers have [`PrincipalArn::anonymous`].
+/// The ARN of a principal, such as `arn:aws:iam::<account>:root` or `…:user/<name>`. Anonymous callers have
+/// [`PrincipalArn::anonymous`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PrincipalArn(pub String);
 
@@ -21,22 +22,23 @@ impl PrincipalArn {
         Self(format!("arn:aws:iam::{account_id}:user/{name}"))
     }
 
-    /// The name in [`PrincipalArn::user`].
+    /// Returns the user name if this is a user's ARN, in any account.
     pub fn user_name(&self) -> Option<&str> {
         self.0.split_once(":user/").map(|(_, name)| name)
     }
 
-    /// Without making the ARN: asked for each request.
+    /// Returns whether this is the account's root principal. Does not allocate, because it runs for every request.
     pub fn is_root(&self, account_id: &str) -> bool {
         self.resource_of(account_id) == Some("root")
     }
 
-    /// The name in [`PrincipalArn::user`] of this account.
+    /// Returns the user name if this is the ARN of a user of this account.
     pub fn user_of(&self, account_id: &str) -> Option<&str> {
         self.resource_of(account_id)?.strip_prefix("user/").filter(|name| !name.is_empty())
     }
 
-    /// Role and session of `arn:aws:sts::<account>:assumed-role/<role>/<session>`, in this account.
+    /// Returns the role and session names if this is `arn:aws:sts::<account>:assumed-role/<role>/<session>` in this
+    /// account.
     pub fn session_of(&self, account_id: &str) -> Option<(&str, &str)> {
         let rest = self.0.strip_prefix("arn:aws:sts::")?.strip_prefix(account_id)?;
         rest.strip_prefix(":assumed-role/")?.split_once('/').filter(|(role, _)| !role.is_empty())
@@ -46,7 +48,8 @@ impl PrincipalArn {
         self.0.strip_prefix("arn:aws:iam::")?.strip_prefix(account_id)?.strip_prefix(':')
     }
 
-    /// A principal of its own that no ARN of IAM can spell, so that `*` in a policy does not mean it.
+    /// Returns the principal of anonymous callers. It is not a valid IAM ARN, so `*` in a policy does not grant it
+    /// anything.
     pub fn anonymous() -> Self {
         Self("anonymous".into())
     }
@@ -55,7 +58,7 @@ impl PrincipalArn {
         self.0 == "anonymous"
     }
 
-    /// The node itself, doing what the state asks of it.
+    /// Returns the principal under which the node does its own background work.
     pub fn system() -> Self {
         Self("system".into())
     }
@@ -72,37 +75,37 @@ impl fmt::Display for PrincipalArn {
 pub struct AccessKey {
     pub id: String,
     pub principal: PrincipalArn,
-    /// Sealed under the purpose `access-key`.
+    /// The secret key, encrypted under the purpose `access-key`.
     pub secret: Sealed,
-    /// Rises when the key is disabled or its principal revoked: tokens of an earlier generation are dead.
+    /// Incremented when the key is disabled or its principal is revoked. Tokens of an earlier generation are invalid.
     pub generation: u64,
     pub enabled: bool,
     pub created_at: Timestamp,
 }
 
-/// A machine's own principal, `user/<name>`: it may pull and nothing else.
+/// A principal for a machine, `user/<name>`, which may only pull.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Robot {
-    /// 1 to 64 letters, digits, `+=,.@_-`, as IAM's user names.
+    /// 1 to 64 letters, digits or `+=,.@_-`, like an IAM user name.
     pub name: String,
-    /// Repositories that it may pull; none means all.
+    /// The repositories that the robot may pull; empty means all.
     pub repositories: Vec<Glob>,
-    /// Its keys and their tokens are dead from then on.
+    /// When the robot's keys and their tokens stop working.
     pub expires_at: Option<Timestamp>,
     pub created_at: Timestamp,
 }
 
-/// `ecr:BatchGetImage`, `flotilla:GetStatus`, …
+/// The name of a permission, such as `ecr:BatchGetImage` or `flotilla:GetStatus`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Action(pub &'static str);
 
-/// What an action is done to.
+/// The resource on which an action is performed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resource {
     Registry,
     Repository(Name),
     Cluster,
-    /// By its name, without what an ARN adds to it.
+    /// A secret, by its name without the ARN's prefix and suffix.
     Secret(String),
 }
 

@@ -1,4 +1,4 @@
-//! Pull through cache rules, and the one function that maps a repository's name to its upstream.
+//! Pull through cache rules, and the mapping from a repository's name to its upstream.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,48 +8,49 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Glob, Prefix, access::Action, mapping::Mirrors, upstream};
 
-/// A rule as the operator made it. What was sent is kept beside what it means: replies echo it letter for letter, or
-/// Terraform replaces the rule at each apply (`requirements.md` A).
+/// A pull through cache rule. The values that the operator sent are stored next to their parsed forms, because replies
+/// must echo them exactly, or Terraform replaces the rule on every apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRule {
     pub prefix: Prefix,
-    /// As sent: a host, a host with a path, or an `http://` URL that the operator allows.
+    /// The URL as sent: a host, a host with a path, or an `http://` URL that the operator allows.
     pub upstream_url: String,
-    /// The host of `upstream_url` in its canonical spelling; whom we ask.
+    /// The canonical host of `upstream_url`, to which requests are sent.
     pub upstream_host: String,
-    /// What stands before the rest of the name at the upstream; from the URL's path or the upstream prefix.
+    /// The prefix added to names at the upstream, from the URL's path or from `upstreamRepositoryPrefix`.
     pub upstream_prefix: Option<Name>,
-    /// `upstreamRepositoryPrefix` as sent; returned only when it was.
+    /// `upstreamRepositoryPrefix` as sent. Replies include it only if it was sent.
     pub upstream_prefix_sent: Option<String>,
-    /// As sent, or inferred from the host where AWS names that registry.
+    /// `upstreamRegistry` as sent, or inferred from the host if AWS has a name for that registry.
     pub upstream_registry: Option<String>,
     pub credential_arn: Option<String>,
     pub custom_role_arn: Option<String>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// Rises with each change of this rule; what was read under an older one is asked again.
+    /// Increases with each change of this rule. Results obtained under an older version are checked again.
     pub version: u64,
-    /// A tag older than this is validated against the upstream; `None` is the cluster's default.
+    /// How long a cached tag is served before it is checked against the upstream; `None` uses the cluster's default.
     pub revalidate_after: Option<Duration>,
-    /// Made by `flotilla dev`: a Create of the same prefix replaces it instead of failing.
+    /// Whether `flotilla dev` created the rule. Creating another rule with the same prefix then replaces it instead of
+    /// failing.
     pub is_default: bool,
 }
 
-/// What no member of AWS's rule says. Kept beside the rule, and gone with it.
+/// The options of a rule that AWS's API has no fields for. Stored next to the rule, and deleted with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRuleOptions {
-    /// Serves `?ns=` of its upstream host, and the mirror listener.
+    /// Whether the rule mirrors its upstream host, for `?ns=` requests and on the mirror listener.
     pub mirror: bool,
-    /// Anonymous callers may use it although it has a credential.
+    /// Whether anonymous callers may use the rule even though it has a credential.
     pub anonymous_allowed: bool,
-    /// Whole names at the upstream, `library/nginx` for Docker Hub's `nginx`; none means all.
+    /// Patterns of the allowed full upstream names (`library/nginx` for Docker Hub's `nginx`); empty means all.
     pub allow: Vec<Glob>,
-    /// Wins over `allow`.
+    /// Patterns of the denied upstream names. They take precedence over `allow`.
     pub deny: Vec<Glob>,
 }
 
 impl CacheRuleOptions {
-    /// Whether the rule lets `name`, a name at its upstream, through. Asked before any request leaves.
+    /// Returns whether the filters allow the upstream name `name`. Checked before any request is sent upstream.
     pub fn admits(&self, name: &Name) -> bool {
         let matches = |globs: &[Glob]| globs.iter().any(|glob| glob.matches(name.as_str()));
         (self.allow.is_empty() || matches(&self.allow)) && !matches(&self.deny)
@@ -59,39 +60,39 @@ impl CacheRuleOptions {
 static PLAIN: CacheRuleOptions =
     CacheRuleOptions { mirror: false, anonymous_allowed: false, allow: Vec::new(), deny: Vec::new() };
 
-/// Where the content of a repository comes from: a rule and the name at its upstream, never an address. A peer can
-/// therefore ask another to fetch, but not whom to dial.
+/// The source of a repository's content: a rule and the name at its upstream, never an address. A node can therefore
+/// ask a peer to fetch something, but cannot choose the host that the peer connects to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
     pub rule: Prefix,
     pub name: Name,
 }
 
-/// What a client's name means here: exactly one repository.
+/// The one repository that a client's name maps to, and the source of its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub repository: Name,
-    /// `None` when no rule covers the repository, or its rule does not let the name through: only what is here can be
-    /// served, and nobody who holds a target can ask upstream for it.
+    /// `None` if no rule covers the repository, or its rule filters the name out. Only stored content can then be
+    /// served, and no code can ask an upstream for it.
     pub origin: Option<Origin>,
-    /// The rule that covers the repository and keeps its name from the upstream.
+    /// The rule that covers the repository, if its filters exclude the name.
     pub filtered_by: Option<Prefix>,
-    /// Why who asks gets only what is here, though a rule could fetch it.
+    /// Set if a rule could fetch the content, but the caller may not import it.
     pub withheld: Option<Withheld>,
-    /// The repository with the other name for the same origin ([`CacheRules::alias_of`]), if the caller may read it too.
+    /// The other repository name for the same origin ([`CacheRules::alias_of`]), if the caller may read it too.
     pub alias: Option<Name>,
 }
 
-/// An import that somebody may not cause.
+/// An import that the caller is not permitted to cause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Withheld {
     pub rule: Prefix,
-    /// What he lacks.
+    /// The permission that the caller lacks.
     pub action: Action,
 }
 
 impl Target {
-    /// The same for somebody who may not do `action`, which an import needs.
+    /// Removes the origin, for a caller who lacks the permission `action` that an import needs.
     #[must_use]
     pub fn without_import(self, action: Action) -> Self {
         let withheld = self.origin.map(|origin| Withheld { rule: origin.rule, action }).or(self.withheld);
@@ -99,7 +100,7 @@ impl Target {
     }
 }
 
-/// Every rule, by prefix.
+/// All cache rules, by prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheRules {
     pub(crate) rules: BTreeMap<Prefix, CacheRule>,
@@ -119,7 +120,7 @@ impl CacheRules {
         self.rules.get(prefix)
     }
 
-    /// Together with what [`CacheRules::options`] says.
+    /// Attaches the rules' options, and rebuilds the index of mirror rules.
     #[must_use]
     pub fn with_options(self, options: impl IntoIterator<Item = (Prefix, CacheRuleOptions)>) -> Self {
         let options: BTreeMap<_, _> = options.into_iter().collect();
@@ -128,7 +129,7 @@ impl CacheRules {
         Self { options, mirrors, ..self }
     }
 
-    /// The default where none were set.
+    /// Returns a rule's options, or the defaults if none were set.
     pub fn options(&self, prefix: &Prefix) -> &CacheRuleOptions {
         self.options.get(prefix).unwrap_or(&PLAIN)
     }
@@ -137,13 +138,13 @@ impl CacheRules {
         self.rules.values()
     }
 
-    /// The rule that [`CacheRules::resolve`] takes for a repository.
+    /// Returns the rule that [`CacheRules::resolve`] uses for a repository.
     pub fn rule_of(&self, repository: &Name) -> Option<&CacheRule> {
         self.covering(repository).map(|(rule, _)| rule)
     }
 
-    /// Maps a repository to its upstream: the longest prefix that covers it wins, `ROOT` is last. Docker Hub's one-part
-    /// names get their `library/`; the repository keeps the name that was asked.
+    /// Maps a repository to its upstream. The longest matching prefix wins, and `ROOT` comes last. Single-segment
+    /// Docker Hub names get `library/` at the upstream; the repository keeps the requested name.
     pub fn resolve(&self, repository: &Name) -> Target {
         let (origin, filtered_by) = match self.origin_of(repository) {
             Some(origin) if !self.options(&origin.rule).admits(&origin.name) => (None, Some(origin.rule)),
@@ -166,7 +167,7 @@ impl CacheRules {
         alias.parse().ok().filter(|alias| self.origin_of(alias) == Some(origin))
     }
 
-    /// Where a repository comes from, whether its rule lets the name through or not.
+    /// Returns the origin of a repository, ignoring its rule's filters.
     pub fn origin_of(&self, repository: &Name) -> Option<Origin> {
         let (rule, rest) = self.covering(repository)?;
         let name = match &rule.upstream_prefix {
@@ -177,7 +178,8 @@ impl CacheRules {
     }
 
     fn covering<'a>(&self, repository: &'a Name) -> Option<(&CacheRule, &'a str)> {
-        // From the whole name upwards, a lookup per part: names are short and rules may be ten thousand.
+        // Look up each parent path, longest first, instead of scanning the rules: names are short, but there may be
+        // 10,000 rules.
         let text = repository.as_str();
         let mut end = text.rfind('/');
         while let Some(at) = end {

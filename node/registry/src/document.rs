@@ -1,5 +1,5 @@
-//! Documents: records that are few, read as a whole, and changed from the revision that was read. What one of them means
-//! is decided where it was asked for; the state keeps them, and says who changed them first.
+//! Documents: configuration records that are few in number and always read in full. A change names the revision that it
+//! is based on. The proposer validates a document's meaning; the state only stores it, and refuses conflicting changes.
 
 mod content;
 mod effect;
@@ -38,10 +38,10 @@ use crate::{
     event::{EventRule, WEBHOOK_PURPOSE},
 };
 
-/// Most bytes of a document: it crosses the log as one entry, together with who asked for it.
+/// Maximum size of a document. It must fit into one log entry, together with the requesting principal.
 pub const MAX_BYTES: usize = 56 << 10;
 
-/// Variants are only appended: their numbers lie in logs and on disks.
+/// A document of any family. Variants may only be appended, because their numbers are stored in logs and on disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Document {
     User(User),
@@ -65,7 +65,7 @@ pub enum Document {
     CacheRulePrefetch(CacheRulePrefetch),
 }
 
-/// What a document is one of. Its number begins the document's key: families are only appended.
+/// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Family {
@@ -90,24 +90,25 @@ pub enum Family {
     CacheRulePrefetch,
 }
 
-/// A document's name within its family; empty where there is only one.
+/// A document's family and its name within it. The name is empty if the family has only one document.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DocumentId {
     pub family: Family,
     pub name: String,
 }
 
-/// A document as the state keeps it.
+/// A stored document with its revision and timestamps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentRecord {
-    /// Another one with each change, and never one of before: what is made again is not taken for what was read.
+    /// Changes with every write and is never reused, so that a recreated document is not mistaken for one that was read
+    /// earlier.
     pub revision: u64,
     pub created_at: Timestamp,
     pub changed_at: Timestamp,
     pub document: Document,
 }
 
-/// What a family's documents hold.
+/// A type that is stored as the documents of one family.
 pub trait Filed: Sized {
     const FAMILY: Family;
 
@@ -188,7 +189,7 @@ impl Document {
         }
     }
 
-    /// What of it is sealed, and for which purpose.
+    /// Returns the document's encrypted value, if it has one, with the purpose under which it is encrypted.
     pub fn sealed_mut(&mut self) -> Option<(&'static str, &mut Sealed)> {
         match self {
             Self::EventRule(rule) => rule.secret.as_mut().map(|secret| (WEBHOOK_PURPOSE, secret)),
@@ -234,7 +235,7 @@ impl Family {
         Self::CacheRulePrefetch,
     ];
 
-    /// What one of them is called in an error.
+    /// Returns the name for a document of this family in error messages.
     pub fn noun(self) -> &'static str {
         match self {
             Self::User => "user",
@@ -259,7 +260,8 @@ impl Family {
         }
     }
 
-    /// How many there may be. All are read when one is made, and the watched ones are in each node's memory.
+    /// Returns the maximum number of documents in this family. Creating one reads all of them, and watched families are
+    /// kept in every node's memory.
     pub fn limit(self) -> usize {
         match self {
             Self::RegistryPolicy
@@ -277,18 +279,18 @@ impl Family {
             | Self::LifecyclePreview
             | Self::SecretPolicy
             | Self::Block => 1000,
-            // One per rule.
+            // One document per cache rule.
             Self::CacheRuleContent | Self::CacheRulePrefetch => 10_000,
         }
     }
 
-    /// Whether decisions about requests rest on it: then every view has it in memory.
+    /// Returns whether decisions about requests depend on this family. Every view then keeps its documents in memory.
     pub fn is_watched(self) -> bool {
         !matches!(self, Self::Stack | Self::LifecyclePreview | Self::SecretPolicy | Self::Warming)
     }
 }
 
-/// Every watched document, by its id.
+/// The documents of all watched families, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Documents(BTreeMap<DocumentId, Arc<DocumentRecord>>);
 
@@ -307,12 +309,12 @@ impl Documents {
         self.0.get(&DocumentId::of::<T>(name)).and_then(|record| T::of(&record.document))
     }
 
-    /// The one of its family.
+    /// Returns the document of a family that has only one.
     pub fn only<T: Filed>(&self) -> Option<&T> {
         self.get("")
     }
 
-    /// Those of one family, in the order of their names.
+    /// Returns the documents of one family, in name order.
     pub fn all<'a, T: Filed + 'a>(&'a self) -> impl Iterator<Item = (&'a DocumentRecord, &'a T)> {
         let from = DocumentId { family: T::FAMILY, name: String::new() };
         let family = self.0.range(from..).take_while(|(id, _)| id.family == T::FAMILY);

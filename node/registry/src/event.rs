@@ -1,4 +1,4 @@
-//! What happened to images, as EventBridge's consumers know it (`ecr-api.md` §8), and who wants to hear of it.
+//! Events about images, modelled on ECR's EventBridge events, and the rules that deliver them to webhooks.
 
 mod envelope;
 mod filter;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub use self::envelope::{Detail, Envelope, Registrar, read_id};
 use crate::{Prefix, ReplicationFailure, Sealed};
 
-/// What the secrets of rules are sealed under.
+/// The purpose under which the signing secrets of event rules are encrypted.
 pub const WEBHOOK_PURPOSE: &str = "webhook";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,10 +19,10 @@ pub struct Event {
     pub what: Happening,
 }
 
-/// Variants are only appended.
+/// The type and details of an event. Variants may only be appended, because events are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Happening {
-    /// `ECR Image Action`, or `ECR Referrer Action` for what has a subject.
+    /// `ECR Image Action`, or `ECR Referrer Action` for a manifest with a subject.
     Image {
         action: ImageAction,
         repository: Name,
@@ -32,7 +32,7 @@ pub enum Happening {
         artifact_type: Option<MediaType>,
         is_referrer: bool,
     },
-    /// `ECR Pull Through Cache Action`: an upstream was asked for an image.
+    /// `ECR Pull Through Cache Action`: an image was requested from an upstream.
     PullThrough {
         rule: Prefix,
         upstream: String,
@@ -49,18 +49,18 @@ pub enum Happening {
         media_type: MediaType,
         artifact_type: Option<MediaType>,
     },
-    /// `Flotilla Image Block`
+    /// `Flotilla Image Block`: an image was blocked or unblocked.
     Block { what: String, reason: String, lifted: bool },
-    /// `ECR Replication Action`: an image is in a region where it is to be, or could not be brought there yet.
+    /// `ECR Replication Action`: an image was replicated to a region, or an attempt failed.
     Replication {
         repository: Name,
         digest: Digest,
-        /// One of its tags.
+        /// One of the image's tags.
         tag: Option<Tag>,
         region: String,
         failure: Option<ReplicationFailure>,
     },
-    /// `Flotilla Blob Integrity`: a node found its copy of a blob damaged or missing, or knows how the repair ended. Needs
+    /// `Flotilla Blob Integrity`: a node found its copy of a blob damaged or missing, or finished repairing it. Needs
     /// state level 7.
     BlobIntegrity {
         state: CopyState,
@@ -77,12 +77,12 @@ pub enum Happening {
 /// The state of a blob's copy that was found damaged or missing. Variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyState {
-    /// It has not been replaced yet.
+    /// The copy has not been replaced yet.
     Damaged,
     Repaired,
     /// The blob has to be kept, and no node has a good copy.
     Unrecoverable,
-    /// It was not replaced, because the next pull fetches it again or nothing needs it.
+    /// The copy was not replaced, because the next pull fetches it again or nothing needs it.
     Discarded,
 }
 
@@ -109,23 +109,23 @@ pub struct Failure {
     pub reason: String,
 }
 
-/// Who is told of which events.
+/// A rule that delivers matching events to a webhook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRule {
     pub name: String,
-    /// None means all of them; so with the other two.
+    /// The event types to deliver. An empty list matches everything, here and in the next two filters.
     pub detail_types: Vec<String>,
     pub repository_prefixes: Vec<String>,
-    /// Of findings of a scan: events without severities pass no such filter.
+    /// The severities of scan findings to deliver. Events without a severity never match a non-empty list.
     pub severities: Vec<String>,
     pub url: String,
-    /// What deliveries are signed with, sealed under [`WEBHOOK_PURPOSE`].
+    /// The key with which deliveries are signed, encrypted under [`WEBHOOK_PURPOSE`].
     pub secret: Option<Sealed>,
     pub enabled: bool,
 }
 
 impl Happening {
-    /// The repository that it happened in.
+    /// Returns the repository that the event concerns, if any.
     pub fn repository(&self) -> Option<&Name> {
         match self {
             Self::Image { repository, .. }

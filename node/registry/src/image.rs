@@ -4,30 +4,30 @@ use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Digest, MediaType, Tag};
 use serde::{Deserialize, Serialize};
 
-/// A manifest's link to a repository, and the facts that the AWS API shows.
+/// A manifest's link to a repository, with the details that the AWS API shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
     pub digest: Digest,
     pub media_type: MediaType,
     pub artifact_type: Option<MediaType>,
-    /// Config and layers; for an index the largest of the children that are here.
+    /// Total size of the config and layers. For an index, the size of its largest stored child.
     pub size: ByteLen,
-    /// When it came into the repository; ECR's `imagePushedAt`.
+    /// When the image entered the repository; ECR's `imagePushedAt`.
     pub pushed_at: Timestamp,
-    /// Recorded in batches: at most one write per node and minute.
+    /// When the image was last pulled. Recorded in batches, at most once per node and minute.
     pub last_pulled_at: Option<Timestamp>,
     pub subject: Option<Digest>,
     pub provenance: Provenance,
 }
 
-/// How content came here; decides whether it may be evicted or revalidated.
+/// How an image entered the registry, which decides whether it may be evicted or revalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Provenance {
     Cached,
     Pushed,
 }
 
-/// What one call wants deleted; at least one of the two.
+/// Identifies an image by digest, tag or both.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageId {
     pub digest: Option<Digest>,

@@ -1,5 +1,6 @@
-//! The registry's rules, as values and pure functions: what a name maps to, what a new repository is made of, which tag
-//! may move, why something is refused. It holds no data, reads no clock and knows no wire format.
+//! The registry's rules, as values and pure functions: which repository a name maps to, which settings a new repository
+//! gets, which tags may move, who may do what, and why a request is refused. The crate stores no data, reads no clock
+//! and knows no wire format. Start reading at [`mapping`] and [`cache_rule`]; [`policy`] evaluates IAM policies.
 
 pub mod access;
 pub mod cache_rule;

@@ -1,5 +1,5 @@
-//! Lifecycle policies (`ecr-api.md` §5.8): what the text of one says (`grammar`), and what follows from it for the images
-//! of a repository (`judge`).
+//! ECR lifecycle policies: parsing their text (`grammar`), and evaluating them on the images of a repository
+//! (`evaluate`).
 
 mod grammar;
 mod judge;
@@ -13,7 +13,7 @@ pub use judge::{LifecycleImage, Verdict};
 
 use crate::Glob;
 
-/// Rules in the order of their priorities, which differ.
+/// A parsed lifecycle policy. Its rules are sorted by priority, and no two have the same one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LifecyclePolicy {
     rules: Vec<LifecycleRule>,
@@ -27,29 +27,29 @@ struct LifecycleRule {
     action: LifecycleAction,
 }
 
-/// Which images a rule is about.
+/// The images that a rule selects, by their tags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum TagSelection {
     Any,
     Untagged,
-    /// Each is the beginning of some tag of the image.
+    /// Every prefix must match one of the image's tags.
     Prefixes(Vec<String>),
-    /// Each matches some tag of the image.
+    /// Every pattern must match one of the image's tags.
     Patterns(Vec<Glob>),
 }
 
-/// Which of them are too many or too old.
+/// The condition under which a selected image is too old, or one too many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Excess {
-    /// All but this many of the newest.
+    /// All images except this many of the newest.
     Beyond(u32),
     SincePushed(Duration),
     SincePulled(Duration),
-    /// The only one that is about archived images.
+    /// The only condition that applies to archived images.
     SinceArchived(Duration),
 }
 
-/// The later one does more.
+/// The action of a rule. Later variants are stronger: expiring goes further than archiving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LifecycleAction {
     Archive,

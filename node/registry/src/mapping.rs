@@ -1,6 +1,7 @@
-//! From what a client asks for to exactly one repository (`requirements.md` A, "Map, then authorize"). A client that
-//! speaks of another registry by its host (`?ns=`, or the mirror's own upstream) reaches only what rules fetch from that
-//! host: the host is a key to look up, never an address to dial, and own repositories do not exist behind it.
+//! Maps the name in a client's request to exactly one repository; permissions are checked afterwards. A client that
+//! names another registry's host (with `?ns=`, or on the mirror listener) reaches only what rules fetch from that host.
+//! The host is only a lookup key, never an address to connect to, and locally created repositories are not visible
+//! through it.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -12,34 +13,34 @@ use crate::{
     upstream,
 };
 
-/// Whose name it is that a client sends.
+/// The registry that a client's name refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Namespace<'a> {
-    /// Ours: the name is a repository's.
+    /// This registry: the name is a repository name.
     Own,
-    /// That of a registry, by its canonical host.
+    /// Another registry, by its canonical host.
     Of(&'a str),
 }
 
-/// Why a name leads to no repository. None of it is a reason to ask anybody.
+/// The reason why a name maps to no repository. No upstream is contacted in any of these cases.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unmapped {
     #[error("no cache rule of this registry mirrors '{host}'")]
     NoRule { host: String },
-    /// Which one was meant would be a guess.
+    /// Two rules match equally well.
     #[error("cache rules '{}' and '{}' both mirror '{name}' of '{host}'", .rules.0, .rules.1)]
     Ambiguous { host: String, name: String, rules: (Prefix, Prefix) },
-    /// The name under the rule's prefix belongs to a longer rule.
-    #[error("'{name}' of '{host}' would be repository '{repository}', which is not that of cache rule '{rule}'")]
+    /// The repository name under the rule's prefix belongs to a rule with a longer prefix.
+    #[error("'{name}' of '{host}' would be repository '{repository}', which does not belong to cache rule '{rule}'")]
     Shadowed { host: String, name: String, repository: String, rule: Prefix },
-    /// A caller created a repository of that name: what is in it did not come from `host`.
+    /// A caller created a repository with that name, so its content did not come from `host`.
     #[error(
         "'{name}' of '{host}' would be repository '{repository}', which was created here and not by cache rule '{rule}'"
     )]
     CreatedHere { host: String, name: String, repository: String, rule: Prefix },
 }
 
-/// The rules that stand in for a host, by host and by what they put before a name there.
+/// An index of the mirror rules, by upstream host and then by upstream prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mirrors(BTreeMap<String, BTreeMap<String, Candidates>>);
 
@@ -68,7 +69,7 @@ impl<'a> FromIterator<&'a CacheRule> for Mirrors {
 }
 
 impl Mirrors {
-    /// The candidates with the longest prefix of `name`, and the rest of it.
+    /// Returns the rules with the longest upstream prefix that matches `name`, and the rest of the name.
     fn covering<'a>(&self, host: &str, name: &'a str) -> Option<(&Candidates, &'a str)> {
         let by_prefix = self.0.get(host)?;
         let mut end = name.rfind('/');
@@ -83,11 +84,11 @@ impl Mirrors {
 }
 
 impl CacheRules {
-    /// Maps what a client asked for. The one function that does; whether a caller may have it is asked afterwards, about
-    /// the repository.
+    /// Maps a requested name to its repository. All name mapping goes through here. Permissions are checked afterwards,
+    /// on the repository.
     ///
     /// # Errors
-    /// [`Unmapped`], never for an own name.
+    /// Fails if another registry's name matches no single rule. Never fails for [`Namespace::Own`].
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, Unmapped> {
         match namespace {
             Namespace::Own => Ok(self.resolve(name)),
@@ -96,7 +97,7 @@ impl CacheRules {
     }
 
     fn map_foreign(&self, host: &str, name: &Name) -> Result<Target, Unmapped> {
-        // A client that was told of the prefix (containerd's `override_path`) sends the repository's own name.
+        // A client configured with the rule's prefix (containerd's `override_path`) already sends the repository name.
         if let Some(rule) = self.prefixed(host, name) {
             return self.only_through(host, name, rule, name.as_str());
         }
@@ -114,7 +115,8 @@ impl CacheRules {
         }
     }
 
-    /// The rule for `host` with the longest prefix that `name` begins with. `ROOT` is no prefix that a client would send.
+    /// Returns the rule for `host` with the longest prefix that `name` begins with. `ROOT` is skipped, because clients
+    /// do not send it.
     fn prefixed(&self, host: &str, name: &Name) -> Option<&Prefix> {
         let text = name.as_str();
         let mut end = text.rfind('/');
@@ -130,7 +132,7 @@ impl CacheRules {
         None
     }
 
-    /// The repository, if its name leads through `rule` and nothing else.
+    /// Resolves `repository`, and fails unless it belongs to `rule`.
     fn only_through(&self, host: &str, name: &Name, rule: &Prefix, repository: &str) -> Result<Target, Unmapped> {
         let target = repository.parse().ok().map(|repository: Name| self.resolve(&repository));
         target.filter(|target| target.rule() == Some(rule)).ok_or_else(|| Unmapped::Shadowed {
@@ -143,7 +145,7 @@ impl CacheRules {
 }
 
 impl Target {
-    /// The rule that covers the repository, whether it lets the name through or not.
+    /// Returns the rule that covers the repository, even if it filters the name out.
     pub fn rule(&self) -> Option<&Prefix> {
         let withheld = self.withheld.as_ref().map(|withheld| &withheld.rule);
         self.origin.as_ref().map(|origin| &origin.rule).or(self.filtered_by.as_ref()).or(withheld)

@@ -3,14 +3,14 @@ use std::fmt;
 use flotilla_base::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// A node as the cluster records it.
+/// The cluster's record of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     pub id: NodeId,
     pub name: String,
     pub region: String,
     pub zone: String,
-    /// Highest cluster version whose commands this node can apply (`protocols.md` §2.2).
+    /// The highest cluster version whose commands this node can apply.
     pub speaks: u16,
     pub state: NodeState,
     pub joined_at: Timestamp,
@@ -21,39 +21,39 @@ pub enum NodeState {
     Joining,
     Active,
     Draining,
-    /// For good: its id never comes back.
+    /// Removed by an operator. Its id is never used again.
     Removed,
-    /// Gone without a farewell, and counted on no more. For good, as `Removed`.
+    /// Disappeared without being removed. As with `Removed`, its id is never used again.
     Lost,
 }
 
-/// What the cluster knows of a node beside its [`NodeRecord`]: how it is reached, what it proves itself with, what it
-/// carries. A node that was founded alone has none until it says so itself.
+/// A node's details beyond its [`NodeRecord`]: addresses, certificate and share of the ring. A founding node has none
+/// until it announces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
-    /// `host:port`, in order of preference; resolved at each dial.
+    /// The node's `host:port` addresses, in order of preference. Resolved on each connection attempt.
     pub peer_addresses: Vec<String>,
-    /// URLs under which clients reach it.
+    /// The URLs at which clients reach the node.
     pub http_addresses: Vec<String>,
-    /// SHA-256 of the SubjectPublicKeyInfo that its certificate must have: the pin.
+    /// The pinned public key: the SHA-256 of the SubjectPublicKeyInfo that the node's certificate must have.
     pub spki: [u8; 32],
-    /// The authority that issued its certificate.
+    /// The id of the authority that issued the node's certificate.
     pub authority: u64,
     pub serial: u64,
     pub certificate_not_after: Timestamp,
-    /// Of the ring; 0: no share.
+    /// The node's weight in the ring; 0 means no share.
     pub weight: u32,
-    /// In a region for disaster recovery.
+    /// Whether the node is in a disaster recovery region.
     pub dr: bool,
-    /// Until then it may be away without anybody repairing what it holds.
+    /// Until this time, the node may be down without its blobs being re-replicated.
     pub maintenance_until: Option<Timestamp>,
-    /// Everything that it owns at this ring epoch has arrived.
+    /// The latest ring epoch for which the node has every blob that it owns.
     pub placed: u64,
 }
 
 impl NodeState {
-    /// Its id never comes back.
+    /// Returns whether the node is removed or lost, so that its id is never used again.
     pub fn is_gone(self) -> bool {
         matches!(self, Self::Removed | Self::Lost)
     }

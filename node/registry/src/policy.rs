@@ -1,10 +1,13 @@
-//! The language of IAM: who may do what to which resource, and when (`ecr-api.md` §5.5).
+//! The IAM policy language: which principal may perform which action on which resource, under which conditions.
 //!
-//! A text is read once, strictly, into a [`Policy`]. [`Policies`] are those that somebody has, with their statements by
-//! action; [`Voices`] are all that have a say in one decision. Nothing here knows where a policy is kept, or who is root.
+//! A text is parsed once, strictly, into a [`Policy`]. [`Policies`] holds the policies of one principal or resource,
+//! indexed by action. [`PolicySet`] combines all policies that apply to one decision. This module does not know where
+//! policies are stored, or which principal is root.
 //!
-//! Invariants: an explicit Deny wins. What is not understood (an operator, a key) is neither true nor false: a Deny that
-//! rests on it denies, an Allow that rests on it does not allow.
+//! Invariants:
+//! - An explicit Deny wins.
+//! - An unknown operator or key is neither true nor false: a Deny that depends on it denies, and an Allow that depends
+//!   on it does not allow.
 
 mod condition;
 mod document;
@@ -26,11 +29,11 @@ pub use policies::{Policies, Ruling};
 pub use request::{Facts, NO_TAGS, Reach, Request, Subject, SubjectKind, Tags};
 pub use voices::{Judgement, Verdict, Voices};
 
-/// Ordered, so that "and" is the least of several and "or" the greatest.
+/// Three-valued logic, ordered so that "and" is the minimum and "or" the maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Truth {
     No,
-    /// Something in it is not understood.
+    /// The result depends on something that is not understood.
     Unknown,
     Yes,
 }

@@ -3,8 +3,8 @@ use std::{fmt, str::FromStr};
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-/// What a cache rule or a template covers: every repository, or those below a name. The implied `/` at its end is not
-/// kept, so `dh` and `dh/` are one prefix (`ecr-api.md` §5.1).
+/// The repositories that a cache rule or a template covers: all of them, or those below a name. The trailing `/` is
+/// implied and not stored, so `dh` and `dh/` are the same prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Prefix {
     Root,
@@ -16,8 +16,8 @@ pub enum Prefix {
 pub struct InvalidPrefix(pub String);
 
 impl Prefix {
-    /// What is left of `name` behind the prefix; `None` when the prefix does not cover it. `prod` covers `prod/x`,
-    /// neither `prod` nor `production/x`.
+    /// Returns the part of `name` after the prefix, or `None` if the prefix does not cover it. `prod` covers `prod/x`,
+    /// but neither `prod` nor `production/x`.
     pub fn rest<'a>(&self, name: &'a Name) -> Option<&'a str> {
         match self {
             Self::Root => Some(name.as_str()),
@@ -25,7 +25,7 @@ impl Prefix {
         }
     }
 
-    /// Longer prefixes win; `ROOT` loses to all.
+    /// Returns the prefix's rank among matching prefixes: longer ones win, and `ROOT` comes last.
     pub fn precedence(&self) -> usize {
         match self {
             Self::Root => 0,

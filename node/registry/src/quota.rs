@@ -1,16 +1,16 @@
-//! Limits that operators may set (`ecr-api.md` §9). What is not set has its default.
+//! The limits that operators can set. Each has a default.
 
 use crate::document::{Documents, Quotas};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
-    /// Pulls through a rule make repositories beyond it, too: a cache serves.
+    /// Pulls through a rule may create repositories beyond this quota, so that the cache keeps serving.
     Repositories,
     TagsPerImage,
     LifecycleRules,
     CacheRules,
     Templates,
-    /// Cached images are not counted: a cache serves.
+    /// Cached images are not counted, so that the cache keeps serving.
     PushedImages,
 }
 
@@ -39,7 +39,7 @@ impl Quota {
         }
     }
 
-    /// What there may be so many of, for people.
+    /// Returns a description of the counted items, for messages.
     pub fn what(self) -> &'static str {
         match self {
             Self::Repositories => "repositories",
@@ -51,7 +51,7 @@ impl Quota {
         }
     }
 
-    /// AWS's, but for rules and templates.
+    /// Returns the default limit. It is AWS's, except for cache rules and templates.
     pub fn default(self) -> u64 {
         match self {
             Self::Repositories | Self::PushedImages => 100_000,
@@ -61,8 +61,8 @@ impl Quota {
         }
     }
 
-    /// What the program can bear: each node has all rules and templates in memory, reads the tags of an image together, and
-    /// judges all images of a repository by its lifecycle policy at once.
+    /// Returns the highest value that may be set. Each node keeps all rules and templates in memory, reads all tags of
+    /// an image together, and evaluates a lifecycle policy on all images of a repository at once.
     pub fn most(self) -> u64 {
         match self {
             Self::Repositories => 10_000_000,

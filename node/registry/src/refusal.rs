@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeState, Prefix, document::DocumentId};
 
-/// Why the registry says no. The one list of it: `state` returns it from `apply` (so it crosses the log and the wire),
-/// `service` from its checks, and each edge translates it in one table. Variants are only appended.
+/// The reason why the registry refuses a request. `state` returns it from `apply`, `service` from its own checks, and
+/// each API maps it to its error codes in one table. Variants may only be appended, because refusals are stored and
+/// sent between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("repository '{0}' does not exist")]
@@ -32,25 +33,25 @@ pub enum Refusal {
     Limit { what: String, limit: u64 },
     #[error("a resource may have at most {0} tags")]
     TooManyTags(u64),
-    /// The tag, the rule or the repository is not the one that was read before upstream was asked.
-    #[error("it changed while upstream was asked")]
+    /// A conflicting change: the tag, rule, repository or other record is no longer as the proposer read it.
+    #[error("the record changed concurrently")]
     Moved,
-    /// Staged parts of a manifest have expired or never came: stage them again.
+    /// Staged parts of a manifest have expired or never arrived, and must be staged again.
     #[error("parts of manifest {0} are missing")]
     PartsMissing(Digest),
-    #[error("manifest {0} is not what its digest says, or no manifest")]
+    #[error("manifest {0} does not match its digest, or is not a valid manifest")]
     BadManifest(Digest),
-    /// Being collected: its bytes must be put again before it can be linked.
+    /// The blob is being garbage collected. It must be uploaded again before it can be linked.
     #[error("blob {0} is being collected")]
     Condemned(Digest),
     #[error("a cluster is already founded here")]
     AlreadyFounded,
-    #[error("the step in time is too large")]
+    #[error("the time step is too large")]
     TimeStep,
-    #[error("setting '{0}' is not known or has no such value")]
+    #[error("setting '{0}' is unknown, or its value is invalid")]
     BadSetting(String),
-    /// A newer process of the same node has proposed already; this one's operations are void.
-    #[error("the operation is of an earlier start of its node, or was forgotten")]
+    /// A newer process of the same node has already proposed, or the operation's reply is no longer stored.
+    #[error("the operation comes from an earlier run of its node, or is too old")]
     StaleOperation,
     #[error("secret '{0}' does not exist")]
     NoSecret(String),
@@ -58,7 +59,7 @@ pub enum Refusal {
     SecretExists(String),
     #[error("secret '{0}' is scheduled for deletion")]
     SecretDeleted(String),
-    /// A secret's value goes to one upstream only.
+    /// A secret's value is only ever sent to one upstream.
     #[error("secret '{secret}' belongs to upstream '{host}'")]
     SecretPinned { secret: String, host: String },
     #[error("robot '{0}' does not exist")]
@@ -67,59 +68,59 @@ pub enum Refusal {
     RobotExists(String),
     #[error("access key '{0}' does not exist")]
     NoAccessKey(String),
-    #[error("access key '{0}' is the last one of root")]
+    #[error("access key '{0}' is root's last key")]
     LastRootKey(String),
     #[error("node {0} is not in the cluster")]
     NoNode(NodeId),
     #[error("node {0} is in the cluster already, with another key pair")]
     NodeExists(NodeId),
-    /// Removed or lost: it joins under a new id, or not at all.
-    #[error("node {0} was in the cluster and never comes back under this id")]
+    /// The node was removed or lost, and can only join under a new id.
+    #[error("node {0} has left the cluster and cannot return under this id")]
     NodeGone(NodeId),
     #[error("a node named '{0}' is in the cluster already")]
     NodeNameTaken(String),
-    #[error("the key pair is not the one of node {0}")]
+    #[error("the key pair does not belong to node {0}")]
     OtherKeyPair(NodeId),
-    #[error("node {node} is {from}, and cannot be {to} after that")]
+    #[error("node {node} is {from} and cannot become {to}")]
     NodeTransition { node: NodeId, from: NodeState, to: NodeState },
     #[error("node {0} is the last one with a share of the data")]
     LastNode(NodeId),
-    /// Too many changes of the ring wait for the nodes to place what they own.
+    /// Too many ring changes are waiting for nodes to fetch the blobs that they own.
     #[error("{0} changes of the ring are not settled yet, try again later")]
     RingBusy(u64),
-    /// Also of one that was revoked.
+    /// The token never existed, or was revoked.
     #[error("the join token is not known")]
     NoJoinToken,
     #[error("the join token has expired")]
     JoinTokenExpired,
     #[error("the join token has been used up")]
     JoinTokenUsedUp,
-    #[error("the join token is for a node of another name")]
+    #[error("the join token is for a node with a different name")]
     JoinTokenOfAnother,
-    #[error("the join token only lets a node ask: an operator must approve it")]
+    #[error("joining with this token needs an operator's approval")]
     ApprovalNeeded,
-    #[error("no node with this key pair asks to join")]
+    #[error("there is no join request for this key pair")]
     NoJoinRequest,
     #[error("authority {0} does not exist or is retired")]
     NoAuthority(u64),
     #[error("authority {0} exists already")]
     AuthorityExists(u64),
-    /// Bytes with one SHA-256 have one BLAKE3 root: somebody's disk lies.
-    #[error("blob {0} has another root already")]
+    /// Two different BLAKE3 roots were reported for one SHA-256 digest, so some node's data is corrupt.
+    #[error("blob {0} already has a different BLAKE3 root")]
     RootDiffers(Digest),
     #[error("{0} does not exist")]
     NoDocument(DocumentId),
     #[error("{0} already exists")]
     DocumentExists(DocumentId),
-    /// Something that is there rests on it.
+    /// Another record depends on the document.
     #[error("{what} is in use: {by}")]
     InUse { what: DocumentId, by: String },
     #[error("repository '{0}' has no policy")]
     NoRepositoryPolicy(Name),
     #[error("repository '{0}' has no lifecycle policy")]
     NoLifecyclePolicy(Name),
-    /// A manifest names them, and they are not in its repository. At most a hundred are listed.
-    #[error("repository '{repository}' lacks what the manifest names: {}", listed(digests))]
+    /// A manifest refers to these digests, which are not in its repository. At most 100 are listed.
+    #[error("repository '{repository}' lacks content that the manifest refers to: {}", listed(digests))]
     Unlinked { repository: Name, digests: Vec<Digest> },
     #[error("the cluster cannot do this before all its nodes are upgraded")]
     TooEarly,
@@ -127,7 +128,7 @@ pub enum Refusal {
     BackfillRuns(String),
     #[error("there is no such replication backfill")]
     NoBackfill,
-    #[error("the replication backfill is over")]
+    #[error("the replication backfill has already finished")]
     BackfillOver,
 }
 

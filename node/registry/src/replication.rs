@@ -1,20 +1,21 @@
 use serde::{Deserialize, Serialize};
 
-/// Why an image is not in a region where it is to be. Variants are only appended.
+/// The reason why an image could not be replicated to a region. Variants may only be appended, because they are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ReplicationFailure {
     StorageFull,
-    /// Cached, and some of it was never pulled; or lost.
+    /// Some layers of a cached image were never pulled, or the layers are lost.
     LayersMissing,
     CopyFailed,
-    /// Follows from the nodes that there are, and is never recorded.
+    /// The region has no nodes. Derived from the current nodes, and never stored.
     NoNodes,
-    /// As [`ReplicationFailure::NoNodes`], from the account that a rule names.
+    /// The rule names another account. Derived from the rule, and never stored.
     OtherRegistry,
 }
 
 impl ReplicationFailure {
-    /// As clients know it (`ecr-api.md` §5.6): free text, of which scripts take hold.
+    /// Returns the failure code shown to clients. ECR defines it as free text, but scripts match on it, so keep it
+    /// stable.
     pub fn code(self) -> &'static str {
         match self {
             Self::StorageFull => "DESTINATION_STORAGE_FULL",

@@ -12,15 +12,15 @@ use crate::{Glob, Prefix};
 pub struct Repository {
     pub name: Name,
     pub created_at: Timestamp,
-    /// Rises with each repository that is created: a recreated repository is another one, and what was read about the
-    /// earlier one does not count (`protocols.md` §3.4).
+    /// A number that increases with every repository created. It distinguishes a recreated repository from its
+    /// predecessor, so that data read from the old one is not applied to the new.
     pub incarnation: u64,
-    /// The rule that brought it here; `None` for one that a caller created.
+    /// The rule that created the repository; `None` if a caller created it.
     pub cached_by: Option<Prefix>,
     pub settings: RepositorySettings,
 }
 
-/// What a repository can be created with and a template can say.
+/// The settings of a repository, given at its creation or by a template.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepositorySettings {
     pub mutability: Mutability,
@@ -32,15 +32,15 @@ pub struct RepositorySettings {
     pub lifecycle: Option<String>,
 }
 
-/// Which tags may move to another digest (`ecr-api.md` §5.3).
+/// Which tags may be moved to another digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mutability {
     #[default]
     Mutable,
     Immutable,
-    /// Frozen but for tags that match a filter.
+    /// Immutable, except for tags that match a filter.
     ImmutableExcept(Vec<Glob>),
-    /// Movable but for tags that match a filter.
+    /// Mutable, except for tags that match a filter.
     MutableExcept(Vec<Glob>),
 }
 
@@ -59,7 +59,7 @@ pub enum EncryptionKind {
 }
 
 impl Mutability {
-    /// Whether `tag` must stay on its digest once it has one.
+    /// Returns whether `tag` must keep its digest once it has one.
     pub fn freezes(&self, tag: &Tag) -> bool {
         let matches = |filters: &[Glob]| filters.iter().any(|filter| filter.matches(tag.as_str()));
         match self {

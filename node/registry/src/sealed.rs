@@ -2,7 +2,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Ciphertext under the cluster's key; only `storage::Keyring` opens it.
+/// A value encrypted with the cluster's key. Only `storage::Keyring` can decrypt it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
     pub key_id: u32,
@@ -11,6 +11,6 @@ pub struct Sealed {
 
 impl fmt::Debug for Sealed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Sealed(key {}, {} bytes)", self.key_id, self.bytes.len())
+        write!(f, "Encrypted(key {}, {} bytes)", self.key_id, self.bytes.len())
     }
 }

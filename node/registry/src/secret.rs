@@ -1,4 +1,4 @@
-//! Upstream credentials as Secrets Manager shows them. Values are sealed; only the node's keyring opens them.
+//! Upstream credentials, modelled on Secrets Manager. Values are encrypted, and only a node's keyring can decrypt them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,53 +10,55 @@ use crate::Sealed;
 /// The stage of the version that is in use.
 pub const CURRENT: &str = "AWSCURRENT";
 
-/// The stage of the version before it.
+/// The stage of the previous version.
 pub const PREVIOUS: &str = "AWSPREVIOUS";
 
-/// What values are sealed under.
+/// The purpose under which values are encrypted.
 pub const PURPOSE: &str = "secret";
 
-/// Most versions of one secret, as with AWS; those without a stage make room, the oldest first.
+/// Maximum number of versions of one secret, as in AWS. Versions without a stage are dropped first, oldest first.
 pub const MAX_VERSIONS: usize = 100;
 
-/// Most bytes of one version's value.
+/// Maximum size of one version's value.
 pub const MAX_VALUE_BYTES: usize = 16 << 10;
 
-/// Most bytes of a secret with all its versions: it crosses the log as one entry.
+/// Maximum size of a secret with all its versions. It must fit into one log entry.
 pub const MAX_BYTES: usize = 56 << 10;
 
-/// Most resource tags of a secret.
+/// Maximum number of resource tags on a secret.
 pub const MAX_TAGS: usize = 50;
 
-/// Letters that AWS puts behind a secret's name in its ARN, so that a secret that is made again is another one.
+/// Length of the suffix that AWS appends to a secret's name in its ARN, so that a recreated secret has a different ARN.
 pub const SUFFIX_LEN: usize = 6;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub name: String,
-    /// [`SUFFIX_LEN`] letters and digits, new with each secret.
+    /// The ARN suffix: [`SUFFIX_LEN`] letters and digits, different for each secret.
     pub suffix: String,
     pub description: Option<String>,
     pub kms_key_id: Option<String>,
     pub tags: BTreeMap<String, String>,
-    /// Oldest first. Empty while the secret was made without a value.
+    /// The secret's versions, oldest first. Empty if it was created without a value.
     pub versions: Vec<SecretVersion>,
     pub created_at: Timestamp,
     pub changed_at: Timestamp,
-    /// While it is scheduled for deletion: since when, and when it goes for good.
+    /// Set while the secret is scheduled for deletion.
     pub deletion: Option<Deletion>,
-    /// The upstream of the first rule that named it; the value goes to this host and its token service only.
+    /// The upstream host of the first rule that used the secret. The value is only sent to this host and its token
+    /// service.
     pub pinned_host: Option<String>,
-    /// Rises with each change: a change is made from the revision that was read.
+    /// Incremented on each change. A change must name the revision that it is based on.
     pub revision: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretVersion {
     pub id: String,
-    /// At most one version of a secret has a stage; one without any is deprecated and goes first.
+    /// The version's stage labels; each belongs to at most one version of a secret. A version without any is
+    /// deprecated, and is dropped first.
     pub stages: BTreeSet<String>,
-    /// Sealed under the purpose `secret`.
+    /// The value, encrypted under [`PURPOSE`].
     pub value: Sealed,
     pub created_at: Timestamp,
 }
@@ -67,15 +69,16 @@ pub struct Deletion {
     pub purge_at: Timestamp,
 }
 
-/// What an ARN or a name may mean, the likelier first: a name may itself end like a suffix.
+/// One interpretation of a secret's name or ARN. An ARN can have two, because a name may itself end in something like a
+/// suffix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretId {
     pub name: String,
-    /// `None`: named without it, and any secret of this name is meant.
+    /// `None` if the id has no suffix, and so matches any secret with this name.
     pub suffix: Option<String>,
 }
 
-/// What a client stored, and in which of the two forms.
+/// A secret's plaintext value, in the form in which the client sent it.
 #[derive(Clone, Debug)]
 pub enum SecretValue {
     Text(Bytes),
@@ -83,7 +86,7 @@ pub enum SecretValue {
 }
 
 impl SecretValue {
-    /// What is sealed: the form, then the value.
+    /// Returns the bytes to encrypt: one byte for the form, then the value.
     pub fn to_plaintext(&self) -> Bytes {
         let (form, bytes) = match self {
             Self::Text(bytes) => (b't', bytes),
@@ -92,7 +95,7 @@ impl SecretValue {
         Bytes::new([&[form], bytes.expose()].concat())
     }
 
-    /// `None` for what [`SecretValue::to_plaintext`] did not make.
+    /// Parses the output of [`SecretValue::to_plaintext`]. Returns `None` for anything else.
     pub fn from_plaintext(plaintext: &Bytes) -> Option<Self> {
         let (form, bytes) = plaintext.expose().split_first()?;
         match form {
@@ -110,8 +113,8 @@ impl SecretValue {
 }
 
 impl Secret {
-    /// Adds a version, which takes its stages from the versions that have them. The first version is in use whatever its
-    /// stages. `false`: the secret would be larger than [`MAX_BYTES`].
+    /// Adds a version, moving its stages away from the versions that have them. The first version always becomes
+    /// current. Returns `false` if the secret would exceed [`MAX_BYTES`].
     #[must_use]
     pub fn add(&mut self, version: SecretVersion) -> bool {
         let mut stages = version.stages.clone();
@@ -126,7 +129,7 @@ impl Secret {
         self.make_room()
     }
 
-    /// Moves a stage to the version `id`, which exists. What [`CURRENT`] leaves becomes [`PREVIOUS`].
+    /// Moves a stage to the existing version `id`. A version that loses [`CURRENT`] gets [`PREVIOUS`].
     pub fn give(&mut self, stage: &str, id: &str) {
         if stage == CURRENT
             && let Some(left) = self.current().map(|version| version.id.clone()).filter(|left| left != id)
@@ -144,7 +147,7 @@ impl Secret {
 
     fn make_room(&mut self) -> bool {
         while self.versions.len() > MAX_VERSIONS || self.len_bytes() > MAX_BYTES {
-            // Never the newest, though a client may give it no stage that lasts.
+            // Never drop the newest version, even if it has no stage.
             let older = self.versions.len().saturating_sub(1);
             let Some(at) = self.versions.iter().take(older).position(|version| version.stages.is_empty()) else {
                 return false;
@@ -154,7 +157,7 @@ impl Secret {
         true
     }
 
-    /// About what it takes as a row, rather too much.
+    /// Returns an upper estimate of the secret's size as a stored row.
     pub fn len_bytes(&self) -> usize {
         const EACH: usize = 16;
         let text = |text: &str| text.len() + EACH;
@@ -180,14 +183,15 @@ impl Secret {
         self.deletion.is_some()
     }
 
-    /// `arn:aws:secretsmanager:<region>:<account>:secret:<name>-<suffix>`.
+    /// Returns `arn:aws:secretsmanager:<region>:<account>:secret:<name>-<suffix>`.
     pub fn arn(&self, region: &str, account_id: &str) -> String {
         format!("arn:aws:secretsmanager:{region}:{account_id}:secret:{}-{}", self.name, self.suffix)
     }
 }
 
 impl SecretId {
-    /// Every reading of `id`, a name or an ARN; the ARN's partition, region and account are labels.
+    /// Returns all interpretations of `id`, a name or an ARN, the most likely first. An ARN's partition, region and
+    /// account are ignored.
     pub fn readings(id: &str) -> Vec<Self> {
         let text = match id.strip_prefix("arn:") {
             Some(arn) => match arn.splitn(6, ':').collect::<Vec<_>>()[..] {

@@ -2,15 +2,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What all nodes must agree on and an operator may change.
+/// Cluster-wide settings that an operator can change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// 12 digits; one account per cluster.
+    /// The cluster's single 12-digit AWS account id.
     pub account_id: String,
-    /// The region of replies that have no caller's region: `/v2` and events.
+    /// The region used where there is no caller's region: in `/v2` replies and in events.
     pub home_region: String,
     pub repository_creation: RepositoryCreation,
-    /// Account settings that are stored and returned; the ones above have a field of their own.
+    /// The account settings that have no field of their own, by name.
     pub account_settings: BTreeMap<String, String>,
 }
 
@@ -18,16 +18,16 @@ impl Settings {
     /// The account setting that takes all cache rules offline: `ENABLED` or `DISABLED`.
     pub const OFFLINE: &str = "PULL_THROUGH_OFFLINE";
 
-    /// Whether no upstream is asked for anybody's pull.
+    /// Returns whether all cache rules are offline, so that no pull contacts an upstream.
     pub fn is_offline(&self) -> bool {
         self.account_settings.get(Self::OFFLINE).is_some_and(|value| value == "ENABLED")
     }
 }
 
-/// What a first pull through a rule does when no template covers the repository.
+/// The behaviour of a first pull through a rule when no template covers the repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepositoryCreation {
-    /// ECR's behaviour: mutable, AES256, no policies.
+    /// Creates the repository as ECR does: mutable, AES256, no policies.
     #[default]
     Defaults,
     TemplateRequired,

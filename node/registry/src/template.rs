@@ -1,4 +1,4 @@
-//! Repository creation templates: what a repository that nobody created explicitly is made of (`ecr-api.md` §5.2).
+//! Repository creation templates: the settings of repositories that are created implicitly.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Prefix, Refusal, RepositoryCreation, repository::RepositorySettings};
 
-/// Why a repository comes to be without a CreateRepository call.
+/// The ways in which a repository is created without a `CreateRepository` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scenario {
     PullThroughCache,
@@ -21,14 +21,14 @@ pub struct Template {
     pub prefix: Prefix,
     pub description: Option<String>,
     pub settings: RepositorySettings,
-    /// As sent, without repetitions.
+    /// The scenarios in which the template applies, in the order sent and without duplicates.
     pub applied_for: Vec<Scenario>,
     pub custom_role_arn: Option<String>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
 }
 
-/// Every template, by prefix.
+/// All templates, by prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Templates(BTreeMap<Prefix, Template>);
 
@@ -47,17 +47,18 @@ impl Templates {
         self.0.values()
     }
 
-    /// The template for a repository that does not exist yet: among those applied for `scenario`, the longest prefix
-    /// that covers the name, `ROOT` last.
+    /// Returns the template for a new repository: among those that apply to `scenario`, the one with the longest
+    /// matching prefix. `ROOT` comes last.
     pub fn covering(&self, name: &Name, scenario: Scenario) -> Option<&Template> {
         let applied = self.0.values().filter(|template| template.applied_for.contains(&scenario));
         applied.filter(|template| template.prefix.rest(name).is_some()).max_by_key(|t| t.prefix.precedence())
     }
 
-    /// What such a repository is created with.
+    /// Returns the settings for an implicitly created repository.
     ///
     /// # Errors
-    /// [`Refusal::NoTemplate`] when no template covers it and the scenario, or the cluster's setting, demands one.
+    /// Fails with [`Refusal::NoTemplate`] if no template covers it, and the scenario or the cluster's setting requires
+    /// one.
     pub fn settings_for(
         &self,
         name: &Name,

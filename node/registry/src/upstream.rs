@@ -1,14 +1,13 @@
-//! Which upstreams there are: AWS's table, the hosts that are allowed beside it, and how an upstream URL is read
-//! (`ecr-api.md` §0 and §5.1).
+//! The built-in upstream registries (those that ECR supports, and a few more), and parsing of upstream URLs.
 
 use std::borrow::Cow;
 
 use flotilla_oci::Name;
 
-/// A registry that AWS names.
+/// An upstream registry that ECR supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownRegistry {
-    /// `upstreamRegistry` on the wire.
+    /// The value of `upstreamRegistry` in the AWS API.
     pub id: &'static str,
     pub host: HostPattern,
 }
@@ -16,7 +15,7 @@ pub struct KnownRegistry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostPattern {
     Exact(&'static str),
-    /// One label before the suffix: `<name>.azurecr.io`.
+    /// Exactly one label followed by this suffix, such as `<name>.azurecr.io`.
     Below(&'static str),
     /// `<account>.dkr.ecr.<region>.amazonaws.com`.
     Ecr,
@@ -36,35 +35,35 @@ pub const KNOWN: [KnownRegistry; 9] = [
     KnownRegistry { id: "ecr", host: HostPattern::Ecr },
 ];
 
-/// Allowed by default beside [`KNOWN`]; AWS does not know them.
+/// Hosts that ECR does not support, but that are allowed by default in addition to [`KNOWN`].
 pub const ALSO_ALLOWED: [&str; 6] =
     ["mcr.microsoft.com", "registry.access.redhat.com", "registry.redhat.io", "gcr.io", "nvcr.io", "lscr.io"];
 
-/// An upstream URL, read.
+/// A parsed upstream URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamUrl {
-    /// Canonical host, with its port when one is written.
+    /// The canonical host, with its port if one was given.
     pub host: String,
-    /// The URL's path: what stands before every name.
+    /// The URL's path, which is prepended to every name.
     pub prefix: Option<Name>,
-    /// Written with `http://`: needs the operator's entry.
+    /// Whether the URL uses `http://`, which the operator must explicitly allow.
     pub plain: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not a registry host, nor a host with a repository path")]
+#[error("'{0}' is not a registry host with an optional repository path")]
 pub struct InvalidUpstreamUrl(pub String);
 
 pub fn is_docker_hub(host: &str) -> bool {
     host == DOCKER_HUB
 }
 
-/// How `host` itself calls what its users call `name`: Docker Hub's one-part names are below `library/`.
+/// Returns the full name of a repository at `host`. Docker Hub's single-segment names get the prefix `library/`.
 pub fn full_name<'a>(host: &str, name: &'a str) -> Cow<'a, str> {
     if is_docker_hub(host) && !name.contains('/') { format!("library/{name}").into() } else { name.into() }
 }
 
-/// Docker Hub's other spellings become the one that answers; everything else stays.
+/// Maps Docker Hub's aliases to the host that serves its API. Other hosts are unchanged.
 pub fn canonical_host(host: &str) -> &str {
     match host {
         "docker.io" | "index.docker.io" => DOCKER_HUB,
@@ -72,16 +71,16 @@ pub fn canonical_host(host: &str) -> &str {
     }
 }
 
-/// Reads `host[:port]`, in any spelling, as the host that answers for it.
+/// Parses `host[:port]` and returns its canonical form.
 pub fn parse_host(text: &str) -> Option<String> {
     let host = text.to_ascii_lowercase();
     is_host(&host).then(|| canonical_host(&host).to_owned())
 }
 
-/// Reads `host[:port][/path]`, with `https://` or `http://` before it where the operator wrote one.
+/// Parses `host[:port][/path]`, optionally preceded by `https://` or `http://`.
 ///
 /// # Errors
-/// [`InvalidUpstreamUrl`] for user info, query, fragment, a bad port, a path that is no repository name, or no host.
+/// Fails for user info, a query, a fragment, an invalid port, a missing host, or a path that is not a repository name.
 pub fn parse_url(url: &str) -> Result<UpstreamUrl, InvalidUpstreamUrl> {
     let invalid = || InvalidUpstreamUrl(url.to_owned());
     let (plain, rest) = match (url.strip_prefix("http://"), url.strip_prefix("https://")) {
@@ -101,7 +100,7 @@ pub fn parse_url(url: &str) -> Result<UpstreamUrl, InvalidUpstreamUrl> {
     Ok(UpstreamUrl { host: canonical_host(&host).to_owned(), prefix, plain })
 }
 
-/// A DNS name or an IPv4 address with an optional port, or an IPv6 address in brackets.
+/// Returns whether `host` is a DNS name, an IPv4 address or a bracketed IPv6 address, with an optional port.
 fn is_host(host: &str) -> bool {
     let (name, port) = match host.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
@@ -128,13 +127,13 @@ fn is_port(port: &str) -> bool {
     port.len() <= 5 && port.bytes().all(|c| c.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// The registry that AWS knows `host` as.
+/// Returns the ECR-supported registry that `host` belongs to.
 pub fn known(host: &str) -> Option<KnownRegistry> {
     KNOWN.into_iter().find(|registry| registry.host.matches(host))
 }
 
-/// Whether `host` is an upstream without an entry of the operator's. Such a host is also believed when it answers HEAD
-/// for a blob (`protocols.md` §2.8).
+/// Returns whether `host` is allowed as an upstream without configuration. Such a host's answer to a HEAD request is
+/// also trusted as proof that it has a blob (`docs/protocols.md#fills`).
 pub fn is_built_in(host: &str) -> bool {
     known(host).is_some() || ALSO_ALLOWED.contains(&host)
 }

@@ -1,4 +1,5 @@
-/// Where disk and bulk hash work runs: tokio's blocking pool, or in line where threads would break repeatability.
+/// Selects where disk I/O and bulk hashing run: in tokio's blocking pool, or inline where threads would make a
+/// simulation non-deterministic.
 #[derive(Clone, Copy, Debug)]
 pub enum Blocking {
     Pool,
@@ -7,11 +8,11 @@ pub enum Blocking {
 }
 
 impl Blocking {
-    /// Runs `work` to its end even when the future is dropped.
+    /// Runs `work` and returns its result. Once started, `work` finishes even if the future is dropped.
     ///
     /// # Panics
-    /// When `work` panics, or the runtime is shutting down.
-    #[expect(clippy::disallowed_methods, reason = "this is the pool")]
+    /// Panics if `work` panics, or if the runtime is shutting down.
+    #[expect(clippy::disallowed_methods, reason = "this is the wrapper around the blocking pool")]
     pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
         match self {
             #[cfg(any(test, feature = "test-support"))]

@@ -7,21 +7,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flotilla_base::Timestamp;
 
-/// Wall-clock time. Waiting is tokio's business, whose time a simulation pauses.
+/// The source of wall-clock time. Sleeping and timeouts use tokio's clock instead, which a simulation can pause.
 #[derive(Clone, Debug)]
 pub enum Clock {
     System,
-    /// Milliseconds since the Unix epoch, moved by the test.
+    /// Milliseconds since the Unix epoch, advanced by the test.
     #[cfg(any(test, feature = "test-support"))]
     Simulated(Arc<AtomicU64>),
 }
 
 impl Clock {
-    #[expect(clippy::disallowed_methods, reason = "this is the clock")]
+    #[expect(clippy::disallowed_methods, reason = "this is the wrapper around the system clock")]
     pub fn now(&self) -> Timestamp {
         match self {
             Self::System => {
-                // Zero for a clock before 1970: wrong, but ordered and without a panic.
+                // A clock set before 1970 reads as zero, which keeps times ordered and avoids a panic.
                 let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
                 Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
             }

@@ -15,56 +15,57 @@ mod memory;
 #[cfg(any(test, feature = "test-support"))]
 pub use memory::{Fault, MemoryDisk};
 
-/// The file system as stores and durable files use it. Called inside [`crate::Blocking`] only, but for the start of a
-/// node.
+/// The file system operations that the node's storage uses. They block, so call them only inside [`crate::Blocking`] or
+/// while the node starts.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens for reading and writing; the file must exist.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// For reading only: also where nothing may be written.
+    /// Opens an existing file read-only, which also works without write permission.
     fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         self.open(path)
     }
-    /// Creates or truncates. Its name is durable after [`Disk::sync_dir`] of its folder.
+    /// Creates or truncates a file. Its name is durable only after [`Disk::sync_dir`] on its folder.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// As [`Disk::create`], readable by its owner only; the file must not exist.
+    /// Like [`Disk::create`], but only the owner can read the file, and it must not exist yet.
     fn create_private(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// With its parents, durable on return; nothing when it exists.
+    /// Creates a folder and any missing parents, durably. Does nothing if the folder exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
-    /// As [`Disk::create_dir`]; what it creates is open to its owner only.
+    /// Like [`Disk::create_dir`], but only the owner can access the new folders.
     fn create_private_dir(&self, path: &Path) -> io::Result<()>;
     fn stat(&self, path: &Path) -> io::Result<Stat>;
-    /// Sets the time of the last change of a file's bytes. Nothing makes it durable: a loss of power may undo it.
+    /// Sets a file's modification time. The change is not synced, so a power loss may undo it.
     fn set_modified(&self, path: &Path, at: Timestamp) -> io::Result<()>;
-    /// Names of the plain files in `path`, unordered.
+    /// Returns the paths of the regular files in the folder `path`, in no particular order.
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
-    /// Makes names in `path` survive loss of power.
+    /// Syncs the folder `path`, so that its entries survive a power loss.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Space of the file system that holds `path`.
+    /// Returns the total and free space of the file system that contains `path`.
     fn usage(&self, path: &Path) -> io::Result<Usage>;
 }
 
-#[expect(clippy::len_without_is_empty, reason = "a length that is asked of the disk, not of a collection")]
+#[expect(clippy::len_without_is_empty, reason = "len is a fallible disk query, not the size of a collection")]
 pub trait File: Send + Sync {
-    /// Reads at most `into.len()` bytes; 0 at the end.
+    /// Reads at most `into.len()` bytes, and returns their number. Returns 0 at the end of the file.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize>;
-    /// As [`File::read_at`] when the bytes are in memory; `None` when the read would wait for a device.
+    /// Like [`File::read_at`], but returns `None` instead of waiting for the device if the bytes are not in the page
+    /// cache.
     fn read_cached(&self, offset: u64, into: &mut [u8]) -> io::Result<Option<usize>>;
-    /// Drops these bytes from the page cache, where that is possible, so that their next read reaches the device.
+    /// Drops a byte range from the page cache, if possible, so that the next read of it goes to the device.
     fn uncache(&self, _offset: u64, _len: u64) {}
     /// Writes all of `bytes`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn len(&self) -> io::Result<u64>;
-    /// Data and length survive loss of power (`fdatasync`).
+    /// Makes the file's data and length survive a power loss (`fdatasync`).
     fn sync(&self) -> io::Result<()>;
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
     pub total_bytes: u64,
-    /// What an unprivileged process may still write.
+    /// Bytes available to an unprivileged process.
     pub free_bytes: u64,
     pub free_inodes: u64,
 }
@@ -74,14 +75,15 @@ pub struct Stat {
     pub len_bytes: u64,
     /// Permission bits.
     pub mode: u32,
-    /// When its bytes were last changed, or what [`Disk::set_modified`] set.
+    /// The modification time: that of the last write, or the one set by [`Disk::set_modified`].
     pub modified: Timestamp,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct RealDisk;
 
-/// Creates what is missing of `path`, top down, and syncs the folder above each, so that the names last.
+/// Creates the missing folders of `path` from the top down, and syncs the parent of each so that it survives a power
+/// loss.
 fn create_dirs(path: &Path, mode: u32) -> io::Result<()> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => return Ok(()),
@@ -118,7 +120,7 @@ impl Disk for RealDisk {
         Ok(Arc::new(fs::File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?))
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this is the disk")]
+    #[expect(clippy::disallowed_methods, reason = "this is the wrapper around the file system")]
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(from, to)
     }
@@ -138,14 +140,14 @@ impl Disk for RealDisk {
     fn stat(&self, path: &Path) -> io::Result<Stat> {
         let found = fs::metadata(path)?;
         let modified_ms = found.mtime().saturating_mul(1000).saturating_add(found.mtime_nsec() / 1_000_000);
-        // Zero for a time before 1970, which no file of ours has.
+        // A time before 1970 reads as zero. Flotilla never writes such a time.
         let modified = Timestamp(u64::try_from(modified_ms).unwrap_or(0));
         Ok(Stat { len_bytes: found.len(), mode: found.permissions().mode() & 0o7777, modified })
     }
 
     fn set_modified(&self, path: &Path, at: Timestamp) -> io::Result<()> {
         let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
-        // Below 10⁹, whatever the time.
+        // The value is always below 10⁹, so the cast is lossless.
         let nanos = (at.0 % 1000 * 1_000_000) as _;
         let unchanged = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT };
         let times = rustix::fs::Timestamps {
@@ -189,14 +191,14 @@ impl File for fs::File {
         let mut into = [io::IoSliceMut::new(into)];
         match rustix::io::preadv2(self, &mut into, offset, ReadWriteFlags::NOWAIT) {
             Ok(read) => Ok(Some(read)),
-            // Not in the page cache, or a file system that cannot tell.
+            // The bytes are not in the page cache, or the file system does not support non-blocking reads.
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
     fn uncache(&self, offset: u64, len: u64) {
-        // Only advice: a file system that ignores it is read through its cache.
+        // This is only a hint. If the file system ignores it, reads are served from the cache.
         let _ = rustix::fs::fadvise(self, offset, NonZeroU64::new(len), rustix::fs::Advice::DontNeed);
     }
 

@@ -1,25 +1,25 @@
-//! Small files that are replaced whole: temp, write, sync, rename, sync the folder. A crash at any line leaves the old
-//! file or the new one, and perhaps a `.tmp` beside it that the next write replaces.
+//! Replaces small files atomically: write a temporary file, sync it, rename it, and sync the folder. A crash at any
+//! point leaves the old file or the new one, and possibly a `.tmp` file that the next write replaces.
 
 use std::{io, path::Path, sync::Arc};
 
 use crate::{Disk, File};
 
-/// Replaces `path`. On return the new content survives loss of power.
+/// Atomically replaces the file at `path`. The new content is durable on return.
 ///
 /// # Errors
-/// Those of the disk; the old file is then untouched, or already replaced but perhaps not durable.
+/// Fails on a disk error. The old file is then either untouched, or replaced but possibly not durably.
 pub fn write_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     replace(disk, path, content, |temp| disk.create(temp))
 }
 
-/// As [`write_file`]; the file is readable by its owner only, at every moment.
+/// Like [`write_file`], but the file is never readable by anyone except its owner.
 ///
 /// # Errors
-/// As [`write_file`].
+/// Same as [`write_file`].
 pub fn write_private_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     replace(disk, path, content, |temp| {
-        // One that a crash left may have been opened by others.
+        // Do not reuse a temporary file left by a crash, because another user may have it open.
         match disk.remove(temp) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -34,22 +34,22 @@ fn replace(
     content: &[u8],
     create: impl FnOnce(&Path) -> io::Result<Arc<dyn File>>,
 ) -> io::Result<()> {
-    let folder = path.parent().ok_or_else(|| io::Error::other("a file needs a folder"))?;
+    let folder = path.parent().ok_or_else(|| io::Error::other("the path has no parent folder"))?;
     let mut temp = path.as_os_str().to_owned();
     temp.push(".tmp");
     let temp = Path::new(&temp);
     let file = create(temp)?;
     file.write_at(0, content)?;
-    // Before the rename: a name must never lead to bytes that a loss of power takes away.
+    // Sync before renaming, so that the name never refers to bytes that a power loss could lose.
     file.sync()?;
     disk.rename(temp, path)?;
     disk.sync_dir(folder)
 }
 
-/// The whole of `path`; `None` when there is no such file.
+/// Reads an entire file, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// Those of the disk, and `InvalidData` for a file longer than `limit_bytes`.
+/// Fails on a disk error, and with `InvalidData` if the file is longer than `limit_bytes`.
 pub fn read_file(disk: &dyn Disk, path: &Path, limit_bytes: u64) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open_to_read(path) {
         Ok(file) => file,

@@ -4,7 +4,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// Randomness. `Seeded` is repeatable and for tests only.
+/// The source of random numbers. `Seeded` is deterministic, and only for tests.
 #[derive(Clone, Debug)]
 pub enum Entropy {
     System,
@@ -13,11 +13,13 @@ pub enum Entropy {
 }
 
 impl Entropy {
+    /// Fills `out` with random bytes.
+    ///
     /// # Panics
-    /// When the operating system gives no randomness: nothing that a node does is safe then.
+    /// Panics if the operating system provides no randomness, because the node cannot run securely without it.
     pub fn fill(&self, out: &mut [u8]) {
         match self {
-            Self::System => aws_lc_rs::rand::fill(out).expect("the operating system gives randomness"),
+            Self::System => aws_lc_rs::rand::fill(out).expect("the operating system provides randomness"),
             #[cfg(any(test, feature = "test-support"))]
             Self::Seeded(state) => {
                 for chunk in out.chunks_mut(8) {
@@ -41,13 +43,13 @@ impl Entropy {
         u128::from_le_bytes(self.bytes())
     }
 
-    /// Uniform in `0.0..1.0`; for jitter.
+    /// Returns a number uniformly distributed in `0.0..1.0`, for use as jitter.
     pub fn unit(&self) -> f64 {
         (self.u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 }
 
-/// SplitMix64: small, and good enough for tests.
+/// Returns the next value of the SplitMix64 generator, which is small and good enough for tests.
 #[cfg(any(test, feature = "test-support"))]
 fn splitmix(state: &AtomicU64) -> u64 {
     let mut z = state.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed).wrapping_add(0x9e37_79b9_7f4a_7c15);

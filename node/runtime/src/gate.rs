@@ -6,15 +6,15 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-/// Stops the tasks of a simulated node as a process is stopped from outside: in the middle of whatever it does, without
-/// its knowing. Clones are one gate.
+/// Freezes or kills the tasks of a simulated node, as a signal would a process: at any await point, and without notice.
+/// Clones share one gate.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     manner: Manner,
-    /// Tasks that wait for something, and are to look again when the gate moves.
+    /// The wakers of the pending tasks, which are woken when the mode changes.
     asleep: BTreeMap<u64, Waker>,
     next: u64,
 }
@@ -23,15 +23,15 @@ struct State {
 enum Manner {
     #[default]
     Open,
-    /// As by `SIGSTOP`.
+    /// Tasks are not polled, as after `SIGSTOP`.
     Frozen,
-    /// As by `SIGKILL`: every task is dropped where it stands.
+    /// Every task is dropped at its current await point, as after `SIGKILL`.
     Dead,
 }
 
 impl Gate {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Whole after a panic: each holder makes one change.
+        // Ignoring poisoning is safe, because no critical section can leave the state half updated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -43,7 +43,7 @@ impl Gate {
         self.set(Manner::Open);
     }
 
-    /// For good.
+    /// Drops all tasks. A killed gate cannot be reopened.
     pub fn kill(&self) {
         self.set(Manner::Dead);
     }

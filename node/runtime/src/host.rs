@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use crate::{Blocking, Clock, Disk, Entropy, RealDisk, Tasks};
 
-/// Everything non-deterministic below the network. Cheap to clone.
+/// All of a node's sources of non-determinism, except the network. Cheap to clone.
 #[derive(Clone)]
 pub struct Host {
     pub clock: Clock,
@@ -13,7 +13,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// The machine as it is.
+    /// Returns a host backed by the real clock, randomness, disk and thread pool.
     pub fn system() -> Self {
         Self {
             clock: Clock::System,

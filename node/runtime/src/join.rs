@@ -1,14 +1,15 @@
-//! One buffer out of many small ones.
+//! Concatenates many small buffers into one, using a pool for medium-sized results.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 
-/// Allocators map longer ones anew each time, and a page fault for every 4 KiB costs more than the copy.
+/// Minimum result size that uses the pool. Allocators map fresh memory for each buffer of this size, and a page fault
+/// every 4 KiB costs more than the copy.
 const MAPPED_FROM: usize = 128 << 10;
-/// Of those that are used again. Pages that are never written cost nothing.
+/// The capacity of each pooled buffer. Pages that are never written cost nothing.
 const CAPACITY: usize = 512 << 10;
-/// Idle ones that are kept.
+/// Maximum number of idle buffers in the pool.
 const IDLE_MOST: usize = 32;
 
 static IDLE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
@@ -17,7 +18,7 @@ fn idle() -> MutexGuard<'static, Vec<Vec<u8>>> {
     IDLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Goes back when the last `Bytes` over it is dropped.
+/// A buffer that returns to the pool when the last `Bytes` that refers to it is dropped.
 struct Joined(Vec<u8>);
 
 impl AsRef<[u8]> for Joined {
@@ -36,7 +37,7 @@ impl Drop for Joined {
     }
 }
 
-/// All bytes of `parts`, in their order.
+/// Concatenates `parts` into one buffer.
 #[must_use]
 pub fn join(parts: &[Bytes]) -> Bytes {
     let len = parts.iter().map(Bytes::len).sum();

@@ -1,5 +1,6 @@
-//! What a node takes from its machine: time, randomness, threads, disk, tasks. One [`Host`] carries them all, so that
-//! a simulated node differs from a real one in a single value.
+//! A node's access to its machine: time, randomness, threads, disk and tasks. Start at [`Host`], which bundles them
+//! all, so that a simulation can replace them with a single value. The crate also has small utilities such as
+//! [`SingleFlight`], [`TtlCache`] and [`Throttle`].
 
 mod backoff;
 mod blocking;

@@ -1,9 +1,9 @@
-//! Lines of text in files of bounded size, for people and other programs: logs that must not fill a disk. `NAME` grows; when
-//! it is full it is renamed to `NAME.1`, the next one to `NAME.2`, and so on: a number stays with its lines. The oldest files
-//! go when all together take more than they may.
+//! A line-oriented log file with rotation and a size limit. Lines are appended to `NAME`. When that is full it is
+//! renamed to `NAME.1`, the next time to `NAME.2`, and so on, so rotated files keep their numbers. The oldest files are
+//! deleted when the total size exceeds the limit.
 //!
-//! Only its owner may read what is written. What was appended survives the end of the process, and a loss of power after
-//! [`Lines::sync`]; a part of a line that one left is cut off by the next [`Lines::open`].
+//! Only the owner can read the files. Appended lines survive a process crash, and survive a power loss after
+//! [`RotatingLog::sync`]. [`RotatingLog::open`] removes an incomplete last line.
 
 use std::{
     collections::VecDeque,
@@ -16,50 +16,50 @@ use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{Disk, File};
 
-/// What is read or searched at once.
+/// Bytes read per disk access.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Longer than any line of ours: what has no end within it is no line.
+/// Maximum length of a line. No real line is this long, so longer data without a newline is skipped.
 const LINE_MAX_BYTES: usize = 1 << 20;
-/// Files that are kept beside the one that grows, however short they are.
+/// Maximum number of rotated files, however small they are.
 const FILES_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LineLimits {
-    /// Of one file; a line that is longer has a file of its own.
+    /// Maximum size of one file. A longer line gets a file of its own.
     pub file: ByteLen,
-    /// Of all of them. The one that grows stays whatever it takes.
+    /// Maximum size of all files together. The active file is never deleted, whatever its size.
     pub total: ByteLen,
 }
 
-/// Called inside [`crate::Blocking`] only, as a [`Disk`] is.
+/// The writer of a rotating log. Its methods block, so call them only inside [`crate::Blocking`].
 pub struct Lines {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     limits: LineLimits,
-    /// `None` until there is something to write.
+    /// The file that lines are appended to. `None` until the first line is written to it.
     growing: Option<Arc<dyn File>>,
     len_bytes: u64,
-    /// Numbers and lengths of the full files, the oldest first.
+    /// The number and length of each rotated file, oldest first.
     full: VecDeque<(u64, u64)>,
 }
 
-/// The files as they are at one moment, to be read while more is written.
+/// A snapshot of a rotating log's files, which can be read while more lines are appended.
 pub struct LinesRead {
     disk: Arc<dyn Disk>,
     growing: Option<(Arc<dyn File>, u64)>,
     path: PathBuf,
-    /// The newest first.
+    /// The paths of the rotated files, newest first.
     full: Vec<PathBuf>,
 }
 
 impl Lines {
-    /// Goes on behind what is there. A folder that is missing is made.
+    /// Opens the log for appending, and creates its folder if necessary.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn open(disk: Arc<dyn Disk>, path: &Path, limits: LineLimits) -> io::Result<Self> {
         let name = path.file_name().and_then(|name| name.to_str());
-        let name = name.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not the name of a file"))?;
+        let name = name.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
         let folder = folder_of(path);
         disk.create_private_dir(folder)?;
         let mut full: Vec<(u64, u64)> = Vec::new();
@@ -86,10 +86,10 @@ impl Lines {
         Ok(Self { disk, path: path.to_owned(), limits, growing, len_bytes, full: full.into() })
     }
 
-    /// `text`: whole lines, each with its end. All of it or nothing.
+    /// Appends `text`, which must consist of newline-terminated lines. Either all of it is appended or none.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn append(&mut self, text: &[u8]) -> io::Result<()> {
         if self.len_bytes > 0 && self.len_bytes.saturating_add(text.len() as u64) > self.limits.file.0 {
             self.turn()?;
@@ -103,7 +103,7 @@ impl Lines {
             }
         };
         if let Err(error) = file.write_at(self.len_bytes, text) {
-            // What came of it is written over by the next line, unless the process ends before.
+            // If truncating fails too, the next append overwrites the partial text, unless the process exits first.
             let _ = file.set_len(self.len_bytes);
             return Err(error);
         }
@@ -111,10 +111,10 @@ impl Lines {
         Ok(())
     }
 
-    /// Goes on in a new file, unless the one that grows has no line yet.
+    /// Rotates the active file unless it is empty, and deletes the oldest files that exceed the limits.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn turn(&mut self) -> io::Result<()> {
         let Some(file) = self.growing.as_ref().filter(|_| self.len_bytes > 0) else { return Ok(()) };
         file.sync()?;
@@ -122,7 +122,7 @@ impl Lines {
         self.disk.rename(&self.path, &numbered(&self.path, number))?;
         self.full.push_back((number, self.len_bytes));
         (self.growing, self.len_bytes) = (None, 0);
-        // The next file may grow up to its limit.
+        // Leave room for the next active file to grow to its limit.
         let mut total = self.full.iter().map(|(_, len)| len).sum::<u64>().saturating_add(self.limits.file.0);
         while total > self.limits.total.0 || self.full.len() > FILES_MAX {
             let Some((oldest, len)) = self.full.pop_front() else { break };
@@ -135,18 +135,18 @@ impl Lines {
         Ok(())
     }
 
-    /// All that was appended survives a loss of power from now on.
+    /// Makes all appended lines survive a power loss.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn sync(&self) -> io::Result<()> {
         self.growing.as_ref().map_or(Ok(()), |file| file.sync())
     }
 
-    /// The newest line, without its end.
+    /// Returns the newest line, without its newline.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn last(&self) -> io::Result<Option<Vec<u8>>> {
         let (file, len) = match (&self.growing, self.full.back()) {
             (Some(file), _) if self.len_bytes > 0 => (file.clone(), self.len_bytes),
@@ -170,14 +170,14 @@ impl Lines {
 }
 
 impl LinesRead {
-    /// Gives all lines to `each`: the newest file first, and each file from its begin. `wants` is asked before each file, with
-    /// the time at which it was written last; none follows the first that is not wanted.
+    /// Calls `visit` for each line, newest file first, reading each file from its start. Before each file, calls
+    /// `wants` with its modification time, and stops if that returns `false`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn each(&self, mut wants: impl FnMut(Timestamp) -> bool, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         if let Some((file, len)) = &self.growing {
-            // It may be a full one by now, with another name: then there is more in it than was to be read, which is new.
+            // The file may have been rotated since the snapshot. If its path is missing, treat the file as recent.
             let modified = self.disk.stat(&self.path).map_or(Timestamp(u64::MAX), |found| found.modified);
             if !wants(modified) {
                 return Ok(());
@@ -187,7 +187,7 @@ impl LinesRead {
         for path in &self.full {
             let (found, file) = match self.disk.stat(path).and_then(|found| Ok((found, self.disk.open(path)?))) {
                 Ok(opened) => opened,
-                // It had to make room since.
+                // The file was deleted by a rotation after the snapshot, and so were all older files.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 Err(error) => return Err(error),
             };
@@ -223,7 +223,7 @@ fn read(file: &dyn File, from: u64, to: u64) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Where the last whole line ends.
+/// Returns the offset just after the last complete line.
 fn end_of_lines(file: &dyn File) -> io::Result<u64> {
     let mut to = file.len()?;
     while to > 0 {

@@ -2,7 +2,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// How a lower floor tells the upper ones that something moved: calls go down, published values go up.
+/// The receiving end of a value that a [`Publisher`] updates. Lower layers use it to notify upper layers of changes
+/// without calling them.
 pub struct Published<T>(watch::Receiver<Arc<T>>);
 
 pub struct Publisher<T>(watch::Sender<Arc<T>>);
@@ -25,17 +26,17 @@ impl<T> Publisher<T> {
 }
 
 impl<T> Published<T> {
-    /// The newest value: one read lock and one count.
+    /// Returns the latest value. Costs one read lock and one reference count increment.
     pub fn load(&self) -> Arc<T> {
         self.0.borrow().clone()
     }
 
-    /// Waits until `ready` holds; `None` when the publisher is gone. Cancel safe.
+    /// Waits for a value that satisfies `ready`. Returns `None` if the publisher was dropped. Cancel safe.
     pub async fn wait_until(&mut self, mut ready: impl FnMut(&T) -> bool) -> Option<Arc<T>> {
         self.0.wait_for(|value| ready(value)).await.ok().map(|value| value.clone())
     }
 
-    /// Waits for a value that this handle has not seen; `None` when the publisher is gone. Cancel safe.
+    /// Waits for a value that this handle has not seen. Returns `None` if the publisher was dropped. Cancel safe.
     pub async fn changed(&mut self) -> Option<Arc<T>> {
         self.0.changed().await.ok()?;
         Some(self.0.borrow_and_update().clone())

@@ -8,10 +8,10 @@ use std::{
 
 use tokio::time::Instant;
 
-/// What was learnt a short while ago, in bounded memory: each value for its own time, and the one that would go first
-/// makes room for a new one.
+/// A bounded cache in which each entry has its own time to live. When the cache is full, the entry that expires first
+/// is evicted.
 ///
-/// Invariant: `order` holds exactly the ends of `values`.
+/// Invariant: `order` contains exactly the expiry keys of the entries in `values`.
 pub struct Recent<K, V> {
     capacity: usize,
     inner: Mutex<Inner<K, V>>,
@@ -23,7 +23,7 @@ struct Inner<K, V> {
     next: u64,
 }
 
-/// When a value goes; the number makes it unique.
+/// An entry's expiry time, with a sequence number that makes it unique.
 type End = (Instant, u64);
 
 impl<K: Eq + Hash + Clone, V: Clone> Recent<K, V> {
@@ -33,7 +33,8 @@ impl<K: Eq + Hash + Clone, V: Clone> Recent<K, V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner<K, V>> {
-        // Whole after a panic: only `Clone` and `Hash` of the caller run under it, before anything is changed.
+        // Ignoring poisoning is safe: only the caller's `Clone` and `Hash` can panic under the lock, before anything is
+        // changed.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -45,7 +46,7 @@ impl<K: Eq + Hash + Clone, V: Clone> Recent<K, V> {
         self.lock().values.get(key).filter(|(_, (end, _))| *end > now).map(|(value, _)| value.clone())
     }
 
-    /// Remembers `value` for `lifetime`, in place of an earlier one.
+    /// Stores `value` for `lifetime`, replacing any earlier value of `key`.
     pub fn put(&self, key: K, value: V, lifetime: Duration) {
         let now = Instant::now();
         let mut inner = self.lock();
@@ -68,7 +69,7 @@ impl<K: Eq + Hash + Clone, V: Clone> Recent<K, V> {
         self.lock().remove(key);
     }
 
-    /// Values that are kept, also those whose time is over but whose room nobody needed yet.
+    /// Returns the number of entries, including expired ones that have not been removed yet.
     pub fn len(&self) -> usize {
         self.lock().values.len()
     }

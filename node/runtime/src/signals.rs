@@ -6,27 +6,30 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
 };
 
-/// What a signal asks for.
+/// The action that a signal requests.
 pub enum Asked {
-    /// SIGTERM, SIGINT, and the end of a standard input that was listened to: the first asks the node to drain, the second
-    /// ends the process at once.
+    /// Stop, because of the named cause: SIGTERM, SIGINT, or the end of a watched standard input. The first request
+    /// drains the node, and a second ends the process immediately.
     Stop(&'static str),
-    /// SIGHUP.
+    /// Reload the configuration (SIGHUP).
     Reload,
 }
 
 pub struct Signals {
-    /// Only where there is a file to read again: a terminal that is closed ends `flotilla dev`.
+    /// The SIGHUP handler, if one was requested. Without it, closing the terminal ends the process, as `flotilla dev`
+    /// needs.
     hangup: Option<Signal>,
     terminate: Signal,
     interrupt: Signal,
-    /// Of the process that started this one; its end is that process's.
+    /// The pipe from the parent process. It is closed when the parent exits.
     input: Option<pipe::Receiver>,
 }
 
 impl Signals {
+    /// Installs handlers for SIGTERM and SIGINT, and for SIGHUP if `reloads` is set.
+    ///
     /// # Errors
-    /// When the process may not handle signals.
+    /// Fails if a handler cannot be installed.
     pub fn listen(reloads: bool) -> std::io::Result<Self> {
         Ok(Self {
             hangup: reloads.then(|| signal(SignalKind::hangup())).transpose()?,
@@ -36,17 +39,17 @@ impl Signals {
         })
     }
 
-    /// Takes the end of standard input, which must be a pipe, for a signal to stop.
+    /// Treats the end of standard input as a request to stop.
     ///
     /// # Errors
-    /// When it is no pipe.
+    /// Fails if standard input is not a pipe.
     pub fn until_input_ends(&mut self) -> std::io::Result<()> {
         let input = std::io::stdin().as_fd().try_clone_to_owned()?;
         self.input = Some(pipe::Receiver::from_owned_fd(input)?);
         Ok(())
     }
 
-    /// Cancel safe.
+    /// Waits for the next signal. Cancel safe.
     pub async fn next(&mut self) -> Asked {
         let hangup = async {
             match &mut self.hangup {
@@ -57,7 +60,7 @@ impl Signals {
         let input = async {
             let mut ignored = [0; 64];
             match &mut self.input {
-                // What is written there says nothing.
+                // Discard any input, and wait only for its end.
                 Some(input) => while input.read(&mut ignored).await.is_ok_and(|read| read > 0) {},
                 None => std::future::pending().await,
             }
@@ -73,7 +76,7 @@ impl Signals {
         }
     }
 
-    /// As [`Signals::next`], for a stop only. Cancel safe.
+    /// Like [`Signals::next`], but ignores reload requests. Cancel safe.
     pub async fn next_stop(&mut self) -> &'static str {
         loop {
             if let Asked::Stop(signal) = self.next().await {
@@ -83,16 +86,16 @@ impl Signals {
     }
 }
 
-/// Whether whoever started this process wants it to go on when its terminal is closed, as `nohup` does. To be asked before
-/// anything listens for signals; only Linux says.
+/// Returns whether this process was started with SIGHUP ignored, as by `nohup`. Call this before installing any signal
+/// handler. Works only on Linux.
 pub fn outlives_terminal() -> bool {
     std::fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status))
 }
 
-/// `status`: of a process, as in proc(5).
+/// Returns whether SIGHUP is ignored according to `status`, the content of `/proc/PID/status`.
 fn ignores_hangup(status: &str) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // The last bit is signal 1.
+    // The lowest bit stands for signal 1, SIGHUP.
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 

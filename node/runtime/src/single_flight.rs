@@ -6,21 +6,23 @@ use std::{
 
 use tokio::sync::watch;
 
-/// At most one worker per key; the others follow what it publishes.
+/// Deduplicates concurrent work by key. The first caller becomes the leader and does the work, and later callers follow
+/// the values that it publishes.
 ///
-/// Invariant: a key is in the table exactly while its [`Lead`] lives. Locked for one map operation, never across an
-/// await.
+/// Invariant: a key is in the table exactly while its [`Lead`] exists. The table is locked only briefly, and never
+/// across an await.
 pub struct SingleFlight<K, T>(Table<K, T>);
 
 type Table<K, T> = Arc<Mutex<HashMap<K, watch::Receiver<Option<T>>>>>;
 
 pub enum Flight<K: Eq + Hash + Clone, T> {
     Lead(Lead<K, T>),
-    /// `None` until the leader has published something. The channel closes when the leader is gone.
+    /// Another caller is doing the work. The value is `None` until that leader publishes one, and the channel closes
+    /// when the leader is dropped.
     Follow(watch::Receiver<Option<T>>),
 }
 
-/// Held by the one who works; dropping it frees the key and wakes the followers.
+/// Held by the caller that does the work. Dropping it frees the key and wakes the followers.
 #[must_use]
 pub struct Lead<K: Eq + Hash + Clone, T> {
     key: K,
@@ -29,7 +31,7 @@ pub struct Lead<K: Eq + Hash + Clone, T> {
 }
 
 fn lock<K, T>(table: &Table<K, T>) -> MutexGuard<'_, HashMap<K, watch::Receiver<Option<T>>>> {
-    // Whole after a panic: each holder makes one call of the map.
+    // Ignoring poisoning is safe, because each critical section changes the map at most once.
     table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -44,12 +46,12 @@ impl<K: Eq + Hash + Clone, T> SingleFlight<K, T> {
         Flight::Lead(Lead { key, report, table: self.0.clone() })
     }
 
-    /// The flight of `key`, if there is one; starts none.
+    /// Follows the work in progress for `key`, if there is any. Never makes the caller the leader.
     pub fn follow(&self, key: &K) -> Option<watch::Receiver<Option<T>>> {
         lock(&self.0).get(key).cloned()
     }
 
-    /// Flights in progress.
+    /// Returns the number of keys with work in progress.
     pub fn len(&self) -> usize {
         lock(&self.0).len()
     }

@@ -8,13 +8,13 @@ use futures_core::Stream;
 
 pub type BoxFuture<'a, T> = futures_core::future::BoxFuture<'a, T>;
 
-/// Bytes that arrive: from a client, a peer or an upstream. The one body type below the HTTP edge; a box per body, a
-/// virtual call per chunk.
+/// A stream of bytes from a client, a peer or an upstream. It is the only body type below the HTTP layer, and costs one
+/// allocation per body and one virtual call per chunk.
 pub struct ByteStream(Pin<Box<dyn Stream<Item = Result<Bytes, StreamError>> + Send>>);
 
-/// The bytes ended before they were complete.
+/// The error for a stream that ended before all of its bytes arrived.
 #[derive(Debug, thiserror::Error)]
-#[error("stream was cut")]
+#[error("stream was interrupted")]
 pub struct StreamError(#[source] pub Box<dyn std::error::Error + Send + Sync>);
 
 impl ByteStream {
@@ -30,7 +30,7 @@ impl ByteStream {
         self.0.as_mut().poll_next(cx)
     }
 
-    /// Cancel safe.
+    /// Returns the next chunk, or `None` at the end of the stream. Cancel safe.
     pub async fn chunk(&mut self) -> Option<Result<Bytes, StreamError>> {
         std::future::poll_fn(|cx| self.poll_chunk(cx)).await
     }

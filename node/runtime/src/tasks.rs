@@ -7,25 +7,27 @@ use tracing::Instrument;
 use crate::Gate;
 use crate::Trail;
 
-/// Until fills have put down what they hold and the counters are proposed. Partials survive a harder end too.
+/// How long shutdown waits for tasks, such as fills syncing their data and counters being proposed. Partial blobs also
+/// survive if this expires.
 pub const TASKS_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Named tasks that are told to finish and waited for. The only way to spawn.
+/// Spawns and tracks a node's tasks, so that shutdown can signal them and wait for them. All tasks must be spawned
+/// through this type.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
     drain: Drain,
-    /// Of a simulated node.
+    /// The gate that freezes or kills the tasks. Only simulated nodes have one.
     #[cfg(any(test, feature = "test-support"))]
     gate: Option<Gate>,
 }
 
-/// Resolves when the node begins to stop.
+/// A signal that fires when the node starts shutting down.
 #[derive(Clone, Debug, Default)]
 pub struct Drain(CancellationToken);
 
 impl Drain {
-    /// Cancel safe.
+    /// Waits until the node starts shutting down. Cancel safe.
     pub async fn begun(&self) {
         self.0.cancelled().await;
     }
@@ -36,13 +38,13 @@ impl Drain {
 }
 
 impl Tasks {
-    /// Of a simulated node: its tasks live and stand still as `gate` says.
+    /// Creates the task set of a simulated node, whose tasks `gate` can freeze or kill.
     #[cfg(any(test, feature = "test-support"))]
     pub fn behind(gate: Gate) -> Self {
         Self { gate: Some(gate), ..Self::default() }
     }
 
-    /// The task has the [`Trail`] of who spawns it: it works on the same request.
+    /// Spawns a task. It inherits the caller's [`Trail`], because it works on the same request.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let task = Trail::current().scope(task);
         let task = task.instrument(tracing::debug_span!("task", name));
@@ -58,12 +60,12 @@ impl Tasks {
         self.drain.clone()
     }
 
-    /// Asks every task to finish, and waits for none.
+    /// Signals every task to finish, without waiting.
     pub fn begin_drain(&self) {
         self.drain.0.cancel();
     }
 
-    /// Asks every task to finish; `false` when some had not by `deadline`.
+    /// Signals every task to finish, and waits up to `deadline`. Returns whether all tasks finished in time.
     pub async fn finish(&self, deadline: Duration) -> bool {
         self.begin_drain();
         self.tracker.close();

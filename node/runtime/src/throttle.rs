@@ -6,27 +6,27 @@ use std::{
 use flotilla_base::ByteLen;
 use tokio::time::{Instant, sleep_until};
 
-/// Spreads bytes over time: whoever has spent more than the rate allows waits.
+/// Limits a transfer rate by making callers wait once they have used more bytes than the rate allows.
 pub struct Throttle {
     bytes_per_second: u64,
     free_at: Mutex<Instant>,
 }
 
-/// What may be spent at once after a quiet time.
+/// Maximum unused time that accumulates while idle, and can then be spent in one burst.
 const BURST: Duration = Duration::from_secs(1);
 
 impl Throttle {
-    /// A rate of nothing counts as one byte a second.
+    /// Creates a throttle. A rate of zero is treated as one byte per second.
     pub fn new(bytes_per_second: ByteLen) -> Self {
         Self { bytes_per_second: bytes_per_second.0.max(1), free_at: Mutex::new(Instant::now()) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Instant> {
-        // Whole after a panic: it is one value.
+        // Ignoring poisoning is safe, because the mutex holds a single value.
         self.free_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the time that `bytes` cost; when that begins.
+    /// Reserves the time that `bytes` take at the configured rate, and returns when that reservation starts.
     fn take(&self, bytes: u64) -> Instant {
         let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         let now = Instant::now();
@@ -37,17 +37,19 @@ impl Throttle {
         at
     }
 
-    /// Takes the time that `bytes` cost and waits until it is this one's turn. Cancel safe: what was taken is spent.
+    /// Reserves time for `bytes`, and waits until the reservation starts. If the future is cancelled, the time stays
+    /// reserved.
     pub async fn turn(&self, bytes: u64) {
         sleep_until(self.take(bytes)).await;
     }
 
-    /// Takes the time of `bytes` that have gone already: [`Throttle::free`] waits for its end.
+    /// Charges `bytes` that were already transferred, without waiting. [`Throttle::wait_until_free`] waits for their
+    /// time to pass.
     pub fn spend(&self, bytes: u64) {
         self.take(bytes);
     }
 
-    /// Waits until the time of all that was spent is over. Cancel safe.
+    /// Waits until all reserved time has passed. Cancel safe.
     pub async fn free(&self) {
         let free_at = *self.lock();
         sleep_until(free_at).await;

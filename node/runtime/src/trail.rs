@@ -4,11 +4,11 @@ tokio::task_local! {
     static CURRENT: Trail;
 }
 
-/// The clusters that a request has come through, oldest first: what must go along when it causes a request to another
-/// one, or two caches that lead to each other ask in a circle for ever.
+/// The ids of the clusters that a request has passed through, oldest first. They are forwarded with upstream requests,
+/// so that two caches that point at each other detect the loop.
 ///
-/// It goes with the task, not with the arguments: a way from a door to an upstream that forgets it would be a circle
-/// that nobody sees. Work that several requests share has the trail of the one that began it.
+/// The trail is task-local instead of an argument, because a code path that forgot to pass it on would allow an
+/// undetected loop. Work shared by several requests uses the trail of the request that started it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trail(Option<Arc<[String]>>);
 
@@ -17,7 +17,7 @@ impl Trail {
         Self((!hops.is_empty()).then(|| hops.into()))
     }
 
-    /// That of the request this task works on; empty for work of the node's own.
+    /// Returns the trail of the current task's request. It is empty for the node's own background work.
     pub fn current() -> Self {
         CURRENT.try_with(Clone::clone).unwrap_or_default()
     }
@@ -26,7 +26,7 @@ impl Trail {
         self.0.as_deref().unwrap_or_default()
     }
 
-    /// Runs `work`, and what it spawns through [`crate::Tasks`], under this trail.
+    /// Runs `work` with this trail. Tasks that it spawns through [`crate::Tasks`] inherit the trail.
     pub async fn scope<T>(self, work: impl Future<Output = T>) -> T {
         CURRENT.scope(self, work).await
     }

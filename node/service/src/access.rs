@@ -1,4 +1,4 @@
-//! Who is it, and may he? One place for every door.
+//! Authenticates callers and authorizes their requests, for all APIs. Also issues the tokens that clients sign in with.
 
 mod config;
 mod decision;
@@ -48,25 +48,25 @@ use crate::{
     token::{self, Body, Claims, InvalidToken, Purpose, Session},
 };
 
-/// The purpose under which access keys are sealed in the replicated state.
+/// The keyring purpose under which access keys are encrypted in the replicated state.
 pub const ACCESS_KEY_PURPOSE: &str = "access-key";
 
-/// ECR's `GetAuthorizationToken` (`ecr-api.md` §5.9).
+/// Lifetime of a `docker login` token, the same as for ECR's `GetAuthorizationToken`.
 const LOGIN_TOKEN_LIFE: Duration = Duration::from_secs(12 * 3600);
 
-/// `requirements.md` A, "Sign-in".
+/// Lifetime of a token issued by the OCI Bearer flow.
 const BEARER_TOKEN_LIFE: Duration = Duration::from_secs(600);
 
-/// As long as AWS's (`ecr-api.md` §1.2).
+/// Lifetime of a pagination token, the same as in AWS.
 const PAGE_TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
 
-/// Lengths that an id of an access key may have, as IAM's.
+/// Valid lengths of an access key id, as in IAM.
 const KEY_ID_CHARACTERS: std::ops::RangeInclusive<usize> = 12..=128;
 
 /// The user name that docker sends with a login token.
 const LOGIN_USER: &str = "AWS";
 
-/// What a door found in a request, before anybody knows whether it is true.
+/// The credential that an API found in a request, not yet verified.
 #[derive(Clone, Copy)]
 pub enum Credential<'a> {
     None,
@@ -80,7 +80,7 @@ pub enum Credential<'a> {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignInError {
-    /// No credentials, and anonymous callers are not served.
+    /// The request has no credentials, and anonymous access is not allowed.
     #[error("authentication required")]
     Required,
     #[error("wrong user name or password")]
@@ -97,13 +97,14 @@ pub enum SignInFailure {
     Service(#[from] ServiceError),
 }
 
-/// A token and its life.
+/// A newly issued token and its validity period.
 pub struct IssuedToken {
     pub token: String,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
 }
 
+/// Authenticates callers, authorizes their actions, and issues tokens. Only this type creates a [`Permit`].
 pub struct Access {
     clock: Clock,
     view: Published<View>,
@@ -115,28 +116,29 @@ pub struct Access {
     key_uses: Arc<KeyUses>,
 }
 
-/// Who signed in, with which key, and what for.
+/// An authenticated caller: the principal, the key it used, and the scope of its credential.
 #[derive(Clone, Debug)]
 pub struct SignedIn {
     pub principal: PrincipalArn,
     pub scope: Scope,
-    /// Id and generation; `None` for anonymous callers, and for sessions that nobody's key began.
+    /// The access key's id and generation. `None` for anonymous callers and for sessions that were not started with a
+    /// key.
     key: Option<(String, u64)>,
     session: Option<Arc<Session>>,
-    /// When the token ends, or the principal itself, which no token of it outlives.
+    /// When the token or its principal expires, whichever comes first.
     ends_at: Option<Timestamp>,
 }
 
-/// A key, and how long its principal lives.
+/// An enabled access key and the expiry time of its principal.
 struct Holder {
     key: AccessKey,
     ends_at: Option<Timestamp>,
 }
 
-/// What an id means.
+/// The result of looking up an access key id.
 enum Lookup {
     Good(Holder),
-    /// It is disabled, or its principal has ended.
+    /// The key is disabled, or its principal has expired or was deleted.
     Dead,
     Absent,
 }
@@ -150,18 +152,19 @@ impl SignedIn {
         Self { principal: key.principal, scope, key: Some((key.id, key.generation)), session: None, ends_at }
     }
 
-    /// The session of a role that `taker` takes, on whose key it rests.
+    /// Creates the identity of an assumed-role session. The session stays valid only as long as the access key of
+    /// `requester` does.
     pub(crate) fn taking(taker: Option<Self>, principal: PrincipalArn, session: Session) -> Self {
         let (key, ends_at) = taker.map_or((None, None), |taker| (taker.key, taker.ends_at));
         Self { principal, scope: Scope::Everything, key, session: Some(Arc::new(session)), ends_at }
     }
 
-    /// The same principal, by keys that end with his own.
+    /// Returns the same principal acting through a temporary session, which ends when the principal's own key does.
     pub(crate) fn in_session(self, session: Session) -> Self {
         Self { session: Some(Arc::new(session)), ..self }
     }
 
-    /// What a session may do at most.
+    /// Returns the session policy, which caps the session's permissions.
     pub fn session_policy(&self) -> Option<Arc<str>> {
         self.session.as_ref()?.policy.clone()
     }
@@ -192,26 +195,28 @@ impl Access {
         self.policy.clone()
     }
 
-    /// Whether callers at `source` may go without credentials: what clients are told to sign in with depends on it.
+    /// Returns whether callers from `source` may pull without credentials. This decides which authentication challenge
+    /// clients get.
     pub fn serves_anonymous(&self, source: IpAddr) -> bool {
         self.policy.anonymous().serves(Some(source))
     }
 
-    /// What SigV4 is verified with; `None` for an unknown or disabled key, told only after a barrier.
+    /// Returns the principal and the secret for verifying a SigV4 signature, or `None` if the key is unknown or
+    /// disabled. A key is reported as unknown only after a read barrier.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] when "unknown" cannot be told from "not heard of yet".
+    /// [`ServiceError::Unavailable`] if the barrier fails, because this node may just not have seen the key yet.
     pub async fn signing_key(&self, access_key_id: &str) -> Result<Option<(PrincipalArn, Secret)>, ServiceError> {
         let Lookup::Good(Holder { key, .. }) = self.key(access_key_id).await? else { return Ok(None) };
         let secret = self.open_secret(&key)?;
         Ok(Some((key.principal, secret)))
     }
 
-    /// Who a registry client is. Wrong credentials are an error even where anonymous callers are served, or `docker
-    /// login` would accept any password.
+    /// Authenticates a registry client. Wrong credentials are an error even where anonymous access is allowed;
+    /// otherwise `docker login` would accept any password.
     ///
     /// # Errors
-    /// [`SignInFailure::Refused`], and [`SignInFailure::Service`] when the state cannot tell.
+    /// [`SignInFailure::Refused`] for bad credentials, and [`SignInFailure::Service`] if the state cannot be consulted.
     pub async fn sign_in(&self, credential: Credential<'_>, source: Option<IpAddr>) -> Result<SignedIn, SignInFailure> {
         let signed_in = self.recall(credential, source).await;
         if let Ok(SignedIn { key: Some((id, _)), .. }) = &signed_in {
@@ -229,8 +234,8 @@ impl Access {
         signed_in
     }
 
-    /// Whether a login that came to a mirror is meant for another registry: dockerd sends every mirror what it would
-    /// send to Docker Hub. The password is not looked at.
+    /// Returns whether a login sent to a mirror is meant for another registry. dockerd sends its Docker Hub login to
+    /// every mirror. Only the user name is checked, not the password.
     ///
     /// # Errors
     /// As [`Access::signing_key`].
@@ -242,12 +247,12 @@ impl Access {
         Ok(foreign)
     }
 
-    /// Counts a login at another registry whose form alone shows that it is none of ours.
+    /// Counts a login whose format alone shows that it is meant for another registry.
     pub fn count_foreign(&self) {
         self.metrics.foreign.inc();
     }
 
-    /// The password of `docker login` for the caller; contains no colon.
+    /// Issues the caller's password for `docker login`. The token contains no colon.
     ///
     /// # Errors
     /// [`ServiceError::Invalid`] for a caller without an access key.
@@ -256,37 +261,40 @@ impl Access {
         self.issue(Purpose::Login, signer, LOGIN_TOKEN_LIFE, Body::Login)
     }
 
-    /// Who signed a call, with the key or the session that his tokens end with.
+    /// Returns the identity that signed the call, including the key or session that its tokens are tied to.
     async fn signer(&self, caller: &Caller) -> Result<SignedIn, ServiceError> {
         if let Some(session) = &caller.session {
             return Ok(SignedIn::clone(session));
         }
-        let no_key = || ServiceError::Invalid { member: "Authorization", why: "signed by no access key".into() };
+        let no_key = || ServiceError::Invalid { member: "Authorization", why: "must be signed with an access key".into() };
         let id = caller.access_key.as_deref().ok_or_else(no_key)?;
         let Lookup::Good(holder) = self.key(id).await? else { return Err(no_key()) };
         Ok(SignedIn::with(holder, Scope::Everything))
     }
 
-    /// A short token for the Bearer flow, for what was asked. Whether its principal may do that is asked at use, not now.
+    /// Issues a short-lived Bearer token for the requested `grants`. The principal's permissions are checked when the
+    /// token is used, not here.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] before a cluster is founded.
+    /// [`ServiceError::Unavailable`] before the cluster is founded.
     pub fn bearer_token(&self, signed_in: SignedIn, grants: Vec<Grant>) -> Result<IssuedToken, ServiceError> {
         self.issue(Purpose::Bearer, signed_in, BEARER_TOKEN_LIFE, Body::Bearer(grants))
     }
 
-    /// Where a listing of `caller` goes on: good on every node and after a restart, for him and this operation. What it
-    /// names may be nothing that he may know of.
+    /// Issues a pagination token that continues a listing after `after`. The token is valid on every node and across
+    /// restarts, but only for this caller and operation. It is encrypted because `after` may name something that the
+    /// caller may not see.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] before a cluster is founded.
+    /// [`ServiceError::Unavailable`] before the cluster is founded.
     pub fn page_token(&self, caller: &Caller, operation: &str, after: &str) -> Result<String, ServiceError> {
         let body = Body::Page { operation: operation.to_owned(), after: after.to_owned() };
         let signed_in = SignedIn { principal: caller.principal.clone(), ..SignedIn::anonymous(Scope::Everything) };
         Ok(self.issue(Purpose::Page, signed_in, PAGE_TOKEN_LIFE, body)?.token)
     }
 
-    /// What [`Access::page_token`] was given; `None` for everything else.
+    /// Returns the position stored by [`Access::page_token`], or `None` if the token is not valid for this caller and
+    /// operation.
     pub fn open_page_token(&self, caller: &Caller, operation: &str, token: &str) -> Option<String> {
         let cluster = self.view.load().meta.cluster?;
         let claims = token::open(&self.keyring, Purpose::Page, cluster, token, self.clock.now()).ok()?;
@@ -298,7 +306,7 @@ impl Access {
         }
     }
 
-    /// What a caller asks for by itself.
+    /// Authorizes an action that the caller requested directly, as opposed to one implied by a pull.
     ///
     /// # Errors
     /// [`ServiceError::Denied`].
@@ -311,7 +319,7 @@ impl Access {
         self.allow_tagged(caller, action, on, &NO_TAGS).await
     }
 
-    /// As [`Access::allow`], for a call that brings resource tags, which policies may ask for.
+    /// Like [`Access::allow`], for a call that carries resource tags, which policy conditions can test.
     ///
     /// # Errors
     /// [`ServiceError::Denied`].
@@ -330,10 +338,10 @@ impl Access {
 
     async fn recall(&self, credential: Credential<'_>, source: Option<IpAddr>) -> Result<SignedIn, SignInFailure> {
         let Some(mark) = self.verified.mark(credential) else { return self.identify(credential, source).await };
-        // Before anything is looked up: what is found belongs to this state or a later one.
+        // Read the log index before any lookup, so that the result is never older than the index it is cached under.
         let under = self.view.load().applied;
         match self.verified.get(&mark, under, self.clock.now()) {
-            // Where he comes from is no part of what was verified.
+            // The source address is not part of the cached result, so check it again.
             Some(signed_in) if signed_in.principal.is_anonymous() => self.anonymous(source, signed_in.scope),
             Some(signed_in) => Ok(signed_in),
             None => {
@@ -390,7 +398,8 @@ impl Access {
                 return Err(SignInError::Wrong.into());
             }
         };
-        // An anonymous token is worth what no credential is worth, and dies with the setting.
+        // An anonymous token grants no more than having no credentials, and stops working when anonymous access is
+        // turned off.
         let ends_at = Some(claims.expires_at);
         if claims.key.is_none() && session.is_none() {
             return self.anonymous(source, scope).map(|signed_in| SignedIn { ends_at, ..signed_in });
@@ -417,12 +426,12 @@ impl Access {
         };
         let expires_at = ends_at.into_iter().fold(issued_at.plus(life), Timestamp::min);
         let claims = Claims { cluster, principal, key, issued_at, expires_at, body };
-        let token = token::issue(&self.keyring, purpose, &claims).map_err(|_| ServiceError::Unexpected("a token"))?;
+        let token = token::issue(&self.keyring, purpose, &claims).map_err(|_| ServiceError::Unexpected("issuing a token"))?;
         Ok(IssuedToken { token, issued_at, expires_at })
     }
 
     async fn key(&self, id: &str) -> Result<Lookup, ServiceError> {
-        // What is no id of ours costs no barrier, and needs no quorum to be refused.
+        // Reject a malformed id right away, without a barrier or a quorum.
         if !KEY_ID_CHARACTERS.contains(&id.len()) || !id.bytes().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit()) {
             return Ok(Lookup::Absent);
         }
@@ -441,12 +450,12 @@ impl Access {
 
     fn open_secret(&self, key: &AccessKey) -> Result<Secret, ServiceError> {
         self.keyring.open(ACCESS_KEY_PURPOSE, &key.secret).map_err(|error| {
-            tracing::error!(access_key = key.id, %error, "an access key cannot be opened with this node's keyring");
-            ServiceError::Unexpected("opening an access key")
+            tracing::error!(access_key = key.id, %error, "failed to decrypt an access key with this node's keyring");
+            ServiceError::Unexpected("decrypting an access key")
         })
     }
 
-    /// Told to the caller, the log and the audit log.
+    /// Records a denial in the log and the audit log, and returns the error for the caller.
     fn denied(&self, caller: &Caller, action: Action, denial: &decision::Denial, on: &Resource) -> ServiceError {
         self.proposer.refused(caller, action, on);
         let Caller { principal, request, .. } = caller;

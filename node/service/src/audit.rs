@@ -1,11 +1,12 @@
-//! Who changed what, who was refused what, and who came with a wrong key: lines of JSON in this node's data folder. Any node
-//! can be asked for those of all (`search`).
+//! The audit log: records changes, denied requests and failed sign-ins as JSON lines in this node's data folder. Any
+//! node can search the logs of all nodes (`search`).
 //!
-//! Nobody waits for the disk. Notes pass through a bounded queue, and what finds no place in it is counted in a line of its
-//! own. Changes, imports and refusals have files of their own, so that none of them makes the others go (`logs`); whoever is
-//! refused again and again has a few lines in a minute, and then a number (`refusals`).
+//! Requests never wait for the disk. Records pass through a bounded queue; if it overflows, one line reports how many
+//! were dropped. Changes, imports and refusals go to separate files, so that a flood of one kind cannot push out the
+//! others (`logs`). A caller who is refused repeatedly gets a few lines per minute, and then one line with a count
+//! (`refusals`).
 //!
-//! Invariant: no secret, no token and nothing of a request's body is in a note, but the names of what was asked for.
+//! Invariant: a record contains no secret, no token and nothing from a request body except resource names.
 
 mod logs;
 mod metrics;
@@ -44,18 +45,18 @@ pub use record::{AuditOutcome, AuditRecord};
 pub use search::{AskAudit, AuditPage, AuditPosition, AuditQuery};
 pub use subject::of as subject_of;
 
-/// Notes that wait for the disk: what a busy node makes in some seconds.
+/// Maximum number of records waiting to be written, a few seconds' worth on a busy node.
 const QUEUE_MOST: usize = 8_192;
 
-/// After which whoever is refused again has lines again.
+/// The period after which each caller's quota of refusal lines is reset.
 const ROUND: Duration = Duration::from_secs(60);
 
-/// `[audit]` of the configuration.
+/// The `[audit]` section of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuditConfig {
-    /// What the log may take on this node: half of it for changes, a quarter for imports, a quarter for refusals. The oldest
-    /// lines go. Default: 128 MiB.
+    /// Maximum size of the audit log on this node: half for changes, a quarter for imports and a quarter for refusals.
+    /// The oldest lines are deleted first. Default: 128 MiB.
     pub max_bytes: ByteLen,
 }
 
@@ -72,11 +73,11 @@ pub struct Audit {
     view: Published<View>,
     peers: Peers,
     health: Published<Health>,
-    /// `None`: nothing is noted.
+    /// The log files, or `None` if auditing is disabled.
     logs: Option<Arc<Mutex<Logs>>>,
     noted: Mutex<Noted>,
     wake: Notify,
-    /// Notes are written in their order.
+    /// Serializes flushes, so that records are written in order.
     writing: Turn<()>,
     metrics: Metrics,
 }
@@ -88,14 +89,15 @@ struct Noted {
     refusals: Refusals,
 }
 
-/// A change that was proposed. Whoever goes away before its outcome is known leaves a note that says so.
+/// A proposed change whose outcome is not known yet. Dropping it without an outcome writes a record with the outcome
+/// `Unknown`.
 pub(crate) struct Change<'a> {
     audit: &'a Audit,
     note: Option<(Log, AuditRecord)>,
 }
 
 impl Audit {
-    /// `dir` is where the files are.
+    /// Starts the audit log with its files in `dir`. Without a `dir`, nothing is recorded.
     pub(crate) fn start(
         parts: &Parts,
         config: &AuditConfig,
@@ -142,7 +144,7 @@ impl Audit {
         self.flush().await;
     }
 
-    /// On return, what was noted before is in the files, or counted as lost. For the end of a node, too.
+    /// Writes all queued records, or counts them as lost. Also called at shutdown.
     pub async fn flush(&self) {
         let Some(logs) = &self.logs else { return };
         let _turn = self.writing.lock().await;
@@ -167,7 +169,7 @@ impl Audit {
         self.noted().lost += unwritten.lines + unwritten.told;
     }
 
-    /// Begins to note a change that a caller proposes.
+    /// Starts the record of a change that a caller proposes.
     pub(crate) fn change(&self, permit: Permit<'_>, op: &Op) -> Change<'_> {
         let note = self.logs.is_some().then(|| {
             let record = self.of_caller(permit.caller(), permit.action(), subject::of(op));
@@ -176,7 +178,7 @@ impl Audit {
         Change { audit: self, note }
     }
 
-    /// The same for what the node proposes by itself, as far as that is more than bookkeeping.
+    /// Starts the record of a change that the node itself proposes. Routine bookkeeping is not recorded.
     pub(crate) fn own_change(&self, op: &Op) -> Change<'_> {
         let known = self.logs.as_ref().and_then(|_| subject::of_node(op));
         let note = known.map(|(log, action)| {
@@ -192,7 +194,7 @@ impl Audit {
         Change { audit: self, note }
     }
 
-    /// A caller took away what others are to know of, as they do of changes.
+    /// Records that a caller exported sensitive data, such as a backup. The record goes into the log of changes.
     pub fn took(&self, permit: Permit<'_>, what: &str) {
         if self.logs.is_some() {
             let record = self.of_caller(permit.caller(), permit.action(), what.to_owned());
@@ -200,7 +202,7 @@ impl Audit {
         }
     }
 
-    /// A caller may not do what he asked for.
+    /// Records that a caller was denied an action.
     pub(crate) fn refused(&self, caller: &Caller, action: Action, on: &Resource) {
         let who = || Who::new(caller.source_ip, &caller.principal.0);
         self.refusal(who, || {
@@ -209,9 +211,9 @@ impl Audit {
         });
     }
 
-    /// Somebody came with a key that is none of ours, or with a signature or password that does not belong to it.
+    /// Records a sign-in with an unknown access key, or with a wrong signature or password.
     pub fn wrong_key(&self, key: Option<&str>, source: IpAddr, request: RequestId) {
-        // What has not the form of an id may be a password in the wrong place.
+        // Log the key only if it looks like a key id. Anything else may be a password typed into the wrong field.
         let is_id = |key: &&str| {
             (12..=128).contains(&key.len()) && key.bytes().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit())
         };
@@ -234,7 +236,7 @@ impl Audit {
         }
     }
 
-    /// What had no line of its own in the last minute.
+    /// Writes one summary line for each caller that exceeded its quota of refusal lines in the last minute.
     fn count_refusals(&self) {
         let counted = self.noted().refusals.end_round();
         for (who, count) in counted {
@@ -281,13 +283,13 @@ impl Audit {
     }
 }
 
-/// Whole after a panic: each holder makes one change of a list or a number.
+/// Locks the mutex, ignoring poisoning: each critical section makes a single change to a list or counter.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Change<'_> {
-    /// What was refused has changed nothing, and is no note.
+    /// Records the outcome of the change. A refused proposal changed nothing and is not recorded.
     pub(crate) fn ended<T>(mut self, outcome: &Result<T, ProposeError>) {
         match outcome {
             Ok(_) => {

@@ -1,9 +1,10 @@
-//! Blocked images: neither their manifests nor their blobs are served, under whatever name and by whatever node, and none
-//! comes in (`requirements.md` D).
+//! Enforces image blocks. No node serves the manifest or blobs of a blocked image under any name, and the image cannot
+//! be imported or pushed.
 //!
-//! A digest is blocked wherever it is, for one image has many names here. A blocked tag stands for the image that it names
-//! as well. What a blocked image is made of may be a part of good ones, too: the images of a list go with it, unless a tag
-//! or another list names them; a blob is refused when every image that names it is blocked.
+//! A digest is blocked in all repositories, because one image can have many names. Blocking a tag also blocks the image
+//! that it points to. The parts of a blocked image may be shared with other images, so:
+//! - a child of a blocked index is blocked unless a tag or an unblocked index references it;
+//! - a blob is blocked only if every image that references it is blocked.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -19,8 +20,8 @@ use flotilla_state::View;
 
 use crate::ServiceError;
 
-/// Blocks count at once. What is blocked with them is read again after this while the state changes: an image may have come
-/// that was on its way when it was blocked.
+/// How often the blocked set is recomputed while the state changes, to catch images that were still being imported when
+/// they were blocked. A change to the blocks themselves takes effect immediately.
 const READ_AGAIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct Blocks {
@@ -28,9 +29,9 @@ pub(crate) struct Blocks {
     reach: Mutex<Option<Arc<Reach>>>,
 }
 
-/// What all blocks together come to.
+/// All manifests and blobs that the current blocks affect.
 struct Reach {
-    /// That it was read from.
+    /// The documents from which the set was computed.
     documents: Arc<Documents>,
     applied: LogIndex,
     read_at: Timestamp,
@@ -40,13 +41,13 @@ struct Reach {
 
 struct BlockedManifest {
     block: Arc<Block>,
-    /// It was not named itself, but a list was that names it.
+    /// Whether the manifest is blocked only as the child of a blocked index.
     by_list: bool,
 }
 
 struct BlockedBlob {
     block: Arc<Block>,
-    /// Blocked manifests that name it.
+    /// The blocked manifests that reference the blob.
     named_by: Vec<Digest>,
 }
 
@@ -55,7 +56,7 @@ impl Blocks {
         Self { clock, reach: Mutex::default() }
     }
 
-    /// Asked with what is known of an image: nothing but its repository at the least.
+    /// Checks that the repository is not blocked, nor the tag or digest if given.
     ///
     /// # Errors
     /// `Blocked`.
@@ -81,6 +82,8 @@ impl Blocks {
         block.map_or(Ok(()), |block| Err(refused(block)))
     }
 
+    /// Checks that the repository is not blocked, and that not all images that reference the blob are.
+    ///
     /// # Errors
     /// `Blocked`.
     pub(crate) fn check_blob(&self, view: &View, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
@@ -96,7 +99,7 @@ impl Blocks {
             if reach.block_of(view, repository, manifest, false)?.is_none() {
                 continue;
             }
-            // Each repository's image of it counts as one that names the blob.
+            // Each repository that has the manifest adds one reference to the blob.
             let images = tables.manifest(manifest)?.map_or(0, |manifest| manifest.references);
             by_blocked = by_blocked.saturating_add(images);
         }
@@ -107,7 +110,7 @@ impl Blocks {
 
     fn reach(&self, view: &View) -> Result<Arc<Reach>, StoreError> {
         let now = self.clock.now();
-        // Whole after a panic: what is kept was read to its end.
+        // Poisoning is harmless: only a completely computed set is ever stored.
         let mut kept = self.reach.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(reach) = kept.as_ref()
             && Arc::ptr_eq(&reach.documents, &view.documents)
@@ -122,7 +125,8 @@ impl Blocks {
 }
 
 impl Reach {
-    /// What stands in the way of a manifest in this repository, where a tag may be about to name it.
+    /// Returns the block that applies to a manifest in this repository. `is_tagged` says that a tag points, or is about
+    /// to point, to the manifest.
     fn block_of(
         &self,
         view: &View,
@@ -170,7 +174,7 @@ impl Reach {
             for blob in manifest.blobs {
                 let blocked = blobs.entry(blob.digest);
                 let blocked = blocked.or_insert_with(|| BlockedBlob { block: block.clone(), named_by: Vec::new() });
-                // A manifest may name a blob twice.
+                // A manifest may list the same blob twice.
                 if blocked.named_by.last() != Some(&digest) {
                     blocked.named_by.push(digest);
                 }
@@ -180,7 +184,7 @@ impl Reach {
     }
 }
 
-/// As it nearly always is: all that a pull pays for.
+/// Returns whether there are no blocks. This is the usual case, and then the only check that a pull pays for.
 fn is_empty(view: &View) -> bool {
     view.documents.all::<Block>().next().is_none()
 }

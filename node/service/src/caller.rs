@@ -7,28 +7,30 @@ use flotilla_upstream::Class;
 
 use crate::SignedIn;
 
-/// Who asks, as the door has established it.
+/// The authenticated caller of a request, as established by the API layer.
 #[derive(Clone, Debug)]
 pub struct Caller {
     pub principal: PrincipalArn,
     /// The access key that signed the call; `None` for tokens and anonymous callers.
     pub access_key: Option<String>,
-    /// Of the session that he signed with: what it does not allow is not allowed.
+    /// The policy of the session that signed the call. It caps the caller's permissions.
     pub session_policy: Option<Arc<str>>,
     pub source_ip: Option<IpAddr>,
-    /// Nobody on the way can read along.
+    /// Whether the connection is safe from eavesdropping.
     pub private: bool,
     pub request: RequestId,
-    /// The region of the caller's signature scope; a label in replies (`requirements.md` A). `None` on `/v2`.
+    /// The region in the signature's credential scope, which is only echoed in responses and tested by policies. `None`
+    /// on `/v2`.
     pub region: Option<String>,
-    /// The client's own mark of this call over its retries.
+    /// The key that identifies this call across the client's retries.
     pub idempotency: Option<IdempotencyKey>,
     /// The session itself, when the call was signed with its keys.
     pub session: Option<Arc<SignedIn>>,
 }
 
 impl Caller {
-    /// Who asks from within this process: nobody signed it, and nobody can read along.
+    /// Creates a caller for a request that originates inside this process. It has no access key and counts as a secure
+    /// connection.
     pub fn within(principal: PrincipalArn, request: RequestId) -> Self {
         Self {
             principal,
@@ -43,13 +45,13 @@ impl Caller {
         }
     }
 
-    /// As what upstreams are asked for him about something that is not held.
+    /// Returns the priority of the upstream requests that this caller's cache misses cause.
     pub(crate) fn class(&self) -> Class {
         if self.principal.is_anonymous() { Class::Anonymous } else { Class::Authenticated }
     }
 }
 
-/// Proof that `caller` may do `action` to what it was asked for. Only [`crate::Access::allow`] makes one.
+/// Proof that `caller` was authorized to perform `action`. Only [`crate::Access`] creates permits.
 #[derive(Clone, Copy, Debug)]
 pub struct Permit<'a> {
     pub(crate) caller: &'a Caller,

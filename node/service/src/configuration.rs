@@ -1,5 +1,5 @@
-//! What is said once for the whole registry, each as a document of the replicated state: replication, scanning, signing,
-//! whose pulls do not count, quotas.
+//! Registry-wide configuration, stored as documents in the replicated state: replication, scanning, signing, pull-time
+//! exclusions and quotas.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use flotilla_state::{Op, Outcome, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Others who change the same document at once; each of them got through.
+/// Maximum attempts to change a document. An attempt is repeated only if a concurrent change succeeded.
 const TRIES: usize = 8;
 
 #[derive(Clone)]
@@ -27,21 +27,23 @@ impl Configuration {
         Self { view: parts.view.clone(), proposer }
     }
 
-    /// The only one of its family, or what counts without it.
+    /// Returns the singleton document of type `T`, or its default if there is none.
     pub fn get<T: Filed + Clone + Default>(&self, _: Permit<'_>) -> T {
         self.view.load().documents.only::<T>().cloned().unwrap_or_default()
     }
 
+    /// Returns the document of type `T` with this name.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`, after a barrier.
+    /// `Refused(NoDocument)`, after a read barrier.
     pub async fn find<T: Filed + Clone>(&self, permit: Permit<'_>, name: &str) -> Result<T, ServiceError> {
         self.find_dated(permit, name).await.map(|(_, held)| held)
     }
 
-    /// As [`Configuration::find`], with the time at which it was made.
+    /// Like [`Configuration::find`], but also returns the document's creation time.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Configuration::find`].
     pub async fn find_dated<T: Filed + Clone>(
         &self,
         _: Permit<'_>,
@@ -57,12 +59,12 @@ impl Configuration {
         Ok(held.ok_or(Refusal::NoDocument(id))?)
     }
 
-    /// Those of one family after `after` in the order of their names, at most `limit`.
+    /// Lists at most `limit` documents of type `T` in name order, starting after `after`.
     pub fn list<T: Filed + Clone>(&self, permit: Permit<'_>, after: Option<&str>, limit: usize) -> Vec<T> {
         self.list_dated(permit, after, limit).into_iter().map(|(_, held)| held).collect()
     }
 
-    /// As [`Configuration::list`], each with the time at which it was made.
+    /// Like [`Configuration::list`], but also returns each document's creation time.
     pub fn list_dated<T: Filed + Clone>(
         &self,
         _: Permit<'_>,
@@ -81,10 +83,10 @@ impl Configuration {
         record(self.proposer.propose(permit, op).await?)
     }
 
-    /// In the place of what was there.
+    /// Creates or replaces a document.
     ///
     /// # Errors
-    /// `Refused(Limit)`; `Refused(Moved)` when others change it all the time.
+    /// `Refused(Limit)`; `Refused(Moved)` if every attempt conflicts with a concurrent change.
     pub async fn put<T: Filed + Clone + Into<Document>>(
         &self,
         permit: Permit<'_>,
@@ -118,7 +120,7 @@ impl Configuration {
         Err(Refusal::Moved.into())
     }
 
-    /// What was deleted.
+    /// Deletes a document and returns it.
     ///
     /// # Errors
     /// `Refused(NoDocument)`.
@@ -130,7 +132,8 @@ impl Configuration {
                 self.proposer.barrier().await?;
                 held = self.view.load().tables().document(&id)?;
             }
-            // Proposed also for what is not there: this may be the second attempt of a call that deleted it.
+            // Propose even if the document is missing: this may be the retry of a call that deleted it, which must get
+            // the original result.
             let expect_revision = held.map_or(0, |held| held.revision);
             match self.proposer.propose(permit, Op::DeleteDocument { id: id.clone(), expect_revision }).await {
                 Err(ServiceError::Refused(Refusal::Moved)) => self.proposer.barrier().await?,
@@ -143,16 +146,16 @@ impl Configuration {
         Err(Refusal::Moved.into())
     }
 
-    /// What each limit is now.
+    /// Returns the current value of every quota.
     pub fn quotas(&self, _: Permit<'_>) -> Vec<(Quota, u64)> {
         let view = self.view.load();
         Quota::ALL.into_iter().map(|quota| (quota, view.documents.limit(quota))).collect()
     }
 
-    /// `None` is the default.
+    /// Sets a quota. `None` restores the default.
     ///
     /// # Errors
-    /// `Invalid` for more than the program can bear.
+    /// `Invalid` if the value is outside the supported range.
     pub async fn put_quota(&self, permit: Permit<'_>, quota: Quota, limit: Option<u64>) -> Result<(), ServiceError> {
         if limit.is_some_and(|limit| !(1..=quota.most()).contains(&limit)) {
             let why = format!("'{}' must be between 1 and {}", quota.name(), quota.most());

@@ -18,67 +18,67 @@ use crate::{
     limits::{Limit, Limited},
 };
 
-/// Why a use case ended without what was asked. Each door has one table from this to its own codes.
+/// The error of a use case. Each API maps it to its own error codes in one table.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error("{action:?} is not allowed on {resource:?}")]
     Denied { action: Action, resource: Resource },
-    /// It is not here, and who asks may not have it imported.
+    /// The content is not stored, and the caller lacks the permission to import it.
     #[error("{absence}, and {} is not allowed", action.0)]
     Withheld { absence: Box<Self>, action: Action },
-    /// What the caller sent breaks a constraint of its protocol; the text is for the caller.
+    /// The request violates a constraint of its protocol. The text is shown to the caller.
     #[error("invalid '{member}': {why}")]
     Invalid { member: &'static str, why: String },
     #[error(transparent)]
     Push(PushError),
-    /// No such manifest here, and every source of this repository said so.
+    /// The manifest is not stored, and every source of the repository confirmed that it does not exist.
     #[error("'{reference}' is not in repository '{repository}'")]
     NoManifest { repository: Name, reference: Reference },
     #[error("blob {digest} is not in repository '{repository}'")]
     NoBlob { repository: Name, digest: Digest },
-    /// Neither a name nor an id of a node of the cluster.
+    /// No node of the cluster has this name or id.
     #[error("no node is named '{0}'")]
     NoNode(String),
-    /// It would do harm as things are; the text says what to do first.
+    /// The operation is unsafe or impossible in the current state. The text says what to do first.
     #[error("{0}")]
     NotNow(String),
     #[error("upstream registry URL '{0}' is not allowed")]
     UnsupportedUpstream(String),
-    /// It is not here, and the rule that covers its repository lets its name not through to the upstream.
+    /// The content is not stored, and the filters of the repository's cache rule exclude its name.
     #[error("cache rule '{rule}' does not let repository '{repository}' through")]
     Filtered { repository: Name, rule: Prefix },
-    /// It is not here, and an operator says that its upstream is not asked.
+    /// The content is not stored, and an operator has set the cache rule offline.
     #[error("cache rule '{rule}' is offline, and '{repository}' does not have it")]
     Offline { repository: Name, rule: Prefix },
-    /// An operator says that nobody may have it.
+    /// An operator has blocked the content.
     #[error("'{what}' is blocked: {reason}")]
     Blocked { what: String, reason: String },
     #[error(transparent)]
     Unmapped(#[from] Unmapped),
-    /// The text says which version was asked for.
+    /// The secret has no such version. The text names the requested version.
     #[error("a secret has no value for {0}")]
     NoSecretVersion(String),
-    /// What is asked does not fit what the secret is; the text is for the caller.
+    /// The request conflicts with the current state of the secret. The text is shown to the caller.
     #[error("{0}")]
     SecretRequest(String),
-    #[error("the value of a secret cannot be opened with this node's keyring: {0}")]
+    #[error("failed to decrypt a secret with this node's keyring: {0}")]
     Unseal(String),
-    #[error("a certificate cannot be made")]
+    #[error("failed to create a certificate")]
     Authority(#[source] IdentityError),
-    #[error("the keyring cannot be changed")]
+    #[error("failed to change the keyring")]
     Keyring(#[source] KeyringError),
-    /// Too much at once; the same call later succeeds.
+    /// The node is overloaded. The same call will succeed later.
     #[error("busy, retry")]
     Busy { retry_after: Option<Duration> },
-    /// The caller has caused so much that more has to wait; nothing is wrong with what he asked for.
+    /// The caller has reached a rate limit. The request itself is valid.
     #[error("limit of {} reached", what.as_str())]
     Limited { what: Limit, retry_after: Duration },
-    /// No quorum, stopping, or the outcome of a write is unknown.
+    /// There is no quorum, the node is stopping, or the outcome of a write is unknown.
     #[error("unavailable, retry")]
     Unavailable { retry_after: Duration },
-    /// A change that is not acknowledged without the regions for disaster recovery.
+    /// The change cannot be acknowledged, because the disaster recovery regions are unreachable or behind.
     #[error(transparent)]
     Apart(Apart),
     #[error("upstream did not deliver")]
@@ -89,7 +89,7 @@ pub enum ServiceError {
     Transfer(#[source] TransferError),
     #[error("replicated state cannot be read")]
     State(#[from] StoreError),
-    /// A bug, said instead of a panic.
+    /// An internal bug, reported as an error instead of a panic.
     #[error("unexpected outcome of {0}")]
     Unexpected(&'static str),
 }
@@ -106,7 +106,7 @@ impl From<ProposeError> for ServiceError {
             ProposeError::Refused(refusal) => Self::Refused(refusal),
             ProposeError::Unavailable(unavailable) => Self::Unavailable { retry_after: unavailable.retry_after },
             ProposeError::Apart(apart) => Self::Apart(apart),
-            // A retry cannot help, so this must not look like an outage.
+            // A retry cannot help, so report a client error rather than an outage.
             ProposeError::TooLarge { limit, .. } => {
                 Self::Invalid { member: "request", why: format!("is too large: one change may take {limit} at most") }
             }

@@ -1,4 +1,4 @@
-//! What happened to images of late, and who is told of it. The telling is a job of the leader.
+//! Lists recent image events, and manages the rules that send them to webhooks. A job on the leader does the delivery.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use flotilla_upstream::{WebhookError, Webhooks};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// A change is made from the revision that was read; so often it is read again.
+/// Maximum attempts to change a rule that is being changed concurrently.
 const ATTEMPTS: u32 = 8;
 
 pub struct Events {
@@ -28,7 +28,7 @@ pub struct Events {
     proposer: Proposer,
 }
 
-/// A rule as somebody wants it.
+/// The requested settings of an event rule.
 #[derive(Clone, Debug, Default)]
 pub struct EventRuleWish {
     pub name: String,
@@ -36,12 +36,12 @@ pub struct EventRuleWish {
     pub repository_prefixes: Vec<String>,
     pub severities: Vec<String>,
     pub url: String,
-    /// Absent: the one that it has, or a new one.
+    /// The webhook's signing secret. `None` keeps the existing secret, or generates one for a new rule.
     pub secret: Option<Secret>,
     pub enabled: bool,
 }
 
-/// A rule, and how many events its receiver does not have yet.
+/// An event rule and the number of events that it has not processed yet.
 #[derive(Clone, Debug)]
 pub struct EventRuleView {
     pub record: DocumentRecord,
@@ -49,13 +49,13 @@ pub struct EventRuleView {
     pub waiting: u64,
 }
 
-/// Events in their order.
+/// One page of events, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct HappenedPage {
     pub events: Vec<(u64, Envelope)>,
-    /// Where the next page begins.
+    /// The number of the first event on the next page.
     pub next: u64,
-    /// Events of this page that are forgotten already.
+    /// Number of requested events that have already been discarded.
     pub missed: u64,
 }
 
@@ -71,10 +71,11 @@ impl Events {
         }
     }
 
-    /// Makes a rule, or replaces the one of this name; the secret, when a new one was made for it: it is told this once.
+    /// Creates or replaces an event rule. If a secret was generated for it, that is returned too; it cannot be
+    /// retrieved later.
     ///
     /// # Errors
-    /// `Invalid` for a URL that events cannot go to; `Refused(Limit)`.
+    /// `Invalid` if events may not be sent to the URL; `Refused(Limit)`.
     pub async fn put_rule(
         &self,
         permit: Permit<'_>,
@@ -115,7 +116,7 @@ impl Events {
         Err(Refusal::Moved.into())
     }
 
-    /// Its receiver hears nothing more.
+    /// Deletes an event rule, which stops the deliveries to its webhook.
     ///
     /// # Errors
     /// `Refused(NoDocument)`.
@@ -133,38 +134,39 @@ impl Events {
         Err(Refusal::Moved.into())
     }
 
-    /// All rules, in the order of their names.
+    /// Lists all event rules, ordered by name.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn rules(&self, _: Permit<'_>) -> Result<Vec<EventRuleView>, ServiceError> {
         let view = self.view.load();
         view.documents.all::<EventRule>().map(|(record, rule)| shown(&view, record, rule)).collect()
     }
 
-    /// Sends an event of its own to the rule's receiver, from this node and once: what came of it.
+    /// Sends a test event from this node to the rule's webhook, without retries. The inner result says whether it was
+    /// delivered.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`, `Unseal`.
+    /// `Refused(NoDocument)`, `Decrypt`.
     pub async fn test_rule(&self, _: Permit<'_>, name: &str) -> Result<Result<(), String>, ServiceError> {
         let (_, rule) = self.existing(name).await?;
         let open = |sealed| self.keyring.open(WEBHOOK_PURPOSE, sealed);
         let secret = rule.secret.as_ref().map(open).transpose();
         let secret = secret.map_err(|error| ServiceError::Unseal(error.to_string()))?;
         let envelope = Envelope::test(&self.view.load().registrar(), name, self.clock.now());
-        let body = serde_json::to_vec(&envelope).map_err(|_| ServiceError::Unexpected("an event"))?;
+        let body = serde_json::to_vec(&envelope).map_err(|_| ServiceError::Unexpected("serializing an event"))?;
         let sent = self.webhooks.post(&rule.url, secret.as_ref(), &envelope.id, Bytes::from(body)).await;
         Ok(sent.map_err(|error| causes(&error)))
     }
 
-    /// Events from the one with the number `from` on, at most `limit`; without a number the latest.
+    /// Lists at most `limit` events starting at number `from`, or the latest events if `from` is `None`.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn happened(&self, _: Permit<'_>, from: Option<u64>, limit: usize) -> Result<HappenedPage, ServiceError> {
         let view = self.view.load();
         let range = view.events;
-        // A cluster that was restored from a backup begins again at an earlier number.
+        // `from` may lie beyond the last event, because restoring a backup resets the numbering to an earlier point.
         let wanted =
             from.map_or_else(|| range.next.saturating_sub(limit as u64).max(range.first), |from| from.min(range.next));
         let first = wanted.max(range.first);
@@ -183,7 +185,7 @@ impl Events {
         Some(((**record).clone(), EventRule::of(&record.document)?.clone()))
     }
 
-    /// "Not there" is said only after a barrier (13).
+    /// Finds an event rule. Reports a missing rule only after a read barrier (invariant 13).
     async fn existing(&self, name: &str) -> Result<(DocumentRecord, EventRule), ServiceError> {
         if let Some(held) = self.record(name) {
             return Ok(held);

@@ -1,5 +1,5 @@
-//! A pull, step by step, without doing it: what each of its steps would find now. Nothing is changed, nothing is paid for,
-//! and only a live question asks an upstream.
+//! Explains a pull step by step without performing it. This changes nothing and is not charged to any rate limit. The
+//! upstream is contacted only if the request sets `live`.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub enum Step {
 pub enum Finding {
     Ok,
     Failed,
-    /// An earlier step decides, or nobody asked for it.
+    /// The step was not run, because an earlier step settles the outcome or because it was not requested.
     Skipped,
 }
 
@@ -36,11 +36,11 @@ pub struct ExplainedStep {
     pub step: Step,
     pub finding: Finding,
     pub text: String,
-    /// What to do about it.
+    /// Advice on how to fix the problem.
     pub hint: Option<String>,
 }
 
-/// A blob or a child of the image, and what a pull of it would meet.
+/// A blob or child manifest of the image, and its availability.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExplainedBlob {
     pub digest: Digest,
@@ -50,13 +50,13 @@ pub struct ExplainedBlob {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobState {
-    /// Stored whole, on this node or another.
+    /// Stored completely, on this node or another.
     Held,
     /// Being fetched now.
     Growing,
-    /// Not here; the rule of the repository can fetch it.
+    /// Not stored, but the repository's cache rule can fetch it.
     Fetchable,
-    /// Not here, and nothing can fetch it.
+    /// Not stored, and there is no upstream to fetch it from.
     Missing,
 }
 
@@ -71,15 +71,15 @@ pub struct Explained {
     pub is_complete: Option<bool>,
 }
 
-/// What is to be explained.
+/// The pull to explain.
 #[derive(Clone, Debug)]
 pub struct Question<'a> {
     pub namespace: Namespace<'a>,
     pub name: Name,
     pub reference: Reference,
-    /// Who would pull.
+    /// The caller whose permissions are checked.
     pub puller: Caller,
-    /// Ask the upstream, too.
+    /// Whether to contact the upstream too.
     pub live: bool,
 }
 
@@ -108,16 +108,17 @@ impl Explain {
         Self { access, pull, prefetch }
     }
 
-    /// Walks through the pull. Every later step is looked at though an earlier one fails, unless it has nothing to look
-    /// at: who mends one thing wants to know of the next.
+    /// Runs through the steps of a pull. It continues after a failed step wherever possible, so that the operator sees
+    /// all problems at once.
     ///
     /// # Errors
-    /// When the state cannot be read. What is wrong with the pull is in its steps.
+    /// Fails if the state cannot be read. Problems with the pull itself are reported in the steps.
     pub async fn explain(&self, permit: Permit<'_>, question: &Question<'_>) -> Result<Explained, ServiceError> {
         let target = match self.pull.map(question.namespace, &question.name) {
             Ok(target) => target,
             Err(ServiceError::Unmapped(unmapped)) => {
-                let hint = "`flotilla rule list` shows the mirror rules, and `flotilla rule set PREFIX --mirror` makes a rule one";
+                let hint = "`flotilla rule list` shows the mirror rules, and `flotilla rule set PREFIX --mirror` \
+                     adds one";
                 let failed = ExplainedStep::failed(Step::Mapping, unmapped.to_string(), hint);
                 return Ok(Explained { steps: vec![failed], ..Explained::default() });
             }
@@ -126,7 +127,8 @@ impl Explain {
         let mut steps = vec![mapped(question, &target)];
         let mut examined = self.pull.examine(&target, &question.reference, question.live).await?;
         let decision = self.decision(question, &target)?;
-        // The order of a pull: the rule and the template are known before anybody is asked for permission.
+        // Keep the order of a real pull: the permission check comes after the rule and template steps, and before the
+        // tag step.
         let after = examined.steps.iter().position(|step| step.step == Step::Tag).unwrap_or(examined.steps.len());
         examined.steps.insert(after, decision);
         steps.append(&mut examined.steps);
@@ -144,11 +146,11 @@ impl Explain {
         Ok(Explained { repository: Some(target.repository), steps, is_complete, ..examined })
     }
 
-    /// As the door of the registry asks: whatever a pull may bring about belongs to it.
+    /// Checks blocks and permissions as the registry API does, including the actions that the pull implies.
     fn decision(&self, question: &Question<'_>, target: &Target) -> Result<ExplainedStep, ServiceError> {
         match self.pull.check_held(target, &question.reference) {
             Err(blocked @ ServiceError::Blocked { .. }) => {
-                let hint = "`flotilla image unblock` lifts it";
+                let hint = "`flotilla image unblock` removes the block";
                 return Ok(ExplainedStep::failed(Step::Decision, blocked.to_string(), hint));
             }
             checked => checked?,

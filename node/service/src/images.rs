@@ -1,4 +1,4 @@
-//! Images of a repository, as lists and by id.
+//! Lists, describes, deletes, restores and archives the images of a repository.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub struct Images {
     pub(crate) pull: Arc<Pull>,
 }
 
-/// An image with the tags that name it.
+/// An image with the tags that point to it.
 #[derive(Clone, Debug)]
 pub struct ImageView {
     pub record: ImageRecord,
@@ -30,7 +30,7 @@ pub struct ImageView {
     pub archive: ArchiveRecord,
 }
 
-/// Which images are wanted; `None`: all of them.
+/// A filter for image listings. A field that is `None` matches all images.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ImageFilter {
     pub tagged: Option<bool>,
@@ -44,7 +44,7 @@ impl ImageFilter {
     }
 }
 
-/// A manifest as BatchGetImage shows it.
+/// A manifest as BatchGetImage returns it.
 #[derive(Clone, Debug)]
 pub struct HeldImage {
     pub digest: Digest,
@@ -52,12 +52,12 @@ pub struct HeldImage {
     pub manifest: Bytes,
 }
 
-/// A deleted image that is back.
+/// The result of restoring a deleted image.
 #[derive(Clone, Debug)]
 pub struct RestoredImage {
-    /// Those that name it now.
+    /// The tags that point to the restored image.
     pub tags: Vec<Tag>,
-    /// Its own first, then those of images that it names and that came back with it.
+    /// The image's digest, followed by those of the child images that were restored with it.
     pub digests: Vec<Digest>,
 }
 
@@ -66,8 +66,8 @@ impl Images {
         Self { view: parts.view.clone(), proposer, pull }
     }
 
-    /// Images after `after` in the order of their digests, at most `limit` that pass `filter`; and the digest to go on
-    /// from, when there are more.
+    /// Lists at most `limit` images that pass `filter`, in digest order, starting after `after`. If there are more,
+    /// also returns the digest to continue from.
     ///
     /// # Errors
     /// `Refused(NoRepository)`.
@@ -128,10 +128,10 @@ impl Images {
         Ok(found)
     }
 
-    /// The size of a blob that the repository has; "no" only after a barrier.
+    /// Returns the size of a blob that is linked to the repository. Returns `None` only after a read barrier.
     ///
     /// # Errors
-    /// When nobody can say.
+    /// Fails if the state cannot be read or the barrier fails.
     pub async fn layer(
         &self,
         _: Permit<'_>,
@@ -145,10 +145,10 @@ impl Images {
         Ok(self.pull.link(repository, digest)?)
     }
 
-    /// One image of the target's repository, imported through its rule when it is not here: this is a pull.
+    /// Pulls one image of the target's repository, importing it through the cache rule if it is not stored.
     ///
     /// # Errors
-    /// As [`Pull::manifest`]; `Refused(NoImage)` when tag and digest disagree, `Invalid` when both are missing.
+    /// As [`Pull::manifest`]; `Refused(NoImage)` if tag and digest disagree; `Invalid` if both are missing.
     pub async fn get(&self, permit: Permit<'_>, target: &Target, id: &ImageId) -> Result<HeldImage, ServiceError> {
         let reference = match (&id.tag, &id.digest) {
             (Some(tag), _) => Reference::Tag(tag.clone()),
@@ -165,10 +165,10 @@ impl Images {
         Ok(HeldImage { digest: served.digest, media_type: served.media_type, manifest: served.bytes })
     }
 
-    /// In the order of `ids`.
+    /// Deletes images, and returns one result for each of `ids`, in the same order.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`; what is wrong with one id is said in its place.
+    /// `Refused(NoRepository)`. A problem with a single id is reported in its result.
     pub async fn delete(
         &self,
         permit: Permit<'_>,
@@ -208,7 +208,7 @@ impl Images {
         deletions.pop().ok_or(ServiceError::Unexpected("a deletion"))
     }
 
-    /// Deleted images that can be restored, behind `after` in the order of their digests, at most `limit`.
+    /// Lists at most `limit` deleted images that can still be restored, in digest order, starting after `after`.
     ///
     /// # Errors
     /// `Refused(NoRepository)`.
@@ -224,11 +224,11 @@ impl Images {
         Ok(deleted)
     }
 
-    /// With `tag`, or with the tags that it had and that name nothing by now.
+    /// Restores a deleted image under `tag`, or else under those of its former tags that are still free.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`; `Refused(NoImage)` when no such image can be restored, `Refused(Unlinked)` when one can
-    /// not that it names, `Refused(FrozenTag)`; `Blocked`, as for a push.
+    /// `Refused(NoRepository)`; `Refused(NoImage)` if the image cannot be restored; `Refused(Unlinked)` if something it
+    /// references cannot be restored; `Refused(FrozenTag)`; `Blocked`, as for a push.
     pub async fn restore(
         &self,
         permit: Permit<'_>,
@@ -247,10 +247,10 @@ impl Images {
         }
     }
 
-    /// Into the archive, where nobody pulls it, or back. The image as it is then.
+    /// Archives or unarchives an image, and returns its new state. An archived image cannot be pulled.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(NoImage)`; `NotNow` while a list needs it that is not archived.
+    /// `Refused(NoRepository)`, `Refused(NoImage)`; `NotNow` if an index that is not archived references the image.
     pub async fn set_archived(
         &self,
         permit: Permit<'_>,
@@ -281,7 +281,7 @@ fn no_image(repository: &Name, id: &ImageId) -> ServiceError {
     Refusal::NoImage { repository: repository.clone(), digest: id.digest, tag: id.tag.clone() }.into()
 }
 
-/// The image that `id` names; `None` also when its tag and its digest disagree.
+/// Returns the image that `id` identifies. Returns `None` if there is none, or if the tag and digest in `id` disagree.
 fn lookup(tables: &Tables<'_>, repository: &Name, id: &ImageId) -> Result<Option<ImageView>, ServiceError> {
     let named = match &id.tag {
         Some(tag) => match tables.tag(repository, tag)? {

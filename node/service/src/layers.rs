@@ -1,5 +1,5 @@
-//! What a repository's images say about its layers. The state has no index from a layer to its images, so their manifests
-//! are read.
+//! Describes the layers of a repository. The state has no index from layers to images, so this scans the repository's
+//! manifests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +10,9 @@ use flotilla_state::Tables;
 
 use crate::{Images, Permit, ServiceError};
 
-/// The manifests that are read before other tasks get a turn.
+/// Number of manifests to read before yielding to other tasks.
 const PAGE: usize = 50;
-/// The most pages that are read only to learn media types, which are optional in the answer.
+/// Maximum number of pages to scan just for media types, which are optional in the response.
 const MEDIA_TYPE_PAGES: usize = 20;
 
 /// A layer or configuration blob that a repository has.
@@ -21,7 +21,7 @@ pub struct HeldLayer {
     pub size: ByteLen,
     /// The media type that an image gives it, if one was found.
     pub media_type: Option<MediaType>,
-    /// Images of the repository name the layer, and all of them are archived.
+    /// Whether images of the repository reference the layer, and all of them are archived.
     pub is_archived: bool,
 }
 
@@ -37,7 +37,7 @@ impl Images {
         digests: &[Digest],
     ) -> Result<BTreeMap<Digest, HeldLayer>, ServiceError> {
         let mut layers = BTreeMap::new();
-        // Layers that some image names, and for which no active image has been found yet.
+        // `unresolved` holds the referenced layers for which no unarchived image has been found yet.
         let mut open = BTreeSet::new();
         for digest in digests {
             let Some(size) = self.layer(permit, repository, digest).await? else { continue };

@@ -3,7 +3,7 @@
 //! Invariant: a function that serves a caller takes a [`Permit`], which only [`Access`] makes; so no door can forget to
 //! ask. Denied is denied through every door (10), and an explicit no of the replicated state is never softened here.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod access;
 mod audit;

@@ -1,5 +1,5 @@
-//! Lifecycle policies: kept, tried, obeyed. What a policy says follows from the replicated state alone, so every node can
-//! tell; what is done about it is judged once more when it is applied, image by image.
+//! Stores, previews and runs lifecycle policies. Evaluation depends only on the replicated state, so any node can do
+//! it. The state machine checks each image again when it applies the result.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use flotilla_state::{ArchiveRecord, DueImage, LIFECYCLE_MAX, LifecycleRun, Op, O
 
 use crate::{Configuration, Parts, Permit, ServiceError, proposer::Proposer, repositories};
 
-/// Rows that are read at once.
+/// Number of rows read from the state at a time.
 const PAGE: usize = 256;
-/// A run that finds nothing to do is recorded that often: clients want to see that the policy is looked at.
+/// How often a run that finds nothing to do is recorded, so that clients can see that the policy is being evaluated.
 const RECORD_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// Lists may name lists; what is nested deeper goes with the next run.
+/// Maximum number of passes per run. Each pass removes one level of nested indexes; deeper levels are left for the next
+/// run.
 const PASSES: usize = 8;
 
 pub struct Lifecycle {
@@ -29,14 +30,14 @@ pub struct Lifecycle {
     proposer: Proposer,
 }
 
-/// A policy, and when it was last obeyed.
+/// A repository's lifecycle policy and the time of its last run.
 #[derive(Clone, Debug)]
 pub struct KeptPolicy {
     pub text: String,
     pub last_run_at: Option<Timestamp>,
 }
 
-/// An image that a policy does something to.
+/// An image that a lifecycle policy expires or archives.
 #[derive(Clone, Debug)]
 pub struct DoomedImage {
     pub digest: Digest,
@@ -46,7 +47,7 @@ pub struct DoomedImage {
     pub verdict: Verdict,
 }
 
-/// What one run did.
+/// The number of images that one run expired and archived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retired {
     pub expired: u64,
@@ -58,8 +59,10 @@ impl Lifecycle {
         Self { host: parts.host.clone(), view: parts.view.clone(), configuration, proposer }
     }
 
+    /// Parses and validates a lifecycle policy.
+    ///
     /// # Errors
-    /// `Invalid`, with AWS's text, for what is no policy.
+    /// `Invalid`, with AWS's message, if the text is not a valid policy.
     pub fn check(&self, text: &str) -> Result<LifecyclePolicy, ServiceError> {
         let rules_max = self.view.load().documents.limit(Quota::LifecycleRules);
         LifecyclePolicy::parse(text, usize::try_from(rules_max).unwrap_or(usize::MAX)).map_err(|error| {
@@ -84,7 +87,7 @@ impl Lifecycle {
         Ok(KeptPolicy { text, last_run_at })
     }
 
-    /// What it was.
+    /// Deletes a repository's lifecycle policy and returns it.
     ///
     /// # Errors
     /// As [`Lifecycle::get`].
@@ -98,7 +101,7 @@ impl Lifecycle {
         }
     }
 
-    /// Keeps a policy to be tried, the repository's own when none is given; which one that is.
+    /// Stores a policy for previewing and returns its text. Without `text`, the repository's own policy is used.
     ///
     /// # Errors
     /// As [`Lifecycle::check`]; `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`.
@@ -116,7 +119,7 @@ impl Lifecycle {
         Ok(text)
     }
 
-    /// The policy that is tried, and what it would do now, in the order of the digests.
+    /// Returns the previewed policy and the images that it would affect at present, in digest order.
     ///
     /// # Errors
     /// `Refused(NoRepository)`, `Refused(NoDocument)`.
@@ -131,20 +134,21 @@ impl Lifecycle {
         Ok((text, doomed))
     }
 
-    /// Obeys the policy of one repository now.
+    /// Runs the lifecycle policy of one repository immediately.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`; `Refused(Moved)` when the policy changes meanwhile;
+    /// `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`; `Refused(Moved)` if the policy changes during the run;
     /// `Unavailable` while this node's clock is wrong.
     pub async fn run(&self, _: Permit<'_>, name: &Name) -> Result<Retired, ServiceError> {
         let (repository, text) = self.kept(name).await?;
         self.obey(&repository, &text, true).await
     }
 
-    /// Obeys the policies of all repositories, one after the other. One that fails is left for the next time.
+    /// Runs the lifecycle policies of all repositories, one after the other. A repository that fails is skipped until
+    /// the next run.
     ///
     /// # Errors
-    /// When the state cannot be read, and while this node's clock is wrong.
+    /// Fails if the state cannot be read, or while this node's clock is wrong.
     pub async fn run_all(&self) -> Result<Retired, ServiceError> {
         let (mut after, mut all) = (None, Retired::default());
         loop {
@@ -160,7 +164,7 @@ impl Lifecycle {
                         all.archived += retired.archived;
                     }
                     Err(error) => {
-                        tracing::debug!(repository = %repository.name, %error, "lifecycle policy not obeyed this time");
+                        tracing::debug!(repository = %repository.name, %error, "failed to run a lifecycle policy; retrying in the next run");
                     }
                 }
             }
@@ -206,7 +210,8 @@ impl Lifecycle {
                 }
                 !is_done
             });
-            // What is left has changed, or is named by a list that has.
+            // Stop when a pass makes no progress. The remaining images have changed since the evaluation, or an index
+            // that changed references them.
             if left.is_empty() || left.len() == before {
                 break;
             }
@@ -216,7 +221,7 @@ impl Lifecycle {
         Ok(retired)
     }
 
-    /// Those that it was done to.
+    /// Proposes the expiry or archiving of `images`. Returns the digests to which it was applied.
     async fn propose(
         &self,
         repository: &Repository,
@@ -241,7 +246,8 @@ impl Lifecycle {
         }
     }
 
-    /// By the state's time, which stands still while it is suspect. A hundred thousand images take a second.
+    /// Evaluates a policy on the blocking pool; 100,000 images take about a second. Uses the state's time, which stops
+    /// while the cluster's clocks are unreliable.
     async fn judge(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<DoomedImage>, ServiceError> {
         let (view, name) = (self.view.load(), name.clone());
         Ok(self.host.blocking.run(move || judge(&view, &name, &policy)).await?)

@@ -1,8 +1,11 @@
-//! What callers may cause upstream: misses, new repositories, revalidations and bytes, by token buckets for each source
-//! network of anonymous callers and each principal.
+//! Rate limits on the upstream work that callers cause: misses, new repositories, revalidations and bytes. Each
+//! principal, and each source network of anonymous callers, has its own token buckets.
 //!
-//! Invariants: what is held is served without a look at any bucket; memory is bounded whoever calls; a caller who
-//! exhausts his bucket cannot have it made anew by a flood of others. Who joins work that another one began pays nothing.
+//! Invariants:
+//! - Cached content is served without consulting any bucket.
+//! - Memory use is bounded, however many callers there are.
+//! - A caller cannot reset an exhausted bucket by flooding the table with other callers.
+//! - A caller who joins work that another caller started is not charged.
 
 mod bucket;
 mod config;
@@ -26,29 +29,31 @@ pub(crate) use self::payer::Payer;
 use self::{bucket::Bucket, metrics::Metrics, table::Table};
 use crate::Caller;
 
-/// Buckets of source networks, with the hash tables around them less than 3 MiB. Beyond them networks share buckets.
+/// Maximum number of source networks with their own buckets, which takes less than 3 MiB. Further networks share
+/// buckets.
 const NETWORKS_MOST: usize = 32_768;
 
-/// Buckets of principals, in a table of their own: no flood of networks touches them.
+/// Maximum number of principals with their own buckets. They have a separate table, so that a flood of networks cannot
+/// affect them.
 const PRINCIPALS_MOST: usize = 8_192;
 
-/// Between two warnings about the same limit.
+/// Minimum time between two warnings about the same limit.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// What is limited.
+/// The kinds of upstream work that are rate-limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Limit {
-    /// Manifests and blobs that an upstream has to be asked for.
+    /// Manifests and blobs that have to be requested from an upstream.
     Misses,
-    /// First pulls from names that are no repository yet.
+    /// Pulls from repositories that do not exist yet.
     NewRepositories,
-    /// Tags that are due, and that this caller's pull would validate.
+    /// Checks of a cached tag against its upstream that the caller's pull triggers.
     Revalidations,
     /// Bytes of blobs that upstreams send for this caller.
     UpstreamBytes,
 }
 
-/// The caller has had his share; the same call later succeeds.
+/// The error for a caller who has reached a rate limit. The same call will succeed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limited {
     pub what: Limit,
@@ -68,7 +73,7 @@ pub(crate) struct Limits {
 impl Limit {
     const ALL: [Self; 4] = [Self::Misses, Self::NewRepositories, Self::Revalidations, Self::UpstreamBytes];
 
-    /// As in metrics and configuration.
+    /// Returns the name used in metrics and in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Misses => "misses",
@@ -92,18 +97,18 @@ impl Limits {
         }
     }
 
-    /// Who pays for what `caller` causes.
+    /// Returns the principal or network that is charged for this caller's requests.
     pub(crate) fn payer(&self, caller: &Caller) -> Payer {
         Payer::of(caller, &self.config)
     }
 
-    /// Pays for one question to an upstream about what is not held, and for the repository that the answer would make.
+    /// Charges for one cache miss and, if `makes_repository`, for the new repository.
     ///
     /// # Errors
-    /// [`Limited`]; also while earlier bytes are not paid for.
+    /// [`Limited`] if either limit is reached, or while the payer is still in debt for earlier bytes.
     pub(crate) fn miss(&self, payer: &Payer, makes_repository: bool) -> Result<(), Limited> {
         let now = self.now();
-        // All limits are judged together, so that the wait is the longest one and a refused miss costs nothing.
+        // Check all limits together on a copy, so that the longest wait is reported and a refused miss costs nothing.
         let refused = self.with(payer, now, |buckets| {
             let mut paid = *buckets;
             let limits = [Limit::Misses, Limit::NewRepositories, Limit::UpstreamBytes].into_iter();
@@ -122,15 +127,16 @@ impl Limits {
         refused.map_or(Ok(()), |(what, wait)| Err(self.refused(payer, what, wait)))
     }
 
-    /// Pays for a question to an upstream about a tag that is held.
+    /// Charges for revalidating a cached tag.
     ///
     /// # Errors
-    /// [`Limited`]: then what is held is served as it is.
+    /// [`Limited`]. The cached image is then served without revalidation.
     pub(crate) fn revalidation(&self, payer: &Payer) -> Result<(), Limited> {
         self.take(payer, Limit::Revalidations)
     }
 
-    /// Writes down bytes that an upstream begins to send; they were allowed when the miss was.
+    /// Charges for bytes that an upstream starts to send. This never fails, because the miss was already allowed, but
+    /// it can put the payer into debt.
     pub(crate) fn owe(&self, payer: &Payer, bytes: ByteLen) {
         let rate = self.rate(payer, Limit::UpstreamBytes);
         let now = self.now();
@@ -174,7 +180,8 @@ impl Limits {
         }
     }
 
-    /// Monotonic: a clock that is set must neither fill nor empty a bucket.
+    /// Returns the nanoseconds since the start. The clock is monotonic, so that setting the system time neither fills
+    /// nor empties a bucket.
     fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -185,10 +192,10 @@ impl Limits {
         let warned = &self.warned[what as usize];
         let last = warned.load(Ordering::Relaxed);
         let is_due = last == 0 || u128::from(now - last.min(now)) >= WARN_EVERY.as_nanos();
-        // One of those who find it due at once says it.
+        // Only the thread that wins the compare-and-swap logs the warning.
         if is_due && warned.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             let retry_after_seconds = wait.as_secs().max(1);
-            tracing::warn!(what = what.as_str(), who = %payer, retry_after_seconds, "caller is limited");
+            tracing::warn!(what = what.as_str(), who = %payer, retry_after_seconds, "caller reached a rate limit");
         }
         Limited { what, retry_after: wait }
     }

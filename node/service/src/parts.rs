@@ -9,7 +9,7 @@ use flotilla_storage::{BlobStore, Keyring};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
 
-/// What the use cases stand on.
+/// The lower-layer components that the use cases depend on.
 #[derive(Clone)]
 pub struct Parts {
     pub node: NodeIdentity,
@@ -21,9 +21,9 @@ pub struct Parts {
     pub upstreams: Upstreams,
     pub blobs: BlobStore,
     pub keyring: Arc<Keyring>,
-    /// Asks other nodes.
+    /// The client for requests to other nodes.
     pub peers: Peers,
-    /// What is heard from them.
+    /// The health of the other nodes, as seen by the failure detector.
     pub health: Published<Health>,
 }
 

@@ -1,4 +1,4 @@
-//! The policies of repositories and of the registry, as texts. What they mean is decided in `access`.
+//! Stores and returns the texts of repository policies and the registry policy. They are evaluated in `access`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use flotilla_state::{Op, Outcome, View};
 
 use crate::{Access, Parts, Permit, ServiceError, access::FIRST_SCOPE, proposer::Proposer, repositories::find};
 
-/// How often a change starts again that met another one of the same text.
+/// Maximum attempts to change the registry policy while it is being changed concurrently.
 const ATTEMPTS: usize = 4;
 
 pub struct PolicyTexts {
@@ -27,10 +27,11 @@ impl PolicyTexts {
         Self { view: parts.view.clone(), access, proposer }
     }
 
-    /// `text` was read as a repository policy by the door. Without `force` it may not keep the caller from setting another.
+    /// Sets a repository's policy. The API layer has already validated `text`. Unless `force` is set, the policy must
+    /// not prevent the caller from setting another one.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Invalid` for one that would shut the caller out.
+    /// `Refused(NoRepository)`, or `Invalid` if the policy would lock the caller out.
     pub async fn set(
         &self,
         permit: Permit<'_>,
@@ -58,13 +59,13 @@ impl PolicyTexts {
         Ok(repository.settings.policy.ok_or_else(|| Refusal::NoRepositoryPolicy(name.clone()))?)
     }
 
-    /// The text that was there.
+    /// Deletes a repository's policy and returns its text.
     ///
     /// # Errors
     /// As [`PolicyTexts::get`].
     pub async fn delete(&self, permit: Permit<'_>, name: &Name) -> Result<String, ServiceError> {
         let before = self.put(permit, name, None).await?;
-        before.settings.policy.ok_or(ServiceError::Unexpected("a policy that was deleted"))
+        before.settings.policy.ok_or(ServiceError::Unexpected("deleting a policy"))
     }
 
     async fn put(&self, permit: Permit<'_>, name: &Name, policy: Option<String>) -> Result<Repository, ServiceError> {
@@ -74,8 +75,10 @@ impl PolicyTexts {
         }
     }
 
+    /// Sets the registry policy.
+    ///
     /// # Errors
-    /// `Invalid` for what is no policy, or not one of the scope that the account has set.
+    /// `Invalid` if the text is not a valid policy, or uses actions outside the account's `REGISTRY_POLICY_SCOPE`.
     pub async fn put_registry(&self, permit: Permit<'_>, text: String) -> Result<(), ServiceError> {
         let invalid =
             || ServiceError::Invalid { member: "PolicyText", why: "Invalid registry policy provided".to_owned() };
@@ -90,7 +93,7 @@ impl PolicyTexts {
             let document = Box::new(RegistryPolicy { text: text.clone() }.into());
             let op = Op::PutDocument { expect_revision: self.revision(), document };
             match self.proposer.propose(permit, op).await {
-                // Another one came first: the last one counts.
+                // A concurrent change came first. Retry, so that the last write wins.
                 Err(ServiceError::Refused(Refusal::Moved | Refusal::DocumentExists(_) | Refusal::NoDocument(_))) => {
                     self.proposer.barrier().await?;
                 }
@@ -111,7 +114,7 @@ impl PolicyTexts {
         Ok(text().ok_or_else(|| Refusal::NoDocument(id()))?)
     }
 
-    /// The text that was there.
+    /// Deletes the registry policy and returns its text.
     ///
     /// # Errors
     /// As [`PolicyTexts::registry`].
@@ -127,7 +130,7 @@ impl PolicyTexts {
         Err(Refusal::Moved.into())
     }
 
-    /// 0: there is none.
+    /// Returns the revision of the registry policy, or 0 if there is none.
     fn revision(&self) -> u64 {
         self.view.load().documents.record(&id()).map_or(0, |record| record.revision)
     }

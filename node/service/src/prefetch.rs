@@ -1,10 +1,11 @@
-//! Makes cached images whole: fetches the blobs of each imported image, and the wanted platforms of each imported index.
+//! Completes cached images: fetches the blobs of each imported image, and the wanted platforms of each imported index.
 //!
-//! A host that already has an image's layers asks for its manifest only. Without a prefetch that image could not be pulled
-//! in an outage. A prefetch is also ahead of a client that takes three layers at a time.
+//! A host that already has an image's layers asks for its manifest only. Without a prefetch, that image could not be
+//! pulled in an outage. A prefetch also runs ahead of a client that downloads three layers at a time.
 //!
-//! Nothing records the work that is left: an image needs a prefetch as long as one of its blobs has no link. A blob that was
-//! evicted keeps its link, so eviction and prefetching do not undo each other. [`sweep`] finds unfinished work after a restart.
+//! The remaining work is not recorded anywhere: an image needs a prefetch as long as one of its blobs has no link. An
+//! evicted blob keeps its link, so eviction and prefetching do not undo each other. [`sweep`] finds unfinished work
+//! after a restart.
 
 mod admission;
 mod completeness;
@@ -33,16 +34,18 @@ use crate::{
     warm::hold,
 };
 
-/// Most images that this node prefetches or waits to try again. The sweep finds the ones beyond that.
+/// Maximum number of images that this node is prefetching or waiting to retry. The sweep picks up any further ones
+/// later.
 const MAX_IMAGES: usize = 2_048;
-/// Blobs and manifests of one image that are fetched at once. The upstream's own limit usually allows fewer.
+/// Maximum number of blobs and manifests of one image that are fetched at once. The upstream's own limit usually allows
+/// fewer.
 const PER_IMAGE: usize = 24;
-/// Blobs of all images that are open at once. Each takes one of the fills that clients need too.
+/// Maximum number of blobs that are prefetched at once, over all images. Each takes a fill slot that clients need too.
 const MAX_BLOBS: usize = 48;
 /// The pause before the second attempt. It doubles with each further one, for about eight minutes in all.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };
 const ATTEMPTS: u32 = 9;
-/// How long the sweep leaves an image alone after its prefetch has ended.
+/// How long the sweep skips an image after its prefetch has ended.
 const REST: Duration = Duration::from_secs(3600);
 
 pub struct Prefetch {
@@ -73,7 +76,7 @@ enum Unfinished {
 }
 
 impl Unfinished {
-    /// Returns whether another attempt would meet the same answer.
+    /// Returns whether a retry would fail in the same way.
     fn is_final(&self) -> bool {
         matches!(
             self,
@@ -138,7 +141,8 @@ impl Prefetch {
         }
     }
 
-    /// Starts the prefetch of an image, charged to the limits of `caller`, unless it is under way.
+    /// Starts prefetching an image, charged to the rate limits of `caller`. Does nothing if the prefetch is already
+    /// running.
     fn begin(self: &Arc<Self>, caller: Caller, repository: Name, digest: Digest) {
         if self.running.len() >= MAX_IMAGES || self.target(&repository).is_none() {
             return;
@@ -177,7 +181,7 @@ impl Prefetch {
         self.attempt(caller, repository, digest).await
     }
 
-    /// Fetches what the image lacks. A part that fails does not keep the others from being fetched.
+    /// Fetches the missing parts of an image. A part that fails does not keep the others from being fetched.
     async fn attempt(self: &Arc<Self>, caller: &Caller, repository: &Name, digest: &Digest) -> Result<(), Unfinished> {
         let Some(target) = &self.target(repository) else { return Ok(()) };
         let Some(contents) = self.contents(repository, digest).map_err(ServiceError::from)? else { return Ok(()) };
@@ -185,7 +189,7 @@ impl Prefetch {
             let admitted = self.admit(caller, target, &child, ByteLen(0)).await?;
             self.pull.prefetch_manifest(caller, target, &child).await?;
             drop(admitted);
-            // The import starts this too, but not for a child that was already here.
+            // Importing the child also starts its prefetch, but a child that was already stored is not imported again.
             self.begin(caller.clone(), repository.clone(), child);
             Ok(())
         });

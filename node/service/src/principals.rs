@@ -1,4 +1,4 @@
-//! Robots, users, roles, their policies, and the access keys of all.
+//! Manages robots, users and roles, with their policies and access keys.
 
 mod filing;
 mod holders;
@@ -27,11 +27,11 @@ pub use self::{
 };
 use crate::{ACCESS_KEY_PURPOSE, Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Both alphabets have a length that divides 256, so that letters are uniform.
+/// The alphabets of key ids and secrets. Both lengths divide 256, so mapping a random byte to a letter has no bias.
 pub(crate) const ID_LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 pub(crate) const SECRET_LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
-/// Keys that are looked through at once for those of one principal.
+/// Number of access keys read at a time when searching for the keys of one principal.
 const KEYS_AT_ONCE: usize = 1000;
 
 pub struct Principals {
@@ -43,14 +43,14 @@ pub struct Principals {
     filing: Filing,
 }
 
-/// A key with its secret, which is never told again.
+/// A new access key with its secret, which cannot be retrieved later.
 pub struct NewKey {
     pub id: String,
     pub secret: Secret,
     pub principal: PrincipalArn,
 }
 
-/// A robot as lists show it.
+/// A robot as shown in listings.
 #[derive(Clone, Debug)]
 pub struct RobotView {
     pub robot: Robot,
@@ -70,10 +70,10 @@ impl Principals {
         }
     }
 
-    /// A robot with its first key.
+    /// Creates a robot and its first access key.
     ///
     /// # Errors
-    /// `Refused(RobotExists)`, `Refused(Limit)`, `Invalid` for an end that is past.
+    /// `Refused(RobotExists)`, `Refused(Limit)`, or `Invalid` if `expires_at` is in the past.
     pub async fn create_robot(
         &self,
         permit: Permit<'_>,
@@ -94,10 +94,10 @@ impl Principals {
         }
     }
 
-    /// Robots after `after` in the order of their names, at most `limit`.
+    /// Lists at most `limit` robots in name order, starting after `after`.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn list_robots(
         &self,
         _: Permit<'_>,
@@ -114,7 +114,7 @@ impl Principals {
         Ok(view.tables().robots(after, limit)?.into_iter().map(shown).collect())
     }
 
-    /// Its keys and all their tokens end at once.
+    /// Deletes a robot. Its keys and all their tokens become invalid immediately.
     ///
     /// # Errors
     /// `Refused(NoRobot)`.
@@ -123,11 +123,11 @@ impl Principals {
         Ok(())
     }
 
-    /// Keys after `after` in the order of their ids, at most `limit`, with their last uses. Their secrets are sealed, and
-    /// stay here.
+    /// Lists at most `limit` access keys in id order, starting after `after`, each with its last use. The secrets stay
+    /// encrypted and must not be sent to the client.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn list_keys(
         &self,
         _: Permit<'_>,
@@ -143,10 +143,10 @@ impl Principals {
         Ok(tables.access_keys(after, limit)?.into_iter().map(with_use).collect::<Result<_, _>>()?)
     }
 
-    /// Those of one principal, and when each was used last, as far as that was recorded.
+    /// Returns the access keys of one principal.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn keys_of(&self, _: Permit<'_>, principal: &PrincipalArn) -> Result<Vec<AccessKey>, ServiceError> {
         let view = self.view.load();
         let (mut keys, mut after) = (Vec::new(), None::<String>);
@@ -158,7 +158,7 @@ impl Principals {
         }
     }
 
-    /// A key, and when it was used last, as far as that was recorded.
+    /// Returns an access key and its last recorded use.
     ///
     /// # Errors
     /// `Refused(NoAccessKey)`.
@@ -168,7 +168,7 @@ impl Principals {
         Ok((key, key_use))
     }
 
-    /// Another key of a robot, a user, or root.
+    /// Creates an additional access key for a robot, a user or root.
     ///
     /// # Errors
     /// `Refused(NoRobot)`, `Refused(Limit)`.
@@ -178,10 +178,10 @@ impl Principals {
         Ok(new)
     }
 
-    /// Tokens of before end with either change.
+    /// Enables or disables an access key. Either change invalidates the key's existing tokens.
     ///
     /// # Errors
-    /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`, `Refused(Moved)` when it changed meanwhile.
+    /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`, or `Refused(Moved)` if the key was changed concurrently.
     pub async fn set_key_enabled(
         &self,
         permit: Permit<'_>,
@@ -197,7 +197,7 @@ impl Principals {
         Ok(changed)
     }
 
-    /// With all its tokens.
+    /// Deletes an access key, which invalidates all of its tokens.
     ///
     /// # Errors
     /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`.
@@ -225,13 +225,13 @@ impl Principals {
             secret: self.keyring.seal(ACCESS_KEY_PURPOSE, secret.expose()),
             generation: 1,
             enabled: true,
-            // Stamped when it is applied.
+            // The state machine sets this when it applies the change.
             created_at: Timestamp::default(),
         };
         (key, NewKey { id, secret, principal })
     }
 
-    /// Of a user, a role or a policy: another one when it is made again.
+    /// Generates the id of a user, role or policy. An entity that is recreated under the same name gets a different id.
     fn unique_id(&self, kind: &str) -> String {
         format!("{kind}{}", letters::<17>(&self.entropy, ID_LETTERS))
     }

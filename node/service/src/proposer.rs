@@ -7,16 +7,18 @@ use flotilla_state::{IdempotencyKey, Op, Outcome, Promotion};
 
 use crate::{Audit, Caller, Parts, Permit, ServiceError};
 
-/// A node whose clock is further off the median of the voters' dates nothing (`docs/operations.md`).
+/// A node whose clock differs from the voters' median by more than this issues nothing that carries a timestamp (see
+/// `docs/operations.md`).
 const CLOCK_OFF_MOST: Duration = Duration::from_secs(30);
-/// A guess: somebody has to look.
+/// The suggested retry delay while the clock is wrong. The value is a guess, because an operator has to fix the clock.
 const CLOCK_SET_WITHIN: Duration = Duration::from_secs(30);
 
-/// The one way to change state: says who, and makes a client's retry harmless.
+/// The only way for use cases to change the replicated state. It attributes each change to a principal, audits it, and
+/// makes client retries idempotent.
 #[derive(Clone)]
 pub struct Proposer {
     consensus: Arc<Consensus>,
-    /// `None`: of a node whose use cases do not exist yet.
+    /// The audit log. `None` during startup, before the use cases exist.
     audit: Option<Arc<Audit>>,
 }
 
@@ -29,20 +31,20 @@ impl Proposer {
         Self { consensus, audit: None }
     }
 
-    /// Every change through it is noted there from now on.
+    /// Returns a proposer that records every change in `audit`.
     #[must_use]
     pub fn noted_in(self, audit: &Arc<Audit>) -> Self {
         Self { audit: Some(audit.clone()), ..self }
     }
 
-    /// Notes what a caller may not do.
+    /// Records a denied action in the audit log.
     pub(crate) fn refused(&self, caller: &Caller, action: Action, on: &Resource) {
         if let Some(audit) = &self.audit {
             audit.refused(caller, action, on);
         }
     }
 
-    /// Returns after commit and local apply.
+    /// Proposes a change on behalf of a caller. Returns once it is committed and applied on this node.
     pub async fn propose(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
         self.propose_marked(permit, permit.caller().idempotency.clone(), op).await
     }
@@ -64,14 +66,16 @@ impl Proposer {
         Ok(outcome)
     }
 
-    /// As [`Proposer::propose`], without the client's mark of its call. For what takes a secret: the mark holds the hash
-    /// of what was sent. And for what makes one: a retry would be answered with the first one's success, and its own
-    /// secret be worth nothing; so the client sees that there is something already.
+    /// Like [`Proposer::propose`], but without the call's idempotency key. Use it in these cases:
+    /// - The request contains a secret. The key includes a hash of the request, which would be stored.
+    /// - The change generates a secret. A retry would get the first attempt's success together with a new secret that
+    ///   was never stored. Without the key, the client gets a conflict instead.
+    /// - One call proposes several changes, which must not be taken for retries of each other.
     pub async fn propose_unmarked(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
         self.propose_marked(permit, None, op).await
     }
 
-    /// What the node does on its own account: imports, links, counters.
+    /// Proposes a change on the node's own behalf, such as an import, a link or a counter update.
     pub async fn propose_as_node(&self, op: Op) -> Result<Outcome, ServiceError> {
         let change = self.audit.as_ref().map(|audit| audit.own_change(&op));
         let outcome = self.consensus.propose(&PrincipalArn::system(), None, op).await;
@@ -85,10 +89,11 @@ impl Proposer {
         self.consensus.is_isolated()
     }
 
-    /// Whether this node may date what others judge by their clocks: tokens above all.
+    /// Checks that this node's clock is accurate enough to issue timestamps that other nodes compare with their clocks,
+    /// above all in tokens.
     ///
     /// # Errors
-    /// `Unavailable` while its clock is far off the voters'; another node can.
+    /// `Unavailable` while the clock is far from the voters'. The client can use another node.
     pub fn check_clock(&self) -> Result<(), ServiceError> {
         match self.consensus.status().clock_offset_ms {
             Some(offset) if is_far_off(offset) => Err(ServiceError::Unavailable { retry_after: CLOCK_SET_WITHIN }),
@@ -96,7 +101,8 @@ impl Proposer {
         }
     }
 
-    /// Notes what is decided here and proposed to nobody.
+    /// Records a forced promotion in the audit log. A promotion is decided locally, so it does not pass through
+    /// `propose`.
     pub fn promoted(&self, permit: Permit<'_>, promotion: &Promotion) {
         if let Some(audit) = &self.audit {
             let op = Op::Promote(Box::new(promotion.clone()));
@@ -104,14 +110,15 @@ impl Proposer {
         }
     }
 
-    /// Others went on without this node, as it was shown: it takes part no more.
+    /// Records that `promotion` has left this node behind, which takes the node out of Raft.
     pub async fn left_behind(&self, promotion: &Promotion) {
         if let Err(error) = self.consensus.left_behind(promotion).await {
-            tracing::error!(error = causes(&error), "this node may forget that others went on without it");
+            tracing::error!(error = causes(&error), "failed to persist that this node was left behind by a promotion");
         }
     }
 
-    /// After it, what any node had acknowledged before is in the local tables. Asked before every "no".
+    /// Waits until this node has applied every change that any node acknowledged before the call. Call it before
+    /// reporting that something does not exist (invariant 13).
     pub async fn barrier(&self) -> Result<LogIndex, ServiceError> {
         let barrier = self.consensus.read_barrier().await;
         barrier.map_err(|unavailable| ServiceError::Unavailable { retry_after: unavailable.retry_after })

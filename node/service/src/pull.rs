@@ -68,10 +68,12 @@ pub(crate) use self::{
 };
 use crate::{Parts, Permit, ServiceError, Sought, blocks::Blocks, limits::Limits, proposer::Proposer};
 
-/// Absences, proofs and lengths that are remembered, each; one that is forgotten is asked for again.
+/// Capacity of each in-memory cache of negative results, proofs and lengths. An evicted entry costs another upstream
+/// request.
 const REMEMBERED: usize = 16_384;
 
-/// Hosts whose names lead nowhere by a fault of the rules: said once in this time, not with every pull of a fleet.
+/// Maximum number of hosts for which mapping warnings are throttled. Each host is logged once per interval, not for
+/// every pull of a fleet.
 const MISMAPPED: usize = 256;
 const MISMAPPED_SAID: Duration = Duration::from_secs(60);
 
@@ -130,13 +132,14 @@ impl Pull {
         self.manifests.flush().await;
     }
 
-    /// For the end of a node, after its tasks were asked to finish: waits until no other node reads from it, or waits for
-    /// a lease of its. Others that are cut off there would have to find out first, and fetch the rest of a blob again.
+    /// Waits until no other node reads from this node or waits for one of its leases. Call it at shutdown, after the
+    /// tasks were asked to finish. Nodes that are cut off would have to detect the failure first, and then fetch the
+    /// rest of their blob again.
     pub async fn until_free(&self) {
         self.context.transfer.until_free().await;
     }
 
-    /// For the audit log: somebody got nothing because he may not have it imported.
+    /// Writes an audit record if the pull failed because the caller may not import.
     fn note_withheld(&self, permit: Permit<'_>, target: &Target, error: Option<&ServiceError>) {
         if let Some(ServiceError::Withheld { action, .. }) = error {
             self.context.proposer.refused(permit.caller(), *action, &Resource::Repository(target.repository.clone()));
@@ -147,26 +150,27 @@ impl Pull {
         &self.context.blocks
     }
 
-    /// Counts a pull whose name leads nowhere; `kind` as for [`Pull::count_denied`].
+    /// Counts a pull whose name maps to no repository. `kind` is `manifest` or `blob`.
     pub fn count_unmapped(&self, kind: &'static str) {
         self.context.metrics.unmapped(kind);
     }
 
-    /// Counts a pull that was denied before it came here; `kind` is `manifest` or `blob`.
+    /// Counts a pull that was denied before it reached this service. `kind` is `manifest` or `blob`.
     pub fn count_denied(&self, kind: &'static str) {
         self.context.metrics.denied(kind);
     }
 
-    /// What one of our own repositories is and where it comes from.
+    /// Resolves a local repository name to its target, which includes the origin if a cache rule covers the name.
     pub fn target(&self, name: &Name) -> Target {
         self.context.target(name)
     }
 
-    /// Maps what a client asked for to exactly one repository. The only function that does; no handler sees the raw name
-    /// afterwards.
+    /// Maps the name that a client requested to exactly one repository. This is the only place that does so; handlers
+    /// never use the raw name afterwards.
     ///
     /// # Errors
-    /// `Unmapped`, at once and without asking anybody. What only who made the rules can change is warned of.
+    /// `Unmapped`, without any network request. If the cause is a misconfiguration of the rules, a warning is logged
+    /// too.
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, ServiceError> {
         let view = self.context.view.load();
         let mapped = view.rules.map(namespace, name);
@@ -194,13 +198,14 @@ impl Pull {
                 && self.mismapped.get(host.as_str()).is_none()
             {
                 self.mismapped.put(host.clone(), (), MISMAPPED_SAID);
-                tracing::warn!(%unmapped, "a mirrored name leads to no repository");
+                tracing::warn!(%unmapped, "failed to map a mirrored name to a repository");
             }
             unmapped.into()
         })
     }
 
-    /// `target` as it is now, when nothing was there and no rule covered it, and one does now.
+    /// Returns the updated target if a pull failed with "not found" while no cache rule covered the repository, and a
+    /// rule covers it by now.
     pub fn covered_since(&self, target: &Target, absence: &ServiceError) -> Option<Target> {
         let is_absence = matches!(
             absence,
@@ -212,9 +217,11 @@ impl Pull {
         (is_absence && !was_covered).then(|| self.target(&target.repository)).filter(|now| now.origin.is_some())
     }
 
+    /// Serves a manifest, from the cache or from the upstream.
+    ///
     /// # Errors
-    /// `NoManifest` only when every source of this repository said so (13); upstream trouble never fails what is held
-    /// (4). `Limited` only for what is not held.
+    /// `NoManifest` only if every source of the repository confirmed it (invariant 13). Upstream failures and `Limited`
+    /// occur only for manifests that are not cached (invariant 4).
     pub async fn manifest(
         &self,
         permit: Permit<'_>,
@@ -246,10 +253,11 @@ impl Pull {
         served
     }
 
-    /// Returns as soon as the length is known; the bytes follow. Cancel safe, as all pulls are: what was begun goes on.
+    /// Serves a blob. Returns as soon as its length is known, and streams the bytes afterwards. Cancel safe, like all
+    /// pulls: a fetch that has started continues.
     ///
     /// # Errors
-    /// `NoBlob` only when the repository's own upstream said so, or after a barrier (13).
+    /// `NoBlob` only if the repository's own upstream confirmed it, or after a read barrier (invariant 13).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
         let alias = self.alias_holding(target, Sought::Blob(digest))?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
@@ -262,7 +270,7 @@ impl Pull {
         served
     }
 
-    /// The length of a blob, without fetching it.
+    /// Returns the length of a blob without fetching it.
     ///
     /// # Errors
     /// As [`Pull::blob`].
@@ -308,10 +316,10 @@ impl Pull {
         self.lists.referrers(permit, target, subject).await
     }
 
-    /// Validates one tag, or every tag of the repository, against upstream now.
+    /// Revalidates one tag, or every tag of the repository, against the upstream immediately.
     ///
     /// # Errors
-    /// `Invalid` when no rule covers the repository; what upstream said is in each tag's place.
+    /// `Invalid` if no cache rule covers the repository. Upstream failures are reported in each tag's result.
     pub async fn refresh(
         &self,
         permit: Permit<'_>,

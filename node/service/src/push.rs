@@ -1,11 +1,13 @@
-//! Pushes: bytes, then the manifest that names them.
+//! Handles pushes: first the blob uploads, then the manifest that references them.
 //!
-//! Invariants: what was acknowledged lies on two nodes (on one, when there is no other) and is recorded; a blob is in a
-//! repository only by its link, which is made of bytes that came into that repository, of a link that the pusher may
-//! read, or by whoever may read everything (`adopt`); nothing of an upload is seen before its digest matched.
+//! Invariants:
+//! - An acknowledged blob is recorded in the state and stored on two nodes (or on one, if there is no other).
+//! - A repository has a blob only through a link. A push creates a link from uploaded bytes, from another link that the
+//!   caller may read, or for a caller who may read everything (`adopt`).
+//! - No part of an upload is visible before its digest has matched.
 //!
-//! An upload belongs to the node where it began. Its name says which, so every node takes every request of it and hands
-//! the bytes on.
+//! An upload belongs to the node where it began. The upload id names that node, so any node can accept a request for
+//! the upload and forward it.
 
 mod adopt;
 mod away;
@@ -41,7 +43,7 @@ pub struct Push {
     clock: Clock,
     view: Published<View>,
     peers: Peers,
-    /// Of the nodes that uploads belong to.
+    /// The health of the other nodes, used to detect that an upload's node is down.
     health: Published<Health>,
     access: Arc<Access>,
     pull: Arc<Pull>,
@@ -71,10 +73,10 @@ impl Push {
         router.mount::<Upload>(&self.owner)
     }
 
-    /// Begins an upload into `repository`, which is made when a template says so; its name.
+    /// Starts an upload into `repository` and returns the upload id. Creates the repository if a template allows that.
     ///
     /// # Errors
-    /// [`PushError`]; `Denied` when the repository is missing and the caller may not create one.
+    /// [`PushError`]; `Denied` if the repository is missing and the caller may not create it.
     pub async fn begin(&self, permit: Permit<'_>, repository: &Name) -> Result<String, ServiceError> {
         let incarnation = self.repository(permit, repository).await?;
         let incarnation = self.view.load().meta.binds_uploads().then_some(incarnation);
@@ -82,10 +84,11 @@ impl Push {
         self.access.upload_token(permit.caller(), repository, UploadClaims { node: self.node, session, incarnation })
     }
 
-    /// Appends `body` at `from`, or at the end; how much is there and survives a loss of power.
+    /// Appends `body` at offset `from`, or at the end. Returns the length of the upload, all of which is synced to
+    /// disk.
     ///
     /// # Errors
-    /// [`PushError::OutOfOrder`] says where to go on.
+    /// [`PushError::OutOfOrder`], with the offset at which to continue.
     pub async fn append(
         &self,
         permit: Permit<'_>,
@@ -97,7 +100,7 @@ impl Push {
         self.ask(permit, repository, upload, Step::Append { from }, body).await
     }
 
-    /// Appends one part of several, all of which but the last must have 5 MiB, as AWS wants it.
+    /// Appends one part of a multipart upload. As in AWS, every part except the last must have at least 5 MiB.
     ///
     /// # Errors
     /// As [`Push::append`].
@@ -112,7 +115,7 @@ impl Push {
         self.ask(permit, repository, upload, Step::Part { from }, part.into()).await
     }
 
-    /// How much is there.
+    /// Returns the number of bytes uploaded so far.
     ///
     /// # Errors
     /// [`PushError::UnknownUpload`].
@@ -126,10 +129,10 @@ impl Push {
         self.ask(permit, repository, upload, Step::Cancel, ByteStream::empty()).await.map(|_| ())
     }
 
-    /// Appends the rest and makes a blob of the repository of it; its length.
+    /// Appends the last bytes, verifies the digest, and links the blob to the repository. Returns the blob's length.
     ///
     /// # Errors
-    /// [`PushError`]; after [`PushError::Mismatch`] the upload is gone.
+    /// [`PushError`]. After [`PushError::Mismatch`] the upload is deleted.
     pub async fn finish(
         &self,
         permit: Permit<'_>,
@@ -145,8 +148,8 @@ impl Push {
         self.send(&upload, step, body).await
     }
 
-    /// Whether the blob is in `repository` now: it was, or it was taken from `from`, where the caller may read it. Where
-    /// that cannot be, the client sends the bytes.
+    /// Mounts a blob from repository `from`, if the caller may read it there. Returns whether `repository` has the blob
+    /// afterwards. If not, the client has to upload it.
     ///
     /// # Errors
     /// As [`Push::begin`].
@@ -173,7 +176,7 @@ impl Push {
             let source = Resource::Repository(from.clone());
             match self.access.allow(permit.caller(), Action(action), &source).await {
                 Ok(_) => {}
-                // As if it were not there.
+                // Respond as if the blob did not exist, so that its presence is not revealed.
                 Err(ServiceError::Denied { .. }) => return Ok(false),
                 Err(error) => return Err(error),
             }
@@ -181,13 +184,13 @@ impl Push {
         match self.owner.link(repository, incarnation, digest, size, Some(from)).await {
             Ok(()) => Ok(true),
             Err(error) => {
-                tracing::info!(%repository, %from, %digest, %error, "a blob was not mounted, it is sent again");
+                tracing::info!(%repository, %from, %digest, %error, "failed to mount a blob; the client will upload it instead");
                 Ok(false)
             }
         }
     }
 
-    /// Removes a blob from a repository where no image names it.
+    /// Removes a blob from a repository, unless one of its images references the blob.
     ///
     /// # Errors
     /// `NoBlob`, [`PushError::BlobInUse`].

@@ -1,4 +1,5 @@
-//! What refers to an image: signatures, attestations, bills of materials (distribution spec 1.1, "Listing Referrers").
+//! Lists the artifacts that refer to an image, such as signatures, attestations and bills of materials (distribution
+//! spec 1.1, "Listing Referrers").
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{Images, Permit, ServiceError, pull::tag_of};
 
-/// A descriptor in the list.
+/// One entry in a list of referrers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Referrer {
     pub digest: Digest,
@@ -26,7 +27,7 @@ pub struct Referrer {
     pub size: ByteLen,
     pub artifact_type: Option<MediaType>,
     pub annotations: BTreeMap<String, String>,
-    /// Nobody pulls it now.
+    /// Whether the referrer is archived, and so cannot be pulled.
     pub is_archived: bool,
 }
 
@@ -45,12 +46,12 @@ impl Referrer {
     }
 }
 
-/// Which referrers are wanted.
+/// A filter for referrer listings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReferrerFilter {
-    /// Of one of these; of any when there are none.
+    /// The accepted artifact types. An empty list accepts all.
     pub types: Vec<String>,
-    /// `None`: in the archive or not.
+    /// Whether to list only archived or only active referrers. `None` lists both.
     pub archived: Option<bool>,
 }
 
@@ -67,7 +68,7 @@ struct Annotated {
     annotations: Option<BTreeMap<String, String>>,
 }
 
-/// What a client keeps under a tag for registries that have no such list.
+/// An index of referrers, as an upstream returns it or as clients store it under the fallback tag.
 #[derive(Deserialize)]
 struct Index {
     manifests: Vec<Entry>,
@@ -84,11 +85,12 @@ struct Entry {
 }
 
 impl Images {
-    /// What is held of `subject`'s referrers, behind `after` in the order of their digests, at most `limit` that pass
-    /// `filter`; and where to go on. The first page begins with what clients wrote under the subject's tag.
+    /// Lists at most `limit` stored referrers of `subject` that pass `filter`, in digest order, starting after `after`.
+    /// Also returns the digest to continue from. The first page starts with the entries under the subject's fallback
+    /// tag.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn referrers(
         &self,
         _: Permit<'_>,
@@ -103,7 +105,7 @@ impl Images {
         let mut found = Vec::new();
         if after.is_none() {
             for referrer in under_tag(&tables, repository, subject)? {
-                // Listed below, too, when it names its subject.
+                // Skip an entry whose manifest declares this subject, because the loop below lists it.
                 let image = tables.image(repository, &referrer.digest)?;
                 if filter.passes(&referrer) && image.is_none_or(|image| image.subject != Some(*subject)) {
                     found.push(referrer);
@@ -130,7 +132,7 @@ impl Images {
         }
     }
 
-    /// Tells whether [`Images::referrers`] lists `digest` on a page after the one that ends with `page_end`.
+    /// Returns whether [`Images::referrers`] lists `digest` on a page after the one that ends with `page_end`.
     pub fn is_later_referrer(&self, repository: &Name, subject: &Digest, digest: &Digest, page_end: &Digest) -> bool {
         let image = || self.view.load().tables().image(repository, digest).ok().flatten();
         digest.key() > page_end.key() && image().is_some_and(|image| image.subject == Some(*subject))
@@ -196,7 +198,7 @@ fn under_tag(tables: &Tables<'_>, repository: &Name, subject: &Digest) -> Result
     listed(tables, repository, &bytes)
 }
 
-/// The entries of an index; whatever else stands in its place lists nothing.
+/// Parses the entries of an index. Returns an empty list if the bytes are not an index.
 fn listed(tables: &Tables<'_>, repository: &Name, bytes: &[u8]) -> Result<Vec<Referrer>, StoreError> {
     let Ok(index) = serde_json::from_slice::<Index>(bytes) else { return Ok(Vec::new()) };
     let mut found = Vec::with_capacity(index.manifests.len());

@@ -1,4 +1,5 @@
-//! Where images are to be beside the region that they came to, and how far they are. The nodes of each region bring them there.
+//! Reports the progress of replicating images to other regions, and manages backfills. The copying is done by a job on
+//! the nodes of each destination region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Rows that are read at once, and pages of one count: a second or so for each region.
+/// Number of rows read from the state at a time. `MAX_PAGES` limits a backlog count to about a second per region.
 const PAGE: usize = 1_000;
 const PAGES: usize = 100;
 
@@ -23,28 +24,28 @@ pub struct Replications {
     proposer: Proposer,
 }
 
-/// An image and one of the places where it is to be.
+/// The replication state of an image for one destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageReplication {
     pub destination: Destination,
     pub state: ReplicationState,
 }
 
-/// What is on its way to a region.
+/// The images that are waiting to be replicated to a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionBacklog {
     pub region: String,
-    /// With those that failed and are tried again.
+    /// Number of waiting images, including failed ones that will be retried.
     pub images: u64,
     pub bytes: u64,
-    /// Since when the oldest one waits.
+    /// When the oldest waiting image was queued.
     pub oldest: Option<Timestamp>,
     pub failures: BTreeMap<ReplicationFailure, u64>,
-    /// There are more, which were not counted.
+    /// Whether more images are waiting than were counted.
     pub has_more: bool,
 }
 
-/// An image that a backfill has done with.
+/// The result of a backfill for one image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackfillResult {
     pub repository: Name,
@@ -57,10 +58,11 @@ impl Replications {
         Self { host: parts.host.clone(), view: parts.view.clone(), proposer }
     }
 
-    /// One for each place where rules want the image now; none for a region whose rule came after it.
+    /// Returns the image's state for each destination that the current rules name. A region whose rule was added after
+    /// the image is left out.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn of_image(
         &self,
         _: Permit<'_>,
@@ -84,10 +86,10 @@ impl Replications {
         Ok(found.into_iter().map(|(destination, state)| ImageReplication { destination, state }).collect())
     }
 
-    /// Of each region that something is to be brought to, or waits for.
+    /// Returns the backlog of every region that is a replication destination or has waiting images.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn backlogs(&self, _: Permit<'_>) -> Result<Vec<RegionBacklog>, ServiceError> {
         let view = self.view.clone();
         let count = move || {
@@ -98,7 +100,7 @@ impl Replications {
         Ok(self.host.blocking.run(count).await?)
     }
 
-    /// Brings images to a region that were here before its rule.
+    /// Starts a backfill, which replicates the images that existed before the region's rule.
     ///
     /// # Errors
     /// `Invalid` for a region that no rule names, or that has no nodes; `Refused(BackfillRuns)`, `Refused(Limit)`.
@@ -115,7 +117,7 @@ impl Replications {
         backfill(self.proposer.propose(permit, Op::StartBackfill { region }).await?)
     }
 
-    /// What it has brought stays.
+    /// Stops a backfill. Images that were already replicated stay in the region.
     ///
     /// # Errors
     /// `Refused(NoBackfill)`, `Refused(BackfillOver)`.
@@ -134,21 +136,21 @@ impl Replications {
         Ok(find()?.ok_or(Refusal::NoBackfill)?)
     }
 
-    /// Those of the last 90 days, the newest first.
+    /// Lists the backfills of the last 90 days, newest first.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn backfills(&self, _: Permit<'_>) -> Result<Vec<Backfill>, ServiceError> {
         let mut backfills = self.view.load().tables().backfills()?;
         backfills.reverse();
         Ok(backfills)
     }
 
-    /// Images that a backfill has done with, behind `after`, at most `limit`; only those that failed or that did not, if
-    /// `failed` says so.
+    /// Lists at most `limit` per-image results of a backfill, starting after `after`. If `failed` is set, lists only
+    /// the failures or only the successes.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn results(
         &self,
         _: Permit<'_>,
@@ -158,7 +160,7 @@ impl Replications {
         limit: usize,
     ) -> Result<Vec<BackfillResult>, ServiceError> {
         let view = self.view.clone();
-        // Of many that are there the few that failed may be far apart.
+        // Run on the blocking pool: finding a few failures among many successes can take a long scan.
         let find = move || -> Result<Vec<BackfillResult>, StoreError> {
             let mut results = Vec::new();
             loop {

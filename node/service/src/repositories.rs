@@ -1,4 +1,4 @@
-//! Repositories and their settings.
+//! Creates, lists and deletes repositories, and changes their settings.
 
 mod largest;
 
@@ -16,13 +16,15 @@ use flotilla_state::{ImageDeletion, Op, Outcome, View};
 pub use self::largest::Largest;
 use crate::{Parts, Permit, ServiceError, access::Policy, proposer::Proposer};
 
-/// Images that one command deletes: a few milliseconds of apply.
+/// Maximum number of images that one command deletes, which takes a few milliseconds to apply.
 const SLICE: usize = 200;
 
-/// Repositories that one listing looks at: a caller who may see few of many gets a short page and goes on from it.
+/// Maximum number of repositories that one listing scans. A caller who may see only a few of them gets a short page and
+/// continues from there.
 const SCAN: usize = 5_000;
 
-/// Lists may name lists; deeper nesting than this goes with the repository itself.
+/// Maximum number of deletion passes. Each removes one level of nested indexes; deeper levels are deleted with the
+/// repository itself.
 const PASSES: usize = 8;
 
 pub struct Repositories {
@@ -43,7 +45,8 @@ impl Repositories {
         Self { blocking: parts.host.blocking, view: parts.view.clone(), policy, proposer }
     }
 
-    /// Uses no template: those are for repositories that nobody creates explicitly.
+    /// Creates a repository. Templates do not apply, because they are only for repositories that a pull or push
+    /// creates.
     ///
     /// # Errors
     /// `Refused(RepositoryExists)`, `Refused(TooManyTags)`.
@@ -52,7 +55,7 @@ impl Repositories {
         self.change(permit, Op::CreateRepository { name, settings: Box::new(settings) }).await
     }
 
-    /// One repository; "no" only after a barrier.
+    /// Returns a repository. Reports it as missing only after a read barrier.
     ///
     /// # Errors
     /// `Refused(NoRepository)`.
@@ -60,11 +63,12 @@ impl Repositories {
         find(&self.view, &self.proposer, name).await
     }
 
-    /// Repositories that the caller may see after `after` in the order of their names, at most `limit`; and the name to
-    /// go on from when there may be more, which may be one that he may not know.
+    /// Lists at most `limit` repositories that the caller may see, in name order, starting after `after`. If there may
+    /// be more, also returns the name to continue from. That name may belong to a repository that is hidden from the
+    /// caller.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn list(
         &self,
         permit: Permit<'_>,
@@ -91,7 +95,7 @@ impl Repositories {
                     found.push(repository);
                 }
             }
-            // Other requests go on meanwhile.
+            // Let other requests run during a long scan.
             tokio::task::yield_now().await;
         }
         Ok((found, after))
@@ -128,7 +132,7 @@ impl Repositories {
         self.change(permit, Op::PutScanOnPush { name: name.clone(), scan_on_push }).await
     }
 
-    /// Sets and removes resource tags; all of it or nothing.
+    /// Sets and removes resource tags atomically.
     ///
     /// # Errors
     /// `Refused(NoRepository)`, `Refused(TooManyTags)`.
@@ -143,9 +147,9 @@ impl Repositories {
         Ok(())
     }
 
-    /// Deletes the images of a large repository in slices: one command for all of them would hold up every reader of the
-    /// state while it is applied. What a list still names goes in the next pass, and what comes meanwhile with the
-    /// repository.
+    /// Deletes the images of a large repository in batches. A single command would block all readers of the state while
+    /// it is applied. Images that an index still references are deleted in the next pass. Images added in the meantime
+    /// are deleted with the repository.
     async fn empty(&self, name: &Name) -> Result<(), ServiceError> {
         if self.view.load().tables().images(name, None, SLICE + 1)?.len() <= SLICE {
             return Ok(());
@@ -178,7 +182,7 @@ impl Repositories {
     }
 }
 
-/// One repository; "no" only after a barrier (13).
+/// Finds a repository. Reports it as missing only after a read barrier (invariant 13).
 pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, name: &Name) -> Result<Repository, ServiceError> {
     if let Some(repository) = view.load().tables().repository(name)? {
         return Ok(repository);

@@ -1,4 +1,4 @@
-//! Pull through cache rules.
+//! Creates, changes, validates and deletes pull-through cache rules.
 
 pub(crate) mod budget;
 pub(crate) mod content;
@@ -24,22 +24,24 @@ use serde::Deserialize;
 pub use self::content::CacheRuleContentUpdate;
 use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer, secrets};
 
-/// Who lets a rule use a secret must be allowed to read it: the rule's pulls show what it opens.
+/// The permission needed to attach a secret to a rule. Pulls through the rule expose whatever the secret gives access
+/// to.
 const READ_SECRET: Action = Action("secretsmanager:GetSecretValue");
 
-/// How often a change of options starts again that met another change of the same rule.
+/// Maximum attempts to change a rule's options while the rule is being changed concurrently.
 const OPTIONS_ATTEMPTS: usize = 4;
 
-/// `[rules]` of the configuration.
+/// The `[rules]` section of the configuration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RulesConfig {
-    /// Upstream hosts that are allowed beside the built-in list, as `host[:port]`, or `http://host[:port]` for one that
-    /// speaks no TLS.
+    /// Upstream hosts that are allowed in addition to the built-in list, as `host[:port]`, or as `http://host[:port]`
+    /// for a host without TLS.
     pub allowed_upstreams: Vec<String>,
 }
 
-/// A rule as a caller asks for it; constraints of the wire are checked by the door, meaning here.
+/// A request to create a cache rule. The API layer checks the syntax of the fields, and this module checks their
+/// meaning.
 #[derive(Clone, Debug)]
 pub struct NewCacheRule {
     pub prefix: Prefix,
@@ -52,7 +54,7 @@ pub struct NewCacheRule {
     pub options: CacheRuleOptionsUpdate,
 }
 
-/// What of a rule's options shall change; `None` leaves a member as it is, or as it is by default.
+/// A change to a rule's options. `None` keeps the current value, or the default for a new rule.
 #[derive(Clone, Debug, Default)]
 pub struct CacheRuleOptionsUpdate {
     pub mirror: Option<bool>,
@@ -73,13 +75,13 @@ impl CacheRuleOptionsUpdate {
     }
 }
 
-/// What a name would mean.
+/// The repository, cache rule and template that a name resolves to.
 #[derive(Clone, Debug)]
 pub struct Check {
     pub repository: Name,
     pub rule: Option<CacheRule>,
     pub upstream_name: Option<Name>,
-    /// The rule does not let the name through: what is held is served, and nothing else.
+    /// Whether the rule's filters exclude the name, so that only stored images are served.
     pub filtered: bool,
     pub template: Option<Prefix>,
     pub repository_exists: bool,
@@ -117,8 +119,9 @@ impl Rules {
         }
     }
 
-    /// What `rule` keeps of the default rule that gives way to it: that it mirrors their host, or clients that name that one
-    /// would go past the cache without notice. Nothing else: what comes with a credential stays shut to anonymous callers.
+    /// Returns the options that `rule` inherits from the default rule it replaces. Only `mirror` is inherited, for the
+    /// same host; otherwise mirror clients would silently bypass the cache. Anonymous access is not inherited, so
+    /// content fetched with a credential stays closed.
     fn taken_over(&self, rule: &CacheRule) -> CacheRuleOptions {
         let view = self.view.load();
         let gives_way = |held: &CacheRule| held.is_default && held.upstream_host == rule.upstream_host;
@@ -126,10 +129,11 @@ impl Rules {
         CacheRuleOptions { mirror, ..CacheRuleOptions::default() }
     }
 
-    /// The named rules in the order of the request, or every rule after `after`, at most `limit`.
+    /// Returns the rules with the given `prefixes`, in that order. Without `prefixes`, lists at most `limit` rules,
+    /// starting after `after`.
     ///
     /// # Errors
-    /// `Refused(NoRule)` when a named one does not exist.
+    /// `Refused(NoRule)` if a requested rule does not exist.
     pub async fn describe(
         &self,
         _: Permit<'_>,
@@ -170,7 +174,7 @@ impl Rules {
         }
     }
 
-    /// With the options that the rule has now.
+    /// Pairs each rule with its current options.
     pub fn with_options(&self, _: Permit<'_>, rules: Vec<CacheRule>) -> Vec<(CacheRule, CacheRuleOptions)> {
         let view = self.view.load();
         let paired = |rule: CacheRule| {
@@ -193,7 +197,7 @@ impl Rules {
             let held = self.view.load().rules.options(prefix).clone();
             let options = update.clone().over(&held);
             let revalidates = update.revalidate_after.is_none_or(|after| rule.revalidate_after == Some(after));
-            // Another version of the rule would have every upstream asked again.
+            // Skip a change without effect: a new rule version would invalidate cached upstream responses.
             if revalidates && options == held {
                 return Ok((rule, options));
             }
@@ -206,7 +210,7 @@ impl Rules {
             match self.proposer.propose(permit, op).await {
                 Ok(Outcome::Rule(rule)) => return Ok((*rule, options)),
                 Ok(_) => return Err(ServiceError::Unexpected("PutCacheRuleOptions")),
-                // Somebody else has changed it: his change and this one both count.
+                // The rule was changed concurrently. Catch up, and apply this update on top of that change.
                 Err(ServiceError::Refused(Refusal::Moved)) => self.proposer.barrier().await.map(|_| ())?,
                 Err(error) => return Err(error),
             }
@@ -214,7 +218,8 @@ impl Rules {
         Err(Refusal::Moved.into())
     }
 
-    /// Cached repositories and images stay and are served; there is no more upstream traffic for them.
+    /// Deletes a cache rule. Its repositories and images remain and are still served, but cause no more upstream
+    /// requests.
     ///
     /// # Errors
     /// `Refused(NoRule)`.
@@ -225,27 +230,27 @@ impl Rules {
         }
     }
 
-    /// Asks the upstream with the rule's credential; the inner `Err` says which step failed and why.
+    /// Tests the connection to the upstream with the rule's credential. The inner `Err` says which step failed and why.
     ///
     /// # Errors
-    /// `Refused(NoRule)`; an upstream that does not answer is no error here.
+    /// `Refused(NoRule)`. An unreachable upstream is reported in the inner result.
     pub async fn validate(
         &self,
         _: Permit<'_>,
         prefix: &Prefix,
     ) -> Result<(CacheRule, Result<(), String>), ServiceError> {
         let rule = self.get(prefix).await?;
-        // The name is not asked about: only the upstream itself is.
-        let any: Name = "library/any".parse().map_err(|_| ServiceError::Unexpected("a constant name"))?;
+        // The name is only a placeholder: the probe contacts the upstream without requesting a repository.
+        let any: Name = "library/any".parse().map_err(|_| ServiceError::Unexpected("parsing a constant name"))?;
         let resolved = self.origins.resolve(&Origin { rule: prefix.clone(), name: any });
         let verdict = verdict::verdict(resolved).await;
         Ok((rule, verdict))
     }
 
-    /// What `name` means, without asking anybody.
+    /// Shows how `name` resolves, without any network request.
     ///
     /// # Errors
-    /// `Unmapped`, and when the state cannot be read.
+    /// `Unmapped`, or an error if the state cannot be read.
     pub fn check(&self, _: Permit<'_>, namespace: Namespace<'_>, name: &Name) -> Result<Check, ServiceError> {
         let view = self.view.load();
         let target = view.rules.map(namespace, name)?;
@@ -282,7 +287,7 @@ impl Rules {
         Ok(Check { repository: target.repository, rule, upstream_name, filtered, template, repository_exists, notes })
     }
 
-    /// One rule; "no" only after a barrier.
+    /// Finds a rule. Reports it as missing only after a read barrier.
     async fn get(&self, prefix: &Prefix) -> Result<CacheRule, ServiceError> {
         if let Some(rule) = self.view.load().rules.get(prefix) {
             return Ok(rule.clone());
@@ -303,7 +308,8 @@ impl Rules {
             return Err(invalid(format!("the secret must be in the registry's account {own}, not in {account}")));
         }
         let found = secrets::find(&self.view, &self.proposer, id).await;
-        // Without the permission nobody learns what there is.
+        // Check the permission before reporting a missing secret, so that unauthorized callers cannot learn which
+        // secrets exist.
         let name = match &found {
             Ok(secret) => secret.name.clone(),
             Err(_) => id.to_owned(),
@@ -339,7 +345,7 @@ impl Rules {
             upstream_registry: new.upstream_registry.or(known.map(str::to_owned)),
             credential_arn: new.credential_arn,
             custom_role_arn: new.custom_role_arn,
-            // Stamped when it is applied.
+            // The state machine sets these when it applies the change.
             created_at: Timestamp::default(),
             updated_at: Timestamp::default(),
             version: 0,
@@ -360,7 +366,8 @@ impl Rules {
     }
 }
 
-/// What stands before a name at the upstream: the URL's path or the upstream prefix, not both.
+/// Returns the prefix that is prepended to names at the upstream. It comes from the URL's path or from the upstream
+/// prefix; giving both is an error.
 fn upstream_prefix(new: &NewCacheRule, path: Option<Name>) -> Result<Option<Name>, ServiceError> {
     let invalid = |why: &str| ServiceError::Invalid { member: "upstreamRepositoryPrefix", why: why.to_owned() };
     let sent = match new.upstream_prefix.as_deref() {

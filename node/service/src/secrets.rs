@@ -1,5 +1,5 @@
-//! Upstream credentials as Secrets Manager keeps them. Values are sealed before they reach the log and opened for
-//! [`Secrets::value`] alone; the upstream client has its own way to them.
+//! Stores upstream credentials, following the model of AWS Secrets Manager. Values are encrypted before they reach the
+//! log. Only [`Secrets::value`] returns them in plain text; the upstream client decrypts them separately.
 
 mod values;
 
@@ -19,9 +19,9 @@ use flotilla_storage::Keyring;
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// A change is made from the revision that was read; so often it is read again.
+/// Maximum attempts to change a secret that is being changed concurrently.
 const ATTEMPTS: u32 = 8;
-/// Secrets that are read at once for a listing: each may hold 56 KiB.
+/// Number of secrets read at a time for a listing. Each may take 56 KiB.
 const LISTED_AT_ONCE: usize = 50;
 
 #[derive(Clone, Debug, Default)]
@@ -31,11 +31,11 @@ pub struct NewSecret {
     pub kms_key_id: Option<String>,
     pub tags: BTreeMap<String, String>,
     pub value: Option<SecretValue>,
-    /// The version that the value becomes; a repeated call has the same one.
+    /// The client's request token, which becomes the version id. A retry sends the same token.
     pub token: Option<String>,
 }
 
-/// What is absent stays as it is.
+/// A change to a secret. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, Default)]
 pub struct SecretUpdate {
     pub description: Option<String>,
@@ -44,7 +44,7 @@ pub struct SecretUpdate {
     pub token: Option<String>,
 }
 
-/// A version with its value.
+/// A version of a secret with its decrypted value.
 pub struct OpenedSecret {
     pub secret: Secret,
     pub version: SecretVersion,
@@ -70,10 +70,10 @@ impl Secrets {
         }
     }
 
-    /// The secret, and the version that its value became.
+    /// Creates a secret. Returns it with the id of its first version, if a value was given.
     ///
     /// # Errors
-    /// `Refused(SecretExists)`, unless it is the same call again; `Refused(SecretDeleted)`, `Invalid`.
+    /// `Refused(SecretExists)`, unless the call is a retry; `Refused(SecretDeleted)`, `Invalid`.
     pub async fn create(&self, permit: Permit<'_>, new: NewSecret) -> Result<(Secret, Option<String>), ServiceError> {
         let token = self.token(new.token);
         let now = self.clock.now();
@@ -114,10 +114,12 @@ impl Secrets {
         }
     }
 
-    /// A new version with `stages`, `AWSCURRENT` when there are none. The id of the version comes with it.
+    /// Adds a version with the given `stages`, or with `AWSCURRENT` if there are none. Returns the secret and the
+    /// version id.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)`, `Invalid`, `SecretRequest` for a token that stands for another value.
+    /// `Refused(NoSecret | SecretDeleted)`, `Invalid`, or `SecretRequest` if the token was already used for another
+    /// value.
     pub async fn put_value(
         &self,
         permit: Permit<'_>,
@@ -157,10 +159,10 @@ impl Secrets {
         Ok((secret, update.value.is_some().then_some(token)))
     }
 
-    /// The version of this id and stage, the current one when neither is given.
+    /// Decrypts the version that matches `version` and `stage`, or the current version if neither is given.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, `Unseal`.
+    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, `Decrypt`.
     pub async fn value(
         &self,
         _: Permit<'_>,
@@ -185,7 +187,7 @@ impl Secrets {
         Ok(OpenedSecret { secret, version, value })
     }
 
-    /// Also one that is scheduled for deletion.
+    /// Returns a secret, even if it is scheduled for deletion.
     ///
     /// # Errors
     /// `Refused(NoSecret)`.
@@ -193,10 +195,10 @@ impl Secrets {
         self.find(id).await
     }
 
-    /// In the order of their names and without their values, those that `meets`.
+    /// Lists the secrets that pass `filter`, in name order and without their values.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn list(&self, _: Permit<'_>, meets: impl Fn(&Secret) -> bool) -> Result<Vec<Secret>, ServiceError> {
         let view = self.view.load();
         let (mut all, mut after) = (Vec::new(), None::<String>);
@@ -213,8 +215,8 @@ impl Secrets {
         }
     }
 
-    /// Schedules the deletion in `window`, or deletes at once without one. `None`: there is no such secret, which a
-    /// deletion at once has no quarrel with.
+    /// Schedules a secret for deletion after `window`, or deletes it immediately if there is no window. Deleting a
+    /// missing secret immediately is not an error, and returns `None`.
     ///
     /// # Errors
     /// `Refused(NoSecret | SecretDeleted)` for a deletion with a window.
@@ -247,7 +249,7 @@ impl Secrets {
         Err(Refusal::Moved.into())
     }
 
-    /// Takes a scheduled deletion back.
+    /// Cancels a scheduled deletion.
     ///
     /// # Errors
     /// `Refused(NoSecret)`.
@@ -276,11 +278,12 @@ impl Secrets {
         self.change(permit, id, false, change).await
     }
 
-    /// Takes `stage` from the version `from` and gives it to `to`, as far as they are given.
+    /// Moves the staging label `stage` from version `from` to version `to`. Either may be omitted, to only add or only
+    /// remove the label.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, `Invalid` where the stage is elsewhere, or `AWSCURRENT`
-    /// would be nowhere.
+    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, or `Invalid` if the label is on another version or no
+    /// version would have `AWSCURRENT`.
     pub async fn move_stage(
         &self,
         permit: Permit<'_>,
@@ -335,7 +338,7 @@ impl Secrets {
         self.change_any(permit, id, has_value, alive).await
     }
 
-    /// `change` says whether it did anything.
+    /// Changes a secret, even one that is scheduled for deletion. `change` returns whether it modified the secret.
     async fn change_any(
         &self,
         permit: Permit<'_>,
@@ -358,8 +361,8 @@ impl Secrets {
     }
 
     async fn propose(&self, permit: Permit<'_>, op: Op, has_value: bool) -> Result<Secret, ServiceError> {
-        // The mark of a call holds the hash of its body, and a short password can be guessed from that. A call with a
-        // value has its own token against repetition.
+        // Send values without the idempotency key. That key includes a hash of the request body, from which a short
+        // password could be guessed. The version token makes such calls idempotent instead.
         let proposed = if has_value {
             self.proposer.propose_unmarked(permit, op).await
         } else {
@@ -380,7 +383,7 @@ impl Secrets {
         if secret.is_deleted() { Err(Refusal::SecretDeleted(secret.name).into()) } else { Ok(secret) }
     }
 
-    /// One secret; "no" only after a barrier.
+    /// Finds a secret. Reports it as missing only after a read barrier.
     async fn find(&self, id: &str) -> Result<Secret, ServiceError> {
         find(&self.view, &self.proposer, id).await
     }
@@ -405,7 +408,7 @@ pub(crate) fn foreign_account<'a>(view: &View, id: &'a str) -> Option<&'a str> {
     id.strip_prefix("arn:")?.split(':').nth(3).filter(|account| *account != view.settings.account_id)
 }
 
-/// The secret that a name or an ARN means.
+/// Finds a secret by name or ARN. Reports it as missing only after a read barrier.
 pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, id: &str) -> Result<Secret, ServiceError> {
     if foreign_account(&view.load(), id).is_some() {
         return Err(Refusal::NoSecret(id.to_owned()).into());

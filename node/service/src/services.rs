@@ -9,7 +9,7 @@ use crate::{
     Secrets, Sessions, Stacks, Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
 };
 
-/// All use cases of one node; no logic of its own.
+/// All use cases of one node. This type only wires them together.
 pub struct Services {
     pub access: Arc<Access>,
     pub principals: Principals,
@@ -43,7 +43,7 @@ pub struct ServicesConfig {
     pub pull: PullConfig,
     pub rules: RulesConfig,
     pub audit: AuditConfig,
-    /// Where the audit log is; `None`: there is none.
+    /// The folder of the audit log. `None` disables auditing.
     pub audit_dir: Option<PathBuf>,
 }
 
@@ -85,7 +85,7 @@ impl Services {
         })
     }
 
-    /// Lets other nodes ask what this one answers for.
+    /// Registers the handlers for requests from other nodes.
     pub fn mount(&self, router: Router) -> Router {
         self.audit.mount(self.push.mount(self.pull.mount(router)))
     }

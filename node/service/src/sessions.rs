@@ -1,5 +1,5 @@
-//! Who may have keys for a while: whoever a role's trust policy lets take the role, and a user for himself. The keys
-//! themselves are made by [`Access`].
+//! Decides who gets temporary credentials, like AWS STS. A caller can assume a role whose trust policy allows it, and a
+//! user can start a session as itself. [`Access`] creates the credentials.
 
 mod issuers;
 mod keys;
@@ -27,10 +27,10 @@ use crate::{
     token::{Session, SessionKey},
 };
 
-/// AWS's own defaults and limits.
+/// The default session durations, as in AWS.
 const ROLE_LIFE: Duration = Duration::from_secs(3600);
 const USER_LIFE: Duration = Duration::from_secs(12 * 3600);
-/// Of sessions that a session takes a role for, and of root's own.
+/// Maximum duration of root's sessions, and of role sessions started by another session (role chaining).
 const SHORT_LIFE: Duration = Duration::from_secs(3600);
 
 const ASSUME_ROLE: Action = Action("sts:AssumeRole");
@@ -44,23 +44,23 @@ pub struct Sessions {
     issuers: Issuers,
 }
 
-/// What is asked of a role.
+/// The parameters of a request to assume a role.
 #[derive(Clone, Debug, Default)]
 pub struct RoleWish {
     pub role_arn: String,
-    /// What the session is called in its principal's ARN.
+    /// The session's name, which becomes part of its principal ARN.
     pub session_name: String,
-    /// What it may do at most, as a policy document.
+    /// An optional session policy, which caps the session's permissions.
     pub policy: Option<String>,
     pub life: Option<Duration>,
     pub external_id: Option<String>,
 }
 
-/// A role that was taken.
+/// The credentials and identity of an assumed role.
 pub struct TakenRole {
     pub keys: SessionKeys,
     pub principal: PrincipalArn,
-    /// The role's id and the session's name.
+    /// The role's id and the session's name, separated by a colon.
     pub id: String,
 }
 
@@ -76,10 +76,10 @@ impl Sessions {
         }
     }
 
-    /// Keys of a role for the caller.
+    /// Issues temporary credentials of a role to the caller.
     ///
     /// # Errors
-    /// `Denied`, also for a role that is not there; `Invalid` for a life that is too long.
+    /// `Denied`, also if the role does not exist; `Invalid` if the requested duration is too long.
     pub async fn assume_role(&self, permit: Permit<'_>, wish: RoleWish) -> Result<TakenRole, ServiceError> {
         let caller = permit.caller();
         let role = self.role(&wish.role_arn).await?;
@@ -90,7 +90,7 @@ impl Sessions {
         self.take(&role, wish, longest, signed_in)
     }
 
-    /// Keys of a role for whoever an issuer of identity tokens vouches for.
+    /// Issues temporary credentials of a role in exchange for an OIDC identity token.
     ///
     /// # Errors
     /// [`WebIdentityError`].
@@ -107,10 +107,10 @@ impl Sessions {
         Ok((taken, provider))
     }
 
-    /// Keys of the caller's own, for places that should not have his lasting ones.
+    /// Issues temporary credentials for the caller's own identity, for use where long-term keys should not be stored.
     ///
     /// # Errors
-    /// `Denied` for a session, which has such keys already.
+    /// `Denied` if the caller is already using a session.
     pub async fn session_token(&self, permit: Permit<'_>, life: Option<Duration>) -> Result<SessionKeys, ServiceError> {
         let caller = permit.caller();
         let denied = || ServiceError::Denied { action: permit.action(), resource: Resource::Cluster };
@@ -122,7 +122,8 @@ impl Sessions {
         self.access.session_keys(self.make_key(), own, life)
     }
 
-    /// A role by its whole ARN. That there is none is told to nobody.
+    /// Finds a role by its full ARN. A missing role is reported as `Denied`, so that callers cannot learn which roles
+    /// exist.
     async fn role(&self, arn: &str) -> Result<Role, ServiceError> {
         let name = arn.rsplit('/').next().unwrap_or_default();
         let account_id = self.account_id();
@@ -144,7 +145,7 @@ impl Sessions {
     ) -> Result<TakenRole, ServiceError> {
         let life = wish.life.unwrap_or(ROLE_LIFE.min(longest));
         if life > longest {
-            let why = format!("must be at most {} seconds: the longest session of this role", longest.as_secs());
+            let why = format!("must be at most {} seconds, the maximum session duration of this role", longest.as_secs());
             return Err(ServiceError::Invalid { member: "DurationSeconds", why });
         }
         let account_id = self.account_id();

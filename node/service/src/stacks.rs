@@ -1,5 +1,5 @@
-//! What `flotilla apply` made of each template. The client decides what that means; here it is kept, and nothing of it is
-//! lost between two who apply at once.
+//! Stores stacks: the lists of resources that `flotilla apply` created from each template. The client interprets them.
+//! This module only stores them, and makes sure that concurrent applies lose nothing.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use flotilla_state::{Op, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Of a part's resources, by their texts: the rest of a document's 56 KiB is for what encodes them.
+/// Maximum size of the resource strings in one part. The rest of a document's 56 KiB is left for encoding overhead.
 const PART_BYTES: usize = 40 << 10;
 
 pub struct Stacks {
@@ -18,7 +18,7 @@ pub struct Stacks {
     proposer: Proposer,
 }
 
-/// Of a stack that nobody applied: version 0, and nothing.
+/// A stack's version and resources. A stack that was never applied has version 0 and no resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownStack {
     pub version: u64,
@@ -32,7 +32,7 @@ pub struct StackSummary {
     pub changed_at: Timestamp,
 }
 
-/// One document of a stack.
+/// One of the documents across which a stack is stored.
 struct Part {
     stack: String,
     number: u64,
@@ -45,7 +45,8 @@ impl Stacks {
         Self { view: parts.view.clone(), proposer }
     }
 
-    /// After a barrier: who applies next must know what the last one made, through whatever node.
+    /// Returns a stack, after a read barrier, so that an apply sees the result of the previous one even if that went
+    /// through another node.
     ///
     /// # Errors
     /// `Unavailable` without a majority.
@@ -54,10 +55,10 @@ impl Stacks {
         Ok(KnownStack { version: version(&parts), resources: merged(parts) })
     }
 
-    /// The new version.
+    /// Replaces a stack's resources and returns its new version.
     ///
     /// # Errors
-    /// `NotNow` when `expected` is not the version any more; `Refused(Limit)`.
+    /// `NotNow` if `expected` is no longer the current version; `Refused(Limit)`.
     pub async fn put(
         &self,
         permit: Permit<'_>,
@@ -70,7 +71,8 @@ impl Stacks {
         let mut version = expected;
         for resources in split(resources) {
             let part = Stack { part: format!("{name}/{version}"), resources };
-            // Several operations of one call: its mark would answer the second with what came of the first.
+            // Use no idempotency key: one call makes several changes, and the second must not be taken for a retry of
+            // the first.
             let op = Op::PutDocument { expect_revision: 0, document: Box::new(Document::Stack(part)) };
             self.proposer.propose_unmarked(permit, op).await?;
             version += 1;
@@ -133,7 +135,7 @@ impl Part {
     }
 }
 
-/// One more than the last part's number.
+/// Returns the stack's version, which is one more than the number of its last part.
 fn version(parts: &[Part]) -> u64 {
     parts.last().map_or(0, |part| part.number.saturating_add(1))
 }
@@ -142,10 +144,10 @@ fn check_version(name: &str, parts: &[Part], expected: u64) -> Result<(), Servic
     if version(parts) == expected {
         return Ok(());
     }
-    Err(ServiceError::NotNow(format!("somebody else applied the stack '{name}' meanwhile: apply it again")))
+    Err(ServiceError::NotNow(format!("the stack '{name}' was applied concurrently: apply it again")))
 }
 
-/// What a crash left twice is there once, as it was written last.
+/// Merges the resources of all parts. If a crash left a resource in two parts, the later one wins.
 fn merged(parts: Vec<Part>) -> Vec<StackResource> {
     let mut resources = BTreeMap::new();
     for resource in parts.into_iter().flat_map(|part| part.resources) {
@@ -154,7 +156,7 @@ fn merged(parts: Vec<Part>) -> Vec<StackResource> {
     resources.into_values().collect()
 }
 
-/// At least one: an empty stack is one that was applied.
+/// Splits the resources into parts. There is always at least one, so that an empty stack still counts as applied.
 fn split(resources: Vec<StackResource>) -> Vec<Vec<StackResource>> {
     let mut parts = vec![Vec::new()];
     let mut bytes = 0;

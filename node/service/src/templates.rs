@@ -22,11 +22,11 @@ impl Templates {
         self.change(permit, Op::CreateTemplate(Box::new(template))).await
     }
 
-    /// The named templates that exist, or every one after `after`, at most `limit`. An unknown prefix is no error
-    /// (`ecr-api.md` §5.2).
+    /// Returns the templates with the given `prefixes`, skipping unknown ones as ECR does. Without `prefixes`, lists at
+    /// most `limit` templates, starting after `after`.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] when "does not exist" cannot be told.
+    /// [`ServiceError::Unavailable`] if a template is unknown to this node and the read barrier fails.
     pub async fn describe(
         &self,
         _: Permit<'_>,
@@ -54,7 +54,7 @@ impl Templates {
         self.change(permit, Op::UpdateTemplate(Box::new(update))).await
     }
 
-    /// The deleted one. Repositories that were made from it stay as they are.
+    /// Deletes a template and returns it. Repositories that were created from it are not changed.
     ///
     /// # Errors
     /// `Refused(TemplateMissing)`.

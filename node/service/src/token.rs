@@ -1,5 +1,6 @@
-//! Tokens of every kind: claims sealed under a key of their purpose, so that one kind is never taken for another, no node
-//! needs a table of them, and any node of the cluster opens what another has issued.
+//! The format of all tokens: claims encrypted with a key derived for the token's purpose. One kind of token can
+//! therefore never be used as another, tokens need no storage, and any node can decrypt a token that another node
+//! issued.
 
 use std::{fmt, sync::Arc};
 
@@ -12,29 +13,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Grant;
 
-/// Tokens of the first one had no claims of their own.
+/// The version of the claims encoding. Version 1 had no `body`.
 const FORMAT: u8 = 2;
 
-/// Longest claims that are opened: an ARN, a key id, four numbers, as many grants as one token may hold, and a session's
-/// policy.
+/// Maximum size of the decoded claims. It fits an ARN, a key id, four numbers, the maximum number of grants, and a
+/// session policy.
 const CLAIMS_LIMIT: ByteLen = ByteLen::kib(11);
 
-/// Longest token text that is looked at; fits into a request's head.
+/// Maximum length of a token's text, which has to fit into the request headers.
 const TOKEN_LIMIT_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// The password of `docker login`: 12 hours.
+    /// The password for `docker login`. Valid for 12 hours.
     Login,
-    /// The Bearer flow: 10 minutes.
+    /// A token of the OCI Bearer flow. Valid for 10 minutes.
     Bearer,
-    /// Where a listing goes on: 24 hours.
+    /// A pagination token. Valid for 24 hours.
     Page,
-    /// What goes with a session's keys.
+    /// The session token that accompanies temporary credentials.
     Session,
-    /// An upload under way: 24 hours.
+    /// An upload id. Valid for 24 hours.
     Upload,
-    /// The bytes of one blob, for whoever has the URL: 10 minutes.
+    /// The token in a layer download URL. Valid for 10 minutes.
     Layer,
 }
 
@@ -55,15 +56,16 @@ impl Purpose {
 pub struct Claims {
     pub cluster: ClusterId,
     pub principal: PrincipalArn,
-    /// The access key it was issued to, and that key's generation then; `None` for anonymous callers. The token dies
-    /// with its key.
+    /// The id and generation of the access key that the token was issued to, or `None` for anonymous callers. The token
+    /// becomes invalid when that key changes.
     pub key: Option<(String, u64)>,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
     pub body: Body,
 }
 
-/// What only tokens of one kind say. Variants are only appended: nodes open the tokens of others, and of before.
+/// The claims that are specific to one kind of token. Variants may only be appended, because nodes decode tokens issued
+/// by other releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
     Login,
@@ -72,11 +74,11 @@ pub enum Body {
         operation: String,
         after: String,
     },
-    /// Of a session's own key.
+    /// The temporary key of a session.
     Keys(SessionKey),
-    /// One of the others, made by a session.
+    /// Wraps the body of a token that was issued to a session.
     OfSession(Box<Session>, Box<Body>),
-    /// `session` of `node`.
+    /// Identifies upload `session` on `node`.
     Upload {
         node: NodeId,
         session: u128,
@@ -86,7 +88,7 @@ pub enum Body {
         repository: Name,
         digest: Digest,
     },
-    /// A [`Body::Upload`] that ends with this incarnation of its repository.
+    /// Like [`Body::Upload`], but valid only for this incarnation of the repository.
     BoundUpload {
         node: NodeId,
         session: u128,
@@ -95,16 +97,17 @@ pub enum Body {
     },
 }
 
-/// What a session rests on beside a key, and what it may do.
+/// The role and the policy of a temporary session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Name and id of the role that was taken: one that is made again is another. `None`: the session of a user.
+    /// The name and id of the assumed role, or `None` for a user's own session. The id tells a role apart from a
+    /// recreated one with the same name.
     pub role: Option<(String, String)>,
-    /// What it may do at most, as a policy document.
+    /// The session policy, which caps the session's permissions.
     pub policy: Option<Arc<str>>,
 }
 
-/// What a session signs with.
+/// The temporary key with which a session signs its requests.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionKey {
     pub id: String,
@@ -125,14 +128,15 @@ pub enum InvalidToken {
     Expired,
 }
 
-/// Base64 without padding: no colon, which the AWS CLI splits at, and nothing that a header or URL has to quote.
+/// Encrypts the claims into a token. The text is URL-safe Base64 without padding, so it needs no quoting and has no
+/// colon, at which the AWS CLI would split it.
 pub fn issue(keyring: &Keyring, purpose: Purpose, claims: &Claims) -> Result<String, codec::CodecError> {
     let sealed = keyring.seal(purpose.as_str(), &codec::encode(FORMAT, claims)?);
     Ok(URL_SAFE_NO_PAD.encode([&sealed.key_id.to_be_bytes()[..], &sealed.bytes].concat()))
 }
 
-/// Claims of a token that is of this purpose, this cluster and not expired. Whether its key still counts is the
-/// caller's to ask.
+/// Decrypts a token, and checks its purpose, cluster and expiry. The caller must still check that the token's access
+/// key is valid.
 pub fn open(
     keyring: &Keyring,
     purpose: Purpose,

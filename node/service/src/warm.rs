@@ -1,7 +1,7 @@
-//! Images that are fetched before anybody pulls them: here, where the rings want them besides, and on every node if asked.
+//! Fetches an image before any client pulls it: to this node and the blobs' owners, and optionally to every node.
 //!
-//! A call works for some seconds and tells how far it is; the same call again goes on. So nothing has to remember it, and
-//! what it began goes on meanwhile as every fill does.
+//! A call works for a few seconds and then reports its progress. Repeating the call continues the work, so no state is
+//! kept between calls. Fills that have started keep running in between.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,13 +24,13 @@ use tokio::{
 
 use crate::{Access, Caller, Parts, Permit, Pull, ServedManifest, ServiceError, Sought, access::PULL};
 
-/// Of one call.
+/// How long one call works before it reports its progress.
 const GO: Duration = Duration::from_secs(5);
-/// Blobs of one image that come at once; as many as docker takes, and one for its config.
+/// Maximum number of blobs of one image that are fetched at once: docker's three layers, plus the config.
 const FILLS_MOST: usize = 4;
-/// Copies that other nodes are asked for at once.
+/// Maximum number of concurrent copies to other nodes.
 const COPIES_MOST: usize = 8;
-/// Images of one index, its own indexes included, and their blobs.
+/// Maximum number of manifests below one index, including nested indexes. `MAX_BLOBS` limits their blobs.
 const MANIFESTS_MOST: usize = 256;
 const BLOBS_MOST: usize = 16_384;
 
@@ -44,30 +44,30 @@ pub struct Warm {
     pull: Arc<Pull>,
 }
 
-/// An image as somebody wants it held.
+/// A request to warm one image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WarmWish {
     pub repository: Name,
     pub reference: Reference,
-    /// Of an index those for one of these; whatever it names when there are none.
+    /// The platforms to fetch from an index. An empty list means all.
     pub platforms: Vec<Platform>,
-    /// On every node.
+    /// Whether to store the image on every node.
     pub everywhere: bool,
 }
 
-/// How far an image is.
+/// The progress of warming one image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Warmed {
-    /// What the reference names now.
+    /// The digest that the reference currently resolves to.
     pub digest: Option<Digest>,
-    /// On each node that is to hold it. What is not known yet is not counted.
+    /// Number of blobs that each target node needs. Blobs of manifests that were not fetched yet are not counted.
     pub blobs: u64,
     pub bytes: u64,
-    /// The one that was asked first.
+    /// The progress on each target node, starting with the node that received the request.
     pub nodes: Vec<WarmedNode>,
-    /// All of it is on all of them.
+    /// Whether all target nodes have all blobs.
     pub is_done: bool,
-    /// Something has to wait: the caller's limits, or a busy node.
+    /// Whether the work is delayed by the caller's rate limits or by a busy node.
     pub is_held_up: bool,
 }
 
@@ -75,11 +75,11 @@ pub struct Warmed {
 pub struct WarmedNode {
     pub name: String,
     pub held_bytes: u64,
-    /// Why it does not have all, as far as it is known.
+    /// Why the node does not have all blobs, if the reason is known.
     pub failure: Option<String>,
 }
 
-/// How this node stands with the blobs of an image.
+/// The outcome of fetching an image's blobs to this node.
 #[derive(Default)]
 struct Here {
     is_all: bool,
@@ -103,7 +103,7 @@ impl Warm {
         }
     }
 
-    /// The pull that fetching an image is, as far as the caller may do it.
+    /// Authorizes the warming of an image as a pull by `caller`.
     ///
     /// # Errors
     /// As [`Access::allow_pull`].
@@ -120,11 +120,11 @@ impl Warm {
         Ok((permit, Target { alias: None, ..target }))
     }
 
-    /// Cancel safe.
+    /// Warms an image for a few seconds and returns the progress. Cancel safe.
     ///
     /// # Errors
-    /// As [`Access::allow_pull`], [`Pull::manifest`] and [`Pull::blob`]; `Invalid` when the image is for none of the
-    /// platforms.
+    /// As [`Access::allow_pull`], [`Pull::manifest`] and [`Pull::blob`]; `Invalid` if the index lacks a requested
+    /// platform.
     pub async fn warm(&self, permit: Permit<'_>, wish: &WarmWish) -> Result<Warmed, ServiceError> {
         let (permit, target) = self.admit(permit.caller, wish).await?;
         let WarmWish { reference, platforms, everywhere, .. } = wish;
@@ -137,7 +137,7 @@ impl Warm {
         warmed.digest = Some(image.digest);
         let mut contents = Contents::new();
         let named = timeout_at(ends, self.name_blobs(permit, target, image, platforms, &mut contents)).await;
-        // For want of time or of the caller's limits some of it may not be known yet.
+        // The list of blobs may be incomplete, if time ran out or the caller reached a rate limit.
         let (is_named, is_held_up) = match named {
             Ok(named) => unless_held_up(named)?.map_or((false, true), |()| (true, false)),
             Err(_) => (false, false),
@@ -157,7 +157,7 @@ impl Warm {
         Ok(warmed)
     }
 
-    /// The blobs of the image, or of the images that an index names; they are imported on the way.
+    /// Adds the blobs of an image to `contents`. For an index, imports its children and adds their blobs.
     async fn name_blobs(
         &self,
         permit: Permit<'_>,
@@ -184,7 +184,7 @@ impl Warm {
         }
     }
 
-    /// Pulls all blobs as a client does, without taking their bytes.
+    /// Pulls all blobs into the local store as a client's pull would, without reading their bytes.
     async fn fetch(
         &self,
         permit: Permit<'_>,
@@ -222,7 +222,8 @@ impl Warm {
         }
     }
 
-    /// Has every other node take what it lacks, until `ends`; without one it only says what they have.
+    /// Copies the missing blobs to every other node until `deadline`. Without a deadline, only reports what each node
+    /// has.
     async fn spread(&self, contents: &Contents, ends: Option<Instant>) -> Vec<WarmedNode> {
         let digests: Vec<Digest> = contents.keys().copied().collect();
         let holders = self.transfer.survey_everybody(&digests).await;
@@ -275,16 +276,17 @@ impl Warm {
     }
 }
 
-/// Whether a blob that was opened is here in the end.
+/// Waits until an opened blob has been fetched. Returns whether it ended up in the local store.
 pub(crate) async fn hold(transfer: &Transfer, blob: Blob, digest: &Digest) -> Result<bool, ServiceError> {
     match blob {
         Blob::Local(reader) => {
             let is_here = transfer.sealed(digest).await;
-            // Until now somebody wanted the blob.
+            // Keep the reader open until here, so that the fill has a consumer and is not abandoned.
             drop(reader);
             Ok(is_here)
         }
-        // For want of room; or what is here has to be proven by the upstream's own bytes.
+        // The blob passes through, either because there is no room or because the upstream has to prove a stored blob
+        // by sending it.
         Blob::Through { mut body, .. } => {
             if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
                 return Ok(false);
@@ -299,7 +301,7 @@ pub(crate) async fn hold(transfer: &Transfer, blob: Blob, digest: &Digest) -> Re
     }
 }
 
-/// The images of an index that are for one of `platforms`; `None`: whatever it names.
+/// Returns the images of an index that match one of `platforms`. `None` means that no filter applies.
 fn of_platforms(image: &ServedManifest, platforms: &[Platform]) -> Result<Option<BTreeSet<Digest>>, ServiceError> {
     let offered = Platform::of_index(&image.bytes);
     if platforms.is_empty() || offered.is_empty() {
@@ -322,7 +324,8 @@ fn of_platforms(image: &ServedManifest, platforms: &[Platform]) -> Result<Option
     Ok(Some(wanted))
 }
 
-/// `None`: it has to wait, and the same later goes on.
+/// Turns temporary errors (busy, rate-limited, unavailable) into `None`, because repeating the call later continues the
+/// work.
 fn unless_held_up<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, ServiceError> {
     match outcome {
         Ok(value) => Ok(Some(value)),

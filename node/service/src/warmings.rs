@@ -1,9 +1,10 @@
-//! Images that the cluster fetches by itself, for somebody who does not wait (`flotilla cache warm --background`).
+//! Background warming jobs, which fetch images without a waiting client (`flotilla cache warm --background`).
 //!
-//! A job is a document of the replicated state. The leader works on them (`jobs::warming`): on one at a time, for some seconds,
-//! after which it writes down how far the job is. So the next leader goes on, and what two of them do at once is one fill.
+//! A job is a document in the replicated state. The leader works on one job at a time for a few seconds, and then
+//! records its progress, so that the next leader can continue. If two leaders overlap, they share the same fills.
 //!
-//! Invariant: each image is fetched as who asked for the job, with what he may do at that moment (10).
+//! Invariant: each image is fetched on behalf of the job's requester, with the permissions that the requester has at
+//! that moment (invariant 10).
 
 mod progress;
 
@@ -23,15 +24,15 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::{Access, Caller, Parts, Permit, ServiceError, Warm, WarmWish, Warmed, proposer::Proposer};
 
 const WARM: Action = Action("flotilla:WarmImage");
-/// As many as the command line fetches when it waits itself.
+/// Number of images fetched at once, the same as the command line uses in the foreground.
 const IMAGES_AT_ONCE: usize = 3;
-/// After which no further image of a job is begun before its progress is written down.
+/// After this time, no further image of a job is started until the progress has been recorded.
 const GO: Duration = Duration::from_secs(5);
-/// Of a job that ended.
+/// How long a finished job is kept.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Of a document, for what the images of a new job leave behind when they fail.
+/// The space that a new job's document must leave free for failure reasons.
 const SPARE_BYTES: usize = 10 << 10;
-/// A job that is cancelled changes every few seconds until then.
+/// Maximum attempts to cancel a job. A running job's document changes every few seconds, so attempts can conflict.
 const ATTEMPTS: usize = 8;
 
 pub struct Warmings {
@@ -42,7 +43,7 @@ pub struct Warmings {
     proposer: Proposer,
 }
 
-/// What somebody wants to be fetched.
+/// A request to start a background warming job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WarmingWish {
     pub images: Vec<(Name, Reference)>,
@@ -50,7 +51,7 @@ pub struct WarmingWish {
     pub everywhere: bool,
 }
 
-/// A job with its dates; one that ended does not change any more.
+/// A warming job with its timestamps. A finished job no longer changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownWarming {
     pub warming: Warming,
@@ -76,10 +77,10 @@ impl Warmings {
         Self { host: parts.host.clone(), view: parts.view.clone(), access, warm, proposer }
     }
 
-    /// Asks for the permissions of each image now, and again when it is fetched.
+    /// Starts a job. The permissions for each image are checked here, and again when the image is fetched.
     ///
     /// # Errors
-    /// `Denied` when the caller may not fetch all of them; `Refused(Limit)` while there are too many jobs that have not ended.
+    /// `Denied` if the caller may not fetch all images; `Refused(Limit)` if there are too many unfinished jobs.
     pub async fn start(&self, permit: Permit<'_>, wish: WarmingWish) -> Result<KnownWarming, ServiceError> {
         let caller = permit.caller;
         let WarmingWish { images, platforms, everywhere } = wish;
@@ -117,10 +118,10 @@ impl Warmings {
         changed(&self.proposer.propose(permit, op).await?)
     }
 
-    /// The latest first.
+    /// Lists all jobs, newest first.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn list(&self, _: Permit<'_>) -> Result<Vec<KnownWarming>, ServiceError> {
         let mut all = self.all()?;
         all.sort_by_key(|known| std::cmp::Reverse(known.created_at));
@@ -139,7 +140,7 @@ impl Warmings {
         Ok(record.as_ref().and_then(KnownWarming::of).ok_or(Refusal::NoDocument(id))?)
     }
 
-    /// What is held stays, and what had begun ends by itself. Nothing happens to a job that has ended.
+    /// Cancels a job. Fetched images stay cached, and running fills finish. Does nothing if the job has already ended.
     ///
     /// # Errors
     /// As [`Warmings::find`].
@@ -159,11 +160,11 @@ impl Warmings {
         Err(Refusal::Moved.into())
     }
 
-    /// Forgets jobs that ended long ago, and fetches images of the oldest job that has some to fetch now, for some seconds.
-    /// Cancel safe: what was not written down is done again.
+    /// Deletes expired jobs, and then works for a few seconds on the oldest job that has images due. Cancel safe:
+    /// unrecorded progress is redone.
     ///
     /// # Errors
-    /// When the state cannot be read or changed.
+    /// Fails if the state cannot be read or changed.
     pub async fn work(&self) -> Result<(), ServiceError> {
         let (now, all) = (self.host.clock.now(), self.all()?);
         for known in &all {
@@ -181,20 +182,21 @@ impl Warmings {
         }
         if advanced.end.is_some() {
             let Warming { id, held_images, held_bytes, failed, .. } = &advanced;
-            tracing::info!(job = id, held_images, held_bytes, failed = failed.len(), "images were fetched in advance");
+            tracing::info!(job = id, held_images, held_bytes, failed = failed.len(), "a warming job has finished");
         }
         let op = Op::PutDocument { expect_revision: revision, document: Box::new(advanced.into()) };
         unless_changed(self.proposer.propose_as_node(op).await)
     }
 
-    /// What came of those images that were begun, by their places among those that wait.
+    /// Warms the job's due images. Returns the result of each image that was started, by its index in
+    /// `warming.waiting`.
     async fn fetch(
         &self,
         warming: &Warming,
         now: Timestamp,
     ) -> Result<BTreeMap<usize, Result<Warmed, ServiceError>>, ServiceError> {
         let platforms = warming.platforms.iter().map(|text| text.parse::<Platform>()).collect::<Result<Vec<_>, _>>();
-        let platforms = platforms.map_err(|_| ServiceError::Unexpected("a platform of a job"))?;
+        let platforms = platforms.map_err(|_| ServiceError::Unexpected("parsing a platform of a warming job"))?;
         let caller = Arc::new(self.caller(&warming.by));
         let due = warming.waiting.iter().enumerate().filter(|(_, image)| image.not_before <= now);
         let due = due.map(|(at, image)| {
@@ -223,7 +225,7 @@ impl Warmings {
                 Some(Ok((at, warmed))) => {
                     fetched.insert(at, warmed);
                 }
-                // A task of ours neither panics nor is aborted.
+                // These tasks do not panic and are never aborted, so this does not happen.
                 Some(Err(_)) => {}
                 None => return Ok(fetched),
             }
@@ -245,7 +247,7 @@ impl Warmings {
         Ok(records.iter().filter_map(KnownWarming::of).collect())
     }
 
-    /// Where there are as many jobs as there may be, the one that ended first goes.
+    /// Deletes the oldest finished job if the job limit is reached.
     async fn make_place(&self) -> Result<(), ServiceError> {
         let all = self.all()?;
         if all.len() < Family::Warming.limit() {
@@ -280,7 +282,7 @@ fn changed(outcome: &Outcome) -> Result<KnownWarming, ServiceError> {
     record.ok_or(ServiceError::Unexpected("a change of a warming job"))
 }
 
-/// Whoever was faster has cancelled it, done the same, or forgotten it.
+/// Ignores a conflict with a concurrent change, which has cancelled, advanced or deleted the job.
 fn unless_changed(outcome: Result<Outcome, ServiceError>) -> Result<(), ServiceError> {
     match outcome {
         Err(ServiceError::Refused(Refusal::Moved | Refusal::NoDocument(_))) => Ok(()),

@@ -1,7 +1,8 @@
-//! One arm per operation; each family in a file of its own (`apply/rules.rs`, …).
+//! Applies log entries to the state. `Applier::op` has one match arm per operation, and the submodules implement them
+//! by topic.
 //!
-//! Invariant: an operation decides everything before it writes anything, so that a refused one leaves no trace but its
-//! kept reply.
+//! Invariant: an operation makes all its checks before it writes anything, so that a refused operation leaves nothing
+//! behind but its stored reply.
 
 mod blobs;
 mod cluster;
@@ -45,7 +46,7 @@ use crate::{
     meta::Counters,
 };
 
-/// What stops the node. A refusal is no such thing: it is an answer, the same on every node.
+/// A fatal error that stops the node. A `Refusal` is not one: it is a normal reply, the same on every node.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("the state's store failed")]
@@ -56,19 +57,19 @@ pub enum ApplyError {
     Undecodable(#[source] CodecError),
 }
 
-/// Applies one log entry (as encoded by [`CommandBatch::encode`]); one reply per command, in order. Never panics,
-/// whatever the bytes are.
+/// Applies one log entry, as encoded by [`CommandBatch::encode`], and returns one reply per command, in order. Never
+/// panics, whatever the bytes are.
 ///
 /// # Errors
-/// [`ApplyError`]: the node must stop applying. The overlay is then void.
+/// After an [`ApplyError`] the node must stop applying entries and discard the overlay.
 pub fn apply(overlay: &mut Overlay<'_>, entry: &[u8]) -> Result<Vec<Reply>, ApplyError> {
     apply_speaking(overlay, entry, CLUSTER_VERSION)
 }
 
-/// [`apply`] as a program does it that knows nothing above the level `speaks`.
+/// Like [`apply()`], but behaves as a program that supports only the levels up to `supported_level`.
 ///
 /// # Errors
-/// As [`apply`].
+/// Same as [`apply()`].
 pub fn apply_speaking(overlay: &mut Overlay<'_>, entry: &[u8], speaks: u16) -> Result<Vec<Reply>, ApplyError> {
     let batch = match CommandBatch::decode(entry) {
         Ok(batch) => batch,
@@ -92,7 +93,8 @@ pub fn apply_speaking(overlay: &mut Overlay<'_>, entry: &[u8], speaks: u16) -> R
     Ok(replies)
 }
 
-/// What is of a level that this program does not speak it would apply otherwise than the rest: it stops, it does not refuse.
+/// Fails if this program does not support `level`. The node must stop rather than refuse the operation, or its state
+/// would diverge from the others'.
 fn check_level(level: u16, speaks: u16) -> Result<(), ApplyError> {
     if level > speaks {
         return Err(ApplyError::Unknown(u8::try_from(level).unwrap_or(u8::MAX)));
@@ -100,18 +102,19 @@ fn check_level(level: u16, speaks: u16) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// One entry while it is applied: the rows, and the numbers that go back into them at its end.
+/// The context for applying one entry: the pending writes, and the metadata and counters that are written back at the
+/// end.
 struct Applier<'o, 'b> {
     overlay: &'o mut Overlay<'b>,
     meta: Meta,
     counters: Counters,
-    /// The highest level that this program knows.
+    /// The highest level that this program supports.
     speaks: u16,
 }
 
-/// Why an operation ends early.
+/// The reason why an operation ends early.
 enum Halt {
-    /// An answer; the next operation goes on.
+    /// The operation is refused. That is its reply, and the next operation is applied as usual.
     Refused(Refusal),
     Stop(ApplyError),
 }
@@ -160,7 +163,7 @@ impl Applier<'_, '_> {
         match op {
             Op::Found(founding) => self.found(*founding),
             Op::Tick => self.tick(),
-            // Alone in its entry it has moved the time already.
+            // If it is the only command in its entry, `advance_time` has already applied it.
             Op::AdvanceTime { .. } if single => Ok(Outcome::Done),
             Op::AdvanceTime { .. } => Err(Refusal::TimeStep.into()),
             Op::RaiseClusterVersion { to } => self.raise_cluster_version(to),

@@ -1,4 +1,4 @@
-//! The nodes of the cluster as every use case sees them: parsed, immutable, shared.
+//! The cluster's membership in parsed, immutable form, shared by all readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,28 +9,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::Authority;
 
-/// A new value only when a node, a ring, the desired voters or an authority changed.
+/// The cluster's nodes, rings, desired voters and authorities. Rebuilt only when one of them changes.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    /// Also those that are gone, so that none of them comes back.
+    /// All nodes, including removed and lost ones, so that their ids cannot be used again.
     pub nodes: BTreeMap<NodeId, ClusterNode>,
     pub map: ClusterMap,
     pub voters: DesiredVoters,
-    /// By id; also retired ones.
+    /// All certificate authorities in order of id, including retired ones.
     pub authorities: Vec<Authority>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
     pub record: NodeRecord,
-    /// `None`: a node that was founded alone and has told nothing of itself yet.
+    /// `None` for a founding node that has not announced itself yet.
     pub member: Option<Member>,
 }
 
-/// Who should vote; the membership task drives consensus to it, and it may be there already.
+/// The nodes that should be Raft voters. The membership task moves the actual voters towards this set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredVoters {
-    /// Rises with each change; 0: nobody ever said, whoever votes may go on.
+    /// Incremented on each change. 0 means that the set was never chosen, and the current voters stay.
     pub version: u64,
     pub set: BTreeSet<NodeId>,
 }
@@ -40,33 +40,33 @@ impl Cluster {
         self.nodes.get(&node)
     }
 
-    /// Those that take part, in whatever state: neither removed nor lost.
+    /// Returns the nodes that are neither removed nor lost.
     pub fn present(&self) -> impl Iterator<Item = &ClusterNode> {
         self.nodes.values().filter(|node| !node.record.state.is_gone())
     }
 
-    /// Those that are counted on for disaster recovery.
+    /// Returns the nodes that count for disaster recovery.
     pub fn for_recovery(&self) -> impl Iterator<Item = &ClusterNode> {
         self.nodes.values().filter(|node| node.is_for_recovery())
     }
 
-    /// Active ones; of one region, or of all.
+    /// Returns the active nodes of `region`, or of all regions.
     pub fn active<'a>(&'a self, region: Option<&'a str>) -> impl Iterator<Item = &'a ClusterNode> {
         let of_region = move |node: &&ClusterNode| region.is_none_or(|region| node.record.region == region);
         self.nodes.values().filter(|node| node.record.state == NodeState::Active).filter(of_region)
     }
 
-    /// The one that is present; names of those that are gone may be used again.
+    /// Finds a node by name, ignoring removed and lost nodes, whose names may be reused.
     pub fn by_name(&self, name: &str) -> Option<&ClusterNode> {
         self.present().find(|node| node.record.name == name)
     }
 
-    /// The present node whose certificate must carry this key.
+    /// Finds the node with this public key hash, ignoring removed and lost nodes.
     pub fn by_spki(&self, spki: &[u8; 32]) -> Option<&ClusterNode> {
         self.present().find(|node| node.member.as_ref().is_some_and(|member| member.spki == *spki))
     }
 
-    /// Whose certificates are trusted.
+    /// Returns the authorities that are not retired.
     pub fn trusted(&self) -> impl Iterator<Item = &Authority> {
         self.authorities.iter().filter(|authority| !authority.retired)
     }
@@ -81,13 +81,14 @@ impl ClusterNode {
         self.record.state == NodeState::Draining
     }
 
-    /// Whether it is in a region for disaster recovery, and has what the others have: one that joins is not counted on.
+    /// Returns whether the node counts for disaster recovery. A joining node does not, because it has not caught up
+    /// yet.
     pub fn is_for_recovery(&self) -> bool {
         let takes_part = matches!(self.record.state, NodeState::Active | NodeState::Draining);
         takes_part && self.member.as_ref().is_some_and(|member| member.dr)
     }
 
-    /// Only active nodes have a share; one that told nothing of itself has weight 1.
+    /// Returns the node's weight in the ring: 0 unless it is active, and 1 if it has no member record.
     pub fn weight(&self) -> u32 {
         match (self.record.state, &self.member) {
             (NodeState::Active, Some(member)) => member.weight,

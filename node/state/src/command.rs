@@ -1,5 +1,5 @@
-//! What can be changed. Everything here crosses the log and outlives programs: variants and fields are only appended,
-//! and a new one raises [`crate::CLUSTER_VERSION`] (`protocols.md` §2.2).
+//! The commands that change the state. They are stored in the log and read by other releases, so variants and fields
+//! may only be appended, and each addition raises [`crate::CLUSTER_VERSION`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,54 +30,54 @@ use crate::{
     LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers, ReplicationReport, Use,
 };
 
-/// Largest encoded log entry: a larger append would queue heartbeats behind it and depose the leader on a slow link
-/// (`protocols.md` §0, §2.1).
+/// Maximum size of an encoded log entry. On a slow link, a larger append would delay heartbeats and depose the leader.
 pub const COMMAND_LIMIT: ByteLen = ByteLen::kib(64);
 
-/// Largest part of a staged manifest: with its head it fits into one entry.
+/// Maximum size of one part of a staged manifest, so that the part and its header fit into one entry.
 pub const PART_LIMIT: ByteLen = ByteLen::kib(48);
 
-/// Most roots that one operation records.
+/// Maximum number of BLAKE3 roots in one operation.
 pub const ROOTS_MAX: usize = 256;
 
-/// Most blobs that one operation judges.
+/// Maximum number of blobs in one operation.
 pub const BLOBS_MAX: usize = 1_000;
 
-/// Most events that one operation records.
+/// Maximum number of events in one operation.
 pub const EVENTS_MAX: usize = 100;
 
-/// Most keys whose use one operation records.
+/// Maximum number of access key uses in one operation.
 pub const KEY_USES_MAX: usize = 1_000;
 
-/// The one format of entries that there is so far.
+/// The format version of log entries.
 pub(crate) const COMMAND_VERSION: u8 = 1;
 
-/// One log entry: operations that the leader took together and stamped with one time.
+/// One log entry: commands that the leader batched and stamped with one time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandBatch {
-    /// The leader's clock, never below the state's time (`protocols.md` §2.3).
+    /// The leader's clock, never earlier than state time.
     pub at: Timestamp,
-    /// They succeed or fail one by one.
+    /// The commands, which succeed or fail independently.
     pub commands: Vec<Command>,
 }
 
-/// One change, and by whom.
+/// One operation, with its proposer and the principal that requested it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// Makes a retry harmless: an operation that was applied is answered from its kept result.
+    /// Identifies the operation, so that a retry gets the stored reply instead of being applied again.
     pub id: OpId,
-    /// Every operation of this node and boot below it has been answered; their results may go.
+    /// The proposing process has received the replies to all its operations below this sequence number, so they can be
+    /// deleted.
     pub acked_below: u64,
     pub by: PrincipalArn,
     pub idempotency: Option<IdempotencyKey>,
     pub op: Op,
 }
 
-/// A client's own mark of one call over all its attempts; within 15 minutes of state time the same one gets the same
-/// success (`protocols.md` §3.2).
+/// Identifies one client call across its retries. Within 15 minutes of state time, a successful call with the same key
+/// gets the same outcome again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IdempotencyKey {
-    /// `amz-sdk-invocation-id`, at most 64 bytes.
+    /// The `amz-sdk-invocation-id` header, at most 64 bytes.
     pub invocation: String,
     pub operation: String,
     /// BLAKE3 of the request's body.
@@ -86,11 +86,11 @@ pub struct IdempotencyKey {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Op {
-    /// The first command of a cluster, once.
+    /// Founds the cluster. This is its first command, and succeeds only once.
     Found(Box<Founding>),
-    /// Moves state time and drops what has expired; proposed each minute.
+    /// Advances state time and deletes expired data. Proposed every minute.
     Tick,
-    /// A step in time of more than an hour, with the clocks of a majority of the nodes: none may be below `to`.
+    /// Advances state time by more than an hour. Needs the clocks of a majority of the nodes, none of them behind `to`.
     AdvanceTime {
         to: Timestamp,
         clocks: Vec<(NodeId, Timestamp)>,
@@ -138,7 +138,8 @@ pub enum Op {
         remove: Vec<String>,
     },
 
-    /// At most [`PART_LIMIT`] of a manifest that is too long for one entry; dropped after 10 minutes of state time.
+    /// Stages one part, of at most [`PART_LIMIT`], of a manifest that is too large for one entry. Parts expire after 10
+    /// minutes of state time.
     PutManifestPart {
         digest: Digest,
         index: u16,
@@ -150,48 +151,49 @@ pub enum Op {
         repository: Name,
         images: Vec<ImageId>,
     },
-    /// Validations and pulls since the last one; at most one proposal per node and minute.
+    /// Records tag validations and image pulls. Each node proposes this at most once a minute.
     RecordUse(Use),
 
-    // From here on: cluster version 2.
-    /// All options, from the version of the rule that was read; `revalidate_after` stays when it is `None`.
+    // The following operations need cluster version 2.
+    /// Replaces all options of a rule, if it still has `expect_version`. A `revalidate_after` of `None` keeps the
+    /// current value.
     PutCacheRuleOptions {
         prefix: Prefix,
         expect_version: u64,
         options: Box<CacheRuleOptions>,
         revalidate_after: Option<Duration>,
     },
-    /// From the revision that was read; 0: there was none of this name.
+    /// Stores a secret, if it still has `expect_revision`. Revision 0 creates a new secret.
     PutSecret {
         expect_revision: u64,
         secret: Box<Secret>,
     },
-    /// At once and for good.
+    /// Deletes a secret immediately and permanently.
     DeleteSecret {
         name: String,
         expect_revision: u64,
     },
-    /// A robot and its first key.
+    /// Creates a robot and its first access key.
     CreateRobot {
         robot: Box<Robot>,
         key: Box<AccessKey>,
     },
-    /// With all its keys.
+    /// Deletes a robot and all its access keys.
     DeleteRobot {
         name: String,
     },
     DeleteAccessKey {
         id: String,
     },
-    /// A rule that is never without its options.
+    /// Creates a rule and its options atomically.
     CreateCacheRuleWithOptions {
         rule: Box<CacheRule>,
         options: Box<CacheRuleOptions>,
     },
 
-    // From here on: cluster version 3.
+    // The following operations need cluster version 3.
     PutAuthority(Box<Authority>),
-    /// It issues no more; nodes with certificates of its making have to renew them.
+    /// Stops an authority from issuing certificates. Nodes must renew the certificates that it issued.
     RetireAuthority {
         id: u64,
     },
@@ -199,14 +201,13 @@ pub enum Op {
     RevokeJoinToken {
         id: String,
     },
-    /// Uses a token up that needs an operator's approval, and waits for it.
+    /// Uses a token that needs an operator's approval, and records the pending request.
     RequestJoin(Box<JoinRequest>),
     RefuseJoin {
         spki: [u8; 32],
     },
     Join(Box<Join>),
-    /// A node that lost its part of the log comes back under a new id, with the key pair of the old one, which is dead
-    /// from then on (`protocols.md` §2.5).
+    /// Readmits a node that lost its log, under a new id but with its old key pair. The old id is never used again.
     Rejoin {
         old: NodeId,
         record: Box<NodeRecord>,
@@ -219,7 +220,7 @@ pub enum Op {
         serial: u64,
         not_after: Timestamp,
     },
-    /// What a node says of itself at its start.
+    /// Updates a node's addresses and supported level when it starts.
     Announce {
         node: NodeId,
         peer_addresses: Vec<String>,
@@ -238,85 +239,89 @@ pub enum Op {
         node: NodeId,
         weight: u32,
     },
-    /// A node holds everything that it owns at this ring epoch.
+    /// Reports that a node stores every blob that it owns in this ring epoch.
     Placed {
         node: NodeId,
         epoch: u64,
     },
-    /// From the version of the set that was read (`protocols.md` §3.3).
+    /// Sets the desired voters, if the current set still has `base_version`.
     DesiredVoters {
         set: BTreeSet<NodeId>,
         base_version: u64,
     },
-    /// BLAKE3 roots of sealed blobs, at most [`ROOTS_MAX`]. The first one of a blob stays; blobs that nothing is known of
-    /// get none.
+    /// Records the BLAKE3 roots of up to [`MAX_ROOTS`] complete blobs. A blob's first root is final, and a different
+    /// one is refused.
     RecordRoots(Vec<(Digest, [u8; 32])>),
-    /// At most [`BLOBS_MAX`]: all their owners have them, their copies are needed no more.
+    /// Records that all owners of these blobs have them, so that their temporary copies are no longer needed. At most
+    /// [`MAX_BLOBS`].
     PlaceBlobs(Vec<Digest>),
-    /// At most [`BLOBS_MAX`]: what nothing needs any more may go from every disk. Judged one by one.
+    /// Marks unreferenced blobs for deletion from every disk. Each of the at most [`MAX_BLOBS`] blobs is checked
+    /// separately.
     Condemn(Vec<Digest>),
-    /// At most [`BLOBS_MAX`]: records go of condemned blobs and of cached ones that nothing needs. Judged one by one.
+    /// Deletes the records of condemned blobs and of unreferenced cached ones. Each of the at most [`MAX_BLOBS`] blobs
+    /// is checked separately.
     ForgetCached(Vec<Digest>),
 
-    // From here on: cluster version 4.
-    /// An import that sets a tag which was not there, if [`crate::Tables::deletions`] still says what it said then.
+    // The following operations need cluster version 4.
+    /// Imports an image under a tag that did not exist, if [`crate::Tables::deletions`] still returns
+    /// `expect_deletions`.
     ImportNewTag {
         import: Box<ImportImage>,
         expect_deletions: u64,
     },
 
-    // From here on: cluster version 5.
-    /// From the revision that was read; 0: there was none of this id.
+    // The following operations need cluster version 5.
+    /// Stores a document, if it still has `expect_revision`. Revision 0 creates a new document.
     PutDocument {
         expect_revision: u64,
         document: Box<Document>,
     },
-    /// From the revision that was read.
+    /// Deletes a document, if it still has `expect_revision`.
     DeleteDocument {
         id: DocumentId,
         expect_revision: u64,
     },
-    /// `None` takes it away; the outcome then shows the repository as it was.
+    /// Sets a repository's policy. `None` removes it, and the outcome then shows the repository as it was before.
     PutRepositoryPolicy {
         name: Name,
         policy: Option<String>,
     },
-    /// As [`Op::PutRepositoryPolicy`].
+    /// Sets or removes a repository's lifecycle policy, like [`Op::PutRepositoryPolicy`].
     PutLifecyclePolicy {
         name: Name,
         policy: Option<String>,
     },
-    /// What the lifecycle policy of a repository was found to say; each image is judged by whether it is as it was.
+    /// Expires or archives the images that a lifecycle policy selected, except those that have changed since.
     RunLifecycle(Box<LifecycleRun>),
-    /// Into the archive, where nobody pulls it, or back.
+    /// Moves an image into the archive, where it cannot be pulled, or out of it.
     ArchiveImage {
         repository: Name,
         digest: Digest,
         archived: bool,
     },
-    /// A repository that somebody pushes to, from its template. One that is there already is the outcome, too.
+    /// Creates a repository from its template for a push. If it already exists, the outcome is the existing repository.
     CreateRepositoryOnPush {
         name: Name,
     },
     PushBlob(Box<PushBlob>),
     PushImage(Box<PushImage>),
-    /// What no other operation tells of, as a failure of an upstream; at most [`EVENTS_MAX`].
+    /// Records up to [`MAX_EVENTS`] events that no other operation emits, such as upstream failures.
     RecordEvents(Vec<Happening>),
-    /// An event rule's receiver has, or will never have, every event below this one.
+    /// Advances an event rule's position: every event numbered under `below` was delivered or given up on.
     DeliverEvents {
         rule: String,
         below: u64,
     },
-    /// At most [`KEY_USES_MAX`], and one proposal per node and minute.
+    /// Records the last use of up to [`MAX_KEY_USES`] access keys. Each node proposes this at most once a minute.
     RecordKeyUses(Vec<(String, KeyUse)>),
-    /// Takes blobs out of repositories where no image names them; at most [`BLOBS_MAX`].
+    /// Removes up to [`MAX_BLOBS`] links to blobs that no image refers to.
     UnlinkBlobs {
         links: Vec<(Name, Digest)>,
-        /// What was put there within this time stays: its manifest may be on its way.
+        /// Links younger than this are kept, because their manifest may still arrive.
         older_than: Duration,
     },
-    /// What the nodes of a region have done about images that wait for it; at most [`crate::REPLICATIONS_MAX`]. Judged one by
-    /// one.
+    /// Records a region's progress on up to [`crate::MAX_REPLICATIONS`] queued images. Each report is checked
+    /// separately.
     RecordReplication(Vec<ReplicationReport>),
     StartBackfill {
         region: String,
@@ -325,20 +330,21 @@ pub enum Op {
         number: u64,
     },
     ExtendBackfill(Box<BackfillPage>),
-    /// Nobody proposes it: a node that goes on alone writes it into its own log.
+    /// Starts a new epoch with one node. Never proposed: the promoted node writes it directly into its own log.
     Promote(Box<Promotion>),
-    /// A deleted image, while it can be restored. The outcome has it and what came back with it.
+    /// Restores a deleted image. The outcome lists it and the children that were restored with it.
     RestoreImage {
         repository: Name,
         digest: Digest,
-        /// Instead of those that it had.
+        /// The tag to set instead of the image's old tags.
         tag: Option<Tag>,
     },
-    /// Of a list that waits for a region.
+    /// Queues further children of a manifest list that is waiting for replication to a region.
     ReplicateListed(Box<ListedImages>),
 
-    // From here on: cluster version 6.
-    /// Deletes a tag as [`Op::DeleteImages`] does, except that an image which an index names loses its last tag and stays.
+    // The following operations need cluster version 6.
+    /// Deletes a tag like [`Op::DeleteImages`], except that an image which an index refers to can lose its last tag,
+    /// and is kept.
     DeleteTag {
         repository: Name,
         tag: Tag,
@@ -346,7 +352,7 @@ pub enum Op {
     RecordReferrers(Box<RecordReferrers>),
 }
 
-/// What a cluster is founded with.
+/// The initial values of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     pub cluster: ClusterId,
@@ -356,7 +362,7 @@ pub struct Founding {
     pub root_key: AccessKey,
 }
 
-/// The two fields that AWS lets change, and ours.
+/// Changes to a cache rule: the two fields that AWS allows to change, and Flotilla's `revalidate_after`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRuleUpdate {
     pub prefix: Prefix,
@@ -365,7 +371,7 @@ pub struct CacheRuleUpdate {
     pub revalidate_after: Option<Duration>,
 }
 
-/// `None` leaves a field as it is.
+/// Changes to a template. `None` leaves a field unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemplateUpdate {
     pub prefix: Prefix,
@@ -384,6 +390,7 @@ pub struct TemplateSettingsUpdate {
     pub lifecycle: Option<Option<String>>,
 }
 
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Done,
@@ -395,25 +402,26 @@ pub enum Outcome {
         incarnation: u64,
         /// Version of the tag after the import; 0 without a tag.
         tag_version: u64,
-        /// The tag names `digest` now. `false`: it is frozen on another one, and only its validation time moved.
+        /// Whether the tag now points to the imported digest. If `false`, the tag is immutable and only its validation
+        /// time was updated.
         moved: bool,
     },
     Linked {
         incarnation: u64,
     },
-    /// In the order of the request: what was removed, or why not.
+    /// The result for each requested image, in request order.
     ImagesDeleted(Vec<ImageDeletion>),
     Secret(Box<Secret>),
     Robot(Box<Robot>),
-    /// The node as it is recorded, which may be under another id than was proposed: its key pair was here before.
+    /// The node as recorded. Its id differs from the proposed one if its key pair had already joined.
     Joined(Box<ClusterNode>),
-    /// Of the blobs or images of the request, in its order: those that it was done to.
+    /// The digests of the blobs or images that the operation affected, in request order.
     Blobs(Vec<Digest>),
     Document(Box<DocumentRecord>),
     Pushed {
-        /// Of the tag after the push; 0 without one.
+        /// Version of the tag after the push; 0 without a tag.
         tag_version: u64,
-        /// The image was here already, and so was the tag on it, if one was sent.
+        /// Whether the repository already had the image, with this tag if one was sent.
         known: bool,
     },
     Backfill(Box<Backfill>),
@@ -422,18 +430,18 @@ pub enum Outcome {
 pub type Reply = Result<Outcome, Refusal>;
 
 impl CommandBatch {
-    /// One log entry, as [`CommandBatch::encode`] made it.
+    /// Decodes a log entry produced by [`CommandBatch::encode`].
     ///
     /// # Errors
-    /// [`CodecError`], `Version` for one of a newer program.
+    /// Fails if the entry is malformed, or with `CodecError::Version` if a newer program wrote it.
     pub fn decode(entry: &[u8]) -> Result<Self, CodecError> {
         codec::decode_version(COMMAND_VERSION, COMMAND_LIMIT, entry)
     }
 
-    /// One log entry.
+    /// Encodes the batch as one log entry.
     ///
     /// # Errors
-    /// [`CodecError`], `TooLong` above [`COMMAND_LIMIT`].
+    /// Fails with `CodecError::TooLong` if it exceeds [`COMMAND_LIMIT`].
     pub fn encode(&self) -> Result<Bytes, CodecError> {
         let bytes = codec::encode(COMMAND_VERSION, self)?;
         let len = ByteLen(bytes.len() as u64);

@@ -7,21 +7,21 @@ use flotilla_oci::Tag;
 use flotilla_registry::image::ImageRecord;
 use serde::{Deserialize, Serialize};
 
-/// State time for which a deleted image can be restored. A constant: on nodes that knew different ones the states would
-/// part.
+/// How long a deleted image can be restored, in state time. Not configurable, because nodes with different values would
+/// diverge.
 pub const UNDELETE_WINDOW: Duration = Duration::from_secs(7 * 24 * 3600);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedImage {
-    /// As it was.
+    /// The image's record at the time of its deletion.
     pub image: ImageRecord,
-    /// Those that went with it.
+    /// The tags that were deleted with the image.
     pub tags: Vec<Tag>,
     pub deleted_at: Timestamp,
 }
 
 impl DeletedImage {
-    /// From then on it goes, within a minute or so.
+    /// Returns when the image stops being restorable. It is removed within about a minute after that.
     pub fn kept_until(&self) -> Timestamp {
         self.deleted_at.plus(UNDELETE_WINDOW)
     }

@@ -1,8 +1,8 @@
-//! How rows look in a store: the tables' numbers, the keys, the codec. All of it is format: it lies on disks and in
-//! snapshots, and every node's state hash is taken over it. Numbers are never reused; a new table gets the next one.
+//! The storage format: table numbers, key layouts and the row codec. Rows are stored on disks and in snapshots, and the
+//! state hash covers them, so none of this may change. Table numbers are never reused; a new table gets the next one.
 //!
-//! Invariant: a key of several parts is unambiguous, because a name and a tag hold no NUL and a digest's key tells its
-//! own length by its first byte.
+//! Invariant: composite keys are unambiguous, because names and tags contain no NUL, and the first byte of a digest's
+//! key determines its length.
 
 use std::fmt::Display;
 
@@ -18,11 +18,12 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::WaitingImage;
 
-/// Applied index, state hash and what consensus keeps: each node's own, therefore outside of the state hash.
+/// The applied index, the state hash and the record of `consensus`. Local to each node, and therefore not covered by
+/// the state hash.
 pub const BOOKKEEPING: Table = Table(0);
-/// `meta`, `counters`, `promotion`.
+/// Single rows under fixed keys: `meta`, `counters`, `promotion` and `events`.
 pub(crate) const META: Table = Table(1);
-/// `settings`.
+/// A single row under the key `settings`.
 pub(crate) const SETTINGS: Table = Table(2);
 /// prefix → `CacheRule`
 pub(crate) const CACHE_RULES: Table = Table(3);
@@ -54,13 +55,13 @@ pub(crate) const REFERRERS: Table = Table(15);
 pub(crate) const ACCESS_KEYS: Table = Table(16);
 /// node → `NodeRecord`
 pub(crate) const NODES: Table = Table(17);
-/// node → `Process`
+/// node → `ProposerSession`
 pub(crate) const PROCESSES: Table = Table(18);
 /// node, boot, sequence number → `Reply`
 pub(crate) const REPLIES: Table = Table(19);
-/// BLAKE3 of principal and mark → `KeptOutcome`
+/// BLAKE3 of principal and idempotency key → `StoredOutcome`
 pub(crate) const IDEMPOTENCY: Table = Table(20);
-/// time, BLAKE3 of principal and mark → nothing
+/// time, BLAKE3 of principal and idempotency key → nothing
 pub(crate) const IDEMPOTENCY_BY_TIME: Table = Table(21);
 /// prefix → `CacheRuleOptions`
 pub(crate) const RULE_OPTIONS: Table = Table(22);
@@ -78,32 +79,32 @@ pub(crate) const JOIN_TOKENS: Table = Table(27);
 pub(crate) const JOIN_REQUESTS: Table = Table(28);
 /// node → `Member`
 pub(crate) const MEMBERS: Table = Table(29);
-/// ring epoch → its nodes with a share. Empty until the first change of the ring.
+/// ring epoch → the nodes with a share in it. Empty until the ring first changes.
 pub(crate) const RINGS: Table = Table(30);
-/// `voters`.
+/// A single row under the key `voters`.
 pub(crate) const VOTERS: Table = Table(31);
 /// digest → BLAKE3 root
 pub(crate) const BLOB_ROOTS: Table = Table(32);
-/// two bytes of BLAKE3 of name and tag → how many such tags were deleted
+/// first two bytes of BLAKE3 of name and tag → number of deleted tags with that hash
 pub(crate) const DELETIONS: Table = Table(33);
 
 /// number of the family, name → `DocumentRecord`
 pub(crate) const DOCUMENTS: Table = Table(34);
 /// number → `Event`
 pub(crate) const EVENTS: Table = Table(35);
-/// event rule's name → number of the event that it waits for
+/// event rule's name → number of the next event to deliver
 pub(crate) const EVENT_POSITIONS: Table = Table(36);
 /// access key's id → `KeyUse`
 pub(crate) const KEY_USES: Table = Table(37);
 /// name, digest → `ArchiveRecord`
 pub(crate) const ARCHIVED_IMAGES: Table = Table(38);
-/// name → when its lifecycle policy was obeyed last
+/// name → when its lifecycle policy last ran
 pub(crate) const LIFECYCLE_RUNS: Table = Table(39);
 /// name → how many of its images were pushed; no row where there are none
 pub(crate) const PUSHED_IMAGES: Table = Table(40);
 /// name, digest, region → `ReplicationRecord`
 pub(crate) const REPLICATIONS: Table = Table(41);
-/// region, time, name, digest → bytes of its blobs. Of those in [`REPLICATIONS`] that are not complete.
+/// region, time, name, digest → total size of the image's blobs. Indexes the incomplete rows of [`REPLICATIONS`].
 pub(crate) const REPLICATION_QUEUE: Table = Table(42);
 /// number → `Backfill`
 pub(crate) const BACKFILLS: Table = Table(43);
@@ -111,16 +112,16 @@ pub(crate) const BACKFILLS: Table = Table(43);
 pub(crate) const BACKFILL_RESULTS: Table = Table(44);
 /// name, digest → `DeletedImage`
 pub(crate) const DELETED_IMAGES: Table = Table(45);
-/// digest → how many of [`DELETED_IMAGES`] have it
+/// digest → number of rows in [`DELETED_IMAGES`] with this manifest
 pub(crate) const DELETED_MANIFESTS: Table = Table(46);
-/// time, name, digest → nothing. Of those in [`DELETED_IMAGES`].
+/// time, name, digest → nothing. Indexes [`DELETED_IMAGES`] by deletion time.
 pub(crate) const DELETED_BY_TIME: Table = Table(47);
 /// digest, host → nothing. An upstream that the operator added has delivered this blob's bytes.
 pub(crate) const BLOB_HOSTS: Table = Table(48);
 /// name, subject's digest → `ReferrerList`
 pub(crate) const REFERRER_LISTS: Table = Table(49);
 
-/// Every table of the state, in order: what a snapshot carries.
+/// All tables of the state, in order. A snapshot contains all of them.
 pub const TABLES: [Table; 50] = [
     BOOKKEEPING,
     META,
@@ -184,21 +185,21 @@ pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";
 
-/// The one format of rows that there is so far.
+/// The format version of rows.
 const ROW_VERSION: u8 = 1;
 
-/// No row is longer: the longest holds a manifest of 4 MiB.
+/// Maximum size of a row. The largest rows hold a 4 MiB manifest.
 const ROW_LIMIT: ByteLen = ByteLen::mib(8);
 
 pub(crate) fn encode_row<T: Serialize>(record: &T) -> Bytes {
-    codec::encode(ROW_VERSION, record).expect("no Serialize of a record refuses").into()
+    codec::encode(ROW_VERSION, record).expect("serializing a record cannot fail").into()
 }
 
 pub(crate) fn decode_row<T: DeserializeOwned>(table: Table, bytes: &[u8]) -> Result<T, StoreError> {
     codec::decode_version(ROW_VERSION, ROW_LIMIT, bytes).map_err(|error| unreadable(table, error))
 }
 
-/// A row that says all by its key.
+/// Returns the value for rows whose key carries all the information.
 pub(crate) fn empty_row() -> Bytes {
     Bytes::from_static(&[ROW_VERSION])
 }
@@ -207,7 +208,7 @@ pub(crate) fn encode_verbatim(bytes: &[u8]) -> Bytes {
     [&[ROW_VERSION], bytes].concat().into()
 }
 
-/// Shares the row's memory: a manifest is not copied on its way to a client.
+/// Strips the version byte from a row. The result shares the row's memory, so serving a manifest does not copy it.
 pub(crate) fn decode_verbatim(table: Table, row: &Bytes) -> Result<Bytes, StoreError> {
     match row.first() {
         Some(&ROW_VERSION) => Ok(row.slice(1..)),
@@ -216,7 +217,7 @@ pub(crate) fn decode_verbatim(table: Table, row: &Bytes) -> Result<Bytes, StoreE
     }
 }
 
-/// What it means that a row cannot be decoded. Only a higher version is a newer program's: none was ever below the first.
+/// Converts a decoding error. A higher version means that a newer program wrote the row; anything else is corruption.
 pub fn unreadable(table: Table, error: CodecError) -> StoreError {
     match error {
         CodecError::Version { found, known } if found > known => StoreError::UnknownVersion { table, found, known },
@@ -228,7 +229,7 @@ pub(crate) fn corrupt(table: Table, reason: impl Display) -> StoreError {
     StoreError::Corrupt { table, reason: reason.to_string() }
 }
 
-/// What all rows of a repository begin with in tables of several repositories.
+/// Returns the key prefix of a repository's rows.
 pub(crate) fn in_repository(name: &Name) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0]].concat()
 }
@@ -237,8 +238,8 @@ pub(crate) fn tag_key(name: &Name, tag: &Tag) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], tag.as_str().as_bytes()].concat()
 }
 
-/// Tags share counters, so that any number of deletions takes a bounded number of rows. Who is refused for the deletion of
-/// another tag only asks once more.
+/// Returns the key of a tag's deletion counter. Tags share counters to bound the number of rows. A collision only makes
+/// an import retry.
 pub(crate) fn deletions_key(name: &Name, tag: &Tag) -> Vec<u8> {
     let hash = blake3::hash(&tag_key(name, tag));
     hash.as_bytes()[..2].to_vec()
@@ -248,7 +249,7 @@ pub(crate) fn digest_key(name: &Name, digest: &Digest) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], &digest.key()].concat()
 }
 
-/// What all rows of one digest in a repository begin with.
+/// Returns the key prefix of the rows for one digest in a repository.
 pub(crate) fn under_digest(name: &Name, digest: &Digest) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], &digest.key(), &[0]].concat()
 }
@@ -265,18 +266,18 @@ pub(crate) fn replication_key(name: &Name, digest: &Digest, region: &str) -> Vec
     [under_digest(name, digest).as_slice(), region.as_bytes()].concat()
 }
 
-/// What all rows of a region begin with.
+/// Returns the key prefix of a region's rows.
 pub(crate) fn in_region(region: &str) -> Vec<u8> {
     [region.as_bytes(), &[0]].concat()
 }
 
-/// The oldest first.
+/// Returns an image's key in a region's replication queue. Keys sort oldest first.
 pub(crate) fn waiting_key(region: &str, image: &WaitingImage) -> Vec<u8> {
     let place = digest_key(&image.repository, &image.digest);
     [region.as_bytes(), &[0], &image.wanted_at.0.to_be_bytes(), &place].concat()
 }
 
-/// The oldest first.
+/// Returns a deleted image's key in [`DELETED_BY_TIME`]. Keys sort oldest first.
 pub(crate) fn deletion_key(at: Timestamp, name: &Name, digest: &Digest) -> Vec<u8> {
     [at.0.to_be_bytes().as_slice(), &digest_key(name, digest)].concat()
 }
@@ -297,7 +298,7 @@ pub(crate) fn document_key(id: &DocumentId) -> Vec<u8> {
     [&[id.family as u8], id.name.as_bytes()].concat()
 }
 
-/// Of rows that are numbered: authorities, ring epochs.
+/// Returns the key of a numbered row, such as an authority or a ring epoch.
 pub(crate) fn number_key(number: u64) -> Vec<u8> {
     number.to_be_bytes().to_vec()
 }
@@ -310,13 +311,13 @@ pub(crate) fn time_key(at: Timestamp, mark: &[u8; 32]) -> Vec<u8> {
     [at.0.to_be_bytes().as_slice(), mark].concat()
 }
 
-/// A tag out of a key.
+/// Parses a tag from part of a key.
 pub(crate) fn read_tag(table: Table, key: &[u8]) -> Result<Tag, StoreError> {
     let text = str::from_utf8(key).map_err(|error| corrupt(table, error))?;
     text.parse().map_err(|error| corrupt(table, error))
 }
 
-/// A digest out of a key.
+/// Parses a digest from part of a key.
 pub(crate) fn read_digest(table: Table, key: &[u8]) -> Result<Digest, StoreError> {
     Digest::from_key(key).map_err(|error| corrupt(table, error))
 }

@@ -3,13 +3,14 @@ use std::collections::BTreeMap;
 use flotilla_base::store::Table;
 use serde::{Deserialize, Serialize};
 
-/// Per table, the sum modulo 2^256 of BLAKE3(key ‖ value): changed with each write, never computed over the whole
-/// (`protocols.md` §4.3). An empty table has no entry, so that equal states have equal hashes however they came to be.
+/// A hash of the state: per table, the sum modulo 2^256 of BLAKE3(key ‖ value) over its rows. It is updated
+/// incrementally on each write. An empty table has no entry, so that equal states have equal hashes regardless of their
+/// history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHash(pub BTreeMap<u8, [u8; 32]>);
 
 impl StateHash {
-    /// Accounts for a row that changes from `old` to `new`; `None` is no row.
+    /// Updates the hash for a row that changes from `old` to `new`. `None` means that the row does not exist.
     pub(crate) fn replace(&mut self, table: Table, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
         let mut sum = self.0.remove(&table.0).unwrap_or_default();
         if let Some(value) = old {
@@ -24,7 +25,7 @@ impl StateHash {
     }
 }
 
-/// The key's length goes before it: otherwise a byte could wander from the key to the value unseen.
+/// Hashes one row. The key's length is included, so that moving a byte from the key to the value changes the hash.
 fn row_hash(key: &[u8], value: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&(key.len() as u64).to_le_bytes());
@@ -33,7 +34,7 @@ fn row_hash(key: &[u8], value: &[u8]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Little-endian, modulo 2^256.
+/// Adds two little-endian numbers modulo 2^256.
 fn add(mut a: [u8; 32], b: [u8; 32]) -> [u8; 32] {
     let mut carry = false;
     for (x, y) in a.iter_mut().zip(b) {

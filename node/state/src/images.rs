@@ -1,4 +1,4 @@
-//! What operations say about images, their tags and their blobs. It crosses the log, as all of a command does.
+//! Payloads of the operations on images, tags and blobs. They are part of the log format.
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId, Timestamp};
@@ -6,69 +6,71 @@ use flotilla_oci::{Digest, MediaType, Name, Tag};
 use flotilla_registry::cache_rule::Origin;
 use serde::{Deserialize, Serialize};
 
-/// An image from upstream. `apply` resolves the template, so the proposer's view of templates may be old.
+/// An image to import from an upstream. `apply` resolves the creation template itself, so the proposer's view of
+/// templates may be stale.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportImage {
     pub repository: Name,
-    /// The incarnation that was read before upstream was asked; `None` when there was no repository.
+    /// The repository's incarnation as read before the upstream was asked; `None` if the repository did not exist.
     pub expect_incarnation: Option<u64>,
     pub origin: Origin,
     pub expect_rule_version: u64,
-    /// The tag to set, from the version that was read before upstream was asked.
+    /// The tag to set, with its version as read before the upstream was asked.
     pub tag: Option<TagUpdate>,
     pub digest: Digest,
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// The whole manifest; `None` when its parts are staged, or its bytes are held under this digest already.
+    /// The complete manifest; `None` if its parts are staged, or it is already stored under this digest.
     pub bytes: Option<Bytes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TagUpdate {
     pub tag: Tag,
-    /// 0: the tag did not exist.
+    /// The version that the proposer read; 0 if the tag did not exist.
     pub expect_version: u64,
 }
 
-/// A blob belongs to a repository from now on: its bytes came through that repository's rule, or its upstream vouched
-/// for it. Being named by a manifest is no reason (`requirements.md` A, "Links").
+/// Links a blob to a repository, because its bytes came through the repository's rule or its upstream confirmed it.
+/// Being listed in a manifest is not enough (invariant 6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkBlob {
     pub repository: Name,
-    /// `None`: the repository is made from its template if it is missing, as for an import of `origin`.
+    /// The incarnation that the proposer read. If `None`, a missing repository is created from its template, as for an
+    /// import from `origin`.
     pub expect_incarnation: Option<u64>,
     pub origin: Option<Origin>,
     pub digest: Digest,
     pub size: ByteLen,
-    /// Nodes that hold it sealed.
+    /// The nodes that have a complete copy.
     pub copies: Vec<NodeId>,
 }
 
-/// At most 4,096 of each.
+/// Recent tag validations and image pulls, at most 4,096 of each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Use {
-    /// Repository, tag, tag version, when upstream confirmed it.
+    /// Repository, tag, tag version, and when the upstream confirmed it.
     pub validated: Vec<(Name, Tag, u64, Timestamp)>,
-    /// Repository, manifest, last pull.
+    /// Repository, manifest digest, and time of the last pull.
     pub pulled: Vec<(Name, Digest, Timestamp)>,
 }
 
-/// Bytes that a client sent, or that another of his repositories has. They are kept until nothing refers to them.
+/// A blob that a client uploaded, or mounted from another repository. It is kept for as long as anything refers to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushBlob {
     pub repository: Name,
     pub incarnation: u64,
     pub digest: Digest,
     pub size: ByteLen,
-    /// The region that keeps it.
+    /// The region that must keep the blob.
     pub home: String,
-    /// Nodes that hold it sealed.
+    /// The nodes that have a complete copy.
     pub copies: Vec<NodeId>,
-    /// Mounted: it must still be linked there.
+    /// The source repository of a mount. The blob must still be linked there.
     pub from: Option<Name>,
 }
 
-/// A manifest that a client sent. All that it names must be in the repository.
+/// A manifest that a client pushed. Everything that it refers to must be in the repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushImage {
     pub repository: Name,
@@ -77,20 +79,20 @@ pub struct PushImage {
     pub digest: Digest,
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// As in [`ImportImage`].
+    /// The manifest, as in [`ImportImage::bytes`].
     pub bytes: Option<Bytes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImageDeletion {
-    /// Every tag that went, or the image alone.
+    /// The deleted tags; empty if the image had none.
     Deleted {
         digest: Digest,
         tags: Vec<Tag>,
     },
     NotFound,
     TagDoesNotMatchDigest,
-    /// A list in this repository still names it.
+    /// A manifest list in this repository still refers to the image.
     ReferencedByList,
     MissingDigestAndTag,
 }

@@ -5,25 +5,27 @@ use flotilla_registry::Settings;
 
 use crate::{BlobRecord, Meta, format::*};
 
-/// A row of a state that lies in no store, as far as who keeps a backup has to understand it.
+/// A row decoded outside of any store. Covers only the kinds of rows that backup tools need to understand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KnownRow {
     Meta(Meta),
     Settings(Settings),
-    /// A manifest's link to a repository.
+    /// An image record: a manifest's membership in a repository.
     Image,
-    /// Verbatim.
+    /// A manifest's digest and exact bytes.
     Manifest(Digest, Bytes),
     Blob(Digest, BlobRecord),
-    /// The blob is in the repository.
+    /// A link from a repository to a blob.
     Link(Name, Digest),
-    /// Of no interest.
+    /// Any other row.
     Other,
 }
 
 impl KnownRow {
+    /// Decodes one row of `table`.
+    ///
     /// # Errors
-    /// When it is damaged, or a newer program's.
+    /// Fails if the row is corrupt or was written by a newer program.
     pub fn read(table: Table, key: &[u8], row: &Bytes) -> Result<Self, StoreError> {
         Ok(match table {
             META if key == KEY_META => Self::Meta(decode_row(table, row)?),

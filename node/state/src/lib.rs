@@ -1,12 +1,17 @@
-//! The replicated state: tables over any [`flotilla_base::store`], commands, `apply`, queries. Deterministic: no clock, no
-//! randomness, no I/O of its own, no `HashMap`.
+//! The replicated state: its tables over any [`flotilla_base::store`], the commands that change it, and queries.
+//! Everything here is deterministic: no clock, no randomness, no I/O of its own, no `HashMap`. Start reading at [`Op`],
+//! then [`apply()`].
 //!
-//! Readers hold a published [`View`]: its small part is parsed (rules, templates, settings), its large part is
-//! [`Tables`] (repositories, tags, images, manifests, blobs), by key. The one writer is `consensus`.
+//! Readers use a published [`View`]. It holds the small tables (rules, templates, settings) in parsed form, and reads
+//! the large ones (repositories, tags, images, manifests, blobs) by key through [`Tables`]. The only writer is the
+//! `consensus` crate.
 //!
-//! Invariants: equal applied index and cluster version, equal [`StateHash`] on every node (9); a frozen tag does not move
-//! (5); an import moves a tag only from the version it was read at (14); a command that is not understood stops the
-//! node (18); state time never goes back (19).
+//! Invariants:
+//! - Nodes with the same applied index and cluster version have the same [`StateHash`] (invariant 9).
+//! - An immutable tag never moves (invariant 5).
+//! - An import moves a tag only from the version that it read (invariant 14).
+//! - A command that this program does not understand stops the node (invariant 18).
+//! - State time, the leader's clock as recorded in the log, never goes backwards (invariant 19).
 
 mod apply;
 mod cluster;

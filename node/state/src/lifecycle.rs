@@ -1,28 +1,28 @@
-//! What the lifecycle policy of a repository was found to say, on its way through the log.
+//! The result of evaluating a repository's lifecycle policy, as it is proposed to the log.
 
 use flotilla_oci::{Digest, Name, Tag};
 use serde::{Deserialize, Serialize};
 
-/// Most images that one operation expires or archives: a few milliseconds of apply.
+/// Maximum number of images that one operation expires or archives. Applying that many takes a few milliseconds.
 pub const LIFECYCLE_MAX: usize = 200;
 
-/// A part of a run, or with no images one that found nothing to do.
+/// One batch of a lifecycle run. It has no images if the run found nothing to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecycleRun {
     pub repository: Name,
     pub incarnation: u64,
-    /// [`text_mark`] of the policy: another one has not said this.
+    /// The [`policy_hash`] of the evaluated policy. The run is refused if the policy has changed.
     pub policy: [u8; 32],
-    /// At most [`LIFECYCLE_MAX`].
+    /// The selected images, at most [`MAX_LIFECYCLE_IMAGES`].
     pub images: Vec<DueImage>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DueImage {
     pub digest: Digest,
-    /// [`tags_mark`]: one that was tagged meanwhile is not what the policy was asked about.
+    /// The [`tags_hash`] of the image's tags at evaluation. The image is skipped if its tags have changed.
     pub tags: [u8; 32],
-    /// Into the archive, instead of away.
+    /// Whether to archive the image instead of deleting it.
     pub archive: bool,
 }
 
@@ -30,7 +30,7 @@ pub fn text_mark(text: &str) -> [u8; 32] {
     *blake3::hash(text.as_bytes()).as_bytes()
 }
 
-/// Of all tags of an image, in their order.
+/// Hashes all tags of an image, in order.
 pub fn tags_mark(tags: &[Tag]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for tag in tags {

@@ -1,49 +1,50 @@
-//! What is needed to become a node of the cluster, and to prove to be one (`protocols.md` §4.1).
+//! Certificate authorities, join tokens and join requests: how a node joins the cluster and proves its membership
+//! (`docs/protocols.md#joining`).
 
 use bytes::Bytes;
 use flotilla_base::Timestamp;
 use flotilla_registry::{Member, NodeRecord, Sealed};
 use serde::{Deserialize, Serialize};
 
-/// Issues the certificates of nodes. Several may be there at once: while one takes another's place, both are trusted.
+/// A certificate authority that issues node certificates. During a rotation, both the old and the new one are trusted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authority {
     pub id: u64,
-    /// DER.
+    /// The authority's certificate, in DER.
     pub certificate: Bytes,
-    /// Its private key under the cluster's: any node can issue.
+    /// The private key, encrypted with the cluster's key, so that any node can issue certificates.
     pub key: Sealed,
     pub not_after: Timestamp,
-    /// It issues no more, and nothing that it issued is trusted.
+    /// Whether the authority is retired: it issues no certificates, and those that it issued are not trusted.
     pub retired: bool,
 }
 
-/// Lets nodes in. Only the hash of its secret is kept.
+/// A token that admits nodes to the cluster. Only the hash of its secret is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// Names it to operators; no secret.
+    /// The public identifier shown to operators.
     pub id: String,
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
     pub created_at: Timestamp,
     pub expires_at: Timestamp,
     pub uses_left: u32,
-    /// Only a node of this name.
+    /// If set, only a node with this name may use the token.
     pub name: Option<String>,
-    /// Only from this network, in CIDR form; its proposer looks at that.
+    /// If set, the token may only be used from this network, in CIDR form. The proposer checks this, not `apply`.
     pub network: Option<String>,
-    /// A node with it only asks: an operator must approve.
+    /// Whether an operator must approve each node that uses the token.
     pub approve: bool,
 }
 
-/// A node that waits for an operator's approval.
+/// A node's request to join, waiting for an operator's approval.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// SHA-256 of the secret of the token that it came with.
+    /// SHA-256 of the secret of the token that the node presented.
     pub token: [u8; 32],
-    /// SHA-256 of its SubjectPublicKeyInfo.
+    /// SHA-256 of the node's SubjectPublicKeyInfo.
     pub spki: [u8; 32],
-    /// PKCS #10, DER.
+    /// The node's PKCS #10 certificate request, in DER.
     pub certificate_request: Bytes,
     pub name: String,
     pub region: String,
@@ -51,16 +52,16 @@ pub struct JoinRequest {
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
     pub speaks: u16,
-    /// The address that it asked from.
+    /// The address from which the request came.
     pub source: String,
-    /// State time; `apply` sets it.
+    /// When the request was recorded, in state time. Set by `apply`.
     pub at: Timestamp,
 }
 
-/// A new node. `apply` sets the state, the times and what is placed.
+/// A node to admit. `apply` sets its state, its times and its `placed` epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
-    /// SHA-256 of the token's secret; `None`: an operator approved the request of this key pair.
+    /// SHA-256 of the token's secret; `None` if an operator approved this key pair's request.
     pub token: Option<[u8; 32]>,
     pub record: NodeRecord,
     pub member: Member,

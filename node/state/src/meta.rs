@@ -1,10 +1,12 @@
 use flotilla_base::{ClusterId, Epoch, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// What this program speaks; a committed command of a higher one stops it (`protocols.md` §2.2).
+/// The highest cluster version (level) that this program supports. A committed command of a higher version stops the
+/// node.
 pub const CLUSTER_VERSION: u16 = 7;
 
-/// The state's own few numbers. Counters, never log indexes: a promotion and a restore would bend those.
+/// The state's own metadata. Versions are counters rather than log indexes, because a promotion or a restore disturbs
+/// log indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// `None` until the cluster is founded.
@@ -12,7 +14,7 @@ pub struct Meta {
     pub cluster_epoch: Epoch,
     pub ring_epoch: u64,
     pub cluster_version: u16,
-    /// Stamped by the leader; never goes back.
+    /// State time: the leader's clock as stamped on log entries. Never goes backwards.
     pub time: Timestamp,
     pub last_incarnation: u64,
     pub last_tag_version: u64,
@@ -20,12 +22,13 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Whether deletions of tags are counted, which an older program does not do.
+    /// Whether tag deletions are counted.
     pub fn counts_deletions(&self) -> bool {
         self.cluster_version >= 4
     }
 
-    /// Whether all nodes accept only a final 2xx as proof of a blob, and record which added hosts have delivered one.
+    /// Whether all nodes accept only a final 2xx as proof of a blob, and record which operator-added hosts have
+    /// delivered it.
     pub fn has_strict_proofs(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -35,27 +38,27 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether the referrers that an upstream lists are stored, which an older program cannot do.
+    /// Whether the referrers that an upstream lists are stored.
     pub fn stores_referrer_lists(&self) -> bool {
         self.cluster_version >= 6
     }
 
-    /// Whether what happens to images is recorded as events.
+    /// Whether changes to images are recorded as events.
     pub(crate) fn records_events(&self) -> bool {
         self.cluster_version >= 5
     }
 
-    /// Whether images are to be in regions that rules name.
+    /// Whether replication rules queue images for other regions.
     pub(crate) fn replicates(&self) -> bool {
         self.cluster_version >= 5
     }
 
-    /// Whether repositories that somebody creates are counted against a quota.
+    /// Whether explicitly created repositories count against a quota.
     pub(crate) fn has_quotas(&self) -> bool {
         self.cluster_version >= 5
     }
 
-    /// Whether a new tag on a stored image starts its replication, and the event of a replication names the newest tag.
+    /// Whether a new tag on a stored image starts its replication, and replication events name the newest tag.
     pub(crate) fn replicates_new_tags(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -70,18 +73,18 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether every node can read upload ids that name the incarnation of their repository.
+    /// Whether every node can read upload ids that contain their repository's incarnation.
     pub fn binds_uploads(&self) -> bool {
         self.cluster_version >= 6
     }
 
-    /// Whether an image that goes takes the links of its blobs along, as far as nothing else names them.
+    /// Whether deleting an image also unlinks those of its blobs that no other image refers to.
     pub(crate) fn drops_links(&self) -> bool {
         self.cluster_version >= 4
     }
 }
 
-/// How many rows there are, where a limit or an answer asks.
+/// Row counts of the tables whose size is needed for limits or replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Counters {
     pub(crate) rules: u64,

@@ -1,4 +1,5 @@
-//! What is true of each operation, whoever proposes it. Without a wildcard: a new one does not compile before it is said.
+//! Properties of each operation. The matches have no wildcard arm, so a new operation does not compile until it is
+//! classified here.
 
 use flotilla_registry::{NodeState, document::Family, event::Happening};
 
@@ -7,21 +8,21 @@ use crate::Op;
 /// How consensus must treat an operation. [`Op::properties`] has one row for each operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpProperties {
-    /// The cluster version that brought it: below it some node may not know it, so that it must not be proposed
-    /// (`protocols.md` §2.2).
+    /// Returns the cluster version that introduced the operation. It must not be proposed below that version, because
+    /// some nodes may not know it.
     pub level: u16,
-    /// Whether its proposer waits until every node that answers has applied it: what was allowed a moment ago must not be
-    /// allowed on another node after the call returned (`protocols.md` §3.1). What a node does not know yet needs none:
-    /// a miss asks the leader.
+    /// Returns whether the proposer waits until every reachable node has applied the operation. This is needed for
+    /// operations that revoke or replace something, so that no node allows it after the call has returned (invariant
+    /// 10). Additions need no wait, because a node asks the leader before it reports that something is missing.
     pub is_obeyed_at_once: bool,
-    /// Whether who asked for it counts on it, so that it must not go with his region: then it is acknowledged only as the
-    /// regions for disaster recovery allow (`protocols.md` §2.6). The rest is what nodes do by themselves, and would do
-    /// again, and what is said about nodes that do not answer.
+    /// Returns whether a client relies on the operation surviving the loss of its region. Such an operation is
+    /// acknowledged only as the disaster recovery settings allow (`docs/protocols.md#losing-the-majority`). The other
+    /// operations are housekeeping that nodes would repeat, or concern nodes that are unreachable.
     pub is_relied_on: bool,
 }
 
 impl Op {
-    /// `PushImage`, `DeleteRepository`, …: nothing of what is in it.
+    /// Returns the variant's name, such as `PushImage`, without its payload.
     pub fn name(&self) -> &'static str {
         self.into()
     }
@@ -51,7 +52,7 @@ impl Op {
             Self::DeleteRepository { .. } => (1, true, true),
             Self::PutMutability { .. } => (1, true, true),
             Self::PutScanOnPush { .. } => (1, false, true),
-            // Policies ask for them.
+            // Policy conditions can depend on resource tags.
             Self::TagRepository { .. } => (1, true, true),
             Self::PutManifestPart { .. } => (1, false, false),
             Self::ImportImage(import) => (1, import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0), false),
@@ -69,7 +70,7 @@ impl Op {
             Self::RetireAuthority { .. } => (3, true, true),
             Self::PutJoinToken(_) => (3, false, true),
             Self::RevokeJoinToken { .. } => (3, true, true),
-            // Also since those who come to a region change how many of it must be heard.
+            // Joins also change how many nodes of a region must be reachable.
             Self::RequestJoin(_) => (3, false, true),
             Self::RefuseJoin { .. } => (3, false, true),
             Self::Join(_) => (3, false, true),
@@ -94,7 +95,7 @@ impl Op {
             Self::ArchiveImage { .. } => (5, true, true),
             Self::CreateRepositoryOnPush { .. } => (5, false, true),
             Self::PushBlob(_) => (5, false, true),
-            // A new tag is asked for with a barrier; which of them moves one is not known before it is applied.
+            // A new tag would need no wait, but whether a push moves an existing tag is only known once it is applied.
             Self::PushImage(push) => (5, push.tag.is_some(), true),
             Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
             Self::RecordEvents(_) => (5, false, false),

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Reads its own writes over a base that does not change: what a run of commands sees before it is written as one
-/// batch, together with what consensus has to remember.
+/// Buffered writes over an unchanging base store. Commands read their own writes through it, and the result is
+/// committed as one batch together with the record of `consensus`.
 pub struct Overlay<'a> {
     base: &'a dyn Rows,
     batch: Batch,
@@ -26,35 +26,38 @@ pub struct Overlay<'a> {
     hash: StateHash,
 }
 
-/// Which parsed parts of the view a batch has touched.
+/// The parts of the [`crate::View`] that a batch has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     pub rules: bool,
     pub templates: bool,
     pub settings: bool,
-    /// Nodes, rings, desired voters, authorities.
+    /// Whether nodes, rings, desired voters or authorities changed.
     pub cluster: bool,
-    /// Those that [`flotilla_registry::document::Family::is_watched`].
+    /// Whether a document of a watched family changed (see [`flotilla_registry::document::Family::is_watched`]).
     pub documents: bool,
-    /// Any repository's own record: with it, its policy.
+    /// Whether any repository record changed, which includes its policy.
     pub repositories: bool,
     pub events: bool,
-    /// What waits for a region, or what is said of it.
+    /// Whether a replication queue, a backfill or the replication rules changed.
     pub replication: bool,
-    /// Blobs that may need new copies: they were pushed, linked for the first time, or promised to another region.
+    /// Blobs that may need new copies: they were pushed, linked for the first time, or given another home region.
     pub blobs: Vec<Digest>,
 }
 
 impl<'a> Overlay<'a> {
+    /// Creates an empty overlay over `base`.
+    ///
     /// # Errors
-    /// When the state's hash cannot be read.
+    /// Fails if the state hash cannot be read.
     pub fn over(base: &'a dyn Rows) -> Result<Self, StoreError> {
         let hash = Tables::of(base).hash()?;
         Ok(Self { base, batch: Batch::default(), changes: Changes::default(), hash })
     }
 
-    /// The writes with `applied` recorded among them, and which parts of the view they touch. `extra` is what consensus
-    /// keeps in the same batch (membership), under its own key; see [`crate::Tables::consensus_record`].
+    /// Returns the batch to commit, including the `applied` index, together with the changed parts of the view and the
+    /// new state hash. `extra` is a record that `consensus` stores in the same batch (its membership); see
+    /// [`crate::Tables::consensus_record`].
     pub fn finish(self, applied: LogIndex, extra: Option<Bytes>) -> (Batch, Changes, StateHash) {
         let Self { mut batch, changes, hash, .. } = self;
         batch.put(BOOKKEEPING, KEY_APPLIED, format::encode_row(&applied));
@@ -83,7 +86,7 @@ impl<'a> Overlay<'a> {
         self.write(table, key, None)
     }
 
-    /// The one way into the batch: keeps the hash and the changes true.
+    /// Writes or deletes a row. All writes must go through here, to keep the hash and the change flags correct.
     pub(crate) fn write(&mut self, table: Table, key: Vec<u8>, value: Option<Bytes>) -> Result<(), StoreError> {
         let old = self.get(table, &key)?;
         if old == value {
@@ -125,7 +128,8 @@ impl Rows for Overlay<'_> {
         let mut writes = self.batch.0.range((Bound::Included((table, from.to_vec())), end)).peekable();
         let mut out = Page::new(limit);
         let mut from = from.to_vec();
-        // Writes that remove rows can empty a whole page of the base: read on until the page is full or the base ends.
+        // Pending deletions can hide an entire page of the base, so keep reading until the result is full or the base
+        // ends.
         while !out.is_full() {
             let page = self.base.page(table, &from, limit)?;
             let Some((last, _)) = page.last() else {
@@ -153,7 +157,7 @@ fn is_watched(document_key: &[u8]) -> bool {
     Family::ALL.iter().any(|family| document_key.first() == Some(&(*family as u8)) && family.is_watched())
 }
 
-/// A written row, unless it is removed.
+/// Appends a pending write to `page`, unless it is a deletion or the page is full.
 fn put(page: &mut Page, key: &[u8], new: &Option<Bytes>) {
     if let Some(new) = new
         && !page.is_full()
@@ -162,7 +166,7 @@ fn put(page: &mut Page, key: &[u8], new: &Option<Bytes>) {
     }
 }
 
-/// The least key above `key`.
+/// Returns the smallest key greater than `key`.
 pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }

@@ -2,29 +2,33 @@ use bytes::Bytes;
 use flotilla_base::{ClusterId, Epoch, LogIndex, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// One node went on without the others, which were lost: what a new cluster epoch begins with (`protocols.md` §2.6).
+/// The signed record that one node continued without the others, which were lost. It begins a new cluster epoch
+/// (`docs/protocols.md#losing-the-majority`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     pub cluster: ClusterId,
-    /// The one that begins.
+    /// The epoch that the promotion begins.
     pub epoch: Epoch,
-    /// Who went on.
+    /// The promoted node.
     pub node: NodeId,
-    /// Its last entry of the epoch before. What the others agreed on behind it counts for nothing.
+    /// The promoted node's last log entry of the previous epoch. Anything that the other nodes committed after it is
+    /// void.
     pub last: LogIndex,
-    /// The term in which that entry was made, and who led then. The others may have agreed on another one in its place: what
-    /// counts for nothing is what was made later, or has a higher index under the same leader.
+    /// The term and leader of the entry `last`. The other nodes may have committed a different entry at that index, so
+    /// an entry is void if it comes from a later leader, or from the same leader at a higher index.
     pub last_made: (u64, NodeId),
-    /// By that node's clock.
+    /// When the promotion happened, by the promoted node's clock.
     pub at: Timestamp,
-    /// Whose key signed [`Promotion::message`]: whoever trusts it may believe anybody who shows this.
+    /// The id of the authority that signed [`Promotion::message`]. A node that trusts it can accept the promotion from
+    /// any sender.
     pub authority: u64,
-    /// ASN.1.
+    /// The signature, in ASN.1.
     pub signature: Bytes,
 }
 
 impl Promotion {
-    /// All but the signature and who made it. It begins as no certificate does, which the same keys sign.
+    /// Returns the bytes to sign: every field except `authority` and `signature`. The prefix distinguishes them from
+    /// certificates, which the same keys sign.
     pub fn message(&self) -> Vec<u8> {
         let (term, leader) = self.last_made;
         let numbers = [self.cluster.0, self.epoch.0, self.node.0, self.last.0, term, leader.0, self.at.0];

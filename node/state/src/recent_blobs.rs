@@ -1,21 +1,21 @@
-//! The blobs that the latest log entries pushed, linked or promised, so that repair need not walk all records to find them.
-//! This is kept in memory only, and is no part of the replicated state.
+//! The blobs that recent log entries pushed, linked or made durable, so that repair can find them without scanning all
+//! records. Kept in memory only; not part of the replicated state.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use flotilla_base::LogIndex;
 use flotilla_oci::Digest;
 
-/// Most batches of log entries that are remembered.
+/// Maximum number of batches of log entries that are remembered.
 const MAX_BATCHES: usize = 256;
-/// Most digests that are remembered in all batches together.
+/// Maximum number of digests that are remembered, over all batches.
 const MAX_DIGESTS: usize = 16_384;
 
 #[derive(Clone)]
 pub struct RecentBlobs {
-    /// The batches hold everything that came after this entry.
+    /// The batches cover every entry after this index.
     complete_after: LogIndex,
-    /// The last entry of each batch with its blobs, the oldest first.
+    /// Each batch's last log index and its blobs, oldest first.
     batches: VecDeque<(LogIndex, Arc<[Digest]>)>,
 }
 
@@ -42,7 +42,7 @@ impl RecentBlobs {
         self.batches.back().map_or(self.complete_after, |(last, _)| *last) > index
     }
 
-    /// Returns the blobs of the entries after `index`; `None` if some of them are not known, as after a snapshot.
+    /// Returns the blobs of the entries after `index`, or `None` if some are unknown, as after installing a snapshot.
     pub fn after(&self, index: LogIndex) -> Option<Vec<Digest>> {
         let newer = self.batches.iter().filter(|(last, _)| *last > index);
         (index >= self.complete_after).then(|| newer.flat_map(|(_, blobs)| blobs.iter().copied()).collect())

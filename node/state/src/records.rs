@@ -10,37 +10,38 @@ use crate::Outcome;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TagRecord {
     pub digest: Digest,
-    /// Set from a counter on every move or delete, so that A→B→A is three versions (`protocols.md` §3.4).
+    /// Taken from a global counter whenever the tag is set, so that moving it A→B→A gives three different versions.
     pub version: u64,
     pub moved_at: Timestamp,
-    /// When upstream last confirmed this version; its own clock, not the pull's.
+    /// When the upstream last confirmed this version. Pulls do not change it.
     pub validated_at: Timestamp,
 }
 
-/// A manifest, stored once by digest; images of repositories point at it.
+/// A manifest, stored once per digest and shared by the images of all repositories.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestRecord {
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// Images that point at it. 0: only deleted ones, which can be restored.
+    /// Number of images that refer to the manifest. 0 if only restorable deleted images do.
     pub references: u64,
 }
 
-/// State time between the last reference and the end, at least: who proposes waits longer, as it is told to. A reference
-/// that came and went between its look at the record and the commit is younger than this, since no proposal takes so long.
+/// Minimum state time for which a blob must be unreferenced before `apply` lets it be collected. The proposer waits
+/// longer, as configured. This minimum catches a reference that came and went between the proposer's read and the
+/// commit, because no proposal takes this long.
 pub const BLOB_GRACE_MIN: Duration = Duration::from_secs(10);
 
-/// What is known about a blob beside its bytes.
+/// A blob's metadata: size, reference counts and placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRecord {
-    /// `None` until a link or the bytes told; what a manifest says is only a claim.
+    /// `None` until the blob is linked. A size in a manifest is only a claim, and is not recorded.
     pub size: Option<ByteLen>,
-    /// Repositories that it is linked to, and deleted images that need it to be restored.
+    /// Number of repositories linked to the blob, plus the restorable deleted images that need it.
     pub links: u64,
-    /// Images that name it, by how they came here.
+    /// Number of cached images that refer to the blob. `pushed_references` counts the pushed ones.
     pub cached_references: u64,
     pub pushed_references: u64,
-    /// Regions that promised to keep it.
+    /// The regions that must keep the blob.
     pub homes: Vec<String>,
     pub unreferenced_since: Option<Timestamp>,
     pub condemned: bool,
@@ -49,9 +50,9 @@ pub struct BlobRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// Evictable content: presence is asked, not recorded.
+    /// Evictable content. Its locations are not recorded; nodes are asked instead.
     Cached,
-    /// Where it was acknowledged, until its owners have it.
+    /// The nodes that had the blob when it was acknowledged. Tracked until its owners have it.
     Copies(Vec<NodeId>),
     Placed,
 }
@@ -63,50 +64,50 @@ pub struct LinkRecord {
     pub linked_at: Timestamp,
 }
 
-/// When an image was last put away and taken out again (`ecr-api.md` §6, UpdateImageStorageClass).
+/// Whether an image is archived, and when it was last archived and reactivated (ECR's `UpdateImageStorageClass`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRecord {
-    /// Nobody pulls it now.
+    /// Whether the image is archived, and so cannot be pulled.
     pub archived: bool,
     pub archived_at: Option<Timestamp>,
     pub activated_at: Option<Timestamp>,
 }
 
-/// The last use of an access key that was recorded.
+/// The last recorded use of an access key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUse {
     pub at: Timestamp,
-    /// `ecr`, `sts`, …
+    /// The AWS service that was called, such as `ecr` or `sts`.
     pub service: String,
     pub region: String,
 }
 
-/// The events that are kept: those from `first` on, below `next`.
+/// The numbers of the retained events: `first..next`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRange {
     pub first: u64,
     pub next: u64,
 }
 
-/// A piece of a manifest that waits for its import.
+/// A part of a manifest that is waiting to be imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StagedPart {
     pub(crate) arrived_at: Timestamp,
     pub(crate) bytes: Bytes,
 }
 
-/// The latest process of a node, as far as its operations tell.
+/// Deduplication state for the latest process of a node that has proposed operations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub(crate) boot: BootId,
-    /// Operations below it are answered or forgotten.
+    /// Operations with a lower sequence number were acknowledged or forgotten, and are refused as stale.
     pub(crate) floor: u64,
-    /// Replies that are kept.
+    /// Number of stored replies.
     pub(crate) kept: u64,
     pub(crate) last_at: Timestamp,
 }
 
-/// The success that a client's mark got.
+/// The outcome of a successful call, stored under its idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptOutcome {
     pub(crate) at: Timestamp,
@@ -114,7 +115,7 @@ pub(crate) struct KeptOutcome {
 }
 
 impl BlobRecord {
-    /// Nothing is known of it yet, and nothing holds it.
+    /// Returns the record of a blob with unknown size and no references.
     pub(crate) fn unknown() -> Self {
         Self {
             size: None,
@@ -128,12 +129,13 @@ impl BlobRecord {
         }
     }
 
-    /// Some repository has it, or an image names it.
+    /// Returns whether a repository is linked to the blob, or an image refers to it.
     pub fn is_held(&self) -> bool {
         self.links > 0 || self.cached_references > 0 || self.pushed_references > 0
     }
 
-    /// Somebody was told that it is kept, maybe long ago; the rest can be had upstream again.
+    /// Returns whether the blob must be kept, because a push or replication of it was ever acknowledged. Other blobs
+    /// can be fetched from their upstream again.
     pub fn is_promised(&self) -> bool {
         self.pushed_references > 0 || !self.homes.is_empty() || self.placement != Placement::Cached
     }

@@ -5,7 +5,7 @@ use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Digest, Name};
 use serde::{Deserialize, Serialize};
 
-/// An upstream's complete answer about one subject. The row is removed with the subject's image.
+/// An upstream's complete list of referrers for one subject. The row is deleted with the subject's image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReferrerList {
     /// The version of the cache rule under which the upstream was asked.

@@ -1,8 +1,8 @@
-//! A state as the beginning of another cluster: what a backup goes through, row by row, when it is restored.
+//! Turns the state in a backup into the initial state of a new cluster, row by row, during a restore.
 //!
-//! What people and their programs made stays. The nodes of before go, with their papers, their rings and what they were
-//! answered: nobody of the old cluster is known to the new one, and nothing that was issued there counts here. So does what was
-//! brought to their regions, or was on its way: a backfill brings it to whoever is there then.
+//! User data is kept. The old nodes are dropped with their credentials, rings and stored replies, so that the new
+//! cluster knows none of them and trusts nothing issued to them. Replication records and queues are dropped too; a
+//! backfill can replicate the images to the new cluster's regions.
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -18,28 +18,29 @@ use flotilla_registry::{
 
 use crate::{BlobRecord, Meta, Placement, Tables, format::*};
 
-/// The founding of a cluster that has a past.
+/// The parameters for founding a new cluster from a backup.
 #[derive(Clone, Debug)]
 pub struct Refounding {
     pub cluster: ClusterId,
-    /// Its only node, which answers for all that there is.
+    /// The new cluster's only node, which owns all content.
     pub node: NodeRecord,
-    /// Root's new key, when the keys of the old cluster are lost: what was sealed under them goes.
+    /// A new root access key, given if the old cluster's keys are lost. Everything encrypted with those keys is then
+    /// dropped.
     pub root_key: Option<AccessKey>,
 }
 
 impl Refounding {
-    /// What becomes of a row; `None`: it goes.
+    /// Returns a row as the new cluster stores it, or `None` if it is dropped.
     ///
     /// # Errors
-    /// When it cannot be read, as one of a newer program.
+    /// Fails if the row cannot be decoded, for example because a newer program wrote it.
     pub fn row(&self, table: Table, key: &[u8], row: Bytes) -> Result<Option<Bytes>, StoreError> {
         let keys_are_lost = self.root_key.is_some();
         Ok(match table {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS => None,
             ACCESS_KEYS | KEY_USES if keys_are_lost => None,
-            // The first node that needs one makes another.
+            // The first node that needs an HTTP authority creates a new one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
             SECRETS if keys_are_lost => {
                 let secret: Secret = decode_row(table, &row)?;
@@ -50,7 +51,7 @@ impl Refounding {
                 let (cluster, cluster_epoch) = (Some(self.cluster), Epoch(1));
                 Some(encode_row(&Meta { cluster, cluster_epoch, ring_epoch: 1, ..meta }))
             }
-            // It speaks of nodes that are gone.
+            // The promotion record refers to nodes of the old cluster.
             META if key == KEY_PROMOTION => None,
             SETTINGS => {
                 let settings: Settings = decode_row(table, &row)?;
@@ -61,7 +62,7 @@ impl Refounding {
         })
     }
 
-    /// Whoever promised to keep it is gone; the promise is the new node's.
+    /// Reassigns a blob's home regions and temporary copies to the new node, because the old nodes are gone.
     fn blob(&self, record: BlobRecord) -> BlobRecord {
         let homes = if record.homes.is_empty() { Vec::new() } else { vec![self.node.region.clone()] };
         let placement = match record.placement {
@@ -71,11 +72,11 @@ impl Refounding {
         BlobRecord { homes, placement, ..record }
     }
 
-    /// Writes what the new cluster has besides, and the books over all rows of `store`; `record` is what consensus keeps.
-    /// Blocks for as long as it takes to read everything.
+    /// Writes the new node, the new root key and the bookkeeping rows. `record` is the record of `consensus`. Blocks
+    /// while it hashes every row of `store`.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Fails if the store does.
     pub fn finish(&self, store: &dyn Store, applied: LogIndex, record: &[u8]) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         batch.put(NODES, node_key(self.node.id), encode_row(&self.node));

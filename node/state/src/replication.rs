@@ -1,5 +1,4 @@
-//! Where images are to be beside the region that they came to, and how far they are: the records, and what is told of them
-//! (`protocols.md` §2.7, §4.6).
+//! Records of the replication of images to other regions, and the progress reports that update them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,33 +9,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::ClusterNode;
 
-/// Most images of which one operation tells, each with a name of up to 256 bytes.
+/// Maximum number of images in one replication operation. Each carries a name of up to 256 bytes.
 pub const REPLICATIONS_MAX: usize = 128;
 
-/// An image that is to be in a region. One that came before there was a rule for it has none.
+/// The replication state of one image for one region. An image that predates the replication rule has no record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationRecord {
     pub state: ReplicationState,
-    /// Since when it is to be there.
+    /// When the image was queued for the region.
     pub wanted_at: Timestamp,
-    /// Those that came to nothing.
+    /// Number of attempts reported so far.
     pub attempts: u32,
-    /// No attempt before.
+    /// The earliest time for the next attempt.
     pub retry_at: Timestamp,
-    /// Number of the backfill that waits for it.
+    /// The number of the backfill that is waiting for this image, if any.
     pub backfill: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationState {
     Waiting,
-    /// Every blob was on as many owners there as a region has copies. Those of cached images may be evicted since.
+    /// Every blob reached the required number of owners in the region. Blobs of cached images may have been evicted
+    /// since.
     Complete,
-    /// The last attempt did; there will be others.
+    /// The last attempt failed, and will be retried.
     Failed(ReplicationFailure),
 }
 
-/// A place in the queue of a region: the oldest first.
+/// An entry in a region's replication queue. Entries sort oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WaitingImage {
     pub wanted_at: Timestamp,
@@ -44,13 +44,13 @@ pub struct WaitingImage {
     pub digest: Digest,
 }
 
-/// What a node of a region tells of an image that waits for it.
+/// A node's report on replicating a queued image to its region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationReport {
     pub region: String,
-    /// The record that was read: another one since is of another push.
+    /// The queue entry that the node read. The report is ignored if the image has been queued again since.
     pub image: WaitingImage,
-    /// Of the repository.
+    /// The repository's incarnation.
     pub incarnation: u64,
     pub outcome: ReplicationOutcome,
 }
@@ -59,37 +59,37 @@ pub struct ReplicationReport {
 pub enum ReplicationOutcome {
     Complete,
     Failed(ReplicationFailure),
-    /// Nothing is wrong with the image or the region: somebody could not be reached, or it is still being pulled.
+    /// A transient delay: a node was unreachable, or the image is still being pulled.
     NotYet,
-    /// No rule and no backfill wants it there any more. Looked at again when it is applied.
+    /// No rule or backfill needs the image in the region any more. `apply` checks this again.
     Unwanted,
 }
 
-/// Images that a list brings to a region though they came before there was a rule: the next ones, where the change that brought
-/// the list would have had to read too many manifests.
+/// Further children of a manifest list to replicate with it, although they predate the rule. Used when queueing them
+/// all with the list would have read too many manifests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedImages {
     pub region: String,
-    /// As [`ReplicationReport::image`].
+    /// The list's queue entry, as in [`ReplicationReport::image`].
     pub list: WaitingImage,
-    /// Of the repository.
+    /// The repository's incarnation.
     pub incarnation: u64,
-    /// At most [`REPLICATIONS_MAX`].
+    /// The children to queue, at most [`MAX_REPLICATIONS`].
     pub images: Vec<Digest>,
 }
 
-/// Images of before a rule, brought to a region on demand.
+/// An on-demand job that replicates existing images, which predate a rule, to a region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backfill {
-    /// Rises with each one.
+    /// The backfill's id. Later backfills have higher numbers.
     pub number: u64,
     pub region: String,
     pub status: BackfillStatus,
     pub started_at: Timestamp,
     pub ended_at: Option<Timestamp>,
-    /// While images are looked for: all up to this repository, or up to this image of it, were looked at.
+    /// The scan cursor while preparing: everything up to this repository, or up to this image in it, has been scanned.
     pub position: Option<(Name, Option<Digest>)>,
-    /// Images that were not there and not on their way.
+    /// Number of images that the backfill queued. Images already replicated or queued are not counted.
     pub total: u64,
     pub completed: u64,
     pub failed: u64,
@@ -98,23 +98,23 @@ pub struct Backfill {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackfillStatus {
-    /// Its images are looked for.
+    /// The repositories are being scanned for images.
     Preparing,
     InProgress,
     Stopping,
     Complete,
-    /// None of its images got there.
+    /// None of the backfill's images could be replicated.
     Failed,
     Stopped,
 }
 
-/// Images that a backfill is about.
+/// One page of the images that a backfill's scan has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackfillPage {
     pub number: u64,
-    /// At most [`REPLICATIONS_MAX`].
+    /// The images to queue, at most [`MAX_REPLICATIONS`].
     pub images: Vec<(Name, Digest)>,
-    /// As [`Backfill::position`]; `None`: there are no more.
+    /// The new [`Backfill::position`]; `None` if this is the last page.
     pub position: Option<(Name, Option<Digest>)>,
 }
 
@@ -129,7 +129,7 @@ impl Backfill {
         self.ended_at.is_some()
     }
 
-    /// What it ends as when nothing is left to wait for; `None` while images are looked for.
+    /// Returns the backfill's final status, or `None` while it is preparing or has outstanding images.
     pub(crate) fn end(&self) -> Option<BackfillStatus> {
         let left = self.total.saturating_sub(self.completed).saturating_sub(self.failed);
         match self.status {
@@ -142,15 +142,15 @@ impl Backfill {
     }
 }
 
-/// Where images of a repository, or of any, are to be: regions that a replication rule names, and those that are there for
-/// disaster recovery, which hold everything.
+/// Returns the regions that should have the images of `repository`, or of any repository if `None`: those that a
+/// replication rule names, and the disaster recovery regions, which store everything.
 pub(crate) fn wanted_regions<'a>(
     repository: Option<&Name>,
     account_id: &str,
     replication: Option<&Replication>,
     nodes: impl Iterator<Item = &'a ClusterNode>,
 ) -> BTreeSet<String> {
-    // A region is for recovery when all of its nodes are.
+    // A region is a disaster recovery region if all its nodes are marked as such.
     let mut regions: BTreeMap<&str, bool> = BTreeMap::new();
     for node in nodes {
         let is_for_recovery = node.member.as_ref().is_some_and(|member| member.dr);

@@ -25,17 +25,18 @@ use crate::{
     BlobRecord, LinkRecord, ManifestRecord, Meta, StateHash, TagRecord, format::*, meta::Counters, overlay::successor,
 };
 
-/// Of one listing: a page of the APIs, and the row that tells whether there is another.
+/// Maximum rows in one listing: an API page, plus one row to detect a next page.
 const LISTED_ROWS: usize = PAGE_ROWS + 1;
 
-/// Rows that a walk over one image or tag reads at once.
+/// Rows read per page when scanning the rows of one image or tag.
 const WALK_ROWS: usize = 64;
 
-/// Rows that are hashed at once: a few of them may be manifests of 4 MiB.
+/// Rows read per page when hashing. Small, because rows can be 4 MiB manifests.
 const HASHED_ROWS: usize = 64;
 
-/// Typed queries over whatever holds the rows: the store, an overlay within `apply`, a frozen view for a snapshot.
-/// Lists are pages: at most `limit` (and never more than 1,001) after a key, in key order.
+/// Typed queries over any source of rows: the store, an overlay during `apply`, or a frozen store for a snapshot.
+///
+/// Listings are paged: they return at most `limit` rows (and never more than 1,001) after a given key, in key order.
 #[derive(Clone, Copy)]
 pub struct Tables<'a>(&'a dyn Rows);
 
@@ -48,12 +49,12 @@ impl<'a> Tables<'a> {
         Ok(self.row(META, KEY_META)?.unwrap_or_default())
     }
 
-    /// Index of the last applied log entry.
+    /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> Result<Option<LogIndex>, StoreError> {
         self.row(BOOKKEEPING, KEY_APPLIED)
     }
 
-    /// What consensus wrote with the last batch that had something of its own.
+    /// Returns the record that `consensus` last stored with a batch.
     pub fn consensus_record(&self) -> Result<Option<Bytes>, StoreError> {
         let row = self.0.get(BOOKKEEPING, KEY_CONSENSUS)?;
         row.map(|row| decode_verbatim(BOOKKEEPING, &row)).transpose()
@@ -63,7 +64,7 @@ impl<'a> Tables<'a> {
         Ok(self.row(BOOKKEEPING, KEY_HASH)?.unwrap_or_default())
     }
 
-    /// What [`Tables::hash`] should be: taken over every row there is.
+    /// Recomputes the state hash from every row. The result should equal [`Tables::hash`].
     pub fn counted_hash(&self) -> Result<StateHash, StoreError> {
         let mut hash = StateHash::default();
         for table in TABLES.into_iter().filter(|table| *table != BOOKKEEPING) {
@@ -102,7 +103,7 @@ impl<'a> Tables<'a> {
         self.row(ACCESS_KEYS, id.as_bytes())
     }
 
-    /// In order of their ids.
+    /// Lists access keys in order of their ids.
     pub fn access_keys(&self, after: Option<&str>, limit: usize) -> Result<Vec<AccessKey>, StoreError> {
         self.listed(ACCESS_KEYS, after, limit)
     }
@@ -115,12 +116,12 @@ impl<'a> Tables<'a> {
         self.listed(ROBOTS, after, limit)
     }
 
-    /// Also one that is scheduled for deletion.
+    /// Returns a secret by name, even if it is scheduled for deletion.
     pub fn secret(&self, name: &str) -> Result<Option<Secret>, StoreError> {
         self.row(SECRETS, name.as_bytes())
     }
 
-    /// The secret that a name or an ARN means, also one that is scheduled for deletion.
+    /// Returns a secret by name or ARN, even if it is scheduled for deletion.
     pub fn secret_by_id(&self, id: &str) -> Result<Option<Secret>, StoreError> {
         for reading in SecretId::readings(id) {
             if let Some(secret) = self.secret(&reading.name)?.filter(|secret| reading.is(secret)) {
@@ -148,7 +149,8 @@ impl<'a> Tables<'a> {
         Ok(self.counters()?.repositories)
     }
 
-    /// Whether something in it came through a rule with a credential, which may be gone by now.
+    /// Returns whether any of the repository's content was fetched through a rule with a credential, even if that rule
+    /// no longer exists.
     pub fn is_private(&self, repository: &Name) -> Result<bool, StoreError> {
         Ok(self.0.get(PRIVATE_REPOSITORIES, repository.as_str().as_bytes())?.is_some())
     }
@@ -157,8 +159,8 @@ impl<'a> Tables<'a> {
         self.row(TAGS, &tag_key(repository, tag))
     }
 
-    /// How often a tag was deleted that is counted with this one, whatever became of its repository. While the number
-    /// stays, no such tag came and went.
+    /// Returns the deletion counter that this tag shares with others. It survives the deletion of the repository. While
+    /// it is unchanged, the tag cannot have been created and deleted again.
     pub fn deletions(&self, repository: &Name, tag: &Tag) -> Result<u64, StoreError> {
         Ok(self.row(DELETIONS, &deletions_key(repository, tag))?.unwrap_or_default())
     }
@@ -174,7 +176,7 @@ impl<'a> Tables<'a> {
         rows.iter().map(|(key, row)| Ok((read_tag(TAGS, key)?, decode_row(TAGS, row)?))).collect()
     }
 
-    /// Tags that name `digest`, in order.
+    /// Returns the tags that point to `digest`, in order.
     pub fn tags_of(&self, repository: &Name, digest: &Digest) -> Result<Vec<Tag>, StoreError> {
         let mut tags = Vec::new();
         self.walk(TAGS_BY_DIGEST, &under_digest(repository, digest), |key| {
@@ -184,7 +186,7 @@ impl<'a> Tables<'a> {
         Ok(tags)
     }
 
-    /// The manifest's link to this repository; what has none is not served through it.
+    /// Returns the record of a manifest in this repository. A repository serves only manifests that have one.
     pub fn image(&self, repository: &Name, digest: &Digest) -> Result<Option<ImageRecord>, StoreError> {
         self.row(IMAGES, &digest_key(repository, digest))
     }
@@ -200,7 +202,7 @@ impl<'a> Tables<'a> {
         rows.iter().map(|(_, row)| decode_row(IMAGES, row)).collect()
     }
 
-    /// How many images of the repository were pushed.
+    /// Returns the number of pushed images in the repository.
     pub fn pushed_images(&self, repository: &Name) -> Result<u64, StoreError> {
         Ok(self.row(PUSHED_IMAGES, repository.as_str().as_bytes())?.unwrap_or_default())
     }
@@ -209,7 +211,8 @@ impl<'a> Tables<'a> {
         self.row(MANIFESTS, &digest.key())
     }
 
-    /// Verbatim, as their digest names them. Ask [`Tables::image`] first.
+    /// Returns a manifest's exact bytes. Check [`Tables::image`] first, because this lookup is not limited to a
+    /// repository.
     pub fn manifest_bytes(&self, digest: &Digest) -> Result<Option<Bytes>, StoreError> {
         let row = self.0.get(MANIFEST_BYTES, &digest.key())?;
         row.map(|row| decode_verbatim(MANIFEST_BYTES, &row)).transpose()
@@ -223,7 +226,7 @@ impl<'a> Tables<'a> {
         self.row(LINKS, &digest_key(repository, digest))
     }
 
-    /// The rule that [`CacheRules::resolve`] would choose, without reading all of them.
+    /// Returns the rule that [`CacheRules::resolve`] would choose, without reading all rules.
     pub(crate) fn covering_rule(&self, repository: &Name) -> Result<Option<CacheRule>, StoreError> {
         let mut prefix = repository.as_str();
         while let Some((parent, _)) = prefix.rsplit_once('/') {
@@ -235,12 +238,12 @@ impl<'a> Tables<'a> {
         self.row(CACHE_RULES, Prefix::Root.as_str().as_bytes())
     }
 
-    /// Whether a list in this repository names the manifest.
+    /// Returns whether a manifest list in this repository refers to the manifest.
     pub fn is_child(&self, repository: &Name, digest: &Digest) -> Result<bool, StoreError> {
         Ok(!self.under(CHILDREN, &under_digest(repository, digest), None, 1)?.is_empty())
     }
 
-    /// Lists in this repository that name `child`.
+    /// Returns the manifest lists in this repository that refer to `child`.
     pub fn lists_naming(&self, repository: &Name, child: &Digest) -> Result<Vec<Digest>, StoreError> {
         let mut lists = Vec::new();
         self.walk(CHILDREN, &under_digest(repository, child), |key| {
@@ -259,8 +262,8 @@ impl<'a> Tables<'a> {
         row.map(|row| decode_row(table, &row)).transpose()
     }
 
-    /// The first rows whose key begins with `prefix`, from behind `prefix` and `after`; keys without the prefix. As many
-    /// as `limit` and [`LISTED_ROWS`] allow: fewer only when there are no more.
+    /// Returns the rows whose keys begin with `prefix`, starting after the key `prefix` + `after`. The prefix is
+    /// stripped from the returned keys. Returns fewer than `limit` (capped at [`MAX_LISTED_ROWS`]) only at the end.
     pub(crate) fn under(
         &self,
         table: Table,
@@ -274,7 +277,7 @@ impl<'a> Tables<'a> {
         };
         let limit = limit.min(LISTED_ROWS);
         let mut rows = Vec::new();
-        // A page of long rows is shorter than it was asked for.
+        // The store returns short pages when rows are large, so keep reading.
         while rows.len() < limit {
             let page = self.0.page(table, &from, limit - rows.len())?;
             let Some((last, _)) = page.last() else { break };
@@ -289,7 +292,7 @@ impl<'a> Tables<'a> {
         Ok(rows)
     }
 
-    /// Every key that begins with `prefix`, without it.
+    /// Calls `each` with every key that begins with `prefix`, with the prefix stripped.
     fn walk(
         &self,
         table: Table,
@@ -298,7 +301,7 @@ impl<'a> Tables<'a> {
     ) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
-            // Most walks end within a few rows, and a page is read whole.
+            // Use small pages, because most scans end after a few rows and a page is always read completely.
             let page = self.under(table, prefix, after.as_deref(), WALK_ROWS)?;
             for (key, _) in &page {
                 each(key)?;
@@ -320,7 +323,7 @@ impl<'a> Tables<'a> {
         rows.iter().map(|(_, row)| decode_row(table, row)).collect()
     }
 
-    /// Every record of a table that is small by a limit.
+    /// Returns all records of a table. Only for tables whose size is bounded by a limit.
     pub(crate) fn all<T: DeserializeOwned>(&self, table: Table) -> Result<Vec<T>, StoreError> {
         let mut records = Vec::new();
         let mut from = Vec::new();

@@ -15,9 +15,10 @@ use flotilla_registry::{
 
 use crate::{Changes, Cluster, EventRange, Meta, RecentBlobs, Tables, replication::wanted_regions};
 
-/// The replicated state as this node sees it; a new one is published after every batch. The small part (rules,
-/// templates, settings) is parsed, immutable and shared, so that a decision costs no lookup and no lock. The large part
-/// is behind [`View::tables`], which may be newer than `applied`, never older.
+/// This node's view of the replicated state. A new view is published after every batch.
+///
+/// The small tables (rules, templates, settings) are parsed, immutable and shared, so that reading them needs no lookup
+/// and no lock. The large tables are read through [`View::tables`], which may be newer than `applied`, but never older.
 #[derive(Clone)]
 pub struct View {
     pub applied: LogIndex,
@@ -25,24 +26,27 @@ pub struct View {
     pub rules: Arc<CacheRules>,
     pub templates: Arc<Templates>,
     pub settings: Arc<Settings>,
-    /// Nodes and rings; the same value until one of them changes.
+    /// Nodes and rings. The same `Arc` is reused until one of them changes.
     pub cluster: Arc<Cluster>,
-    /// Those that decisions about requests rest on.
+    /// The documents that decisions about requests depend on.
     pub documents: Arc<Documents>,
-    /// Since when no repository was made, changed or deleted: what was read of one then still counts.
+    /// The log index at which a repository was last created, changed or deleted. Repository data read at or after it is
+    /// still current.
     pub repositories_since: LogIndex,
-    /// When an image last came to wait for a region, or ceased to, or a rule about that changed.
+    /// The log index at which a replication queue, a backfill or the replication rules last changed.
     pub replication_since: LogIndex,
-    /// What is kept of what happened.
+    /// The range of retained events.
     pub events: EventRange,
     pub recent_blobs: Arc<RecentBlobs>,
-    /// An installed snapshot comes with another store; views of before keep theirs until they are dropped.
+    /// The underlying store. Installing a snapshot creates a new store; older views keep theirs until they are dropped.
     store: Arc<dyn Store>,
 }
 
 impl View {
+    /// Builds a view from the contents of `store`.
+    ///
     /// # Errors
-    /// When the store fails or holds what this program cannot read.
+    /// Fails if the store fails, or contains rows that this program cannot decode.
     pub fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
         let tables = Tables::of(&*store);
         Ok(Self {
@@ -66,10 +70,10 @@ impl View {
         Tables::of(rows)
     }
 
-    /// The view after a batch; what did not change is shared with this one.
+    /// Returns the view after a batch. Unchanged parts are shared with this view.
     ///
     /// # Errors
-    /// As [`View::load`].
+    /// Same as [`View::load`].
     pub fn after(&self, applied: LogIndex, changes: Changes) -> Result<Self, StoreError> {
         let tables = self.tables();
         let mut next = Self { applied, meta: tables.meta()?, ..self.clone() };
@@ -103,12 +107,12 @@ impl View {
         Ok(next)
     }
 
-    /// How far this node is; [`Tables`] may be ahead of it.
+    /// Returns the epoch and applied index of this view. [`Tables`] may be ahead of it.
     pub fn seen(&self) -> Seen {
         Seen { epoch: self.meta.cluster_epoch, index: self.applied }
     }
 
-    /// As events name it.
+    /// Returns the cluster id, account and region that identify this registry in events.
     pub fn registrar(&self) -> Registrar {
         Registrar {
             cluster: self.meta.cluster.unwrap_or_default(),
@@ -117,19 +121,19 @@ impl View {
         }
     }
 
-    /// Whether the upstream of a cache rule is left alone: an operator says so of the rule, or of all.
+    /// Returns whether a rule's upstream must not be contacted, because the rule or the entire registry is set offline.
     pub fn is_offline(&self, rule: &Prefix) -> bool {
         let content = || self.documents.get::<CacheRuleContent>(rule.as_str());
         self.settings.is_offline() || content().is_some_and(|content| content.offline)
     }
 
-    /// Regions where images of a repository, or of any, are to be as things stand.
+    /// Returns the regions that should currently have the images of `repository`, or of any repository if `None`.
     pub fn wanted_regions(&self, repository: Option<&Name>) -> BTreeSet<String> {
         let replication = self.documents.only::<Replication>();
         wanted_regions(repository, &self.settings.account_id, replication, self.cluster.present())
     }
 
-    /// What is waited for of regions for disaster recovery.
+    /// Returns the disaster recovery settings.
     pub fn recovery(&self) -> Recovery {
         self.documents.only::<Recovery>().copied().unwrap_or_default()
     }

@@ -1,4 +1,5 @@
-//! Blobs by digest: absent, partial (readable while it grows) or sealed.
+//! Stores blobs by digest. A blob is absent, partial (readable while it is being written) or complete. `store`
+//! describes the life cycle and the locks.
 
 mod begin;
 mod buffers;

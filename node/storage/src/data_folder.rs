@@ -1,7 +1,7 @@
-//! A node's folder: who it is, that nobody else uses it, and the small files for people and scripts.
-//!
-//! `node` names the node for as long as the folder lives; `lock` is held while a process uses it; `pid` is that process.
-//! `restoring` is there from the first file of a restore to its last: until it is gone no node begins on the folder.
+//! A node's data folder, with its identity and its lock. This module manages these files:
+//! - `node` holds the node's id.
+//! - `lock` is locked while a process uses the folder, and `pid` names that process.
+//! - `restoring` exists while a restore is in progress. No node starts on the folder until it is removed.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
@@ -18,15 +18,16 @@ use crate::{Keyring, KeyringError};
 
 const FORMAT: u8 = 1;
 
-/// Far above the few numbers that the file holds.
+/// Maximum size of the `node` file, which holds only a few numbers.
 const RECORD_LIMIT: ByteLen = ByteLen::kib(4);
 
 const RESTORING: &str = "restoring";
 
-/// What an unfinished restore leaves and the next one makes anew. Blobs stay: each is whole, and they take the longest.
+/// The folders that a restore deletes if an interrupted restore left them. Blobs are kept, because they are verified
+/// and take longest to copy.
 const MADE_ANEW: [&str; 4] = ["raft", "state", "snapshot", "keyring"];
 
-/// Of the free space at the first start; the rest is the machine's.
+/// The default storage limit, as a percentage of the free space at the first start.
 const STORAGE_SHARE_PERCENT: u64 = 80;
 
 #[derive(Debug, thiserror::Error)]
@@ -39,37 +40,38 @@ pub enum FolderError {
     Record { path: PathBuf, source: codec::CodecError },
     #[error("{} is not empty", .0.display())]
     NotEmpty(PathBuf),
-    #[error("{} holds an unfinished restore: run it again, and it continues", .0.display())]
+    #[error("{} holds an unfinished restore: run the restore again to continue it", .0.display())]
     Unfinished(PathBuf),
 }
 
-/// Whether the folder's node has a certificate of a cluster, founded or joined. Written last when it joins.
+/// Returns whether the node in `folder` has a cluster certificate, which is the last file written when it founds or
+/// joins a cluster.
 pub fn has_joined(folder: &Path) -> bool {
     folder.join("identity/certificates.pem").is_file()
 }
 
-/// What is decided at the first start and never again.
+/// The content of the `node` file, which is created at the first start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     pub node: NodeId,
-    /// What blobs may take when the configuration does not say.
+    /// The storage limit that applies if `storage.max_bytes` is not configured.
     pub storage_max: ByteLen,
 }
 
-/// The folder, held by this process.
+/// A data folder that this process has locked.
 pub struct DataFolder {
     path: PathBuf,
     pub record: NodeRecord,
-    /// Of the keyring.
+    /// The keyring's passphrase, if one is configured.
     pub passphrase: Option<Secret>,
     _lock: File,
 }
 
 impl DataFolder {
-    /// Makes the folder when it is absent and takes it. Blocking.
+    /// Locks the data folder, creating it if necessary. Blocks.
     ///
     /// # Errors
-    /// [`FolderError`]; nothing is changed when another process holds it.
+    /// Any [`FolderError`]. Nothing is changed if another process holds the lock.
     pub fn take(host: &Host, path: &Path) -> Result<Self, FolderError> {
         let folder = Self::take_any(host, path)?;
         match path.join(RESTORING).exists() {
@@ -78,18 +80,18 @@ impl DataFolder {
         }
     }
 
-    /// Takes an empty folder, or one whose restore did not come to its end, for a restore: nobody else takes it before
-    /// [`DataFolder::restored`]. Blocking.
+    /// Locks a folder for a restore. The folder must be empty or hold an unfinished restore. No node can use it until
+    /// [`DataFolder::finish_restore`] is called. Blocks.
     ///
     /// # Errors
-    /// [`FolderError`]; above all [`FolderError::NotEmpty`].
+    /// Any [`FolderError`], in particular [`FolderError::NotEmpty`].
     pub fn take_to_restore(host: &Host, path: &Path) -> Result<Self, FolderError> {
         let failed = |operation| move |source| FolderError::Io { operation, path: path.to_owned(), source };
         host.disk.create_private_dir(path).map_err(failed("create"))?;
         let mark = path.join(RESTORING);
         if !mark.exists() {
             for entry in fs::read_dir(path).map_err(failed("list"))? {
-                // The root of a file system of its own is never quite empty.
+                // The root of a dedicated file system contains `lost+found` even when it is empty.
                 if entry.map_err(failed("list"))?.file_name() != "lost+found" {
                     return Err(FolderError::NotEmpty(path.to_owned()));
                 }
@@ -106,7 +108,7 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// From now on it is a node's. Durable on return. Blocking.
+    /// Durably removes the `restoring` marker, so that a node can start on the folder. Blocks.
     ///
     /// # Errors
     /// [`FolderError::Io`].
@@ -140,10 +142,10 @@ impl DataFolder {
         Ok(Self { path: path.to_owned(), record, passphrase: None, _lock: lock })
     }
 
-    /// Takes another id, which the cluster has given it. Durable on return.
+    /// Durably changes the node's id to one that the cluster assigned.
     ///
     /// # Errors
-    /// [`FolderError`]; the id is then as it was.
+    /// Any [`FolderError`], in which case the id is unchanged.
     pub async fn adopt(&mut self, host: &Host, node: NodeId) -> Result<(), FolderError> {
         if node == self.record.node {
             return Ok(());
@@ -155,7 +157,7 @@ impl DataFolder {
         Ok(())
     }
 
-    /// Opens the keyring, or makes it. Blocking.
+    /// Returns a blocking closure that opens or creates the keyring.
     pub fn keyring(&self, host: &Host) -> impl FnOnce() -> Result<Keyring, KeyringError> + Send + use<> {
         let (host, dir, passphrase) = (host.clone(), self.join("keyring"), self.passphrase.clone());
         move || Keyring::open_or_create_under(&host, &dir, passphrase.as_ref())
@@ -172,7 +174,7 @@ impl DataFolder {
 
 impl Drop for DataFolder {
     fn drop(&mut self) {
-        // A stale pid file misleads only people; the lock is what counts.
+        // A stale `pid` file is harmless, because only the lock decides whether the folder is in use.
         let _ = fs::remove_file(self.path.join("pid"));
     }
 }
@@ -187,7 +189,7 @@ fn node_record(host: &Host, folder: &Path) -> Result<NodeRecord, FolderError> {
         return codec::decode_version(FORMAT, RECORD_LIMIT, &bytes)
             .map_err(|source| FolderError::Record { path: path.clone(), source });
     }
-    let free = host.disk.usage(folder).map_err(failed("measure the disk of"))?.free_bytes;
+    let free = host.disk.usage(folder).map_err(failed("query the disk space of"))?.free_bytes;
     let storage_max = ByteLen(free / 100 * STORAGE_SHARE_PERCENT);
     let record = NodeRecord { node: NodeId(host.entropy.u64()), storage_max };
     write_record(host, &path, &record)?;
@@ -200,7 +202,7 @@ fn write_record(host: &Host, path: &Path, record: &NodeRecord) -> Result<(), Fol
     write_file(&*host.disk, &path, &bytes).map_err(|source| FolderError::Io { operation: "write", path, source })
 }
 
-/// Writes a file that only its owner may read, replaced whole and durable. Blocking.
+/// Atomically and durably replaces a file that only its owner can read. Blocks.
 ///
 /// # Errors
 /// [`FolderError::Io`].

@@ -1,15 +1,18 @@
-//! The keys that open sealed secrets: upstream passwords, access keys, the key of the cluster's CA. They lie in a file
-//! of their own, outside sled and outside the replicated state, so that neither a backup of the state nor a damaged
-//! store gives them away or takes them along.
+//! The keys that encrypt the cluster's secrets: upstream passwords, access keys, and the key of the cluster's CA. They
+//! are stored in their own file, outside sled and the replicated state. A backup of the state therefore does not reveal
+//! them, and a damaged state store does not lose them.
 //!
-//! Each purpose has its own key, derived from a cluster key; the purpose is authenticated too. A value sealed for one
-//! purpose therefore never opens for another.
+//! Each purpose uses its own key, derived from a cluster key, and the purpose is also authenticated. A value encrypted
+//! for one purpose therefore cannot be decrypted for another.
 //!
-//! A new cluster key reaches every node before any node seals with it: [`Keyring::add`] only lets values be opened,
-//! [`Keyring::seal_with`] comes after that, and [`Keyring::drop_before`] when nothing is sealed under older keys any more.
-//! A node that missed one of the three catches up by the keyring of another ([`Keyring::follow`]).
+//! Key rotation has three steps, so that a new key reaches every node before any node encrypts with it:
+//! 1. [`Keyring::add`] makes the key available for decryption.
+//! 2. [`Keyring::activate`] starts encrypting with it.
+//! 3. [`Keyring::drop_before`] removes the older keys, once no value is encrypted with them.
 //!
-//! Invariant: what the file does not hold durably seals nothing.
+//! A node that missed a step catches up from another node's keyring ([`Keyring::catch_up_with`]).
+//!
+//! Invariant: a key is never used for encryption before it is durable in the file.
 
 mod exported;
 #[cfg(test)]
@@ -33,43 +36,44 @@ use flotilla_runtime::{Host, read_file, write_private_file};
 pub use exported::ExportedKeys;
 use wrap::Wrapped;
 
-/// Keys alone; the newest one seals.
+/// The file format that holds only the keys. The newest key is the active one.
 const FILE_VERSION: u8 = 1;
-/// Written only while a key waits for all nodes to have it: programs of before then read the file again.
+/// The file format that also names the active key. It is written only while a newer key is being distributed, so that
+/// older releases can read the file again afterwards.
 const WAITING_FILE_VERSION: u8 = 2;
-/// Either of them, under a passphrase.
+/// The file format that wraps one of the other two, encrypted with a passphrase.
 const WRAPPED_FILE_VERSION: u8 = 3;
-/// First byte of every sealed value.
+/// The first byte of every encrypted value.
 const SEALED_VERSION: u8 = 1;
 const KEY_BYTES: usize = 32;
-/// A keyring of a thousand keys is far below it.
+/// Maximum size of the keyring file. Even a thousand keys fit.
 const FILE_LIMIT: ByteLen = ByteLen::kib(64);
-/// Never changes: sealed values in the state depend on it.
+/// The key derivation context. It must never change, because the encrypted values in the state depend on it.
 const DERIVATION: &str = "flotilla 2026-11 keyring: key of a purpose";
-/// Group and others.
+/// The permission bits for group and others.
 const FOREIGN_BITS: u32 = 0o077;
-/// The largest step from one key's number to the next. Steps are random: a key that was lost with its only node, or made on
-/// two at once, shares its number with no other.
+/// Maximum increment from one key id to the next. Increments are random, so that ids are unlikely to collide when two
+/// nodes generate a key at once, or a key is lost with the only node that had it.
 const STEP_MAX: u32 = 1 << 16;
-/// How far above the own keys one may be that comes alone: no node can use the numbers up.
+/// How far the id of an added key may exceed the newest local id. This prevents a node from exhausting the id space.
 const AHEAD_MAX: u32 = 64 * STEP_MAX;
 
-/// The cluster's sealing keys, in a file of mode 0600. Values name the key that sealed them.
+/// The cluster's encryption keys, stored in a file with mode 0600. Each encrypted value records the id of its key.
 pub struct Keyring {
     host: Host,
     path: PathBuf,
-    /// Of the file.
+    /// The passphrase that encrypts the file, if any.
     passphrase: Option<Secret>,
     keys: RwLock<Arc<Keys>>,
-    /// Held over a change of the file.
+    /// Serialises updates of the file.
     changing: Mutex<()>,
 }
 
 #[derive(Clone)]
 struct Keys {
-    /// Ascending by id, never empty.
+    /// The keys, sorted by id. Never empty.
     keys: Vec<(u32, Secret)>,
-    /// Is among `keys`.
+    /// The id of the key that encrypts new values. It is always in `keys`.
     sealing: u32,
 }
 
@@ -77,60 +81,65 @@ struct Keys {
 pub enum KeyringError {
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
-    #[error("{} is open to others (mode {mode:o}): take their rights away with chmod go= {}", path.display(), path.display())]
+    #[error("{} is accessible to other users (mode {mode:o}): restrict it with chmod go= {}", path.display(), path.display())]
     Exposed { path: PathBuf, mode: u32 },
     #[error("{} is not a keyring", path.display())]
     Malformed { path: PathBuf, source: CodecError },
-    #[error("{} holds no key, or not the one that it seals with", path.display())]
+    #[error("{} contains no keys, or lacks its active key", path.display())]
     NoKey { path: PathBuf },
-    /// Two nodes made a key of one number at the same time, or it is another cluster's.
-    #[error("{} is under a passphrase: say in node.keyring_passphrase_file or node.keyring_passphrase_command where it is", .0.display())]
+    /// The file is encrypted with a passphrase, but none is configured.
+    #[error("{} is encrypted with a passphrase: set node.keyring_passphrase_file or node.keyring_passphrase_command", .0.display())]
     Wrapped(PathBuf),
-    #[error("{} does not open with this passphrase, or is damaged", .0.display())]
+    #[error("cannot decrypt {}: the passphrase is wrong, or the file is damaged", .0.display())]
     WrongPassphrase(PathBuf),
-    #[error("the keyring holds another key {id}")]
+    /// A different key has the same id. Either two nodes generated that id at once, or the key belongs to another
+    /// cluster.
+    #[error("the keyring already has a different key with id {id}")]
     OtherKey { id: u32 },
-    #[error("the keyring holds no key {id}")]
+    #[error("the keyring has no key {id}")]
     UnknownKey { id: u32 },
-    #[error("key {id} is too far above those that the keyring holds")]
+    #[error("key id {id} is too far above the newest id in the keyring")]
     TooFar { id: u32 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    #[error("sealed under key {0}, which this node does not have")]
+    #[error("encrypted with key {0}, which this node does not have")]
     UnknownKey(u32),
-    #[error("sealed in format {0}, which is not known here")]
+    #[error("encrypted in unknown format {0}")]
     UnknownFormat(u8),
-    /// Damaged, or sealed for another purpose.
-    #[error("sealed value does not open")]
+    /// The value is damaged, or was encrypted for another purpose.
+    #[error("cannot decrypt the value")]
     Refused,
 }
 
 impl Keyring {
-    /// Reads the keyring in its folder `dir`, or makes both with a first key.
+    /// Loads the keyring from the folder `dir`, or creates the folder and a keyring with one new key.
     ///
     /// # Errors
-    /// [`KeyringError`]; above all [`KeyringError::Exposed`], rather than to go on with keys that others may have read.
+    /// Any [`KeyringError`]. In particular, fails with [`KeyringError::Exposed`] instead of using keys that other users
+    /// may have read.
     pub fn open_or_create(host: &Host, dir: &Path) -> Result<Self, KeyringError> {
         Self::open_or_create_under(host, dir, None)
     }
 
-    /// As [`Keyring::open_or_create`], with the file under a passphrase, under which one without is put then. Blocks for some
-    /// 0.2 s.
+    /// Like [`Keyring::open_or_create`], but the file is encrypted with `passphrase` if one is given. An existing
+    /// unencrypted file is converted. Blocks for about 0.2 s.
     ///
     /// # Errors
-    /// As there; [`KeyringError::Wrapped`] and [`KeyringError::WrongPassphrase`].
+    /// Same as [`Keyring::open_or_create`], including [`KeyringError::PassphraseRequired`] and
+    /// [`KeyringError::WrongPassphrase`].
     pub fn open_or_create_under(host: &Host, dir: &Path, passphrase: Option<&Secret>) -> Result<Self, KeyringError> {
         let first = || Keys { keys: vec![(1, Secret::new(host.entropy.bytes::<KEY_BYTES>()))], sealing: 1 };
         Self::open_or(host, dir, passphrase, first)
     }
 
-    /// Reads the keyring in its folder `dir`, or makes both from the keys of another node. What is there already is kept,
-    /// and joined with what comes: an enrolment may be repeated.
+    /// Loads or creates the keyring in the folder `dir`, and merges another node's keys into it. Existing keys are
+    /// kept, so that an enrolment can be repeated.
     ///
     /// # Errors
-    /// As [`Keyring::open_or_create`]; [`KeyringError::OtherKey`] for the keys of another cluster.
+    /// Same as [`Keyring::open_or_create`]. Fails with [`KeyringError::ConflictingKey`] for the keys of another
+    /// cluster.
     pub fn open_or_import(
         host: &Host,
         dir: &Path,
@@ -192,38 +201,38 @@ impl Keyring {
         let keys = exported.to_keys().ok_or_else(|| KeyringError::NoKey { path: path.clone() })?;
         if passphrase.is_some() && !was_wrapped {
             write(host, &path, passphrase, &keys)?;
-            tracing::info!(path = %path.display(), "the keyring is under a passphrase from now on");
+            tracing::info!(path = %path.display(), "encrypted the keyring with the passphrase");
         }
         let (passphrase, keys) = (passphrase.cloned(), RwLock::new(Arc::new(keys)));
         Ok(Self { host: host.clone(), path, passphrase, keys, changing: Mutex::default() })
     }
 
-    /// All keys, for a node that was let in.
+    /// Returns all keys, for sending to a node that has been admitted to the cluster.
     pub fn export(&self) -> ExportedKeys {
         ExportedKeys::of(&self.keys())
     }
 
-    /// The number of the key that seals.
+    /// Returns the id of the key that encrypts new values.
     pub fn sealing(&self) -> u32 {
         self.keys().sealing
     }
 
-    /// Whether what is sealed under this key opens here.
+    /// Returns whether the keyring has the key `id`.
     pub fn has(&self, id: u32) -> bool {
         self.keys().get(id).is_some()
     }
 
-    /// A key that is in no keyring yet, with a number above all that are here.
+    /// Generates a new key, with an id above all local ids. The key is not added to the keyring.
     pub fn make_key(&self) -> (u32, Secret) {
         let last = self.keys().keys.last().map_or(0, |(id, _)| *id);
         let step = 1 + u32::from_be_bytes(self.host.entropy.bytes()) % STEP_MAX;
         (last.saturating_add(step), Secret::new(self.host.entropy.bytes::<KEY_BYTES>()))
     }
 
-    /// From now on values under it open here; it seals none yet. Once more is no change. Blocks; durable on return.
+    /// Adds a key for decryption only. Adding the same key again does nothing. Blocks until the change is durable.
     ///
     /// # Errors
-    /// [`KeyringError::OtherKey`], [`KeyringError::TooFar`], [`KeyringError::Io`].
+    /// [`KeyringError::ConflictingKey`], [`KeyringError::IdTooHigh`] or [`KeyringError::Io`].
     pub fn add(&self, id: u32, key: &Secret) -> Result<(), KeyringError> {
         self.change(|keys| {
             let last = keys.keys.last().map_or(0, |(id, _)| *id);
@@ -234,12 +243,12 @@ impl Keyring {
         })
     }
 
-    /// Catches up with the keyring of another node, which must be known to be right. Newer keys than the own one that
-    /// seals are taken; of the older ones those stay that neither has forgotten, whichever node is behind. Blocks; durable
-    /// on return.
+    /// Catches up with the keyring of another node, which the caller must trust. Keys newer than the local active key
+    /// are added. An older key is kept only if both nodes still have it, whichever of them is behind. Blocks until the
+    /// change is durable.
     ///
     /// # Errors
-    /// [`KeyringError::NoKey`], [`KeyringError::Io`].
+    /// [`KeyringError::NoKey`] or [`KeyringError::Io`].
     pub fn follow(&self, other: &ExportedKeys) -> Result<(), KeyringError> {
         let other = other.to_keys().ok_or_else(|| KeyringError::NoKey { path: self.path.clone() })?;
         self.change(|keys| {
@@ -254,10 +263,11 @@ impl Keyring {
         })
     }
 
-    /// Seals with this key from now on, or with a newer one that it seals with already. Blocks; durable on return.
+    /// Makes `id` the key that encrypts new values, unless a newer key is already active. Blocks until the change is
+    /// durable.
     ///
     /// # Errors
-    /// [`KeyringError::UnknownKey`], [`KeyringError::Io`].
+    /// [`KeyringError::UnknownKey`] or [`KeyringError::Io`].
     pub fn seal_with(&self, id: u32) -> Result<(), KeyringError> {
         self.change(|keys| {
             if keys.keys.iter().all(|(held, _)| *held != id) {
@@ -268,8 +278,8 @@ impl Keyring {
         })
     }
 
-    /// Forgets all older keys: what is sealed under them opens no more, tokens above all. The one that seals stays.
-    /// Blocks; durable on return.
+    /// Removes the keys older than `id`, but never the active key. Values encrypted with them, notably tokens, can no
+    /// longer be decrypted. Blocks until the change is durable.
     ///
     /// # Errors
     /// [`KeyringError::Io`].
@@ -299,12 +309,14 @@ impl Keyring {
         self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Encrypts `plaintext` for `purpose` with the active key.
+    ///
     /// # Panics
-    /// When `plaintext` is longer than AES-GCM can seal (64 GiB).
+    /// Panics if `plaintext` exceeds the limit of AES-GCM (64 GiB).
     pub fn seal(&self, purpose: &str, plaintext: &[u8]) -> Sealed {
         let keys = self.keys();
         let key_id = keys.sealing;
-        let key = keys.get(key_id).expect("the key that seals is among the keys since the file was read");
+        let key = keys.get(key_id).expect("the active key was checked to be present when the file was read");
         let nonce: [u8; NONCE_LEN] = self.host.entropy.bytes();
         let mut text = plaintext.to_vec();
         cipher(key, purpose)
@@ -314,8 +326,10 @@ impl Keyring {
         Sealed { key_id, bytes }
     }
 
+    /// Decrypts a value that was encrypted for `purpose`.
+    ///
     /// # Errors
-    /// [`OpenError`] when the key is not here, or the value is damaged or of another purpose.
+    /// [`DecryptError`] if the key is missing, or the value is damaged or was encrypted for another purpose.
     pub fn open(&self, purpose: &str, sealed: &Sealed) -> Result<Secret, OpenError> {
         self.keys().open(purpose, sealed)
     }
@@ -392,7 +406,7 @@ fn cipher(key: &Secret, purpose: &str) -> LessSafeKey {
     LessSafeKey::new(key)
 }
 
-/// What is authenticated beside the text.
+/// Returns the additional authenticated data: the key id and the purpose.
 fn bound(key_id: u32, purpose: &str) -> Aad<Vec<u8>> {
     Aad::from([&key_id.to_be_bytes(), purpose.as_bytes()].concat())
 }

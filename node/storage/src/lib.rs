@@ -1,10 +1,13 @@
-//! What lies on this node's disk: the ordered store over sled, vote and log of Raft in segment files, blobs by digest,
-//! and the keys that open sealed secrets.
+//! Everything that a node stores on its disk: blobs by digest ([`BlobStore`]), Raft's vote and log ([`SegmentLog`]),
+//! the ordered key-value store ([`Sled`]), and the keys that decrypt secrets ([`Keyring`]). For blobs, start reading at
+//! `blob/store.rs`.
 //!
-//! Invariant: what a caller was told is durable survives loss of power; what is damaged is named, never skipped in
-//! silence; memory grows with open readers and writers, never with what is stored.
+//! Invariants:
+//! - Data that was reported as durable survives a power loss.
+//! - Damage is always reported, never skipped silently.
+//! - Memory use grows with the number of open readers and writers, not with the amount of stored data.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the environment of a node"))]
 
 pub mod blob;
 pub mod data_folder;

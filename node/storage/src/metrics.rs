@@ -31,17 +31,17 @@ impl Metrics {
         );
         registry.register(
             "flotilla_storage_capacity_bytes",
-            "Bytes that blobs may take now: the budget, or what the file system has for them when that is less",
+            "Bytes available to blobs: the configured limit, or less if the file system cannot provide that much",
             metrics.capacity_bytes.clone(),
         );
         registry.register(
             "flotilla_storage_evicted_early_bytes",
-            "Bytes of cached blobs removed before a fill needed their room, by what the copies were",
+            "Bytes of cached blobs evicted before a fill needed the space, by kind of copy",
             metrics.evicted_early.clone(),
         );
         registry.register(
             "flotilla_storage_protected_bytes",
-            "Bytes of blobs that were used twice, which no blob that is asked for once displaces",
+            "Bytes of blobs that were used twice, which a blob requested for the first time cannot displace",
             metrics.protected_bytes.clone(),
         );
         registry.register(
@@ -56,12 +56,13 @@ impl Metrics {
         );
         registry.register(
             "flotilla_storage_admission_refused",
-            "Blobs asked for once that were not kept, because all that could have gone for them had been used twice",
+            "Blobs requested for the first time that were not stored, because that would have evicted blobs \
+             used twice",
             metrics.admission_refused.clone(),
         );
         registry.register(
             "flotilla_blobs_quarantined",
-            "Blobs set aside because a piece did not match its hash",
+            "Blobs quarantined because they were damaged",
             metrics.quarantined.clone(),
         );
         metrics
@@ -80,7 +81,7 @@ impl Metrics {
         self.capacity_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// `copy` is `edge` or `replica`.
+    /// Counts bytes evicted ahead of demand. `copy` is the label value, `edge` or `replica`.
     pub(crate) fn evicted_early(&self, copy: &'static str, bytes: u64) {
         self.evicted_early.get_or_create(&[("copy", copy)]).inc_by(bytes);
     }

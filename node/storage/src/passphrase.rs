@@ -2,19 +2,20 @@
 
 use flotilla_base::{Secret, text};
 
-/// A passphrase, with the other forms under which existing keys may be encrypted.
+/// A passphrase, with the legacy forms that existing keys may be encrypted with.
 ///
-/// Earlier versions took the bytes of the file as the passphrase, including a byte order mark and carriage returns. Keyrings
-/// and backups that they wrote must open with that file, and also with a clean copy of it.
+/// Earlier versions used the raw bytes of the file, including a byte order mark and carriage returns. Keyrings and
+/// backups that they wrote must open with that file, and also with a clean copy of it.
 #[derive(Debug)]
 pub struct Passphrase {
-    /// New keys are encrypted under this form.
+    /// The form that new keys are encrypted with.
     pub current: Secret,
     earlier: Vec<Secret>,
 }
 
 impl Passphrase {
-    /// Takes the content of a file. Content that is not text, such as random bytes, is used as it is.
+    /// Derives the passphrase from a file's content. Content that is not text, such as random bytes, is used without
+    /// decoding.
     pub fn of(bytes: &[u8]) -> Self {
         let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
         let undecoded = Secret::new(&bytes[..end]);

@@ -1,22 +1,23 @@
-//! Vote and log of Raft on disk, in segment files of our own: a lost vote or acknowledged entry is a broken promise to
-//! the whole cluster, so nothing foreign stands between them and the disk.
+//! Stores Raft's vote and log in segment files. Losing a vote or an acknowledged entry would endanger the entire
+//! cluster, so no third-party storage engine is involved.
 //!
-//! Layout of the folder: `<first index>.seg` per segment (`segment`), `vote`, `purged`, `committed` (`slots`).
+//! The folder holds one `<first index>.seg` file per segment (see `segment`), and the files `vote`, `purged` and
+//! `committed` (see `slots`).
 //!
-//! Invariants, and the write orders that keep them:
-//! - what `append`, `truncate`, `save` acknowledged survives loss of power: one `fdatasync` ends an append; a new
-//!   segment's header and name are synced before its first record is written;
-//! - no holes: segments are deleted oldest first by `purge`, newest first by `truncate`, so that a crash between two
-//!   deletions leaves one contiguous log;
-//! - `purged` is durable before the first deletion: entries below it that are still there after a crash are ignored;
-//! - a torn append is cut at open, and only that: a batch is written after the one before it was synced, so damage with
-//!   a record of a *later* batch behind it is no torn write but a lost promise, and the log refuses to open. Damage to
-//!   the very last batch cannot be told from a torn one;
-//! - after a failed write or sync nothing more is written (the kernel may have dropped dirty pages and forgotten the
-//!   error): the log must be opened again. That reads the page cache, which may show a batch that the disk does not
-//!   hold, so the last batch is written once more and synced before anybody counts on it.
+//! Invariants, and the write orders that maintain them:
+//! - Changes acknowledged by `append`, `truncate` or `save` survive a power loss. Each append ends with one
+//!   `fdatasync`. A new segment's header and name are synced before its first record is written.
+//! - The log has no holes. `purge` deletes segments oldest first and `truncate` newest first, so a crash between two
+//!   deletions leaves a contiguous log.
+//! - `purged` is durable before the first segment is deleted. Purged entries that survive a crash are ignored.
+//! - Opening discards a torn append, and nothing else. A batch is written only after the previous one was synced, so
+//!   damage followed by a record of a *later* batch means that acknowledged data was lost, and the log refuses to open.
+//!   Damage to the very last batch cannot be distinguished from a torn append.
+//! - After a failed write or sync, the log refuses writes until it is reopened, because the kernel may have dropped the
+//!   dirty pages and forgotten the error. Reopening reads through the page cache, which may show a batch that is not on
+//!   the disk, so the last batch is rewritten and synced before it is used.
 //!
-//! Not here: what the entries mean. Locking the folder against a second process is the business of the node's start.
+//! Entries are opaque to this module. The node locks the folder against a second process at startup.
 
 mod reader;
 mod segment;
@@ -36,12 +37,12 @@ pub use reader::LogReader;
 use segment::Segment;
 use slots::Slots;
 
-/// Far above the 64 KiB that an entry of ours has (`protocols.md` §2.1); a length beyond it is damage.
+/// Maximum size of an entry. Real entries have at most 64 KiB, so a larger length indicates damage.
 const MAX_ENTRY_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SegmentLogConfig {
-    /// A segment that has reached this length is closed and the next one begun. Purging frees whole segments.
+    /// The size at which a segment is closed and a new one is started. Purging frees only entire segments.
     pub segment_bytes: u64,
 }
 
@@ -51,7 +52,7 @@ impl Default for SegmentLogConfig {
     }
 }
 
-/// Small values that are replaced whole.
+/// Names a small durable value that is stored beside the log and replaced atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slot {
     Vote,
@@ -65,10 +66,10 @@ pub enum LogError {
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is damaged at byte {offset}: {reason}", path.display())]
     Corrupt { path: PathBuf, offset: u64, reason: &'static str },
-    /// An earlier write failed: what reached the disk is unknown until the log is opened again.
-    #[error("log is closed to writes since an earlier one failed")]
+    /// An earlier write failed. The state on disk is unknown until the log is reopened.
+    #[error("the log refuses writes because an earlier write failed")]
     Poisoned,
-    #[error("entry {found:?} cannot follow: {expected:?} is next")]
+    #[error("cannot append entry {found:?}: expected {expected:?}")]
     Gap { expected: LogIndex, found: LogIndex },
     #[error("entry {index:?} of {len} bytes is too long")]
     TooLong { index: LogIndex, len: usize },
@@ -79,31 +80,31 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> L
     move |source| LogError::Io { operation, path, source }
 }
 
-/// The files of the log, and where each says that it begins; in their order.
+/// Lists the segment files in log order, each with the first index from its name.
 fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(LogIndex, PathBuf)>, LogError> {
     let mut paths = disk.list(dir).map_err(io_error("list", dir))?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == segment::EXTENSION));
-    // Names have as many digits as the largest index.
+    // The names are zero-padded, so sorting by name sorts by index.
     paths.sort();
     paths.into_iter().map(|path| Ok((segment::first_of(&path)?, path))).collect()
 }
 
-/// The log. Blocks; one owner, who calls it where disk work may run.
+/// The writable Raft log. Its methods block, so its single owner must call them where disk I/O is allowed.
 pub struct SegmentLog {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     config: SegmentLogConfig,
     slots: Slots,
-    /// Contiguous; none is empty, but for the last after a failed append.
+    /// The segments, contiguous and in order. Only the last can be empty, after a failed append.
     segments: VecDeque<Segment>,
     poisoned: bool,
 }
 
 impl SegmentLog {
-    /// Opens or creates the log in `dir`, and cuts a torn append.
+    /// Opens or creates the log in `dir`, and discards a torn append.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] when something that was acknowledged is damaged.
+    /// [`LogError::Corrupt`] if acknowledged data is damaged.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: SegmentLogConfig) -> Result<Self, LogError> {
         disk.create_dir(dir).map_err(io_error("create", dir))?;
         let slots = Slots::open(&*disk, dir)?;
@@ -113,18 +114,19 @@ impl SegmentLog {
         let mut obsolete = Vec::new();
         for (at, (first, path)) in found.iter().enumerate() {
             let next = found.get(at + 1).map(|(first, _)| *first);
-            // A purge that a crash cut. Not read: an obsolete segment may end before the floor.
+            // This segment is left over from an interrupted purge. Do not read it, because it may not be contiguous
+            // with the next.
             if next.zip(floor).is_some_and(|(next, floor)| next.0 <= floor.0.saturating_add(1)) {
                 obsolete.push(path);
                 continue;
             }
             let Some(segment) = Segment::open(&*disk, path, *first, next.is_none())? else { continue };
             if next.is_some_and(|next| next != segment.next()) {
-                let reason = "the next segment does not follow";
+                let reason = "the next segment is not contiguous with this one";
                 return Err(LogError::Corrupt { path: path.clone(), offset: segment.len_bytes(), reason });
             }
-            // The last one may lie below the floor as a whole, when a snapshot was ahead of the log; or hold nothing,
-            // when its first append was cut.
+            // The last segment can be entirely purged if a snapshot was ahead of the log, or empty if its first append
+            // was interrupted.
             if segment.is_empty() || floor.is_some_and(|floor| segment.next().0 <= floor.0.saturating_add(1)) {
                 obsolete.push(path);
                 continue;
@@ -138,10 +140,10 @@ impl SegmentLog {
         Ok(Self { disk, dir: dir.to_owned(), config, slots, segments, poisoned: false })
     }
 
-    /// Appends entries of ascending, contiguous indexes that follow the last one. Durable on return.
+    /// Appends entries, whose indexes must be contiguous and follow the last entry. They are durable on return.
     ///
     /// # Errors
-    /// [`LogError::Gap`] and [`LogError::TooLong`] change nothing; others poison the log.
+    /// [`LogError::Gap`] and [`LogError::TooLong`] leave the log unchanged. Any other error poisons it.
     pub fn append(&mut self, entries: &[(LogIndex, Bytes)]) -> Result<(), LogError> {
         let Some((start, _)) = entries.first() else { return Ok(()) };
         self.writable()?;
@@ -168,10 +170,10 @@ impl SegmentLog {
         last.append(entries)
     }
 
-    /// Removes the entries from `from` on. Durable on return.
+    /// Removes the entries from index `from` onwards. The removal is durable on return.
     ///
     /// # Errors
-    /// Any poisons the log.
+    /// Any error poisons the log.
     pub fn truncate(&mut self, from: LogIndex) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.cut(from);
@@ -181,7 +183,7 @@ impl SegmentLog {
     fn cut(&mut self, from: LogIndex) -> Result<(), LogError> {
         while let Some(last) = self.segments.pop_back_if(|last| last.first() >= from) {
             self.delete(&last)?;
-            // Each before the next: deleted in another order, a crash would leave a hole.
+            // Sync after each deletion. If the disk reordered the deletions, a crash could leave a hole.
             self.sync_dir()?;
         }
         match self.segments.back_mut() {
@@ -190,11 +192,11 @@ impl SegmentLog {
         }
     }
 
-    /// Forgets the entries up to `upto`, which may lie beyond the last one: a snapshot replaces them all. `purged` is
-    /// what [`Slot::Purged`] holds from then on.
+    /// Discards the entries up to and including `upto`, and stores `purged` in [`Slot::Purged`]. `upto` may exceed the
+    /// last index when a snapshot replaces the entire log.
     ///
     /// # Errors
-    /// Any poisons the log.
+    /// Any error poisons the log.
     pub fn purge(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.forget(upto, purged);
@@ -202,7 +204,7 @@ impl SegmentLog {
     }
 
     fn forget(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
-        // Never lowered: entries below the old floor may be gone already.
+        // Never lower the purge point, because the entries below it may already be deleted.
         let upto = self.slots.purged_upto().map_or(upto, |floor| floor.max(upto));
         self.slots.save_purged(&*self.disk, upto, purged)?;
         let mut deleted = false;
@@ -213,10 +215,11 @@ impl SegmentLog {
         if deleted { self.sync_dir() } else { Ok(()) }
     }
 
-    /// The entries in `from..to_exclusive`, as many as fit `limit_bytes` but at least one if there is any.
+    /// Returns the entries in `from..to_exclusive` that fit into `limit_bytes`. The first entry is returned even if it
+    /// exceeds the limit.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] when an entry no longer matches its checksum.
+    /// [`LogError::Corrupt`] if an entry does not match its checksum.
     pub fn read(
         &self,
         from: LogIndex,
@@ -248,10 +251,11 @@ impl SegmentLog {
         Ok(entries)
     }
 
-    /// Replaces a slot's value. Durable on return. [`Slot::Purged`] keeps the floor that [`SegmentLog::purge`] set.
+    /// Replaces a slot's value, durably. Saving [`Slot::Purged`] does not change the purge point set by
+    /// [`SegmentLog::purge`].
     ///
     /// # Errors
-    /// Any poisons the log.
+    /// Any error poisons the log.
     pub fn save(&mut self, slot: Slot, value: &[u8]) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.slots.save(&*self.disk, slot, value);
@@ -272,12 +276,12 @@ impl SegmentLog {
         Some(LogIndex(next.0.saturating_sub(1)))
     }
 
-    /// On disk: what a purge and its snapshot would shrink.
+    /// Returns the total size of the segment files, which a snapshot and purge would reduce.
     pub fn len_bytes(&self) -> u64 {
         self.segments.iter().map(Segment::len_bytes).sum()
     }
 
-    /// The index that must come next; any may when nothing ever came.
+    /// Returns the index that the next entry must have, or `None` if the log is new and accepts any index.
     fn next(&self) -> Option<LogIndex> {
         let after_floor = || self.slots.purged_upto().map(|floor| LogIndex(floor.0.saturating_add(1)));
         self.segments.back().map(Segment::next).or_else(after_floor)

@@ -1,18 +1,19 @@
-//! `base::store` over sled 0.34, for state that can be rebuilt.
+//! Implements `base::store` on sled 0.34, for state that can be rebuilt.
 //!
-//! What sled leaves to us, and where it is done:
-//! - it has no snapshot reads, and a scan can see half a batch: reads hold the read side of one lock, a write its write
-//!   side, and a frozen view keeps the old value of each key that is overwritten while it lives (`frozen`);
-//! - its `flush` ends in `sync_file_range`, which no volatile disk cache obeys: [`Sled::durable`] adds `fdatasync` on a
-//!   descriptor of its own;
-//! - values above 128 KiB go to files that are never reclaimed: rows are split at 16 KiB (`rows`);
-//! - a page with many such pieces still goes to a file of its own, which sled never syncs (`side_files`);
-//! - its log hardly shrinks: it is rewritten at open when too little of it lives (`compact`, `live`);
-//! - a damaged log may panic at open: that becomes an error, and the owner rebuilds the state;
-//! - a store that was just closed is locked for a moment more, and one that is open elsewhere fails like a damaged one
+//! This module works around these limitations of sled:
+//! - sled has no snapshot reads, and a scan can see half a batch. Reads and writes therefore share one `RwLock`, and a
+//!   frozen view saves the old value of each key that is overwritten while the view exists (`frozen`).
+//! - sled's `flush` uses `sync_file_range`, which does not flush a volatile disk cache. [`Sled::make_durable`] adds an
+//!   `fdatasync` on a separate descriptor.
+//! - Values above 128 KiB go to files that are never reclaimed, so values are split at 16 KiB (`rows`).
+//! - A page with many such pieces still goes to its own file, which sled never syncs (`side_files`).
+//! - sled's log hardly ever shrinks, so it is rewritten at open if it holds too little live data (`compact`,
+//!   `live_size`).
+//! - Opening a damaged log may panic. The panic becomes an error, and the caller rebuilds the state.
+//! - A store stays locked briefly after it is closed, and opening a locked store fails like opening a damaged one
 //!   (`await_lock`).
 //!
-//! Lock order: the tree's lock, then a view's images.
+//! Lock order: the tree's lock, then a view's before-images.
 
 mod compact;
 mod frozen;
@@ -33,19 +34,20 @@ use compact::Threshold;
 use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
 use frozen::{Frozen, Images};
 
-/// Pages that sled keeps in memory. The replicated state's hot part is smaller, the page cache holds the rest.
+/// The size of sled's page cache. The hot part of the replicated state is smaller, and the operating system caches the
+/// rest.
 const CACHE_BYTES: u64 = 48 << 20;
-/// Before-images kept for one frozen view (`protocols.md` §2.4).
+/// Maximum bytes of before-images (overwritten values) saved for one frozen view.
 const FROZEN_BYTES: usize = 64 << 20;
 
-/// How long whoever has let go of a store may take to end what it does behind our back: seconds on a busy disk.
+/// How long to wait for a file lock. The background threads of a closed store can hold it for seconds on a busy disk.
 const LINGERS: Duration = Duration::from_secs(10);
 
-/// The store on disk. Blocks; called where disk work may run.
+/// The key-value store on disk. Its methods block, so call them only where disk I/O is allowed.
 pub struct Sled(Arc<Inner>);
 
 struct Inner {
-    // Dropped first: the log is closed before the second descriptor.
+    // Declared first, so that sled closes its log before the `log` descriptor is dropped.
     db: sled::Db,
     log: fs::File,
     dir: PathBuf,
@@ -53,11 +55,11 @@ struct Inner {
     frozen_bytes: usize,
 }
 
-/// What the lock guards beside the tree.
+/// The state that is protected by the same lock as the tree.
 struct Guarded {
-    /// Those that a write must serve first.
+    /// The frozen views, for which a write must first save the old values.
     views: Vec<Weak<Images>>,
-    /// What the rows take.
+    /// The total size of all keys and values.
     live_bytes: u64,
 }
 
@@ -74,17 +76,18 @@ fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
     caught(|| sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).open())
 }
 
-/// sled's own threads hold its lock for a moment after its last handle went, and `open` takes no lock but at once.
+/// Waits until the store's file lock is free. sled's threads hold it briefly after the last handle is dropped, and
+/// sled's `open` does not wait for it.
 fn await_lock(dir: &Path) -> Result<(), StoreError> {
-    // What is not there yet is nobody's.
+    // A store that does not exist yet cannot be locked.
     let Ok(log) = fs::File::open(dir.join("db")) else { return Ok(()) };
     lock_soon(&log).map_err(|error| io_error("lock the store")(error.into()))
 }
 
-/// Takes a lock that its last holder may still be letting go. Blocks for 10 s at most.
+/// Locks `file`, retrying for up to 10 s in case the previous holder is about to release it. Blocks.
 ///
 /// # Errors
-/// `WouldBlock`: another holds it.
+/// `WouldBlock` if the lock is still held after that.
 pub fn lock_soon(file: &fs::File) -> Result<(), fs::TryLockError> {
     let begun = Instant::now();
     loop {
@@ -97,7 +100,8 @@ pub fn lock_soon(file: &fs::File) -> Result<(), fs::TryLockError> {
     }
 }
 
-/// sled panics on some damaged logs. Nothing of ours is shared with it yet, so nothing is torn by that.
+/// Runs `open` and converts a panic into an error, because sled panics on some damaged logs. No state is shared with
+/// sled yet, so unwinding is safe.
 fn caught(open: impl FnOnce() -> sled::Result<sled::Db>) -> Result<sled::Db, StoreError> {
     match catch_unwind(AssertUnwindSafe(open)) {
         Ok(opened) => opened.map_err(sled_error("open the store")),
@@ -106,19 +110,19 @@ fn caught(open: impl FnOnce() -> sled::Result<sled::Db>) -> Result<sled::Db, Sto
 }
 
 impl Sled {
-    /// Opens or creates the store in `dir`. May rewrite it, which takes about a second per 100 MiB.
+    /// Opens or creates the store in `dir`. May compact it, which takes about a second per 100 MiB.
     ///
     /// # Errors
-    /// [`StoreError`] when it cannot be opened; a damaged store is never repaired by dropping rows.
+    /// [`StoreError`] if the store cannot be opened. A damaged store is never repaired by dropping rows.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         Self::open_with(dir, Threshold::default(), FROZEN_BYTES)
     }
 
-    /// Returns a hash of the files in which the store in `dir` keeps large pages. If it is not what it was when the store was
-    /// closed, rows may be missing although the store opens without an error.
+    /// Returns a hash of the files in which the store in `dir` keeps large pages. If the hash has changed since the
+    /// store was closed, rows may be missing even though the store opens without an error.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn fingerprint(dir: &Path) -> io::Result<[u8; 32]> {
         side_files::fingerprint(dir)
     }
@@ -139,7 +143,7 @@ impl Sled {
 }
 
 impl Inner {
-    // A panic while the lock was held leaves whole rows: sled applies a batch in one call.
+    // Ignoring poisoning is safe: sled applies a batch in one call, so a panic cannot leave a partial row.
     fn read(&self) -> RwLockReadGuard<'_, Guarded> {
         self.guarded.read().unwrap_or_else(PoisonError::into_inner)
     }

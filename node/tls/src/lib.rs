@@ -1,8 +1,9 @@
-//! Decides which server certificates a client trusts: those issued by a trusted authority, and those that are in the
-//! trust store themselves.
+//! Decides which server certificates a client trusts: certificates issued by a trusted authority, and certificates that
+//! are themselves in the [`TrustStore`].
 //!
-//! rustls alone refuses a server certificate that is marked as an authority, which is what `openssl req -x509` makes by
-//! default. curl and the container engines accept it if the operator trusts that very certificate.
+//! By default, rustls rejects a server certificate that is marked as an authority, which is what `openssl req -x509`
+//! creates. curl and the container engines accept such a certificate if the operator trusts exactly that one, and so
+//! does this crate.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-/// Trusted certificates. Each counts as an authority and as a server's own certificate.
+/// A set of trusted certificates. Each is accepted both as an authority and as a server's own certificate.
 #[derive(Clone, Debug)]
 pub struct TrustStore {
     roots: RootCertStore,
@@ -33,8 +34,10 @@ impl Default for TrustStore {
 }
 
 impl TrustStore {
+    /// Adds a trusted certificate.
+    ///
     /// # Errors
-    /// If the certificate cannot be parsed.
+    /// Fails if the certificate cannot be parsed.
     pub fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), Error> {
         self.roots.add(certificate.clone())?;
         self.certificates.push(certificate);
@@ -46,8 +49,10 @@ impl TrustStore {
         certificates.into_iter().filter_map(|certificate| self.add(certificate).ok()).count()
     }
 
+    /// Builds a rustls client configuration that verifies servers with this store.
+    ///
     /// # Errors
-    /// If the cryptography provider supports none of the default protocol versions.
+    /// Fails if the cryptography provider supports none of the default protocol versions.
     pub fn into_client_config(self) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()?;
@@ -101,7 +106,9 @@ impl ServerCertVerifier for TrustStore {
     }
 }
 
-/// webpki checks a certificate's dates before it reports either of these errors; a test below holds it to that.
+/// Returns whether the error says only that the issuer is unknown or that the certificate is an authority. webpki
+/// checks the validity period before it reports either error, so the certificate has not expired. A test below guards
+/// that order.
 fn concerns_only_the_chain(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,

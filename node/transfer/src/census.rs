@@ -1,5 +1,5 @@
-//! Where the copies of very many blobs are, for somebody who only counts them. Unlike `Have` it opens no blob, which would read
-//! the disk twice for each and close those that clients are pulling.
+//! Counts the copies of a large number of blobs across nodes. Unlike `Have`, this opens no blobs. Opening them would
+//! cost two disk reads per blob and push the blobs that clients are pulling out of the cache of open files.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,16 +11,16 @@ use futures_util::future::join_all;
 
 use crate::Transfer;
 
-/// Digests in one question: 33 KiB.
+/// Maximum number of digests in one request (33 KiB).
 const ASKED_MOST: usize = 1_024;
 
-/// The length of each of these blobs that lies there sealed.
+/// Request for the length of each listed blob that the other node stores completely.
 pub(crate) struct Lengths;
 
 impl Protocol for Lengths {
     const KIND: Kind = Kind(0x0207);
     const CLASS: Class = Class::Control;
-    /// For a disk that has to read a thousand inodes.
+    /// Long enough for a disk to read a thousand inodes.
     const DEADLINE: Duration = Duration::from_secs(5);
     const AFTER_SEEN: bool = false;
     type Request = Vec<Digest>;
@@ -35,15 +35,18 @@ impl Serve<Lengths> for Transfer {
         _: ByteStream,
     ) -> Result<Answer<Vec<Option<ByteLen>>>, Fault> {
         if digests.len() > ASKED_MOST {
-            return Err(Fault::new(FaultKind::Malformed, "too many digests at once"));
+            return Err(Fault::new(FaultKind::Malformed, "too many digests in one request"));
         }
         Ok(Answer::head(self.core.blobs.sealed_lens(digests).await))
     }
 }
 
 impl Transfer {
-    /// Which of `nodes` have a file of each blob, of the right length where that is known; in the order of `blobs`. This node may
-    /// be among them. One that fails to answer within 5 s is taken out of `nodes`, so that it is waited for once. Cancel safe.
+    /// Returns, for each of `blobs` in order, the `nodes` that have a file for it. If the blob's length is given, the
+    /// file must have that length. `nodes` may include this node.
+    ///
+    /// A node that does not answer within 5 s is removed from `nodes`, so the caller waits for it only once. Cancel
+    /// safe.
     pub async fn census(&self, nodes: &mut BTreeSet<NodeId>, blobs: &[(Digest, Option<ByteLen>)]) -> Vec<Vec<NodeId>> {
         let mut holders = vec![Vec::new(); blobs.len()];
         for (blobs, holders) in blobs.chunks(ASKED_MOST).zip(holders.chunks_mut(ASKED_MOST)) {
@@ -71,7 +74,7 @@ impl Transfer {
         }
         let answer = cluster.peers.call::<Lengths>(node, &digests).await;
         answer
-            .inspect_err(|error| tracing::warn!(%node, %error, "a node's blobs are not counted"))
+            .inspect_err(|error| tracing::warn!(%node, %error, "failed to count a node's blobs"))
             .ok()
             .map(|answer| answer.head)
     }

@@ -1,4 +1,5 @@
-//! The part of the data plane that other nodes see: who decides about a lease, who holds a blob, whom to ask for it.
+//! The node-to-node part of the data plane: granting leases, finding the nodes that store a blob, and choosing the node
+//! to request it from.
 
 pub(crate) mod ahead;
 pub(crate) mod frames;
@@ -38,18 +39,19 @@ use self::{
 };
 use crate::LeaseKey;
 
-/// Durable copies of a cached blob in each region whose clients wanted it.
+/// Number of replicas of a cached blob in each region whose clients have requested it.
 pub const COPIES: usize = 2;
 
-/// Nodes that one asker tries for one blob.
+/// Maximum number of nodes that a requester tries for one blob.
 pub(crate) const CANDIDATES_MOST: usize = 8;
 
-/// Where a blob is on the rings of its regions.
+/// Returns the blob's position on the ring of each region.
 pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
 }
 
-/// A blob's own place, so that the node that fills it decides about its lease too.
+/// Returns the ring position that determines the members of a lease. A blob's lease uses the blob's own position, so
+/// the node that fills the blob is also a member of its lease.
 pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     match key {
         LeaseKey::Fill(digest) | LeaseKey::Delivery(_, digest) => blob_key(digest),
@@ -57,7 +59,7 @@ pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     }
 }
 
-/// This node among the others. Cheap to clone.
+/// This node's handle on the cluster: its peers, their health, and the local lease table. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub node: NodeId,
@@ -67,11 +69,12 @@ pub(crate) struct Cluster {
     pub view: Published<View>,
     members: Arc<Mutex<Members>>,
     ahead: Ahead,
-    /// What others wait for: bodies that they read from this node, leases that it has not given back.
+    /// Number of things that other nodes need this node to finish: response bodies they are reading, and unreleased
+    /// leases.
     debts: watch::Sender<usize>,
 }
 
-/// Others count on this node while it lives.
+/// Guard for work that other nodes depend on. A stopping node waits for these guards to be dropped.
 pub(crate) struct Debt(watch::Sender<usize>);
 
 impl Drop for Debt {
@@ -98,13 +101,13 @@ impl Cluster {
         Debt(self.debts.clone())
     }
 
-    /// Cancel safe.
+    /// Waits until no [`Obligation`] is left. Cancel safe.
     pub(crate) async fn until_free(&self) {
-        // The sender is in `self`.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.debts.subscribe().wait_for(|debts| *debts == 0).await;
     }
 
-    /// Keeps the member's eye on the ring until the node stops.
+    /// Passes each ring change to the lease table, until the node stops.
     pub(crate) async fn watch_ring(self) {
         let mut view = self.view.clone();
         let drain = self.host.tasks.drain();
@@ -122,11 +125,11 @@ impl Cluster {
     }
 
     pub(crate) fn members(&self) -> MutexGuard<'_, Members> {
-        // Whole after a panic: nothing in it panics between two changes that belong together.
+        // Ignoring poisoning is safe: no method of the table can panic between two related changes.
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This node's answer as a member.
+    /// Answers a claim from this node's own lease table.
     pub(crate) fn claim_here(&self, request: &ClaimRequest) -> ClaimAnswer {
         let (nodes, now) = (self.nodes(), Instant::now());
         let mut members = self.members();
@@ -138,12 +141,12 @@ impl Cluster {
         self.view.load().cluster.clone()
     }
 
-    /// How much of the log this node knows.
+    /// Returns the index of the last log entry that this node has applied.
     pub(crate) fn applied(&self) -> LogIndex {
         self.view.load().applied
     }
 
-    /// Nobody else is there to be asked.
+    /// Returns whether this is the only node in the cluster.
     pub(crate) fn is_alone(&self) -> bool {
         let nodes = self.nodes();
         nodes.map.nodes().iter().all(|node| node.id == self.node)
@@ -153,19 +156,20 @@ impl Cluster {
         map.region_of(self.node).unwrap_or_default()
     }
 
-    /// Of this node's region.
+    /// Returns whether `node` is in this node's region.
     pub(crate) fn is_near(&self, node: NodeId) -> bool {
         let nodes = self.nodes();
         nodes.map.region_of(node) == nodes.map.region_of(self.node)
     }
 
-    /// One that is believed to live.
+    /// Returns whether the failure detector suspects that `node` is down. This node is never suspect.
     pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
         node != self.node && self.health.load().is_suspect(node)
     }
 
-    /// Whom to ask first for a blob: the first candidate of this node's region that lives and takes fills, and is not
-    /// among `avoid`; `None` when that is this node.
+    /// Returns the region head for a blob, which is the node to request it from first. That is the first ring candidate
+    /// in this region that is alive, accepts fills and is not in `avoid`. Returns `None` if that is this node, or if
+    /// there is none.
     pub(crate) fn head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
         self.first(digest, avoid).filter(|head| *head != self.node)
     }
@@ -181,7 +185,7 @@ impl Cluster {
         candidates.iter().find(|node| takes_fills(*node) && !avoid.contains(node))
     }
 
-    /// Other nodes of this region that live and take fills, in the order in which they are asked.
+    /// Returns the other nodes of this region that are alive and accept fills, in the order in which to try them.
     pub(crate) fn others(&self, digest: &Digest) -> Vec<NodeId> {
         let mut avoid = vec![self.node];
         while avoid.len() <= CANDIDATES_MOST
@@ -192,24 +196,24 @@ impl Cluster {
         avoid.split_off(1)
     }
 
-    /// The owners of a blob in this node's region.
+    /// Returns the blob's owners in this node's region.
     pub(crate) fn owners(&self, digest: &Digest) -> Vec<NodeId> {
         let nodes = self.nodes();
         nodes.map.owners(self.region(&nodes.map), blob_key(digest), COPIES).as_slice().to_vec()
     }
 
-    /// Its copy is one of those that the cluster counts on.
+    /// Returns whether this node owns the blob, so that the cluster relies on its copy.
     pub(crate) fn is_owner(&self, digest: &Digest) -> bool {
         self.owners(digest).contains(&self.node)
     }
 
-    /// How long a node may say nothing to one who waits for its frames.
+    /// Returns how long to wait for the next frame from `node` before treating the node as lost.
     pub(crate) fn silence(&self, node: NodeId) -> Duration {
         let rtt = self.health.load().rtt(node);
         Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100))
     }
 
-    /// Tells the other owners of a blob that it is here, or on its way here.
+    /// Notifies the blob's other owners that this node has the blob or is fetching it, so that they copy it.
     pub(crate) fn attach_owners(&self, digest: &Digest, len: ByteLen) {
         let others: Vec<NodeId> =
             self.owners(digest).into_iter().filter(|node| *node != self.node && !self.is_suspect(*node)).collect();
@@ -219,9 +223,9 @@ impl Cluster {
         let (peers, request) = (self.peers.clone(), AttachRequest { digest: *digest, len });
         self.host.tasks.spawn("attach", async move {
             for node in others {
-                // Who does not follow now has it placed later.
+                // An owner that misses this notification gets its copy from repair later.
                 if let Err(error) = peers.call::<Attach>(node, &request).await {
-                    tracing::debug!(%node, %error, "owner was not told of a fill");
+                    tracing::debug!(%node, %error, "failed to notify an owner of a fill");
                 }
             }
         });

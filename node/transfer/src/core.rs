@@ -22,10 +22,10 @@ use crate::{
     verified::{Verdict, Verified},
 };
 
-/// Nodes that are asked for a blob that cannot be kept here, before its origin is.
+/// Maximum number of other nodes to try for a blob that cannot be stored here, before falling back to its origin.
 const PASS_HEADS_MOST: usize = 2;
 
-/// What fills, readers and the face share.
+/// The state shared by `Transfer`, fills and readers.
 pub(crate) struct Core {
     pub host: Host,
     pub blobs: BlobStore,
@@ -35,7 +35,8 @@ pub(crate) struct Core {
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub failures: Failures,
-    /// Blobs that an untrusted origin has just delivered whole. Other nodes may copy them before the link is recorded.
+    /// Blobs that an untrusted origin has recently sent completely. Other nodes may copy them before the link is
+    /// recorded.
     pub delivered: Recent<(Digest, Origin), ()>,
     pub verifier: Verifier,
     pub orphans: Arc<Orphans>,
@@ -44,36 +45,36 @@ pub(crate) struct Core {
     pub metrics: Metrics,
 }
 
-/// Who gives bytes.
+/// A source of a fill's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// What an earlier fill left here.
+    /// A partial file left by an earlier fill.
     Disk,
     Peer(NodeId),
     Origin(Origin),
 }
 
 impl Core {
-    /// The fill of `digest` that runs now.
+    /// Returns the running fill of `digest`, if any.
     pub(crate) fn fill_of(&self, digest: &Digest) -> Option<Arc<Fill>> {
         let flight = self.fills.follow(digest)?;
         let fill = flight.borrow();
         fill.clone()
     }
 
-    /// Returns whether there are `origins` and all are on the same upstream host as `other`.
+    /// Returns whether `origins` is non-empty and all of them are on the same upstream host as `other`.
     pub(crate) fn are_on_host_of(&self, origins: &[Origin], other: &Origin) -> bool {
         let host = |origin| self.fetch.site(origin).map(|site| site.host);
         let is_on_host = |origin| origin == other || host(origin).is_some_and(|own| Some(own) == host(other));
         !origins.is_empty() && origins.iter().all(is_on_host)
     }
 
-    /// Another node follows a fill of this one.
+    /// Adds another node as a follower of a local fill. Returns `None` if the fill is about to end.
     pub(crate) fn attach(&self, fill: Arc<Fill>, request: &WantRequest) -> Option<Follow> {
         Follow::attach(fill, &request.origins, request.class, self.orphans.clone())
     }
 
-    /// Asks `origin`, unless it failed so lately that the answer is known.
+    /// Requests the blob from `origin`, or returns the cached error if the same request failed recently.
     pub(crate) async fn ask(
         &self,
         origin: &Origin,
@@ -88,7 +89,7 @@ impl Core {
         asked.inspect_err(|error| self.failures.remember(digest, origin, error))
     }
 
-    /// The whole blob from another node, whoever has it or gets it, for one that cannot keep it here.
+    /// Downloads the blob through another node, which has it or fetches it. Used when this node cannot store the blob.
     async fn through_cluster(&self, wanted: &Wanted, origin: &Origin) -> Option<Download> {
         if self.cluster.is_alone() {
             return None;
@@ -106,15 +107,17 @@ impl Core {
         for node in heads {
             match self.cluster.want(node, &request).await {
                 Ok(remote) => return Some(Download { len: remote.len, body: remote.body.into_stream() }),
-                Err(cut) => tracing::debug!(digest = %wanted.digest, error = %cut, "blob does not pass through a node"),
+                Err(cut) => tracing::debug!(digest = %wanted.digest, error = %cut, "failed to stream a blob through another node"),
             }
         }
         None
     }
 
-    /// The whole of `wanted`, verified on its way and not kept: from another node if one has it or gets it, else from its
-    /// `origin`; only from there for one that must prove what it has. `opened` is a body of it from there that a fill had
-    /// no room for.
+    /// Streams a blob to a client without storing it, and verifies it on the way.
+    ///
+    /// The bytes come from another node if possible, and otherwise from `origin`. If the origin still has to prove that
+    /// it has the blob, they come only from `origin`. `opened` is a download from that origin that a fill had already
+    /// started but could not store.
     pub(crate) async fn pass(
         self: &Arc<Self>,
         wanted: &Wanted,
@@ -132,7 +135,8 @@ impl Core {
             Some(site) => match (self.passes.try_enter(&site, wanted.class), opened) {
                 (Some(place), opened) => (Some(place), opened),
                 (None, opened) => {
-                    // Who waits for a place here holds none there.
+                    // Close the download first, so that it does not occupy an upstream slot while waiting for a
+                    // pass-through slot.
                     drop(opened);
                     (Some(self.passes.enter(&site, wanted.class).await.ok_or(TransferError::Busy)?), None)
                 }
@@ -155,7 +159,7 @@ impl Core {
                 core.metrics.slow_clients.inc();
                 tracing::info!(%digest, "disconnected a client that read a blob too slowly while it passed through");
             } else if let Err(error) = end {
-                tracing::warn!(%digest, error = %error, "blob cut while it passed through");
+                tracing::warn!(%digest, error = %error, "pass-through of a blob failed");
                 core.failures.remember(&digest, &blamed, error);
             }
             verdict(end);

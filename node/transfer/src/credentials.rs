@@ -1,4 +1,5 @@
-//! From a rule's secret to what its upstream is asked with. Opened once per revision of the secret, not once per request.
+//! Turns a cache rule's secret into the credential for its upstream. A secret is decrypted once per revision, not once
+//! per request.
 
 use std::{
     collections::HashMap,
@@ -16,10 +17,11 @@ use flotilla_storage::Keyring;
 use flotilla_upstream::{Account, AwsKeys, Credential, Upstreams};
 use serde::Deserialize;
 
-/// The state holds no more secrets.
+/// Maximum number of decrypted secrets in the cache. The state cannot hold more secrets than this.
 const MAX_OPENED: usize = 1000;
 
-/// Why a secret is no credential for a rule's upstream. Nothing of its value is in a text.
+/// The reason why a secret cannot be used as the credential for a rule's upstream. The messages never contain the
+/// secret's value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialError {
     #[error("secret '{0}' does not exist")]
@@ -28,18 +30,19 @@ pub enum CredentialError {
     Deleted(String),
     #[error("secret '{0}' has no value yet")]
     NoValue(String),
-    #[error("the value of secret '{0}' cannot be opened with this node's keyring")]
+    #[error("the value of secret '{0}' cannot be decrypted with this node's keyring")]
     Sealed(String),
-    /// Its value may not go to this upstream.
+    /// The secret is not pinned to this upstream's host, so its value must not be sent there.
     #[error(
-        "secret '{secret}' does not belong to upstream '{host}': it was made again, or given to another one first; \
-         update the rule with a secret of its own"
+        "secret '{secret}' does not belong to upstream '{host}': it was recreated, or first used with \
+         another upstream; update the rule with a secret of its own"
     )]
     NotPinned { secret: String, host: String },
     #[error("the value of secret '{secret}' {why}")]
     Syntax { secret: String, why: &'static str },
     #[error(
-        "upstream '{0}' is a registry of Amazon ECR, which takes no anonymous callers: give the rule a secret with AWS keys"
+        "upstream '{0}' is an Amazon ECR registry, which does not allow anonymous access: give the rule a \
+         secret with AWS keys"
     )]
     Needed(String),
     #[error("the replicated state cannot be read")]
@@ -62,7 +65,8 @@ impl Credentials {
         Self { keyring, opened: Mutex::default() }
     }
 
-    /// Whom to ask for `rule`, and as whom. Accounts that a new value makes stale are forgotten, with their tokens.
+    /// Returns the upstream host and credential for `rule`. If the secret has a new value, the previous account's
+    /// client and tokens are dropped.
     pub(crate) fn account(
         &self,
         view: &View,
@@ -71,7 +75,7 @@ impl Credentials {
     ) -> Result<Account, CredentialError> {
         let host = &rule.upstream_host;
         let Some(id) = &rule.credential_arn else {
-            // Never asked as nobody: its answer would only be that it wants a password.
+            // Do not contact ECR anonymously. It would only answer that it needs a password.
             return if upstream::known(host).is_some_and(|known| known.id == "ecr") {
                 Err(CredentialError::Needed(host.clone()))
             } else {
@@ -79,10 +83,10 @@ impl Credentials {
             };
         };
         let found = view.tables().secret_by_id(id).map_err(|error| {
-            tracing::error!(%error, "a secret cannot be read");
+            tracing::error!(%error, "failed to read a secret");
             CredentialError::State
         })?;
-        // Never as anonymous instead: what that account sees is not what the operator meant.
+        // Do not fall back to anonymous access, which may see different content than the operator intended.
         let Some(secret) = found else {
             self.forget(id, upstreams);
             return Err(CredentialError::Missing(id.clone()));
@@ -111,7 +115,7 @@ impl Credentials {
         account
     }
 
-    /// What was opened of a secret that is gone.
+    /// Removes a deleted secret from the cache, and drops its account's client and tokens.
     fn forget(&self, id: &str, upstreams: &Upstreams) {
         let mut opened = self.lock();
         for reading in SecretId::readings(id) {
@@ -134,7 +138,7 @@ impl Credentials {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Opened>> {
-        // Whole after a panic: an entry is written as one, and a lost one is opened again.
+        // Ignoring poisoning is safe: each entry is inserted in one step, and a missing entry is decrypted again.
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -144,15 +148,15 @@ impl Credentials {
 struct Members {
     username: Option<String>,
     access_token: Option<String>,
-    /// What people write for an upstream that has passwords.
+    /// An alternative name for `accessToken`, which users tend to write for upstreams that use passwords.
     password: Option<String>,
     access_key_id: Option<String>,
     secret_access_key: Option<String>,
     session_token: Option<String>,
 }
 
-/// The object that AWS wants, `{"username", "accessToken"}`, or AWS keys. The errors of the parser stay here: they show
-/// what they could not read.
+/// Parses a secret's value: either `{"username", "accessToken"}`, as AWS defines it, or AWS keys. The JSON parser's
+/// errors are discarded, because they can quote the secret.
 fn parse(value: &Bytes) -> Result<Credential, &'static str> {
     let members: Members = serde_json::from_slice(value.expose())
         .map_err(|_| "is not a JSON object with 'username' and 'accessToken' as strings")?;

@@ -1,7 +1,8 @@
-//! One fill, from its first question to its end (`protocols.md` §1, "Flow").
+//! The task that runs one fill: it chooses sources, writes their bytes to the store and publishes the blob. See
+//! `docs/protocols.md#fills`.
 //!
-//! Invariant: a node waits for another's growing blob only when that one is closer to an upstream: an asker for the head
-//! of its region, the head for the holder of the lease, which waits for its upstream alone.
+//! Invariant: a node only waits for another node's growing blob if that node is closer to an upstream. A requester
+//! waits for its region head, the head waits for the lease holder, and the lease holder waits only for its upstream.
 
 mod decide;
 mod flow;
@@ -23,30 +24,32 @@ use crate::{
     shares::Share,
 };
 
-/// The head of a response leaves after this long even without an upstream's, when the length is known (11).
+/// If the blob's length is known, response headers are sent after this long even if no source has answered (invariant
+/// 11).
 const HEAD_PATIENCE: Duration = Duration::from_secs(5);
 
-/// A source that brings less than this in that time, its head included, is left for one that has not been tried: who
-/// asks for a blob must not be at the mercy of somebody else's upstream.
+/// The minimum an origin must send per [`PROGRESS_WINDOW`], including the wait for its headers. A slower origin is
+/// replaced by an untried one, so that a client is not held up by another client's upstream.
 const FLOOR: ByteLen = ByteLen::kib(320);
 const FLOOR_WINDOW: Duration = Duration::from_secs(5);
 
-/// Between two questions to a node that holds the lease and gave nothing.
+/// The delay before retrying after the lease holder sent nothing.
 const RECLAIM_AFTER: Duration = Duration::from_millis(300);
 
-/// How often a fill for an untrusted origin asks other nodes for that origin's bytes before it does without them.
+/// Maximum number of times that a fill for an untrusted origin asks other nodes for that origin's bytes.
 const MAX_RELAYS: usize = 3;
 
-/// How long other nodes may copy what an untrusted origin has delivered. The link is recorded long before this ends.
+/// How long other nodes may copy a blob after an untrusted origin has sent it. The link is recorded long before this
+/// ends.
 const DELIVERED_FOR: Duration = Duration::from_secs(60);
 
-/// Nodes whose bytes were wrong before a fill gives up on all of them.
+/// Maximum number of nodes that may send corrupt bytes before the fill fails.
 const WRONG_MOST: usize = 4;
 
-/// Fills of this node up to which it follows others' as an owner: the rest is for its own clients.
+/// This node starts no replica copies while this many fills are running. The remaining fill slots are for clients.
 pub(crate) const ATTACHED_MOST: usize = 128;
 
-/// Runs one fill to its end and tells its followers.
+/// Runs one fill to its end and reports the result to its followers.
 pub(crate) async fn run(
     core: Arc<Core>,
     fill: Arc<Fill>,
@@ -84,58 +87,60 @@ impl Drop for InFlight {
     }
 }
 
-/// Why a fill ends without its blob.
+/// The reason why a fill ended without storing the blob.
 enum Cut {
     Pass(Passing),
     Stop(Stop),
-    /// Every source has failed; each follower is told what its own said.
+    /// Every source has failed. Each follower gets the error of its own origin.
     Exhausted,
     Failed(TransferError),
 }
 
-/// What this node is for a fill.
+/// This node's role in a fill, which determines where the fill gets its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// An owner of the blob that was told by this node, which has it or gets it.
+    /// This node owns the blob and copies it from the given node, which sent an `Attach` notification.
     Attached(NodeId),
-    /// An owner that lacks its copy: it takes it from these, who have it whole, and asks no upstream of its own accord.
+    /// This node lacks its replica and copies it from the given nodes, which have the complete blob. It contacts no
+    /// upstream unless a client joins.
     Replica(Owners),
-    /// It takes the blob from the head of its region.
+    /// This node requests the blob from its region head.
     Asker,
-    /// It gets the blob, from whoever holds it or from an upstream.
+    /// This node fetches the blob itself, from any node that has it or from an upstream.
     Owner,
 }
 
-/// Whom to take the next bytes from.
+/// The source to read from next.
 #[derive(Clone, Debug)]
 struct Step {
     source: Source,
-    /// For a node.
+    /// How to request the blob. Only used if the source is a node.
     mode: WantMode,
 }
 
+/// The state of the task that runs one fill.
 struct Drive<'a> {
     core: &'a Arc<Core>,
     fill: &'a Arc<Fill>,
     role: Role,
-    /// Heads that gave nothing.
+    /// Nodes that failed to serve the blob, and are skipped when choosing the region head.
     avoid: Vec<NodeId>,
-    /// Nodes that sent wrong bytes.
+    /// Nodes that sent corrupt bytes.
     wrong: Vec<NodeId>,
-    /// In the order in which they are asked.
+    /// Nodes that have some or all of the blob, in the order in which to try them.
     holders: Vec<Holder>,
-    /// Those that were asked for their whole copy without a lease: once each.
+    /// Nodes that were already asked for their complete copy without holding the lease. Each is asked only once.
     copied: Vec<NodeId>,
-    /// A head has said what the sources are worth.
+    /// Whether a region head has reported that the origins failed.
     answered: bool,
-    /// All holders were asked for once more, as nothing else was left.
+    /// Whether the lookup of holders has been repeated as a last resort.
     asked_again: bool,
-    /// Of [`Role::Replica`], those that were not asked yet.
+    /// The nodes of [`FillRole::Replica`] that have not been tried yet.
     replicas: Vec<NodeId>,
     lease: Option<Box<dyn LeaseGuard>>,
-    /// Whose bytes the partial is made of.
+    /// The sources that have contributed bytes to the partial file.
     suppliers: Vec<Source>,
-    /// Bytes of several did not match: no unfinished part of another node is gone on from.
+    /// Whether to ignore other nodes' partial copies. Set after bytes from several sources failed the digest check.
     whole_only: bool,
     patience: Pin<Box<tokio::time::Sleep>>,
     patient: bool,
@@ -144,12 +149,12 @@ struct Drive<'a> {
     relays: usize,
 }
 
-/// How a source's body ended.
+/// How reading from one source ended.
 enum Flow {
     Whole,
-    /// The next source goes on where this one ended.
+    /// The source stopped early. The next source continues at the same offset.
     Short,
-    /// Somebody else has sealed the blob.
+    /// Another writer has completed the blob.
     Sealed,
 }
 
@@ -159,7 +164,7 @@ impl<'a> Drive<'a> {
             Role::Replica(holders) => holders.as_slice().to_vec(),
             _ => Vec::new(),
         };
-        // Below level 6 no other node can fetch for an untrusted origin on this node's behalf.
+        // Below level 6, no other node can fetch from an untrusted origin on this node's behalf.
         let must_fetch = fill.only.is_some() && !core.cluster.view.load().meta.has_strict_proofs();
         Self {
             core,
@@ -187,16 +192,17 @@ impl<'a> Drive<'a> {
         let mut writer = None;
         let ended = self.fetch(&mut writer, stopped.as_mut()).await;
         match writer {
-            // Of an origin that is not believed, and that has not proven them: nobody else goes on from these bytes.
+            // Discard unverified bytes from an untrusted origin, so that no other fill continues from them.
             Some(writer) if self.fill.only.is_some() => writer.discard().await,
-            // Whatever the reason: what came is good for the next attempt.
+            // Keep the partial file, whatever went wrong, so that the next fill can continue from it.
             Some(writer) => writer.abandon().await,
             None => {}
         }
         ended
     }
 
-    /// Until the blob is sealed. A writer that is left in `writer` is whole and to be abandoned.
+    /// Reads from sources until the blob is complete. If a writer is left in `writer`, it is intact and the caller must
+    /// close it.
     async fn fetch(
         &mut self,
         writer: &mut Option<PartialWriter>,
@@ -230,12 +236,13 @@ impl<'a> Drive<'a> {
                     self.sealed(&reader);
                     return Ok(());
                 }
-                // Nobody can be blamed for a patchwork: once more, all from one.
+                // With several sources it is unknown which one sent corrupt bytes. Fetch the blob once more, from a
+                // single source.
                 Err(StorageError::Mismatch { .. }) if self.suppliers.len() > 1 && !refetched => {
                     (refetched, self.whole_only) = (true, true);
                     self.suppliers.clear();
                     self.core.metrics.duplicates.inc();
-                    tracing::warn!(digest = %self.fill.digest, "pieces of several sources do not match, fetching again");
+                    tracing::warn!(digest = %self.fill.digest, "bytes from several sources do not match the digest, fetching again");
                 }
                 Err(error @ StorageError::Mismatch { .. }) => self.poisoned(error.into())?,
                 Err(error) => return Err(self.of_store(error)),
@@ -243,7 +250,7 @@ impl<'a> Drive<'a> {
         }
     }
 
-    /// The node's own copy is whole; others are told.
+    /// Announces the completed blob to the lease, the replicated state and the other owners.
     fn sealed(&mut self, reader: &BlobReader) {
         if let Some(origin) = &self.fill.only {
             self.core.delivered.put((self.fill.digest, origin.clone()), (), DELIVERED_FOR);
@@ -263,16 +270,17 @@ impl<'a> Drive<'a> {
         }
     }
 
-    /// The region's other owners follow, and keep a copy of their own.
+    /// Asks the region's other owners to copy the blob from this node. Does nothing after the first call.
     fn tell_owners(&mut self, len: ByteLen) {
         if !std::mem::replace(&mut self.told_owners, true) {
             self.core.cluster.attach_owners(&self.fill.digest, len);
         }
     }
 
-    /// Blames whoever supplied all of it; goes on when that was another node.
+    /// Handles a digest mismatch by blaming the sources of the bytes. Returns `Ok` if the fill can try again, which
+    /// requires that no origin was among them.
     fn poisoned(&mut self, error: TransferError) -> Result<(), Cut> {
-        tracing::warn!(digest = %self.fill.digest, suppliers = ?self.suppliers, "wrong bytes, not kept");
+        tracing::warn!(digest = %self.fill.digest, suppliers = ?self.suppliers, "discarded a blob that does not match its digest");
         let mut of_origin = false;
         for supplier in std::mem::take(&mut self.suppliers) {
             match supplier {
@@ -308,7 +316,7 @@ impl<'a> Drive<'a> {
         }
     }
 
-    /// `None` when the blob is sealed already.
+    /// Opens the partial file for writing. Returns `None` if the blob is already complete.
     async fn begin(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, Cut> {
         match self.core.blobs.begin(&self.fill.digest, len).await {
             Ok(writer) if writer.resume_at() > 0 && self.fill.only.is_some() => {
@@ -321,7 +329,7 @@ impl<'a> Drive<'a> {
                 }
                 Ok(Some(writer))
             }
-            // Sealed meanwhile, with others' bytes.
+            // The blob was completed meanwhile from another source, so it proves nothing about this origin.
             Err(StorageError::Sealed { .. }) if self.fill.only.is_some() => Err(Cut::Pass(Passing::Unproven)),
             Err(StorageError::Sealed { .. }) => Ok(None),
             Err(error) => Err(self.of_store(error)),
@@ -331,17 +339,17 @@ impl<'a> Drive<'a> {
     fn of_store(&self, error: StorageError) -> Cut {
         match error {
             StorageError::Full { .. } => {
-                // The store has warned, once for many.
-                tracing::debug!(digest = %self.fill.digest, "no room for blob, it passes through");
+                // The store has already logged a rate-limited warning.
+                tracing::debug!(digest = %self.fill.digest, "no room to store the blob, passing it through");
                 Cut::Pass(Passing::DiskFull)
             }
-            // The upstream can still be had, and readers of what was written are rescued from it.
+            // The upstream is still reachable, so readers of the partial file can continue from there.
             error @ StorageError::Io { .. } => {
-                tracing::error!(digest = %self.fill.digest, error = %error, "disk failed in a fill, blob passes through");
+                tracing::error!(digest = %self.fill.digest, error = %error, "disk error during a fill, passing the blob through");
                 Cut::Pass(Passing::DiskFailed)
             }
             error => {
-                tracing::error!(digest = %self.fill.digest, error = %error, "blob store failed in a fill");
+                tracing::error!(digest = %self.fill.digest, error = %error, "blob store error during a fill");
                 Cut::Failed(error.into())
             }
         }

@@ -7,35 +7,35 @@ use flotilla_upstream::UpstreamError;
 
 use crate::OriginError;
 
-/// Shared by all who wait for one fill, hence `Clone`.
+/// An error from opening or fetching a blob. It is `Clone` because all followers of a fill get the same error.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TransferError {
-    /// Nobody holds it and there is no origin, or every source said 404 or 410.
-    #[error("blob {0} is nowhere")]
+    /// No node has the blob, and either it has no origin or every origin answered 404 or 410.
+    #[error("blob {0} was not found")]
     Nowhere(Digest),
-    #[error("blob {0} came with other bytes than its digest names")]
+    #[error("the bytes received for blob {0} do not match its digest")]
     Mismatch(Digest),
-    #[error("origin cannot be asked")]
+    #[error("the origin cannot be used")]
     Origin(#[source] OriginError),
     #[error("blob store failed")]
     Storage(#[source] Arc<StorageError>),
-    #[error("upstream did not deliver")]
+    #[error("the upstream request failed")]
     Upstream(#[source] Arc<UpstreamError>),
-    /// As many fills as a node does at once are running.
+    /// The node is already running its maximum number of fills.
     #[error("too many blobs are being fetched")]
     Busy,
     #[error("the node is stopping")]
     Stopping,
-    /// It was held for a repository whose upstream nobody knows any more.
-    #[error("blob {0} is not held any more, and no cache rule says where it came from")]
+    /// The blob was cached for a repository whose upstream is no longer known.
+    #[error("blob {0} is no longer cached, and no cache rule says where it came from")]
     Lost(Digest),
-    /// It passes by, and others wait for its place at the upstream.
-    #[error("the client takes blob {0} too slowly")]
+    /// The client read a pass-through blob too slowly while other clients waited for its upstream slot.
+    #[error("the client is reading blob {0} too slowly")]
     SlowClient(Digest),
 }
 
 impl TransferError {
-    /// The blob store takes nothing now.
+    /// Returns whether the blob store has no room.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Storage(error) if matches!(**error, StorageError::Full { .. }))
     }
@@ -47,31 +47,33 @@ impl TransferError {
         }
     }
 
-    /// It says what the request of the one who began this came through, and nothing about others.
+    /// Returns whether the upstream request was refused as a loop between caches. This depends on the route of the
+    /// request that started the fill, so it does not apply to the other followers.
     pub(crate) fn is_circle(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }
 
-    /// Of a body that ended with an error. `source` is named when the error does not.
+    /// Converts an error from an upstream's response body. `source` names the upstream if the error does not.
     pub(crate) fn of_body(digest: &Digest, source: &str, error: StreamError) -> Self {
         match error.0.downcast::<UpstreamError>() {
-            // Gone in the middle of its body is a failure, not an absence: some of it was there.
+            // A 404 in the middle of a body counts as a failure, not as a missing blob, because part of the blob was
+            // there.
             Ok(error) if !error.is_definite_absence() => Self::of_upstream(digest, *error),
             _ => Self::short_body(source),
         }
     }
 
-    /// Of a verified body, which says itself what is wrong.
+    /// Extracts the error of a verified stream, whose errors are already `TransferError`s.
     pub(crate) fn of_passing(digest: Digest, error: StreamError) -> Self {
         error.0.downcast::<Self>().map_or(Self::Mismatch(digest), |error| *error)
     }
 
     pub(crate) fn short_body(source: &str) -> Self {
-        Self::Upstream(Arc::new(UpstreamError::Malformed { host: source.into(), reason: "its body ended early" }))
+        Self::Upstream(Arc::new(UpstreamError::Malformed { host: source.into(), reason: "the response body ended early" }))
     }
 
     pub(crate) fn other_len(source: &str) -> Self {
-        let reason = "the blob has another length than it is known to have";
+        let reason = "the blob's length differs from its known length";
         Self::Upstream(Arc::new(UpstreamError::Mismatch { host: source.into(), reason }))
     }
 }

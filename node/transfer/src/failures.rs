@@ -8,22 +8,24 @@ use tokio::time::Instant;
 
 use crate::TransferError;
 
-/// What sources said of late, by digest and source, so that a crowd of clients asks for a missing blob once.
+/// Recent upstream failures by digest and origin, so that many requests for a missing blob cause only one upstream
+/// request.
 pub(crate) struct Failures(Recent<(Digest, Origin), (TransferError, Instant)>);
 
-/// Above what a page of broken images names; about 1 MiB.
+/// Maximum number of cached failures (about 1 MiB). This is more than the blobs of a page of broken images.
 const CAPACITY: usize = 4_096;
 
-/// Short: a blob may be pushed right after we asked (`protocols.md` §1).
+/// How long a missing blob or a denied request is cached. This is short, because the blob may be pushed right after the
+/// request.
 const ABSENT: Duration = Duration::from_secs(5);
 
-/// A source that sends wrong bytes is broken or hostile, and costs a whole transfer each time.
+/// How long a digest mismatch is cached. Such an origin is broken or hostile, and each retry costs a full download.
 const MISMATCH: Duration = Duration::from_secs(60);
 
-/// For an upstream that throttles without saying for how long.
+/// How long a throttling response without `Retry-After` is cached.
 const THROTTLED: Duration = Duration::from_secs(5);
 
-/// However long an upstream wants to be left alone, its word is checked again after this.
+/// The maximum time that a throttling response is cached, however long its `Retry-After` is.
 const THROTTLED_MOST: Duration = Duration::from_secs(600);
 
 impl Default for Failures {
@@ -33,7 +35,8 @@ impl Default for Failures {
 }
 
 impl Failures {
-    /// With what is left of the time that a source wants to be left alone: other nodes count from when they hear it.
+    /// Returns the cached failure, if any. A throttling error carries only the remaining wait, because other nodes
+    /// count from when they receive it.
     pub(crate) fn of(&self, digest: &Digest, origin: &Origin) -> Option<TransferError> {
         let (error, since) = self.0.get(&(*digest, origin.clone()))?;
         let TransferError::Upstream(upstream) = &error else { return Some(error) };
@@ -42,8 +45,8 @@ impl Failures {
         Some(TransferError::Upstream(Arc::new(UpstreamError::Throttled { host: host.clone(), retry_after })))
     }
 
-    /// Remembers `error` as long as it may be repeated. Failures that say nothing about the blob are the circuit
-    /// breaker's business.
+    /// Caches `error` for as long as a retry would probably repeat it. Failures that are not about this blob are left
+    /// to the circuit breaker.
     pub(crate) fn remember(&self, digest: &Digest, origin: &Origin, error: &TransferError) {
         let lifetime = match error {
             TransferError::Nowhere(_) => ABSENT,

@@ -5,9 +5,9 @@ use flotilla_upstream::{Download, Turn};
 
 use crate::{Origins, Proof, TransferError, shares::Site};
 
-/// What the data plane asks of an origin: the seam at which tests put a scripted one.
+/// The data plane's interface to origins. Tests replace it with a scripted implementation.
 pub trait Fetch: Send + Sync + 'static {
-    /// Opens a blob at byte `from`, when it is that turn.
+    /// Starts downloading a blob at offset `from`. `turn` determines the request's place in the upstream's queue.
     fn open<'a>(
         &'a self,
         origin: &'a Origin,
@@ -23,10 +23,10 @@ pub trait Fetch: Send + Sync + 'static {
         turn: Turn,
     ) -> BoxFuture<'a, Result<Proof, TransferError>>;
 
-    /// The origin is believed without its bytes.
+    /// Returns whether the origin's claim to have a blob is believed without downloading the bytes.
     fn is_trusted(&self, origin: &Origin) -> bool;
 
-    /// Where it leads; `None` when it cannot be asked, which asking will say.
+    /// Returns the origin's upstream host, or `None` if the origin cannot be resolved. `open` reports the reason.
     fn site(&self, origin: &Origin) -> Option<Site>;
 }
 
@@ -65,7 +65,7 @@ impl Fetch for Origins {
 
     fn site(&self, origin: &Origin) -> Option<Site> {
         let resolved = self.resolve(origin).ok()?;
-        // The other half is for fills, whose pace no client sets.
+        // The other half of the upstream's slots is reserved for fills, which slow clients cannot hold up.
         Some(Site { passes: resolved.upstream.blobs_at_once() / 2, host: resolved.host })
     }
 }

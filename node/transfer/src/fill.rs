@@ -12,62 +12,65 @@ use tokio::sync::watch;
 
 use crate::{Supplier, TransferError, failures::Failures, metrics::Passing};
 
-/// How long a fill that is followed goes on after the node began to stop: doors drain first, so what is left then is
-/// short or hopeless.
+/// How long a fill with followers continues after the node begins to stop. The listeners drain first, so a fill that is
+/// still running is either nearly done or stuck.
 const DRAIN_GRACE: Duration = Duration::from_secs(10);
 
-/// Nodes whose part of a blob is remembered.
+/// Maximum number of other nodes' partial copies that a fill remembers.
 const OFFERS_MOST: usize = 16;
 
-/// A blob on its way here: what its followers see of it, and what they bring.
+/// The state of a running blob download, shared between the task that runs it and its followers. Followers watch its
+/// progress and contribute their origins.
 ///
-/// Invariant: once it is closed nobody joins, so that no follower waits for a source that will not be asked.
+/// Invariant: no follower can join a closed fill. Otherwise it could wait for an origin that is never tried.
 pub(crate) struct Fill {
     pub digest: Digest,
-    /// As a link tells it; `None` until an upstream did.
+    /// The blob's length, if it was known when the fill started, for example from a link.
     pub len: Option<ByteLen>,
-    /// Takes bytes of this origin and of nobody else, not even those that an earlier fill left on the disk: it is led
-    /// for a repository whose upstream has proven nothing yet and is not believed without its bytes.
+    /// The untrusted origin that this fill is restricted to, if any. That origin must prove that it has the blob by
+    /// sending all of it. The fill then uses no other bytes, not even a partial file from an earlier fill.
     pub only: Option<Origin>,
-    /// Bytes a second at which other nodes are to send it while nobody waits for it.
+    /// The rate in bytes per second at which other nodes should send the blob while no client is waiting for it.
     slowly: Option<ByteLen>,
-    /// Of the best of those who want it.
+    /// The highest priority of any follower so far.
     class: watch::Sender<Class>,
     stage: watch::Sender<Stage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
-    /// Another node counts on this one to get the blob, from whomever.
+    /// Whether this node must fetch the blob itself at full speed, because another node or a waiting client relies on
+    /// it.
     leads: watch::Sender<bool>,
     standing: watch::Sender<Standing>,
-    /// First bytes that other nodes have which ask for the rest.
+    /// The nodes that requested the rest of the blob, each with the length of the partial copy it already has.
     offers: Mutex<Vec<(NodeId, u64)>>,
-    /// A body that there was no room for, from its first byte on: the first follower with this origin takes it.
+    /// An unread download that there was no room to store. The first follower with the same origin takes it.
     handed: Mutex<Option<(Origin, Download)>>,
     shared: Mutex<Shared>,
 }
 
-/// Where a fill stands between an upstream and those who copy from it.
+/// Whether a fill holds the lease. Other nodes use this to decide if they can follow the fill without a deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     Undecided,
-    /// It has the lease: who follows it waits for no other node.
+    /// The fill holds the lease, so its followers do not depend on any other node's fill.
     Rooted,
-    /// It is fed by another node.
+    /// The fill gets its bytes from another node, without a lease.
     Fed,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
-    /// Nobody has answered.
+    /// No source has answered yet.
     Deciding,
-    /// The store has a partial of known length.
+    /// The store has a partial file of known length, which followers can read.
     Flowing,
     Sealed,
-    /// It cannot be kept: each follower asks its own origin.
+    /// The blob cannot be stored, so each follower streams it separately.
     Pass(Passing),
-    /// For all, or for each what its own source said.
+    /// The fill failed. `Some` is the error for all followers. With `None`, each follower gets the error of its own
+    /// origin.
     Failed(Option<TransferError>),
-    /// Nobody followed; what came is kept.
+    /// The fill was stopped early, usually because it had no followers. Its partial file is kept.
     Paused,
 }
 
@@ -80,15 +83,15 @@ struct Shared {
 
 enum Answer {
     Untried,
-    /// It has not answered for so long that another one comes first.
+    /// The origin took too long to answer, so untried origins are preferred.
     Late,
     Delivers,
-    /// It delivers, too slowly to be the first choice.
+    /// The origin is sending the blob, but too slowly to be the first choice.
     Crawls,
     Failed(TransferError),
 }
 
-/// Why a fill stops before its end.
+/// The reason why a fill is stopped early.
 pub(crate) enum Stop {
     Paused,
     Draining,
@@ -124,11 +127,11 @@ impl Fill {
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        // Whole after a panic: each holder makes one change.
+        // Ignoring poisoning is safe: each holder of the lock makes a single change.
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a follower and takes up its sources; `false` when the fill is about to end.
+    /// Registers a follower and adds its origins. Returns `false` if the fill is about to end.
     pub(crate) fn attach(&self, origins: &[Origin], class: Class) -> bool {
         let mut shared = self.lock();
         if shared.closed {
@@ -154,14 +157,14 @@ impl Fill {
         });
     }
 
-    /// From now on this node gets the blob itself, whatever it waited for.
+    /// Makes this node fetch the blob itself from now on, instead of waiting for its current source.
     pub(crate) fn lead(&self) {
         self.leads.send_if_modified(|leads| !std::mem::replace(leads, true));
     }
 
-    /// Resolves when another node counts on this fill. Cancel safe.
+    /// Resolves when [`Fill::take_over`] has been called. Cancel safe.
     pub(crate) async fn led(&self) {
-        // The sender is in `self`.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.leads.subscribe().wait_for(|leads| *leads).await;
     }
 
@@ -169,12 +172,13 @@ impl Fill {
         *self.leads.borrow()
     }
 
-    /// How many bytes a second it is to take; `None`: as fast as it can, since somebody waits for it.
+    /// Returns the current rate limit in bytes per second. Returns `None` if there is no limit, or once a client or
+    /// node is waiting for the blob.
     pub(crate) fn rate(&self) -> Option<ByteLen> {
         self.slowly.filter(|_| !self.leads())
     }
 
-    /// `node` has the first `prefix` bytes.
+    /// Records that `node` has the first `prefix` bytes of the blob.
     pub(crate) fn offer(&self, node: NodeId, prefix: u64) {
         let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
         offers.retain(|(known, _)| *known != node);
@@ -187,7 +191,7 @@ impl Fill {
         self.offers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The next bytes are to come from there.
+    /// Records where the next bytes come from.
     pub(crate) fn turn_to(&self, supplier: Supplier) {
         self.lock().supplier = supplier;
     }
@@ -204,7 +208,7 @@ impl Fill {
         self.standing.subscribe()
     }
 
-    /// Whom its followers would ask, those that have not failed first.
+    /// Returns up to `limit` of the followers' origins, with the failed ones last.
     pub(crate) fn origins(&self, most: usize) -> Vec<Origin> {
         let shared = self.lock();
         let (failed, open): (Vec<_>, Vec<_>) =
@@ -220,13 +224,13 @@ impl Fill {
         *self.class.borrow()
     }
 
-    /// Resolves when a client waits for the fill, which until then is only a prefetch. Cancel safe.
+    /// Resolves when a client is waiting for the fill, so that it is no longer just a prefetch. Cancel safe.
     pub(crate) async fn awaited(&self) {
-        // The sender is in `self`.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.class.subscribe().wait_for(|class| *class > Class::Background).await;
     }
 
-    /// When its upstream is asked: who joins with a better right takes all who wait with him.
+    /// Returns the fill's priority in the upstream's queue. It rises when a follower with a higher priority joins.
     pub(crate) fn turn(&self) -> Turn {
         Turn::rising(&self.class)
     }
@@ -240,19 +244,19 @@ impl Fill {
         self.followers.send_modify(|followers| *followers += 1);
     }
 
-    /// `true` when the last follower left a fill that goes on.
+    /// Unregisters a follower. Returns `true` if that leaves a running fill without followers.
     pub(crate) fn detach(&self) -> bool {
         let shared = self.lock();
         self.followers.send_modify(|followers| *followers = followers.saturating_sub(1));
         !shared.closed && *self.followers.borrow() == 0
     }
 
-    /// It goes on, and nobody wants it now.
+    /// Returns whether the fill is running without followers.
     pub(crate) fn is_orphan(&self) -> bool {
         !self.lock().closed && *self.followers.borrow() == 0
     }
 
-    /// Asks an orphan to stop; `false` when it is none any more.
+    /// Asks a fill without followers to stop. Returns `false` if it has a follower again or is already closed.
     pub(crate) fn pause(&self) -> bool {
         let mut shared = self.lock();
         if shared.closed || *self.followers.borrow() > 0 {
@@ -263,7 +267,8 @@ impl Fill {
         true
     }
 
-    /// Stops for the sake of one who must not be fed from here. Its followers go on alone.
+    /// Stops a fill from an untrusted origin, in favour of a requester that may not use its bytes. Its followers
+    /// continue with their own downloads.
     pub(crate) fn give_way(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -275,12 +280,13 @@ impl Fill {
         self.lock().yielded
     }
 
-    /// Resolves when the fill must stop though it could go on. Cancel safe.
+    /// Resolves when the fill must stop early, because it was paused or the node is stopping. Cancel safe.
     pub(crate) async fn stopped(&self, drain: Drain) -> Stop {
         let (mut paused, mut followers) = (self.paused.subscribe(), self.followers.subscribe());
         let drained = async {
             drain.begun().await;
-            // Its error is impossible, as `self` holds the sender; what it gave up is the same either way.
+            // The fill stops whether the followers left or the grace period ran out. The wait cannot fail, because
+            // `self` holds the sender.
             let _ = tokio::time::timeout(DRAIN_GRACE, followers.wait_for(|followers| *followers == 0)).await;
         };
         tokio::select! {
@@ -289,12 +295,12 @@ impl Fill {
         }
     }
 
-    /// The first source that has not failed, the slow ones last.
+    /// Returns the first origin that has not failed, preferring origins that are not slow.
     pub(crate) fn open_origin(&self, failures: &Failures) -> Option<Origin> {
         self.first_open(&mut self.lock(), failures)
     }
 
-    /// As [`Fill::open_origin`]; without one the fill is closed.
+    /// Like [`Fill::usable_origin`], but closes the fill if no origin is left.
     pub(crate) fn next_origin(&self, failures: &Failures) -> Option<Origin> {
         let mut shared = self.lock();
         let next = self.first_open(&mut shared, failures);
@@ -326,7 +332,8 @@ impl Fill {
         self.answer(origin, Answer::Delivers);
     }
 
-    /// Sets a slow source back behind one that has not been tried; `false` when there is none.
+    /// Marks an origin as slow, so that an untried origin is used next. Returns `false`, and changes nothing, if there
+    /// is no untried origin.
     pub(crate) fn pass_over(&self, slow: &Origin) -> bool {
         let mut shared = self.lock();
         let other = shared.sources.iter().any(|(known, answer)| known != slow && matches!(answer, Answer::Untried));
@@ -340,7 +347,7 @@ impl Fill {
         self.answer(origin, Answer::Failed(error));
     }
 
-    /// `origin` has answered that it has the blob, and not failed since.
+    /// Returns whether `origin` has confirmed that it has the blob, and has not failed since.
     pub(crate) fn is_delivered_by(&self, origin: &Origin) -> bool {
         let delivers = |answer: &Answer| matches!(answer, Answer::Delivers | Answer::Crawls);
         self.lock().sources.iter().any(|(known, answer)| known == origin && delivers(answer))
@@ -350,8 +357,8 @@ impl Fill {
         self.stage.send_replace(stage);
     }
 
-    /// Why a blob passes by those who follow: an origin that is not believed proves nothing but its own bytes, so that they
-    /// get nobody else's.
+    /// Returns the pass-through reason for this fill's followers. For an untrusted origin it is always `Unproven`,
+    /// which keeps them from getting bytes from any other source.
     pub(crate) fn passing(&self, reason: Passing) -> Passing {
         if self.only.is_some() { Passing::Unproven } else { reason }
     }
@@ -362,7 +369,7 @@ impl Fill {
         self.only.is_some() && matches!(*self.stage.borrow(), Stage::Pass(_) | Stage::Failed(_) | Stage::Paused)
     }
 
-    /// The last stage: nobody joins from now on.
+    /// Sets the final stage and closes the fill to new followers.
     pub(crate) fn end(&self, stage: Stage) {
         self.lock().closed = true;
         self.stage.send_replace(stage);
@@ -381,7 +388,8 @@ impl Fill {
         self.stage.subscribe()
     }
 
-    /// Waits until somebody has answered; `None` when the fill's task, which is that of `flight`, has gone before.
+    /// Waits until the fill leaves [`FillStage::Deciding`] and returns the new stage. Returns `None` if the fill's task
+    /// ends first, which closes `flight`.
     pub(crate) async fn decided(&self, mut flight: watch::Receiver<Option<Arc<Self>>>) -> Option<Stage> {
         let mut stage = self.stage();
         let gone = async { while flight.changed().await.is_ok() {} };
@@ -392,7 +400,8 @@ impl Fill {
         }
     }
 
-    /// What a failed fill means for a follower; `None` when its own source was not asked, and it should try again.
+    /// Returns a failed fill's error for a follower with this origin. Returns `None` if the origin was not tried, in
+    /// which case the follower should retry.
     pub(crate) fn failure_for(&self, origin: Option<&Origin>) -> Option<TransferError> {
         let Some(origin) = origin else { return Some(TransferError::Nowhere(self.digest)) };
         self.lock().sources.iter().find_map(|(known, answer)| match answer {
@@ -402,14 +411,14 @@ impl Fill {
     }
 }
 
-/// One who wants a fill's bytes.
+/// A guard that registers a client or another node as a follower of a fill.
 pub(crate) struct Follow {
     fill: Arc<Fill>,
     orphanage: Arc<Orphans>,
 }
 
 impl Follow {
-    /// `None` when the fill is about to end.
+    /// Registers a follower. Returns `None` if the fill is about to end.
     pub(crate) fn attach(fill: Arc<Fill>, origins: &[Origin], class: Class, orphanage: Arc<Orphans>) -> Option<Self> {
         fill.attach(origins, class).then_some(Self { fill, orphanage })
     }
@@ -434,7 +443,8 @@ impl Drop for Follow {
     }
 }
 
-/// Fills that go on without a follower: the bytes may be wanted soon, but not at the price of all other work.
+/// The fills that are running without followers. They continue because the blob may be requested again soon, but their
+/// number is limited so that they do not crowd out other work.
 pub(crate) struct Orphans {
     most: usize,
     fills: Mutex<Vec<Arc<Fill>>>,
@@ -446,7 +456,7 @@ impl Orphans {
         Self { most, fills: Mutex::default(), paused }
     }
 
-    /// Takes one more, and pauses the oldest when there are too many.
+    /// Adds a fill, and pauses the oldest one if there are too many.
     fn take(&self, fill: &Arc<Fill>) {
         let mut fills = self.fills.lock().unwrap_or_else(PoisonError::into_inner);
         fills.retain(|known| !Arc::ptr_eq(known, fill) && known.is_orphan());
@@ -455,7 +465,7 @@ impl Orphans {
             let oldest = fills.remove(0);
             if oldest.pause() {
                 self.paused.inc();
-                tracing::info!(digest = %oldest.digest, "fill without a client paused");
+                tracing::info!(digest = %oldest.digest, "paused a fill that has no clients");
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Finds the origin from which an added host is sending a blob, so that the host's other repositories can follow that fill.
+//! Finds the origin from which an untrusted host is currently sending a blob, so that the host's other repositories can
+//! follow that fill.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,8 +30,8 @@ impl Serve<FillOrigin> for Transfer {
 }
 
 impl Transfer {
-    /// Returns the origin from which this node, or else `other`, is filling the blob, if it is on the same host as `origin`.
-    /// Without `other` the node that fetches this digest for the region is asked.
+    /// Returns the origin from which this node, or else `other`, is filling the blob, provided that it is on the same
+    /// host as `origin`. If `other` is `None`, the region head is asked.
     pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
         let cluster = &self.core.cluster;
         let other =

@@ -1,5 +1,6 @@
-//! Before this node gives up its copy of a blob that has to be kept, the nodes that keep the blob read their copies and check
-//! them against the digest. A file of the right name and length proves nothing.
+//! Verifies other nodes' replicas before this node gives up its copy of a durable blob. The blob's keepers (the nodes
+//! that must store it) read their copies and check them against the digest. A file with the right name and length is
+//! not proof enough.
 
 use std::{
     collections::BTreeSet,
@@ -16,38 +17,41 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::{Transfer, keepers};
 
-/// Blobs that a node reads at once for other nodes.
+/// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
-/// Most blobs that were pushed again and whose other copies are verified at once.
+/// Maximum number of pushed blobs whose remaining replicas are being verified at once.
 const MAX_REPEATED_PUSHES: usize = 64;
-/// How long one verification counts. After a rollout every node gives up its copy of the same blobs, and they share it.
+/// How long a verification stays valid. After a rollout many nodes give up their copies of the same blobs, and they all
+/// reuse one verification.
 const VALID_FOR: Duration = Duration::from_secs(600);
-/// Most blobs whose verification is remembered, and most that wait for one.
+/// Maximum number of cached verifications, and also of blobs waiting for verification.
 const MAX_BLOBS: usize = 16_384;
-/// Blobs that are verified before eviction looks again, which it must do while their verifications count.
+/// Number of blobs to verify before eviction is triggered again. Eviction must run while those verifications are still
+/// valid.
 const BATCH: usize = 64;
-/// Verified copies elsewhere that let a copy be evicted. Asking for all would fill the disks of other regions whenever one
-/// keeper is away.
+/// Number of verified replicas on other nodes that are required to evict a copy. Requiring all of them would fill the
+/// disks of other regions whenever one keeper is down.
 const COPIES_FOR_EVICTION: usize = 2;
-/// An eviction marks the blobs that it could not evict right after asking about them. Their verification starts after that.
+/// The delay before verification starts. It gives the running eviction time to mark the blobs that it could not evict.
 const GATHER: Duration = Duration::from_millis(100);
 
-/// Reads a blob, and answers whether it is there and intact. Nodes below level 7 do not know this, so nobody relies on their
-/// copies.
+/// Request to read a blob and report whether it is present and intact. Nodes below level 7 do not know this message, so
+/// their copies never count as verified.
 pub(crate) struct Verify;
 
 impl Protocol for Verify {
     const KIND: Kind = Kind(0x0209);
     const CLASS: Class = Class::Control;
-    /// A large blob on a slow disk. A node that dies ends the call at once.
+    /// Long enough for a large blob on a slow disk. If the node dies, the call fails immediately.
     const DEADLINE: Duration = Duration::from_secs(3_600);
     const AFTER_SEEN: bool = false;
-    /// The blob, and the asker's ring epoch. A new epoch moves copies for good, and is never answered from memory.
+    /// The blob and the requester's ring epoch. A new epoch moves replicas permanently, so results cached in an earlier
+    /// epoch are not reused.
     type Request = (Digest, u64);
     type Response = bool;
 }
 
-/// The answering side of [`Verify`].
+/// The server-side state of [`Verify`].
 pub(crate) struct Verifier {
     verified: Recent<(Digest, u64), ()>,
     reads: Semaphore,
@@ -77,7 +81,7 @@ impl Serve<Verify> for Transfer {
     }
 }
 
-/// Connects eviction, which cannot wait for other nodes, with the task that asks them.
+/// The queue between eviction, which cannot wait for other nodes, and the task that asks them to verify their replicas.
 pub struct Handovers {
     wanted: Mutex<BTreeSet<Digest>>,
     is_wanted: Notify,
@@ -91,7 +95,8 @@ impl Default for Handovers {
 }
 
 impl Handovers {
-    /// Returns whether the blob's keepers have verified their copies lately. If not, they are asked in the background.
+    /// Returns whether the blob's keepers have verified their copies recently. If not, queues the blob for background
+    /// verification.
     pub(crate) fn is_confirmed(&self, digest: &Digest) -> bool {
         let is_confirmed = self.confirmed.get(digest).is_some();
         let mut wanted = self.wanted();
@@ -112,7 +117,7 @@ impl Handovers {
 }
 
 impl Transfer {
-    /// Starts the task that has blobs verified for eviction; it ends with the node.
+    /// Starts the task that has replicas verified before eviction. The task ends when the node stops.
     pub fn confirm_handovers(self: &Arc<Self>, handovers: Arc<Handovers>) {
         let (transfer, drain) = (self.clone(), self.core.host.tasks.drain());
         self.core.host.tasks.spawn("handovers", async move {
@@ -158,7 +163,8 @@ impl Transfer {
         keepers
     }
 
-    /// Returns those of `nodes` whose copy is intact. A node that finds its copy damaged repairs it.
+    /// Asks `nodes` to verify their copies, and returns the nodes whose copy is intact. A node that finds its copy
+    /// damaged repairs it.
     pub(crate) async fn verify_on(&self, nodes: &[NodeId], digest: &Digest) -> Vec<NodeId> {
         let cluster = &self.core.cluster;
         let request = (*digest, cluster.nodes().map.epoch());
@@ -169,12 +175,13 @@ impl Transfer {
         join_all(nodes.iter().filter(|node| !cluster.is_suspect(**node)).map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Has the keepers of a blob that was pushed again verify their copies, except for those that the push has verified.
+    /// Asks the keepers of a re-pushed blob to verify their copies in the background. Skips the `verified` nodes, which
+    /// the push has already checked.
     pub(crate) fn verify_remaining(&self, digest: Digest, verified: &[NodeId]) {
         let mut keepers = self.other_keepers(&digest);
         keepers.retain(|node| !verified.contains(node));
         let place = self.core.verifier.repeated_pushes.clone().try_acquire_owned();
-        // In a flood of such pushes the scrub has to find the damage.
+        // If too many verifications are running, skip this one and leave any damage to the scrub.
         let Some(place) = place.ok().filter(|_| !keepers.is_empty()) else { return };
         let (transfer, drain) = (Self { core: self.core.clone() }, self.core.host.tasks.drain());
         self.core.host.tasks.spawn("verify keepers", async move {

@@ -1,4 +1,4 @@
-//! What lies on this node's disk, by why it does.
+//! Reports this node's stored blobs, grouped by the reason for storing them.
 
 use flotilla_base::store::StoreError;
 use flotilla_storage::Amount;
@@ -10,25 +10,25 @@ use crate::{
     core::Core,
 };
 
-/// Blobs that are looked at together.
+/// Number of blobs processed per page.
 const PAGE: usize = 1_024;
 
-/// Each sealed blob counts in one of them.
+/// The number and size of this node's complete blobs. Each blob counts in exactly one category.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
-    /// Pushed, or promised to be kept, and not by other regions alone: never evicted.
+    /// Durable blobs, which are never evicted. Blobs that only other regions must store count as cached instead.
     pub pushed: Amount,
-    /// Cached, and this node owns them.
+    /// Cached blobs that this node owns.
     pub replicas: Amount,
-    /// Cached, and other nodes own them: they go first.
+    /// Cached blobs that other nodes own. These are evicted first.
     pub edge_copies: Amount,
 }
 
 impl Transfer {
-    /// Walks through all that is held, and its records: seconds for a million blobs, in the blocking pool.
+    /// Adds up all stored blobs by category. This runs on the blocking pool and takes seconds for a million blobs.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn holdings(&self) -> Result<Holdings, StoreError> {
         let core = self.core.clone();
         self.core.host.blocking.run(move || core.holdings()).await

@@ -1,4 +1,4 @@
-//! How somebody comes to a fill: he begins it, or joins it.
+//! Joins the running fill of a blob, or starts a new one.
 
 use std::sync::Arc;
 
@@ -15,40 +15,41 @@ use crate::{
     fill::{Fill, Follow},
 };
 
-/// Fills that run at once. Each may hold a few pieces of memory and an open file; what is beyond is told to come again.
+/// Maximum number of concurrent fills. Each holds a few buffers and an open file. Further requests are told to retry.
 const FILLS_MOST: usize = 256;
 
-/// Of these, how many may run when an anonymous caller begins one: the rest is for those who sign in.
+/// An anonymous caller cannot start a fill while this many are running. The remaining slots are for authenticated
+/// callers.
 pub(crate) const FILLS_ANONYMOUS: usize = FILLS_MOST / 4 * 3;
-/// Of all, those that wait for one upstream: the others' misses go on when it stalls. The same part of them as of all is
-/// kept for those who sign in.
+/// Maximum number of concurrent fills per upstream, so that a stalled upstream does not block the others. A quarter of
+/// these slots is also reserved for authenticated callers.
 pub(crate) const FILLS_PER_UPSTREAM: usize = FILLS_MOST / 2;
 
-/// Somebody who wants a blob: a client here, or another node.
+/// A request for a blob, from a local client or from another node.
 pub(crate) struct Ask<'a> {
     pub digest: Digest,
     pub len: Option<ByteLen>,
     pub origins: &'a [Origin],
     pub class: Class,
-    /// Of an origin whose bytes are for its own askers only.
+    /// The untrusted origin that the bytes must come from, if any.
     pub only: Option<&'a Origin>,
-    /// What this node is for the blob when its fill begins with this.
+    /// This node's role in the fill, if this request starts it.
     pub role: Role,
-    /// Bytes a second that are enough: nobody waits for this copy.
+    /// A rate limit in bytes per second, for a copy that no client is waiting for.
     pub slowly: Option<ByteLen>,
 }
 
-/// A fill that is followed, from before its first stage.
+/// The result of joining a fill. The fill may not have reached any source yet.
 pub(crate) struct Joined {
     pub follow: Follow,
-    /// This asker started it.
+    /// Whether this request started the fill.
     pub led: bool,
-    /// Closes when the fill's task is gone, however it ended.
+    /// A channel that closes when the fill's task ends, for whatever reason.
     pub flight: watch::Receiver<Option<Arc<Fill>>>,
 }
 
 impl Transfer {
-    /// Joins for a client of this node.
+    /// Joins or starts a fill for a client of this node.
     pub(crate) async fn join(
         &self,
         wanted: &Wanted,
@@ -67,7 +68,8 @@ impl Transfer {
         self.join_as(&ask, turn).await
     }
 
-    /// Joins the fill of the blob, or starts it; `None` when one was met in its last moment and is gone now.
+    /// Joins the blob's fill, or starts one. Returns `None` if the existing fill was just ending, in which case the
+    /// caller should retry.
     pub(crate) async fn join_as(&self, ask: &Ask<'_>, turn: Option<&Turn>) -> Result<Option<Joined>, TransferError> {
         let core = &self.core;
         let class = turn.map_or(ask.class, Turn::class);
@@ -93,7 +95,8 @@ impl Transfer {
                 let Some(follow) = Follow::attach(fill.clone(), ask.origins, class, core.orphans.clone()) else {
                     return Ok(None);
                 };
-                // What rises from here on finds the fill with `raise`.
+                // Read the priority again now that the fill is published. Any later increase reaches the fill through
+                // `raise_priority`.
                 fill.raise(turn.map_or(ask.class, Turn::class));
                 core.host.tasks.spawn("fill", drive::run(core.clone(), fill, lead, ask.role, share));
                 Ok(Some(Joined { follow, led: true, flight }))
@@ -120,7 +123,7 @@ impl Transfer {
                 }
                 let attach = |fill| Follow::attach(fill, ask.origins, class, core.orphans.clone());
                 if let Some(follow) = fill.and_then(attach) {
-                    // What came slowly, as nobody waited for it, is asked for anew.
+                    // If the fill is rate-limited and this request is not, restart the download at full speed.
                     let is_held_up = ask.slowly.is_none() && follow.fill().rate().is_some();
                     if ask.role == Role::Owner || is_held_up {
                         follow.fill().lead();

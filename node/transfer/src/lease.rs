@@ -5,7 +5,7 @@ use flotilla_oci::{Digest, Name, Tag};
 use flotilla_runtime::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-/// What only one node of a cluster does at a time (`protocols.md` §1).
+/// A piece of work that only one node of the cluster does at a time. See `docs/protocols.md#fills`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseKey {
     /// Fetching a blob.
@@ -14,7 +14,8 @@ pub enum LeaseKey {
     Tag(Name, Tag),
     /// Importing a manifest by its digest.
     Manifest(Name, Digest),
-    /// Having an added host prove a blob by sending it. Nodes below level 6 do not know this key.
+    /// Downloading a blob from an untrusted host, to prove that the host has it. Nodes below level 6 do not know this
+    /// key.
     Delivery(String, Digest),
 }
 
@@ -29,33 +30,34 @@ impl fmt::Display for LeaseKey {
     }
 }
 
-/// The lock of the cluster's fetches. It keeps them from being done twice; that they are right rests on digests and
-/// versions alone.
+/// A cluster-wide lock on upstream fetches. It only prevents duplicate work. Correctness depends on digests and
+/// versions, never on the lease.
 pub trait Lease: Send + Sync + 'static {
-    /// Waits until the lease is this node's, or known to be another's. Cancel safe: a dropped claim holds nothing.
+    /// Waits until this node holds the lease, or another node is known to hold it. Cancel safe: dropping the future
+    /// releases any grants.
     fn claim<'a>(&'a self, key: &'a LeaseKey) -> BoxFuture<'a, Result<Box<dyn LeaseGuard>, HeldBy>>;
 }
 
-/// A lease of this node, released when it is dropped.
+/// A lease held by this node. Dropping the guard releases it.
 pub trait LeaseGuard: Send + Sync {
-    /// Asked before each request to an upstream and each piece of a body: a node that was stopped and comes back finds
-    /// that its lease is over, and stops by itself. Not so where nobody else is there.
+    /// Returns whether the lease is still valid. The holder checks this before each upstream request and each piece of
+    /// a body, so a process that was suspended stops by itself. On a single-node cluster the lease never expires.
     fn is_valid(&self) -> bool;
 
-    /// A majority granted it; not so when none could be had (`protocols.md` §1, "Ungoverned").
+    /// Returns whether a majority granted the lease. If no majority was available, the holder continues without one.
     fn is_governed(&self) -> bool {
         true
     }
 
-    /// The other node that was done with the key a short while before: it has what the key stands for.
+    /// Returns the other node that recently finished the work for this key, and therefore has the result.
     fn last_holder(&self) -> Option<NodeId> {
         None
     }
 
-    /// What the key stands for is done, and this node has it: told when the lease is released.
+    /// Marks the work as finished on this node. The members learn this when the lease is released.
     fn done(&self) {}
 }
 
-/// Another node is doing it.
+/// The other node that holds the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldBy(pub NodeId);

@@ -1,10 +1,17 @@
-//! Where bytes are and how they come here: open, fill once, follow. Knows digests, origins and nodes; knows no
-//! repository, no permission, no HTTP. Every pull of a blob ends here.
+//! The data plane: opens blobs, fetches each missing blob once per cluster, and streams it to clients while it arrives.
+//! This crate deals in digests, origins and nodes. It knows nothing about repositories, permissions or HTTP.
 //!
-//! Invariants: at most one fill per digest (1); nothing is published, and no last byte leaves, before the digest has
-//! matched (2); what is opened without a proof consists of its own origin's bytes (6); memory is bounded by the number
-//! of fills and readers (12); "nowhere" is said only when the asker's own origin said so (13); no upstream takes the
-//! places of all.
+//! A *fill* is the download of a blob into this node's store, and its *followers* are the clients and nodes that read
+//! the blob meanwhile. Start reading at [`Transfer::open`], then `fill/join.rs` and `fill/task.rs`. See also
+//! `docs/protocols.md#fills`.
+//!
+//! Invariants:
+//! - There is at most one fill per digest (invariant 1).
+//! - A blob is not published, and its last byte is not sent, until its digest has matched (invariant 2).
+//! - A repository without a link to a blob only gets bytes that its own origin sent (invariant 6).
+//! - Memory use is bounded by the number of fills and readers (invariant 12).
+//! - A blob is reported as missing only if the requester's own origin said so (invariant 13).
+//! - A single upstream cannot occupy all fill slots.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
 

@@ -1,4 +1,4 @@
-//! What the data plane counts.
+//! The data plane's metrics.
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -13,9 +13,9 @@ pub(crate) struct Metrics {
     pub ungoverned: Counter,
     pub orphans_paused: Counter,
     pub slow_clients: Counter,
-    /// Nodes whose bytes were not what their hashes or the digest say.
+    /// Number of times that another node sent bytes that did not match the piece hashes or the digest.
     pub wrong_peers: Counter,
-    /// Nodes that did not answer, or fell silent.
+    /// Number of times that another node did not answer or stopped sending.
     pub lost_peers: Counter,
     leases: Family<FillLabels, Counter>,
     fills: Family<FillLabels, Counter>,
@@ -32,25 +32,25 @@ struct ReasonLabels {
     reason: &'static str,
 }
 
-/// How a claim of a lease ended.
+/// The outcome of claiming a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseResult {
     Granted,
     HeldByOther,
     Ungoverned,
-    /// It was granted, and could not be renewed.
+    /// The lease was granted but could not be renewed.
     Lost,
 }
 
-/// Why a blob passes by without being kept.
+/// The reason why a blob is streamed to the client without being stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Passing {
     DiskFull,
-    /// The disk is in trouble other than being full.
+    /// The disk failed for a reason other than being full.
     DiskFailed,
-    /// The disk became full or failed, or a held piece bad, after the client had got a part of it.
+    /// The disk filled up or failed, or a stored piece was corrupt, after the client had received part of the blob.
     Rescue,
-    /// A repository's own upstream must deliver what is here already.
+    /// The repository's own upstream must send the blob to prove that it has it, even if the blob is already stored.
     Unproven,
 }
 
@@ -71,37 +71,37 @@ impl Metrics {
         registry.register("flotilla_fills_in_flight", "Blobs being fetched into the store", metrics.in_flight.clone());
         registry.register(
             "flotilla_fill_duplicates",
-            "Blob bodies asked of an upstream although the blob was here or on its way",
+            "Blobs downloaded from an upstream although they were already stored or being fetched",
             metrics.duplicates.clone(),
         );
-        registry.register("flotilla_fills_ungoverned", "Fills without a majority's lease", metrics.ungoverned.clone());
+        registry.register("flotilla_fills_ungoverned", "Fills that ran without a lease granted by a majority", metrics.ungoverned.clone());
         registry.register(
             "flotilla_fills_paused",
-            "Fills paused because too many went on without a client",
+            "Fills paused because too many were running without a client",
             metrics.orphans_paused.clone(),
         );
         registry.register("flotilla_fills", "Fills that ended, by result", metrics.fills.clone());
         registry.register(
             "flotilla_passthrough",
-            "Blobs passed through without being kept, by reason",
+            "Blobs passed through without being stored, by reason",
             metrics.passthrough.clone(),
         );
         registry.register(
             "flotilla_passthrough_slow_clients",
-            "Clients cut because they took a passing blob too slowly while others waited for their place",
+            "Clients disconnected for reading a pass-through blob too slowly while others were waiting",
             metrics.slow_clients.clone(),
         );
         registry.register(
             "flotilla_fill_wrong_peers",
-            "Times that another node sent wrong bytes and was left for that blob",
+            "Times that another node sent corrupt bytes and was avoided for that blob",
             metrics.wrong_peers.clone(),
         );
         registry.register(
             "flotilla_fill_lost_peers",
-            "Times that another node did not answer, or fell silent, and was left for that blob",
+            "Times that another node did not answer or stopped sending, and was avoided for that blob",
             metrics.lost_peers.clone(),
         );
-        registry.register("flotilla_lease_claims", "Claims of a cluster's leases, by result", metrics.leases.clone());
+        registry.register("flotilla_lease_claims", "Cluster lease claims, by result", metrics.leases.clone());
         metrics
     }
 

@@ -14,8 +14,8 @@ use flotilla_upstream::{Upstream, Upstreams};
 
 use crate::credentials::{CredentialError, Credentials};
 
-/// From an origin to somebody to ask. The fill asks for blobs, `service::pull` for manifests: one client, one budget and
-/// one token cache for both.
+/// Resolves an origin to an upstream client. Fills use it for blobs and `service::pull` for manifests, so both share
+/// one client, one rate limit and one token cache.
 pub struct Origins {
     view: Published<View>,
     upstreams: Upstreams,
@@ -24,7 +24,7 @@ pub struct Origins {
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum OriginError {
-    #[error("cache rule '{0}' is gone")]
+    #[error("cache rule '{0}' no longer exists")]
     NoRule(Prefix),
     #[error("the credential of cache rule '{rule}' cannot be used")]
     Credential {
@@ -34,15 +34,15 @@ pub enum OriginError {
     },
 }
 
-/// Somebody to ask, and under which name.
+/// The upstream client for an origin, and the repository's name at that upstream.
 #[derive(Clone)]
 pub struct Resolved {
-    /// The upstream's canonical host: the key of its limits and its breaker.
+    /// The upstream's canonical host. Rate limits and circuit breakers are keyed by it.
     pub host: String,
     pub upstream: Arc<Upstream>,
     pub name: Name,
     pub rule_version: u64,
-    /// A built-in host, believed when it answers HEAD for a blob (`protocols.md` §2.8).
+    /// Whether this is a built-in host, whose answer to a HEAD request is accepted as proof that it has a blob.
     pub trust_head: bool,
 }
 
@@ -51,8 +51,10 @@ impl Origins {
         Self { view, upstreams, credentials: Credentials::new(keyring) }
     }
 
+    /// Returns the upstream client and repository name for `origin`.
+    ///
     /// # Errors
-    /// When the rule is gone, or its credential cannot be used.
+    /// Fails if the rule no longer exists or its credential cannot be used.
     pub fn resolve(&self, origin: &Origin) -> Result<Resolved, OriginError> {
         let view = self.view.load();
         let rule = view.rules.get(&origin.rule).ok_or_else(|| OriginError::NoRule(origin.rule.clone()))?;
@@ -75,10 +77,10 @@ impl Origins {
         self.credentials.open(secret).map(|_| ())
     }
 
-    /// Why the upstream of `rule` cannot be asked at all; it is not asked now.
+    /// Checks that the credential of `rule` is usable, without contacting the upstream.
     ///
     /// # Errors
-    /// What is wrong with the rule's credential.
+    /// Returns the problem with the rule's credential.
     pub fn check_credential(&self, rule: &CacheRule) -> Result<(), CredentialError> {
         self.credentials.account(&self.view.load(), rule, &self.upstreams).map(|_| ())
     }

@@ -8,23 +8,24 @@ use flotilla_upstream::Download;
 
 use crate::cluster::want::{PeerBody, PeerCut, Remote};
 
-/// Most bytes of one write to the store: large enough that its fixed cost vanishes beside hashing.
+/// Chunks are merged up to this many bytes per write to the store. At this size the fixed cost of a write is negligible
+/// next to hashing.
 const PIECE_MOST: usize = 256 << 10;
 
-/// What a source gives to a fill, from its head on.
+/// An opened download from an origin or another node.
 pub(crate) enum Supply {
     Origin(Download),
     Peer(Box<Remote>),
 }
 
-/// Why it gives no more.
+/// An error from reading a source's body.
 pub(crate) enum Dry {
     Origin(StreamError),
     Peer(PeerCut),
 }
 
 impl Supply {
-    /// Of the whole blob.
+    /// Returns the length of the entire blob.
     pub(crate) fn len(&self) -> ByteLen {
         match self {
             Self::Origin(download) => download.len,
@@ -32,7 +33,7 @@ impl Supply {
         }
     }
 
-    /// What the cluster knows the blob by, when all that comes is held against it.
+    /// Returns the blob's recorded BLAKE3 root, if every incoming piece is verified against it.
     pub(crate) fn root(&self) -> Option<[u8; 32]> {
         match self {
             Self::Origin(_) => None,
@@ -50,12 +51,12 @@ impl Supply {
 
 pub(crate) enum Pump {
     Origin(Gathering),
-    /// It comes in large parts, and is not to be copied.
+    /// A body from another node. It already arrives in large parts, so it is not copied or merged.
     Peer(Box<PeerBody>),
 }
 
 impl Pump {
-    /// Cancel safe.
+    /// Returns the next part of the body, or `None` at its end. Cancel safe.
     pub(crate) async fn part(&mut self) -> Option<Result<Part, Dry>> {
         match self {
             Self::Origin(body) => Some(body.piece().await?.map(Part::from).map_err(Dry::Origin)),
@@ -64,8 +65,8 @@ impl Pump {
     }
 }
 
-/// Gathers what has arrived already into larger pieces; never waits for more, so that a slow upstream's bytes pass at
-/// once.
+/// Merges chunks that have already arrived into larger pieces. It never waits for more, so a slow upstream's bytes are
+/// forwarded immediately.
 pub(crate) struct Gathering {
     body: ByteStream,
     chunks: Vec<Bytes>,
@@ -77,7 +78,7 @@ impl Gathering {
         Self { body, chunks: Vec::new(), end: None }
     }
 
-    /// Cancel safe.
+    /// Returns the next merged piece, or `None` at the end of the body. Cancel safe.
     async fn piece(&mut self) -> Option<Result<Bytes, StreamError>> {
         std::future::poll_fn(|cx| self.poll_piece(cx)).await
     }
@@ -104,7 +105,7 @@ impl Gathering {
         }
         match (self.chunks.pop(), self.end.replace(Ok(()))) {
             (Some(chunk), end) => {
-                // Told with the next call.
+                // The end of the body, or its error, is returned by the next call.
                 self.end = end;
                 Poll::Ready(Some(Ok(chunk)))
             }

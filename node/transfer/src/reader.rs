@@ -21,30 +21,32 @@ use crate::{
     resume::{Resume, take_part},
 };
 
-/// Reads a blob of this node, sealed or growing, like [`BlobReader`]. If a sealed blob turns out to be damaged, the rest
-/// comes from another copy (`resume`). If the disk fills up or fails under a growing one, the rest comes from the blob's own
-/// origin, at the price of fetching the blob once more, verified as a whole.
+/// Reads a complete or growing blob on this node, like [`BlobReader`], but survives disk problems.
+///
+/// If a complete blob turns out to be damaged, the rest comes from another copy (see the `resume` module). If the disk
+/// fills up or fails while the blob is growing, the entire blob is downloaded and verified again, and the reader
+/// continues from that download.
 pub struct Reader {
     digest: Digest,
     len: ByteLen,
     feed: Feed,
-    /// Next byte to be handed out, once the store has failed.
+    /// The offset of the next byte to return. Only kept up to date after the store has failed.
     at: u64,
     end: u64,
     rescue: Rescue,
-    /// Counted as a follower while it lives.
+    /// Registers this reader as a follower of the blob's fill, if the blob is growing.
     follow: Option<Follow>,
 }
 
 enum Feed {
     Store(BlobReader),
-    /// `damaged` is kept for [`Reader::again`].
+    /// The rest comes from another copy. `damaged` is kept for [`Reader::reopen`].
     Resumed {
         rest: ByteStream,
         damaged: BlobReader,
     },
     Opening(BoxFuture<'static, Result<ByteStream, TransferError>>),
-    /// The whole blob passes by; what was handed out already is skipped.
+    /// The entire blob is streamed without being stored. Bytes that were already returned are skipped.
     Passing {
         body: ByteStream,
         passed: u64,
@@ -52,35 +54,35 @@ enum Feed {
     Ended,
 }
 
-/// The end of one fill. Holding it does not count as following.
+/// A handle for awaiting the end of a fill. Holding it does not count as following the fill.
 pub struct Sealing {
     matched: Option<BoxFuture<'static, bool>>,
     stage: watch::Receiver<Stage>,
 }
 
 impl Sealing {
-    /// Waits until the digest of what this very fill brought has matched, not one that came after it; `false` when the fill
-    /// ended without that. The disk may still lose the blob.
+    /// Waits until the bytes of this particular fill have matched the digest. Returns `false` if the fill ends without
+    /// a match, even if a later fill succeeds. The blob can still fail to reach the disk after a match.
     pub async fn matched(mut self) -> bool {
         if let Some(matched) = self.matched
             && matched.await
         {
             return true;
         }
-        // Pieces of several sources that did not match are fetched once more by the same fill.
+        // A first mismatch is not final: the same fill fetches the blob again if its bytes came from several sources.
         let ended = self.stage.wait_for(|stage| !matches!(stage, Stage::Deciding | Stage::Flowing)).await;
         ended.is_ok_and(|stage| matches!(*stage, Stage::Sealed))
     }
 }
 
-/// Whom to ask when the store fails.
+/// The context needed to get the blob from elsewhere if the store fails.
 #[derive(Clone)]
 pub(crate) struct Rescue {
     pub core: Arc<Core>,
     pub origin: Option<Origin>,
     pub class: Class,
     pub reason: Passing,
-    /// Whether a damaged copy is replaced under the reader.
+    /// Whether the reader continues from another copy if the local copy is damaged.
     pub resumes: bool,
 }
 
@@ -90,7 +92,8 @@ impl Reader {
         Self { digest, len, feed: Feed::Store(reader), at, end: len.0, rescue, follow }
     }
 
-    /// Keeps the reader of a replaced copy from replacing it again, which a failing disk would repeat without end.
+    /// Disables continuing from another copy. Used for the reader of a replacement copy, because a failing disk would
+    /// otherwise cause endless replacements.
     pub(crate) fn without_resume(mut self) -> Self {
         self.rescue.resumes = false;
         self
@@ -100,7 +103,7 @@ impl Reader {
         &self.digest
     }
 
-    /// The end of the fill that this reader follows; `None` when the blob was sealed before.
+    /// Returns a handle for the end of the fill that this reader follows, or `None` if the blob was already complete.
     pub fn sealing(&self) -> Option<Sealing> {
         let stage = self.follow.as_ref()?.fill().stage();
         let matched = match &self.feed {
@@ -110,17 +113,17 @@ impl Reader {
         Some(Sealing { matched, stage })
     }
 
-    /// Who gives the blob while it comes; `None` when it was sealed before.
+    /// Returns where the fill gets its bytes, or `None` if the blob was already complete.
     pub fn supplier(&self) -> Option<Supplier> {
         self.follow.as_ref().map(|follow| follow.fill().supplier())
     }
 
-    /// The store has lost the blob: what comes now passes by and is not kept.
+    /// Returns whether the store has failed, so that the remaining bytes are streamed without being stored.
     pub fn is_passing(&self) -> bool {
         matches!(self.feed, Feed::Opening(_) | Feed::Passing { .. })
     }
 
-    /// Of the whole blob, whatever the range.
+    /// Returns the length of the entire blob, regardless of the range.
     pub fn len(&self) -> ByteLen {
         self.len
     }
@@ -129,7 +132,7 @@ impl Reader {
         self.len == ByteLen(0)
     }
 
-    /// Narrows to `range`, cut to the blob's length. Called before the first chunk is taken.
+    /// Restricts the reader to `range`, clamped to the blob's length. Call this before reading the first chunk.
     #[must_use]
     pub fn range(mut self, range: ByteRange) -> Self {
         self.end = range.end.min(self.len.0);
@@ -141,7 +144,7 @@ impl Reader {
         self
     }
 
-    /// Another reader of the same blob, over all of it.
+    /// Returns a new reader of the entire blob.
     #[must_use]
     pub fn again(&self) -> Self {
         let feed = match (&self.feed, &self.rescue.origin) {
@@ -165,12 +168,13 @@ impl Reader {
                     (Some(Err(error)), Some(origin)) if is_loss(&error) => {
                         let given = ByteRange { start: self.at, end: reader.position() };
                         self.at = given.end;
-                        tracing::debug!(digest = %self.digest, at = self.at, "the store lost a blob that is read");
+                        tracing::debug!(digest = %self.digest, at = self.at, "the store failed during a read, downloading the blob again");
                         let unproven = (!reader.is_proven()).then(|| Unproven { blob: reader.again(), given });
                         self.feed = self.rescue.open(origin, self.digest, self.len, unproven);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
-                        // Whoever has got a part of it is cut: that part is not proven, and the rest would complete it.
+                        // Only a reader that has returned nothing can switch. Bytes from the preempted fill are
+                        // unverified, and must not be completed from another download.
                         if reader.position() == self.at
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().gave_way()) =>
                     {
@@ -188,7 +192,7 @@ impl Reader {
                     Ok(body) => self.feed = Feed::Passing { body, passed: 0 },
                     Err(error) => return self.fail(error),
                 },
-                // Everything asked for is handed out; for the blob's last byte that means that it matched.
+                // The requested range has been returned. If it included the blob's last byte, the digest has matched.
                 Feed::Passing { .. } if self.at >= self.end => self.feed = Feed::Ended,
                 Feed::Passing { body, passed } => match ready!(body.poll_chunk(cx)) {
                     Some(Ok(bytes)) => {
@@ -209,14 +213,14 @@ impl Reader {
         }
     }
 
-    /// Cancel safe.
+    /// Returns the next chunk, or `None` at the end. Cancel safe.
     pub async fn chunk(&mut self) -> Option<Result<Bytes, TransferError>> {
         std::future::poll_fn(|cx| self.poll_chunk(cx)).await
     }
 
     fn fail(&mut self, error: TransferError) -> Poll<Option<Result<Bytes, TransferError>>> {
         self.feed = Feed::Ended;
-        // A fill that failed says more than that its writer is gone.
+        // Prefer the fill's own error, which is more informative than "the writer was dropped".
         let why = self.follow.as_ref().and_then(|follow| match (&error, &self.rescue.origin) {
             (TransferError::Storage(gone), Some(origin)) if matches!(**gone, StorageError::Abandoned { .. }) => {
                 follow.fill().failure_for(Some(origin))
@@ -227,14 +231,15 @@ impl Reader {
     }
 }
 
-/// Bytes of a blob that grew, handed out before anything had proven them.
+/// The bytes of a growing blob that were returned to the client before they were verified.
 struct Unproven {
     blob: BlobReader,
     given: ByteRange,
 }
 
 impl Unproven {
-    /// `body`, cut where it is not what was handed out: its end would complete wrong bytes (2).
+    /// Wraps `body` so that it fails if it differs from the bytes already returned. Otherwise the client would receive
+    /// a complete but corrupt blob (invariant 2).
     fn check(self, digest: Digest, body: ByteStream) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold((self, body, 0), move |(this, mut body, from)| async move {
             let mut chunk = body.chunk().await?;
@@ -254,22 +259,23 @@ impl Unproven {
     }
 }
 
-/// The store cannot give the bytes, whatever their writer did.
+/// Returns whether the error comes from the store itself, not from the blob's source.
 fn is_loss(error: &StorageError) -> bool {
     matches!(error, StorageError::Full { .. } | StorageError::Quarantined { .. } | StorageError::Io { .. })
 }
 
 impl Rescue {
-    /// Returns the bytes up to `end` that the reader of a damaged copy has not handed out.
+    /// Returns a stream of the bytes up to `end` that the reader of a damaged copy has not returned yet.
     fn resume(&self, damaged: &BlobReader, end: u64) -> ByteStream {
         let (digest, len) = (*damaged.digest(), damaged.len());
         let wanted = Wanted { digest, len: Some(len), origin: self.origin.clone(), class: self.class };
         let (hashes, start) = (damaged.pieces().unwrap_or_default().to_vec(), damaged.position());
-        tracing::debug!(%digest, at = start, "a read of a damaged blob continues from another copy");
+        tracing::debug!(%digest, at = start, "the local copy is damaged, continuing the read from another copy");
         Resume::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
     }
 
-    /// `unproven`: what the rest must go with.
+    /// Starts a pass-through download of the blob. The download must match the `unverified` bytes that were already
+    /// returned.
     fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unproven: Option<Unproven>) -> Feed {
         let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();

@@ -1,13 +1,14 @@
 use flotilla_oci::Digest;
 
-/// Where the data plane tells what the cluster should remember: handed over at assembly, as this floor proposes nothing.
+/// Receives facts that the data plane wants recorded in the replicated state. It is injected at assembly, because this
+/// crate cannot propose changes itself.
 pub trait Records: Send + Sync + 'static {
-    /// A fill from an upstream has sealed this blob, with this BLAKE3. Returns at once; best effort: what is not recorded
-    /// is verified by its digest alone.
+    /// Records the BLAKE3 root of a blob that was completed from an upstream or a push. Returns immediately. This is
+    /// best effort: a blob without a recorded root is verified by its digest alone.
     fn sealed(&self, digest: &Digest, root: [u8; 32]);
 }
 
-/// Nothing is remembered.
+/// A [`Records`] implementation that records nothing.
 pub struct NoRecords;
 
 impl Records for NoRecords {

@@ -1,5 +1,5 @@
-//! Copies in the regions for disaster recovery, for a push that is acknowledged only when they are there (`dr.sync`,
-//! `protocols.md` §2.6). Their nodes would take them by themselves, some time later.
+//! Copies pushed blobs to the disaster recovery regions before the push is acknowledged (`dr.sync`). Without this,
+//! those regions copy the blobs on their own some time later.
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
@@ -10,21 +10,21 @@ use crate::{
     cluster::{CANDIDATES_MOST, owed::is_for_recovery},
 };
 
-/// Blobs of one push that are on their way at once.
+/// Maximum number of concurrent copies for one push.
 const AT_ONCE: usize = 4;
 
-/// What a region is to have.
+/// A blob that one region must store.
 struct Due {
     region: String,
     digest: Digest,
     len: ByteLen,
-    /// Those that have it, wherever they are.
+    /// The nodes that have the blob, in any region.
     holders: Vec<NodeId>,
 }
 
 impl Transfer {
-    /// Sees to it that two nodes in each region for disaster recovery hold these blobs sealed, or all of a region with fewer;
-    /// whether it is so now. Cancel safe: copies that are under way go on for a while.
+    /// Copies these blobs until two nodes in each disaster recovery region have them, or one node if the region has
+    /// only one. Returns whether that succeeded. Cancel safe: running copies continue for a while.
     pub async fn sync_regions(&self, blobs: &[(Digest, ByteLen)]) -> bool {
         let cluster = &self.core.cluster;
         let nodes = cluster.nodes();
@@ -57,7 +57,8 @@ impl Transfer {
         true
     }
 
-    /// The second node takes it from the first, so that it crosses the link between the regions once.
+    /// Copies one blob to one region. The second node copies from the first, so the blob crosses the link between
+    /// regions only once.
     async fn mirror_one(&self, due: &Due) -> bool {
         let Due { region, digest, len, holders } = due;
         let cluster = &self.core.cluster;
@@ -65,7 +66,7 @@ impl Transfer {
         let copies = nodes.map.copies(region, COPIES);
         let is_there = |node: &NodeId| nodes.map.region_of(*node) == Some(region.as_str());
         let (mut there, elsewhere): (Vec<NodeId>, Vec<NodeId>) = holders.iter().copied().partition(is_there);
-        // Whoever of them owns it and is away takes its own copy when it is back.
+        // Suspect nodes are skipped. An owner that is down copies the blob itself when it returns.
         for node in nodes.map.candidates(region, blob_key(digest), CANDIDATES_MOST).iter() {
             if there.len() >= copies {
                 break;

@@ -12,22 +12,24 @@ use crate::{
     cluster::{COPIES, blob_key, owed::is_kept_elsewhere},
 };
 
-/// Knows from the replicated state which blobs could be fetched again: of those that somebody pushed, or was promised, what
-/// other regions keep and have verified; of the rest what is linked to no repository that is without an upstream.
+/// Decides from the replicated state which blobs may be evicted, which are the blobs that could be fetched again. A
+/// durable blob qualifies if other regions store it and have verified their copies. A cached blob qualifies unless it
+/// is linked to a repository without an upstream.
 ///
-/// A link is only made through a rule. So repositories that have one and no upstream are those whose rule went, is
-/// offline, or closed itself to them, and which these are changes with the rules and what is said of them only.
+/// Links to cached blobs are only created through a cache rule. A linked repository therefore only loses its upstream
+/// when its rule is deleted, goes offline or filters it out. The list of such repositories is cached until the rules,
+/// documents or settings change.
 pub struct Refetch {
     view: Published<View>,
-    /// Whose disk it is: what the ring gives to others is an edge copy here.
+    /// The node whose disk this policy governs. Blobs that the ring assigns to other nodes are edge copies there.
     node: Option<NodeId>,
     cut_off: Mutex<Option<CutOff>>,
     handovers: Arc<Handovers>,
-    /// Whether the node has caught up since its start; `None` if it has nobody to catch up with.
+    /// Whether the node has caught up with the log since it started. `None` if there is no cluster to catch up with.
     caught_up: Option<Published<bool>>,
 }
 
-/// Repositories that have no upstream under these rules.
+/// The cached list of repositories that have no upstream, with the inputs that it was computed from.
 #[derive(Clone)]
 struct CutOff {
     rules: Arc<CacheRules>,
@@ -44,7 +46,7 @@ impl CutOff {
     }
 }
 
-/// Repositories that are read at once.
+/// Number of repositories read per page.
 const PAGE: usize = 1_000;
 
 impl Refetch {
@@ -52,7 +54,8 @@ impl Refetch {
         Self { view, node: None, cut_off: Mutex::default(), handovers: Arc::default(), caught_up: None }
     }
 
-    /// On the disk of `node`: blobs that it does not own go first, and none before it has joined.
+    /// Sets the node whose disk is governed. Blobs that it does not own are evicted first, and nothing is evicted until
+    /// it has joined.
     #[must_use]
     pub fn on(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }
@@ -127,7 +130,8 @@ impl Evictable for Refetch {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
         let is_current = self.caught_up.as_ref().is_none_or(|caught_up| *caught_up.load());
         let view = self.view.load();
-        // One that comes back with its blobs has no records of them at first, then old ones, and may have what the owners lack.
+        // Evict nothing while the node is joining. A returning node has missing or outdated records at first, and may
+        // have blobs that the owners lack.
         let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
         if !self.node.is_none_or(has_joined) {
             return vec![false; digests.len()];
@@ -139,7 +143,7 @@ impl Evictable for Refetch {
                 .collect::<Result<_, _>>()
         });
         answers.unwrap_or_else(|error| {
-            tracing::error!(error = %error, "replicated state cannot be read, nothing is evicted");
+            tracing::error!(error = %error, "failed to read the replicated state, evicting nothing");
             vec![false; digests.len()]
         })
     }

@@ -1,4 +1,5 @@
-//! What an owner does to have its copies, beside the pulls of clients. It asks other nodes only: no upstream hears of it.
+//! Lets an owner locate and copy its replicas, independently of client pulls. Only other nodes are contacted, never an
+//! upstream.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,26 +18,26 @@ use crate::{
 };
 
 impl Transfer {
-    /// Who else holds these blobs sealed; one answer per digest, in their order. The nodes that may have a blob by the rings
-    /// that count, and those that its record names, are asked. Cancel safe.
+    /// Returns the other nodes that have each blob completely, in the order of `digests`. Asks the nodes that may have
+    /// the blob according to the rings in effect, and the nodes named in its record. Cancel safe.
     pub async fn survey(&self, digests: &[Digest]) -> Vec<Surveyed> {
         self.core.cluster.survey(digests, Whom::ReadSet).await
     }
 
-    /// As [`Transfer::survey`], of the nodes of this region only.
+    /// Like [`Transfer::survey`], but asks only the nodes of this region.
     pub async fn survey_region(&self, digests: &[Digest]) -> Vec<Surveyed> {
         self.core.cluster.survey(digests, Whom::Near).await
     }
 
-    /// As [`Transfer::survey`], of every node: somebody may have kept an edge copy.
+    /// Like [`Transfer::survey`], but asks every node, since any node may have an edge copy.
     pub async fn survey_everybody(&self, digests: &[Digest]) -> Vec<Surveyed> {
         self.core.cluster.survey(digests, Whom::Everybody).await
     }
 
-    /// Returns those of the blobs that neither this node nor a node of [`Transfer::survey`] has whole.
+    /// Returns the blobs that are complete neither on this node nor on any node that [`Transfer::survey`] asks.
     ///
     /// # Errors
-    /// [`TransferError::Storage`].
+    /// [`TransferError::Storage`] if the local store fails.
     pub async fn stored_nowhere(&self, digests: BTreeSet<Digest>) -> Result<BTreeSet<Digest>, TransferError> {
         let mut not_here = Vec::new();
         for digest in digests {
@@ -51,14 +52,14 @@ impl Transfer {
 
     /// Returns whether it is certain that no node has the blob: all have answered, and none has a copy. Cancel safe.
     pub async fn is_nowhere(&self, digest: &Digest) -> bool {
-        // The first question returns as soon as a near node has the blob.
+        // Try the normal lookup first, because it returns as soon as a node in this region has the blob.
         if self.holds(digest).await.unwrap_or(true) || !self.core.cluster.holders(digest).await.is_empty() {
             return false;
         }
         self.survey_everybody(&[*digest]).await.iter().all(|found| found.is_complete && found.holders.is_empty())
     }
 
-    /// Waits until a node that did not answer does so again.
+    /// Waits until a suspect node answers again.
     pub async fn until_a_node_returns(&self) {
         let mut health = self.core.cluster.health.clone();
         let mut now = health.load();
@@ -76,28 +77,31 @@ impl Transfer {
         &self.core.blobs
     }
 
-    /// Whether it lies here sealed. Cheap, and counts no use.
+    /// Returns whether the complete blob is stored on this node. This is cheap and does not count as a use of the blob.
     ///
     /// # Errors
-    /// [`TransferError::Storage`].
+    /// [`TransferError::Storage`] if the local store fails.
     pub async fn holds(&self, digest: &Digest) -> Result<bool, TransferError> {
         Ok(self.core.blobs.is_sealed(digest).await?)
     }
 
-    /// Whether a copy of `len` bytes finds room here that no client misses.
+    /// Returns whether a replica of `len` bytes fits on this node without evicting blobs that clients rely on.
     ///
     /// # Errors
-    /// [`TransferError::Storage`].
+    /// [`TransferError::Storage`] if the local store fails.
     pub async fn has_room_for_copy(&self, len: ByteLen) -> Result<bool, TransferError> {
         Ok(self.core.blobs.has_room_for_copy(len).await?)
     }
 
-    /// Takes a copy from one of `holders`, the best first, or waits for the fill that is under way, and returns when it is
-    /// sealed here. What only other regions have comes through the blob's head in this one, so that it crosses the link
-    /// between them once, however many nodes of this region ask. Cancel safe.
+    /// Copies the blob from one of `holders`, tried in order, or waits for its running fill. Returns when the blob is
+    /// complete on this node. Cancel safe.
+    ///
+    /// If only other regions have the blob, it is fetched through this region's head. It then crosses the link between
+    /// regions only once, however many nodes here need it.
     ///
     /// # Errors
-    /// [`TransferError::Nowhere`] when no holder gave it; [`TransferError::is_disk_full`] when there is no room.
+    /// [`TransferError::NotFound`] if no holder sent the blob. If there is no room, [`TransferError::is_disk_full`] is
+    /// true for the error.
     pub async fn replicate(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> Result<(), TransferError> {
         let cluster = &self.core.cluster;
         if let Some(nearest) = holders.first()
@@ -105,7 +109,8 @@ impl Transfer {
         {
             cluster.foresee(digest, *nearest);
             match self.take_copy(digest, Some(len), Role::Asker, false, None).await {
-                // The head asks by the rings, and these holders may have it in spite of them.
+                // The region head only asks the nodes that the rings name, which may not include these holders. Try
+                // them directly.
                 Err(TransferError::Nowhere(_)) => {}
                 taken => return taken,
             }
@@ -113,8 +118,9 @@ impl Transfer {
         self.take_copy_from(digest, len, holders, false, None).await
     }
 
-    /// As [`Transfer::replicate`], from `holders` themselves, wherever they are; `with_owners`: the other owners here follow.
-    /// `slowly`: with so many bytes a second at most, while nobody waits for it.
+    /// Like [`Transfer::replicate`], but copies directly from `holders`, even in another region. With `with_owners`,
+    /// this region's other owners copy the blob from this node at the same time. `rate_limit` applies, in bytes per
+    /// second, while no client is waiting.
     pub(crate) async fn take_copy_from(
         &self,
         digest: &Digest,
@@ -127,8 +133,8 @@ impl Transfer {
         self.take_copy(digest, Some(len), role, with_owners, slowly).await
     }
 
-    /// Of a blob that the cluster may have no record of, such as one of a void push: its length, when it is here or any node that
-    /// answers has it. Then it is sealed here, and young. Cancel safe.
+    /// Copies a blob that may have no record, such as one from a push that a forced promotion discarded, and restarts
+    /// its grace period. Returns its length, or `None` if no reachable node has it. Cancel safe.
     ///
     /// # Errors
     /// As [`Transfer::replicate`].
@@ -144,8 +150,8 @@ impl Transfer {
         Ok(self.core.blobs.keep(digest).await?)
     }
 
-    /// Without an origin: no upstream hears of it. The fill is a task of its own: when this is dropped, it goes on for a
-    /// while.
+    /// Copies a blob with a fill that has no origin, so no upstream is contacted. The fill is a separate task and
+    /// continues for a while if this future is dropped.
     async fn take_copy(
         &self,
         digest: &Digest,
@@ -162,7 +168,8 @@ impl Transfer {
             if let Some(mut flight) = core.fills.follow(digest)
                 && core.fill_of(digest).is_some_and(|fill| fill.only.is_some())
             {
-                // It takes bytes of one origin only; a copy of ours does not stop it.
+                // The running fill is bound to an untrusted origin. A replica copy does not preempt it, so wait for it
+                // to end.
                 while flight.changed().await.is_ok() {}
                 continue;
             }
@@ -184,7 +191,7 @@ impl Transfer {
                 Stage::Pass(_) => return Err(TransferError::Storage(Arc::new(StorageError::Full { digest: *digest }))),
                 Stage::Failed(Some(error)) => return Err(error),
                 Stage::Failed(None) if joined.led => return Err(TransferError::Nowhere(*digest)),
-                // Of others, whose sources these were.
+                // The fill belonged to another request and used that request's sources. Try again.
                 Stage::Failed(None) | Stage::Paused | Stage::Deciding | Stage::Flowing => {}
             }
         }

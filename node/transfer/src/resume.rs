@@ -1,7 +1,7 @@
-//! Continues a read whose local copy turned out to be damaged, from the byte where it stopped.
+//! Continues a read at the same offset after the local copy turned out to be damaged.
 //!
-//! The rest comes straight from another node, so the client does not wait for the local copy to be replaced; repair does that
-//! meanwhile. Each piece is checked against the hashes that the local copy was sealed with.
+//! The rest comes directly from another node, so the client does not wait while repair replaces the local copy. Each
+//! piece is checked against the piece hashes stored with the local copy.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(crate) struct Resume {
     wanted: Wanted,
     len: ByteLen,
     hashes: Vec<[u8; 32]>,
-    /// The bytes that are still to be handed out.
+    /// The range that has not been returned yet.
     rest: ByteRange,
     /// Nodes that have been asked for the rest.
     tried: Vec<NodeId>,
@@ -39,7 +39,7 @@ impl Resume {
         Self { core, wanted, len, hashes, rest, tried: Vec::new(), source: None, is_last_source: false }
     }
 
-    /// Returns a stream of exactly the rest. Its errors are [`TransferError`]s.
+    /// Returns a stream of exactly the remaining range. Its errors are [`TransferError`]s.
     pub(crate) fn into_stream(self) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold(Box::new(self), |mut this| async move {
             if this.rest.is_empty() {
@@ -78,7 +78,8 @@ impl Resume {
             }
         }
         self.is_last_source = true;
-        // A fill replaces the local copy from the upstream, unless repair has done so by now.
+        // No other node has the blob. Opening it starts a fill from the upstream, unless repair has replaced the local
+        // copy by now.
         let transfer = Arc::new(Transfer { core: self.core.clone() });
         match transfer.open(&self.wanted).await? {
             Blob::Local(reader) => {
@@ -95,7 +96,7 @@ impl Resume {
         if let Some(node) = likely.map(|holder| holder.node).find(|node| !tried.contains(node)) {
             return Some(node);
         }
-        // Any node may have kept a copy for its clients.
+        // Ask all nodes, because any of them may have an edge copy.
         let surveyed = cluster.survey(&[digest], Whom::Everybody).await.pop()?;
         surveyed.holders.into_iter().find(|node| !tried.contains(node))
     }
@@ -107,7 +108,8 @@ impl Resume {
             digest: self.wanted.digest,
             len: Some(self.len),
             origins: Vec::new(),
-            // Nodes below level 6 cannot read the lowest class, and no upstream is asked.
+            // Nodes below level 6 cannot decode the lowest priority. The value does not matter, because no upstream is
+            // contacted.
             class: Class::Authenticated,
             from,
             mode: WantMode::Copy,
@@ -118,7 +120,8 @@ impl Resume {
     }
 }
 
-/// Returns the part of `bytes`, which lie at `position`, that `rest` begins with; `None` if they end before it. Advances both.
+/// Returns the part of `bytes` that overlaps `rest`, or `None` if there is none. `position` is the offset of `bytes` in
+/// the blob. Advances both `position` and `rest`.
 pub(crate) fn take_part(bytes: Bytes, position: &mut u64, rest: &mut ByteRange) -> Option<Bytes> {
     let from = *position;
     *position = from.saturating_add(bytes.len() as u64);

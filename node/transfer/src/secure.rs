@@ -1,5 +1,5 @@
-//! What a push waits for: its bytes on the disks of two nodes. The other owners of the blob take
-//! their copies as soon as it is recorded.
+//! The write quorum of a push: a blob must be on the disks of two nodes before the push is acknowledged. The blob's
+//! other owners copy it as soon as it is recorded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,26 +17,27 @@ use crate::{
     cluster::{CANDIDATES_MOST, blob_key},
 };
 
-/// Nodes that hold a pushed blob before its sender is told that it is kept.
+/// Number of nodes that must store a pushed blob before the push is acknowledged.
 const PUSHED_COPIES: usize = 2;
-/// Nodes that are asked for a copy, one after the other.
+/// Maximum number of nodes that are asked, one after another, to store a copy.
 const ASKED_MOST: usize = 4;
-/// How long a copy is held open for whoever is about to record it: what is open is not evicted.
+/// How long a new copy is kept open. An open blob is not evicted, which gives the requester time to record it.
 const HELD_FOR: Duration = Duration::from_secs(10);
 
-/// What came of having a node keep a blob.
+/// The result of asking a node to store a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// It has it, sealed.
+    /// The node has the complete blob.
     Held,
     Full,
-    /// Nobody gave it the blob, or its disk did not take it.
+    /// No holder sent the blob, or the node could not write it.
     Failed,
-    /// It did not answer: whether it has the blob is unknown.
+    /// The node did not answer, so it may or may not have the blob.
     Unreached,
 }
 
-/// Takes a copy of a blob, and answers when it is sealed. Also how an image is spread before it is pulled.
+/// Request to copy a blob. The response is sent when the copy is complete. Also used to distribute an image before it
+/// is pulled.
 struct Keep;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,31 +45,32 @@ struct KeepRequest {
     digest: Digest,
     len: ByteLen,
     holders: Vec<NodeId>,
-    /// The other owners of the region are to have it, too: when it comes from another one they follow, so that all are done at
-    /// once.
+    /// Whether the region's other owners should get the blob too. If it comes from another region, they copy it while
+    /// it arrives, so all finish together.
     with_owners: bool,
-    /// Bytes a second that are enough, as nobody waits for it.
+    /// A rate limit in bytes per second, for a copy that no client is waiting for.
     slowly: Option<ByteLen>,
 }
 
 impl Protocol for Keep {
     const KIND: Kind = Kind(0x0206);
     const CLASS: Class = Class::Control;
-    /// A large blob that comes slowly (`replication.bandwidth`): who gave up before its end would take its turn on the link twice. A
-    /// node that dies ends the question at once.
+    /// Long enough for a large blob limited by `replication.bandwidth`. After a timeout the blob would take a second
+    /// turn on the link. If the node dies, the call fails immediately.
     const DEADLINE: Duration = Duration::from_secs(24 * 3_600);
     const AFTER_SEEN: bool = false;
     type Request = KeepRequest;
-    /// Whether it is there.
+    /// Whether the node has the blob now.
     type Response = bool;
 }
 
 impl Transfer {
-    /// Sees to it that two nodes hold the blob sealed, this one among them; one is enough while all others are only
-    /// joining, or there is none. `None`: no other node could take a copy now. Cancel safe: copies that are under way may go on.
+    /// Ensures that two nodes, including this one, store the complete blob, and returns the nodes that do. One node is
+    /// enough if there are no others, or if all others are still joining. Returns `None` if no other node could store a
+    /// copy. Cancel safe: running copies may continue.
     ///
     /// # Errors
-    /// [`TransferError::Nowhere`] when nobody holds it; those of the disk.
+    /// [`TransferError::NotFound`] if no node has the blob, or the local store's error.
     pub async fn secure(&self, digest: &Digest, len: ByteLen) -> Result<Option<Vec<NodeId>>, TransferError> {
         let cluster = &self.core.cluster;
         let from = |holders: &[NodeId]| {
@@ -92,7 +94,7 @@ impl Transfer {
             }
         }
         let request = from(&[cluster.node]);
-        // A node that is being drained may be removed at any moment, with its copy.
+        // A draining node may be removed at any moment together with its copy, so try for one extra copy.
         let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
         for node in others.into_iter().filter(|node| !cluster.is_suspect(*node)).take(ASKED_MOST) {
             if self.keep(node, &request).await == Kept::Held {
@@ -112,15 +114,16 @@ impl Transfer {
         Ok(is_only_one.then_some(copies))
     }
 
-    /// Has an owner, which may be this node, take a copy of a blob from the first of `holders` that gives it. From another region
-    /// it comes for all owners here: the others are told, and follow. What it began goes on for a while when this is dropped.
+    /// Asks an owner, which may be this node, to copy a blob from the first of `holders` that sends it. If the blob
+    /// comes from another region, the owner notifies its region's other owners, which copy it too. A started copy
+    /// continues for a while if this future is dropped.
     pub async fn keep_at(&self, node: NodeId, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> Kept {
         let holders = holders.to_vec();
         self.keep(node, &KeepRequest { digest: *digest, len, holders, with_owners: true, slowly: None }).await
     }
 
-    /// As [`Transfer::keep_at`], with `bytes_per_second` at most until somebody waits for it. Only that owner takes it: others that
-    /// followed would serve their clients as slowly, and not know it.
+    /// Like [`Transfer::store_on`], but limited to `bytes_per_second` until a client waits for the blob. The other
+    /// owners are not notified: they would not know about the limit, and would serve their own clients just as slowly.
     pub async fn keep_slowly_at(
         &self,
         node: NodeId,
@@ -141,7 +144,7 @@ impl Transfer {
                 Ok(false) => Kept::Failed,
                 Err(error) if error.is_disk_full() => Kept::Full,
                 Err(error) => {
-                    tracing::info!(%digest, %error, "no copy of a blob here");
+                    tracing::info!(%digest, %error, "failed to store a copy of a blob on this node");
                     Kept::Failed
                 }
             };
@@ -150,7 +153,7 @@ impl Transfer {
             Ok(Answer { head: true, .. }) => Kept::Held,
             Ok(_) => Kept::Failed,
             Err(error) => {
-                tracing::info!(%node, %digest, %error, "no copy of a blob there");
+                tracing::info!(%node, %digest, %error, "failed to store a copy of a blob on another node");
                 match error.fault() {
                     Some(FaultKind::Full) => Kept::Full,
                     Some(_) => Kept::Failed,
@@ -160,7 +163,8 @@ impl Transfer {
         }
     }
 
-    /// Whether this node does what is done once in a region for `digest`: of the owners there that live it is the first.
+    /// Returns whether this node is responsible for once-per-region work on `digest`. That is the first node in the
+    /// region's ring order that is not suspect.
     pub fn leads_region(&self, digest: &Digest) -> bool {
         let cluster = &self.core.cluster;
         let nodes = cluster.nodes();
@@ -168,18 +172,19 @@ impl Transfer {
         candidates.iter().find(|node| !cluster.is_suspect(*node)) == Some(cluster.node)
     }
 
-    /// Whether this node would get the blob for the others of its region, were it asked for now: of those that are asked the first
-    /// one that lives and has room.
+    /// Returns whether this node is currently the region head for the blob, which fetches it for the region's other
+    /// nodes. That is the first candidate that is alive and accepts fills.
     pub fn is_head(&self, digest: &Digest) -> bool {
         self.core.cluster.head(digest, &[]).is_none()
     }
 
-    /// Whether it lies here, sealed and young; taken from the holders when it does not.
+    /// Ensures that the complete blob is stored on this node and restarts its grace period, copying it from the holders
+    /// if necessary. Returns whether the blob is stored.
     async fn keep_here(&self, request: &KeepRequest) -> Result<bool, TransferError> {
         let KeepRequest { digest, len, holders, with_owners, slowly } = request;
         let blobs = &self.core.blobs;
         let kept = match blobs.keep(digest).await {
-            // On its way to here, or from here: the copy waits for either.
+            // The blob is being written or deleted. The copy below waits for either to finish.
             Err(StorageError::Busy { .. }) => None,
             kept => kept?,
         };
@@ -209,7 +214,7 @@ impl Transfer {
         Ok(true)
     }
 
-    /// The nodes of other regions, the nearest first.
+    /// Returns the nodes of other regions, nearest first.
     fn elsewhere(&self) -> Vec<NodeId> {
         let cluster = &self.core.cluster;
         let (nodes, health) = (cluster.nodes(), cluster.health.load());
@@ -226,7 +231,8 @@ impl Transfer {
 
 impl Serve<Keep> for Transfer {
     async fn serve(self: Arc<Self>, _: Peer, request: KeepRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
-        // The asker counts on a copy that is here already. A damaged one is set aside by this, and taken again.
+        // The requester will rely on an existing copy, so verify it first. A damaged copy is quarantined here and
+        // copied again below.
         self.core.blobs.verify(&request.digest).await.map_err(|error| Fault::failed(&error))?;
         match self.keep_here(&request).await {
             Ok(kept) => Ok(Answer::head(kept)),

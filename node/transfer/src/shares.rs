@@ -1,5 +1,5 @@
-//! What one upstream may take of what all share: fills, and bodies that pass by at their clients' pace. A stalled
-//! upstream, or clients that crawl, cost those who need that upstream and nobody else.
+//! Per-upstream limits on fills and on pass-through downloads, which run at their clients' speed. With these limits, a
+//! stalled upstream or slow clients only affect the users of that upstream.
 
 use std::{
     collections::HashMap,
@@ -14,31 +14,33 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a blob that passes by waits for a place: twice a window of [`Pace`], in which a crawling client is found.
+/// How long a pass-through download waits for a slot. This is two [`SPEED_WINDOW`]s, the time it takes to detect a slow
+/// client.
 const PASS_WAIT: Duration = Duration::from_secs(60);
 
-/// What a client takes in a second at least, when others wait for its place.
+/// The minimum number of bytes per second that a client must read while other clients wait for its slot.
 const PACE: ByteLen = ByteLen::kib(64);
-/// Long enough that a client that unpacks what it has is not taken for one that crawls. The first one is not judged.
+/// The period over which a client's speed is measured. It is long enough that pausing to unpack a layer does not count
+/// as slow. The first window is not checked.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// Whom an origin leads to.
+/// The upstream host that an origin resolves to.
 pub struct Site {
     /// The upstream's canonical host.
     pub host: String,
-    /// Bodies that may pass by at once.
+    /// Maximum number of concurrent pass-through downloads from this host.
     pub passes: usize,
 }
 
-/// Fills by upstream.
+/// Counts and limits the running fills of each upstream.
 pub(crate) struct Shares {
     most: usize,
-    /// Of these, those that may run when an anonymous caller begins one.
+    /// An anonymous caller cannot start a fill while this many are running for the upstream.
     anonymous: usize,
     taken: Mutex<HashMap<String, usize>>,
 }
 
-/// One fill's place.
+/// One fill's slot in its upstream's quota. Dropping it frees the slot.
 pub(crate) struct Share {
     shares: Arc<Shares>,
     host: String,
@@ -53,7 +55,7 @@ impl Shares {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` when the upstream has its share.
+    /// Takes a slot for a fill. Returns `None` if the upstream's quota is used up.
     pub(crate) fn take(self: &Arc<Self>, host: String, class: Class) -> Option<Share> {
         let most = if class <= Class::Anonymous { self.anonymous } else { self.most };
         let mut taken = self.lock();
@@ -78,8 +80,9 @@ impl Drop for Share {
     }
 }
 
-/// Bodies that pass by, by upstream. Fewer than its gate lets in, so that fills always find a place there; and of them
-/// fewer for anonymous callers, who would else hold the places here while they wait for theirs at the gate.
+/// Limits the pass-through downloads of each upstream. The limit is below the upstream's concurrency limit, so fills
+/// always get a slot there. Anonymous callers have a lower limit still, or they would hold all slots here while
+/// queueing for the upstream.
 #[derive(Default)]
 pub(crate) struct Passes(Mutex<HashMap<String, Weak<Places>>>);
 
@@ -88,9 +91,9 @@ struct Places {
     anonymous: Arc<Semaphore>,
 }
 
-/// Held while a body passes by.
+/// A slot that is held for the duration of a pass-through download.
 pub(crate) struct Place {
-    /// Keeps the upstream known while something passes from it.
+    /// Keeps the upstream's entry in the limiter alive during the download.
     places: Arc<Places>,
     #[expect(dead_code, reason = "held, not read")]
     all: OwnedSemaphorePermit,
@@ -103,7 +106,8 @@ impl Places {
         Self { all: of(passes), anonymous: of(passes / 2) }
     }
 
-    /// The own lane first: who waits for it holds no place of the others.
+    /// Waits for a slot. An anonymous caller takes its own semaphore first, so that it holds no shared slot while it
+    /// waits.
     async fn enter(self: Arc<Self>, class: Class) -> Option<Place> {
         let anonymous = match class {
             Class::Anonymous | Class::Background => Some(self.anonymous.clone().acquire_owned().await.ok()?),
@@ -136,7 +140,7 @@ impl Passes {
         Some(Place { places, all, anonymous })
     }
 
-    /// `None` when none became free in time. Cancel safe.
+    /// Waits for a slot. Returns `None` if none becomes free in time. Cancel safe.
     pub(crate) async fn enter(&self, site: &Site, class: Class) -> Option<Place> {
         tokio::time::timeout(PASS_WAIT, self.of(site).enter(class)).await.ok()?
     }
@@ -149,7 +153,7 @@ impl Place {
     }
 }
 
-/// How fast a client takes what passes by. Only its own time counts, not that of the upstream.
+/// Measures how fast a client reads a pass-through download. Time spent waiting for the upstream is not counted.
 pub(crate) struct Pace {
     place: Place,
     handed: Option<Instant>,
@@ -163,14 +167,14 @@ impl Pace {
         Self { place, handed: None, waited: Duration::ZERO, taken: 0, judges: false }
     }
 
-    /// Bytes leave for the client.
+    /// Records that `len` bytes are being sent to the client.
     pub(crate) fn hands(&mut self, len: usize) {
         self.taken = self.taken.saturating_add(len as u64);
         self.handed = Some(Instant::now());
     }
 
-    /// The client asks for more; whether it has to give its place to others. A client that asks for nothing at all is
-    /// cut at the door.
+    /// Returns whether the client must give up its slot to waiting clients. Call this each time the client asks for
+    /// more bytes. A client that stops reading altogether is disconnected by the listener instead.
     pub(crate) fn is_too_slow(&mut self) -> bool {
         let Some(handed) = self.handed.take() else { return false };
         self.waited = self.waited.saturating_add(handed.elapsed());

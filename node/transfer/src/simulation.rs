@@ -1,4 +1,5 @@
-//! What a simulated cluster needs beyond a real one: its own upstreams, and bugs that it must be able to find.
+//! Support for the cluster simulator: scripted upstreams, and deliberate bugs that the simulator must be able to
+//! detect.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::{
     cluster::{Cluster, members::Rules},
 };
 
-/// As [`crate::Parts`], with a script in the place of origins.
+/// Like [`crate::TransferParts`], with a scripted [`Fetch`] instead of real origins.
 pub struct SimulatedParts {
     pub node: NodeId,
     pub host: Host,
@@ -27,12 +28,12 @@ pub struct SimulatedParts {
     pub records: Arc<dyn Records>,
 }
 
-/// A rule of the lease that a node is made to break.
+/// A lease rule that the simulator makes a node break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A member that has just started, or just become one, grants at once.
+    /// A node grants leases immediately after starting or becoming a member, without a warm-up.
     NoWarming,
-    /// A lease that was released or ran out is taken up again under its name.
+    /// A claim id is used again after its lease was released or has expired.
     ReusedFillId,
 }
 

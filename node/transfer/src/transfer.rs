@@ -30,35 +30,35 @@ use crate::{
     shares::{Passes, Shares},
 };
 
-/// Fills that go on without a client (`protocols.md` §1).
+/// Maximum number of fills that keep running without a client.
 pub(crate) const ORPHANS_MOST: usize = 32;
 
-/// Most deliveries of untrusted origins that are remembered.
+/// Maximum number of remembered downloads from untrusted origins.
 const MAX_DELIVERED: usize = 4_096;
 
-/// How often an asker that met a fill in its last moment starts again.
+/// Maximum attempts to join a fill. An attempt fails if the fill is just ending.
 pub(crate) const ATTEMPTS: usize = 8;
 
-/// What a node has of a blob.
+/// How much of a blob this node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     Sealed,
-    /// A fill is writing it.
+    /// A fill is writing the blob.
     Growing,
     Absent,
 }
 
-/// A blob whose head is known.
+/// An opened blob, whose length is known.
 #[expect(clippy::large_enum_variant, reason = "one per response, and nearly all are local: a box would be the waste")]
 pub enum Blob {
-    /// On this node, sealed or growing.
+    /// The blob is on this node, complete or growing.
     Local(Reader),
-    /// Passing by: not kept, verified, its last piece held back until the digest matched.
+    /// The blob is streamed without being stored. Its last piece is held back until the digest has matched.
     Through { len: ByteLen, body: ByteStream },
 }
 
 impl Blob {
-    /// Of the whole blob.
+    /// Returns the length of the entire blob.
     pub fn len(&self) -> ByteLen {
         match self {
             Self::Local(reader) => reader.len(),
@@ -80,31 +80,32 @@ impl Blob {
     }
 }
 
-/// Told when a blob has passed by whole and matched, of which length it is.
+/// A callback that gets the blob's length when a pass-through download has finished and matched its digest.
 pub type Delivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
 
-/// That an upstream has a blob, as it told for one origin.
+/// An origin's confirmation that it has a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     pub len: Option<ByteLen>,
-    /// The host may be believed; else only its bytes count.
+    /// Whether the host's confirmation is believed. If not, the host must send the blob to prove that it has it.
     pub trusted: bool,
 }
 
+/// The dependencies of a [`Transfer`].
 pub struct Parts {
     pub node: NodeId,
     pub host: Host,
     pub blobs: BlobStore,
     pub origins: Arc<Origins>,
     pub peers: Peers,
-    /// Who lives, as the failure detector knows it.
+    /// The failure detector's view of the other nodes.
     pub health: Published<Health>,
     pub view: Published<View>,
     pub records: Arc<dyn Records>,
 }
 
 impl Parts {
-    /// Of a node that asks no other.
+    /// Returns the parts for a node without peers.
     pub fn alone(node: NodeId, host: Host, blobs: BlobStore, origins: Arc<Origins>, view: Published<View>) -> Self {
         let (_, health) = Publisher::new(Health::default());
         let peers = Peers::none(view.clone());
@@ -112,12 +113,13 @@ impl Parts {
     }
 }
 
+/// One node's data plane, and the entry point of this crate.
 pub struct Transfer {
     pub(crate) core: Arc<Core>,
 }
 
 impl Transfer {
-    /// The data plane of one node among others; it answers them once it is mounted.
+    /// Creates the node's data plane. Call [`Transfer::mount`] to let it answer other nodes.
     pub fn new(parts: Parts, registry: &mut Registry) -> Arc<Self> {
         let Parts { node, host, blobs, origins, peers, health, view, records } = parts;
         let cluster = Cluster::new(node, host, peers, health, view);
@@ -158,7 +160,7 @@ impl Transfer {
         Arc::new(Self { core: Arc::new(core) })
     }
 
-    /// Lets other nodes ask this one.
+    /// Registers the handlers for other nodes' requests.
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         let cluster = Arc::new(self.core.cluster.clone());
@@ -167,16 +169,17 @@ impl Transfer {
         self.mount_secure(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
-    /// The lock of the cluster's fetches, for the keys that are not the data plane's own.
+    /// Returns the cluster-wide lease, for callers that lock other keys such as tags and manifests.
     pub fn lease(&self) -> &Arc<dyn Lease> {
         &self.core.lease
     }
 
-    /// Returns as soon as the length is known; the bytes follow. The fill is a task of its own: dropping the blob does
-    /// not stop it. On a full disk the blob passes through. Cancel safe.
+    /// Opens a blob, starting or joining a fill if it is not stored here. Returns as soon as the length is known. The
+    /// fill is a separate task, so dropping the blob does not stop it. If the disk is full, the blob is streamed
+    /// without being stored. Cancel safe.
     ///
     /// # Errors
-    /// [`TransferError::Nowhere`] only when the blob's own origin said so, or there is none.
+    /// [`TransferError::NotFound`] is returned only if the request's own origin said so, or the request has no origin.
     pub async fn open(self: &Arc<Self>, wanted: &Wanted) -> Result<Blob, TransferError> {
         for _ in 0..ATTEMPTS {
             if let Found::Sealed(reader) = self.core.blobs.find(&wanted.digest).await? {
@@ -194,8 +197,8 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// As [`Transfer::open`], but only where nothing has to be begun for it: the blob is sealed here, or on its way
-    /// already; `None` otherwise. Cancel safe.
+    /// Like [`Transfer::open`], but returns `None` unless the blob is complete on this node or already being fetched.
+    /// Cancel safe.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -216,7 +219,8 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// A fill is under way that `wanted` may join: one for another origin alone would have to be begun anew.
+    /// Returns whether a fill is running that `wanted` can join. A fill that is bound to a different origin does not
+    /// count, because it would have to be restarted.
     fn has_begun(&self, wanted: &Wanted) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
@@ -225,10 +229,12 @@ impl Transfer {
         })
     }
 
-    /// Opens a blob for a repository that has no link to it: what comes is what `wanted`'s own origin delivers, or what
-    /// it has answered for while its host is trusted; `turn` may rise meanwhile. `None` when the blob is here already,
-    /// comes from somewhere else, or cannot be stored: then [`Transfer::prove`] tells whether the origin has it. `done` is called when the blob
-    /// passes by and all bytes matched. Cancel safe.
+    /// Opens a blob for a repository that has no link to it. The bytes come from the origin in `wanted`, or from any
+    /// source if that origin is trusted and has confirmed the blob. The priority in `turn` may rise meanwhile. `done`
+    /// is called if the blob is passed through and matches its digest. Cancel safe.
+    ///
+    /// Returns `None` if the blob is already stored, is being fetched from another source, or cannot be stored. The
+    /// caller then uses [`Transfer::prove`] to find out whether the origin has it.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -263,7 +269,8 @@ impl Transfer {
                 };
             }
             drop(fill);
-            // Each of these clients would cost the upstream a download; the caller lets one go first.
+            // Each such client would start its own upstream download. Return `None`, so that the caller lets one client
+            // go first.
             if !trusted && matches!(met, Met::Passes { opened: None, .. }) {
                 return Ok(None);
             }
@@ -272,8 +279,9 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Streams the blob from its own origin, verified, whatever is held here: what an untrusted upstream must do before
-    /// a repository of its is linked to content that is here already. `done` is called when all bytes matched.
+    /// Streams and verifies the blob from its own origin, ignoring any stored copy. An untrusted upstream must prove a
+    /// stored blob this way before one of its repositories is linked to it. `done` is called when the digest has
+    /// matched.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -282,10 +290,11 @@ impl Transfer {
         self.pass(wanted, Passing::Unproven, None, done).await
     }
 
-    /// Opens only what is here, sealed. It counts no use and asks no upstream.
+    /// Opens the blob only if it is complete on this node. This does not count as a use of the blob, and starts no
+    /// fill.
     ///
     /// # Errors
-    /// [`TransferError::Storage`].
+    /// [`TransferError::Storage`] if the local store fails.
     pub async fn held(&self, digest: &Digest) -> Result<Option<Reader>, TransferError> {
         let wanted = Wanted { digest: *digest, len: None, origin: None, class: Class::Authenticated };
         match self.core.blobs.look(digest).await? {
@@ -294,10 +303,10 @@ impl Transfer {
         }
     }
 
-    /// What there is here, without opening it or counting it as a use.
+    /// Returns how much of the blob this node stores. This does not count as a use of the blob.
     ///
     /// # Errors
-    /// [`TransferError::Storage`].
+    /// [`TransferError::Storage`] if the local store fails.
     pub async fn presence(&self, digest: &Digest) -> Result<Presence, TransferError> {
         Ok(match self.core.blobs.look(digest).await? {
             Found::Sealed(_) => Presence::Sealed,
@@ -306,7 +315,8 @@ impl Transfer {
         })
     }
 
-    /// Somebody of `class` waits for the fill of `digest`, if there is one, without having joined it yet.
+    /// Raises the priority of the running fill of `digest`, if any, for a caller that is waiting but has not joined it
+    /// yet.
     pub fn raise(&self, digest: &Digest, class: Class) {
         if let Some(flight) = self.core.fills.follow(digest)
             && let Some(fill) = &*flight.borrow()
@@ -315,7 +325,8 @@ impl Transfer {
         }
     }
 
-    /// Somebody waits for the end of the fill of `digest`, if there is one, and does not join it: what came slowly comes at once.
+    /// Removes the rate limit of the running fill of `digest`, if any, for a caller that waits for its end without
+    /// joining it.
     pub fn hurry(&self, digest: &Digest) {
         if let Some(fill) = self.core.fill_of(digest)
             && fill.rate().is_some()
@@ -324,28 +335,31 @@ impl Transfer {
         }
     }
 
-    /// Waits until no other node reads from this one what somebody waits for, or waits for a lease of its. A node that drains
-    /// begins nothing anew, and what is followed goes on for a while. Cancel safe.
+    /// Waits until other nodes have finished their downloads from this node, except rate-limited ones, and all leases
+    /// are released. Used at shutdown: a draining node starts no new fills, and fills with followers continue for a
+    /// while. Cancel safe.
     pub async fn until_free(&self) {
         self.core.cluster.until_free().await;
     }
 
-    /// Fills that run now.
+    /// Returns the number of running fills.
     pub fn fills_in_flight(&self) -> u64 {
         self.core.fills.len() as u64
     }
 
-    /// Waits until a fill of `digest` that runs now has ended; `true` when the blob is sealed here.
+    /// Waits until the running fill of `digest`, if any, has ended. Returns whether the blob is then complete on this
+    /// node.
     pub async fn sealed(&self, digest: &Digest) -> bool {
         if let Some(mut flight) = self.core.fills.follow(digest) {
-            // Closed when the fill's task is gone; an `Ok` would be its first publication.
+            // The channel closes when the fill's task ends. An `Ok` only means that the fill has been published.
             while flight.changed().await.is_ok() {}
         }
         matches!(self.core.blobs.look(digest).await, Ok(Found::Sealed(_)))
     }
 
-    /// Returns whether the origin's word proves that it has the blob. That holds for a built-in host, and for a host that has
-    /// delivered these very bytes before: it could send them again, so a false answer would gain it nothing.
+    /// Returns whether the origin's confirmation is enough to prove that it has the blob. That is true for a built-in
+    /// host, and for a host that has sent this blob before: it could send the bytes again, so lying would gain it
+    /// nothing.
     pub fn is_trusted(&self, origin: &Origin, digest: &Digest) -> bool {
         let view = self.core.cluster.view.load();
         let has_delivered =
@@ -396,7 +410,8 @@ impl Transfer {
         Ok(Blob::Through { len, body })
     }
 
-    /// Waits for the head; `None` when the fill is no use to this asker, who then tries again.
+    /// Waits until the fill can serve the blob, and opens it. Returns `None` if the fill cannot serve this request, in
+    /// which case the caller retries.
     async fn follow(&self, joined: Joined, wanted: &Wanted) -> Result<Option<Blob>, TransferError> {
         match self.meet(joined, wanted).await? {
             Some(met) => self.give(met, wanted, &unheard()).await.map(Some),
@@ -411,8 +426,8 @@ impl Transfer {
         }
     }
 
-    /// As [`Transfer::follow`], before anything passes by: what passes may come from another node, and is not for who has
-    /// proven nothing.
+    /// Like [`Transfer::follow`], but does not start a pass-through download. Such a download may come from another
+    /// node, which is not allowed for a repository whose origin has not proven the blob.
     async fn meet(&self, joined: Joined, wanted: &Wanted) -> Result<Option<Met>, TransferError> {
         let Joined { follow, flight, .. } = joined;
         let stage = follow.fill().decided(flight).await;
@@ -424,7 +439,8 @@ impl Transfer {
                 }
                 Found::Absent => Ok(None),
             },
-            // What was handed over for others does not wait with this one for its place: the follower goes here.
+            // Returning drops the follower before the caller waits for a slot. Otherwise it would keep the fill, and a
+            // download meant for another follower, alive during that wait.
             Some(Stage::Pass(reason)) => {
                 let opened = follow.fill().handed_over(wanted.origin.as_ref());
                 Ok(Some(Met::Passes { reason: follow.fill().passing(reason), opened }))
@@ -439,11 +455,12 @@ impl Transfer {
     }
 }
 
-/// What a fill is to one who waited for its head.
+/// How a follower gets the blob, once the fill has reached a source.
 #[expect(clippy::large_enum_variant, reason = "as `Blob`, which it becomes")]
 enum Met {
     Here(Reader),
-    /// It is not kept; `opened` is a body of the asker's own origin.
+    /// The blob cannot be stored. `opened` is a download from the follower's own origin that the fill had already
+    /// started.
     Passes {
         reason: Passing,
         opened: Option<Download>,

@@ -13,13 +13,15 @@ use futures_core::Stream;
 
 use crate::{TransferError, shares::Pace};
 
-/// The last bytes that a client gets only when the whole has matched: enough that no client takes the rest for all.
+/// Number of trailing bytes that are held back until the digest has matched. This is enough that no client can mistake
+/// a truncated body for the complete blob.
 const HELD_BACK: ByteLen = ByteLen::mib(1);
 
-/// Told at the end: the length of the blob, or why it is none.
+/// A callback for the end of the stream. It gets the blob's length, or the error.
 pub(crate) type Verdict = Box<dyn FnOnce(Result<ByteLen, &TransferError>) + Send>;
 
-/// A body that passes by: hashed on its way, its last piece held back until length and digest matched, cut otherwise.
+/// Verifies a pass-through download. It hashes the bytes as they pass, and holds back the last piece until the length
+/// and digest have matched. On a mismatch the stream ends with an error.
 pub(crate) struct Verified {
     body: ByteStream,
     digest: Digest,
@@ -28,7 +30,7 @@ pub(crate) struct Verified {
     len: u64,
     seen: u64,
     held: VecDeque<Bytes>,
-    /// And the place that the body takes.
+    /// Measures the client's speed and holds the download's pass-through slot.
     pace: Option<Pace>,
     verdict: Option<Verdict>,
 }
@@ -59,7 +61,7 @@ impl Verified {
         })
     }
 
-    /// Takes a piece in; gives back what of it may leave at once.
+    /// Hashes a piece, and returns the part of it that can be sent immediately.
     fn take(&mut self, mut piece: Bytes) -> Result<Bytes, TransferError> {
         if let Some(hasher) = &mut self.hasher {
             hasher.update(&piece);

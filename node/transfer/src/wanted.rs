@@ -6,13 +6,13 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_upstream::Class;
 use serde::{Deserialize, Serialize};
 
-/// A blob that somebody needs, and where it comes from if nobody holds it.
+/// A request for a blob, with the origin to fetch it from if no node has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     pub digest: Digest,
     pub len: Option<ByteLen>,
     pub origin: Option<Origin>,
-    /// For whom, when an upstream has to be asked.
+    /// The priority of the upstream request, if one is needed.
     #[serde(default)]
     pub class: Class,
 }

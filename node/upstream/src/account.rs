@@ -3,34 +3,34 @@ use flotilla_base::Secret;
 
 use crate::upstreams::AccountKey;
 
-/// Whom we ask, as whom: one client, one set of tokens.
+/// An upstream host together with the credential used there. Each account has its own client and tokens.
 #[derive(Clone, Debug)]
 pub struct Account {
-    /// The upstream's canonical host, with a port when it is not the scheme's own: `registry-1.docker.io`,
+    /// The upstream's canonical host, with a port unless it is the scheme's default: `registry-1.docker.io`,
     /// `registry.example:5000`.
     pub host: String,
-    /// `None` pulls as anonymous.
+    /// `None` pulls anonymously.
     pub credential: Option<Credential>,
 }
 
 impl Account {
-    /// The same client.
+    /// Returns whether both accounts use the same client.
     pub fn is(&self, other: &Self) -> bool {
         AccountKey::of(self) == AccountKey::of(other)
     }
 }
 
-/// What an upstream knows us by.
+/// A credential for an upstream.
 #[derive(Clone, Debug)]
 pub enum Credential {
     /// A user and a password, or a user and an access token.
     Password { username: String, secret: Secret },
-    /// Keys that sign for a password of Amazon ECR; they never leave this node.
+    /// AWS keys that sign requests for an Amazon ECR password. The secret key never leaves this node.
     Aws(Credentials),
 }
 
 impl Credential {
-    /// Who, and each secret that makes him believed.
+    /// Returns the user name or access key id, and the secrets that go with it.
     pub(crate) fn parts(&self) -> (&str, Vec<&Secret>) {
         match self {
             Self::Password { username, secret } => (username, vec![secret]),

@@ -1,13 +1,13 @@
-//! What an address is: the one table of networks that do not belong to the public internet.
+//! Classifies IP addresses. This is the only table of networks that are not part of the public internet.
 //!
-//! Invariant: an IPv6 address that carries an IPv4 address to its destination is judged as what it carries.
+//! Invariant: an IPv6 address that embeds an IPv4 destination is classified as that IPv4 address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::blocked::AddressKind;
 
-/// Services that hand out credentials, or a machine's configuration, to whoever connects: AWS and most others, the
-/// credentials of ECS and EKS, Alibaba, Azure, Oracle.
+/// Cloud metadata services, which give credentials or configuration to any client. In order: AWS and most other clouds,
+/// ECS credentials, EKS credentials, Alibaba, Azure, Oracle.
 const METADATA_V4: [Ipv4Addr; 6] = [
     Ipv4Addr::new(169, 254, 169, 254),
     Ipv4Addr::new(169, 254, 170, 2),
@@ -16,14 +16,14 @@ const METADATA_V4: [Ipv4Addr; 6] = [
     Ipv4Addr::new(168, 63, 129, 16),
     Ipv4Addr::new(192, 0, 0, 192),
 ];
-/// AWS, the credentials of EKS, Google.
+/// IPv6 metadata services. In order: AWS, EKS credentials, Google.
 const METADATA_V6: [Ipv6Addr; 3] = [
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23),
     Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
 ];
 
-/// `None` for an address of the public internet.
+/// Returns the kind of a non-public address, or `None` for an address on the public internet.
 pub(crate) fn kind(address: IpAddr) -> Option<AddressKind> {
     match address {
         IpAddr::V4(address) => kind_v4(address),
@@ -31,7 +31,8 @@ pub(crate) fn kind(address: IpAddr) -> Option<AddressKind> {
     }
 }
 
-/// The special-purpose registry of IANA (RFC 6890), with what is not forwarded globally.
+/// Classifies an IPv4 address by IANA's special-purpose registry (RFC 6890), which lists the ranges that are not routed
+/// globally.
 fn kind_v4(address: Ipv4Addr) -> Option<AddressKind> {
     if METADATA_V4.contains(&address) {
         return Some(AddressKind::Metadata);
@@ -43,7 +44,7 @@ fn kind_v4(address: Ipv4Addr) -> Option<AddressKind> {
         [10, ..] | [172, 16..=31, ..] | [192, 168, ..] => Some(AddressKind::Private),
         [100, 64..=127, ..] => Some(AddressKind::Shared),
         [224..=239, ..] => Some(AddressKind::Multicast),
-        // Protocols, documentation, the relays of 6to4, benchmarks; what was never given out, and broadcast.
+        // Protocol assignments, documentation, 6to4 relays, benchmarking, and the unassigned range with broadcast.
         [192, 0, 0 | 2, _]
         | [198, 51, 100, _]
         | [203, 0, 113, _]
@@ -61,24 +62,24 @@ fn kind_v6(address: Ipv6Addr) -> Option<AddressKind> {
     match address.segments() {
         [0, 0, 0, 0, 0, 0, 0, 0] => Some(AddressKind::Unspecified),
         [0, 0, 0, 0, 0, 0, 0, 1] => Some(AddressKind::Loopback),
-        // Mapped, and translated by NAT64 (RFC 6052).
+        // IPv4-mapped and NAT64 addresses (RFC 6052).
         [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] => kind_v4(carried(high, low)),
         // 6to4 (RFC 3056).
         [0x2002, high, low, ..] => kind_v4(carried(high, low)),
-        // Teredo (RFC 4380): its server, and the client with every bit turned.
+        // Teredo (RFC 4380) embeds its server's address, and the client's with all bits inverted.
         [0x2001, 0, server_high, server_low, _, _, high, low] => {
             kind_v4(carried(!high, !low)).or_else(|| kind_v4(carried(server_high, server_low)))
         }
         [0xfe80..=0xfebf, ..] => Some(AddressKind::LinkLocal),
-        // ULA, and the site-local addresses before it.
+        // Unique local addresses, and the deprecated site-local ones.
         [0xfc00..=0xfdff, ..] | [0xfec0..=0xfeff, ..] => Some(AddressKind::Private),
         [0xff00..=0xffff, ..] => Some(AddressKind::Multicast),
-        // Protocols and documentation.
+        // Protocol assignments and documentation.
         [0x2001, 0..=0x1ff, ..] | [0x2001, 0xdb8, ..] | [0x3fff, 0..=0xfff, ..] => Some(AddressKind::Reserved),
-        // ISATAP (RFC 5214) carries an IPv4 address under any prefix.
+        // ISATAP (RFC 5214) embeds an IPv4 address under any prefix.
         [_, _, _, _, 0 | 0x200, 0x5efe, high, low] => kind_v4(carried(high, low)),
         [0x2000..=0x3fff, ..] => None,
-        // No other block is given out for unicast; among them are IPv4-compatible addresses, discard and local NAT64.
+        // No other block is assigned for unicast. This includes the IPv4-compatible, discard and local NAT64 ranges.
         _ => Some(AddressKind::Reserved),
     }
 }

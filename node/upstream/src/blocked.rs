@@ -1,21 +1,22 @@
 use std::{fmt, net::IpAddr};
 
-/// Why we do not go where we were sent.
+/// The reason why an address, a redirect or a token service is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockReason {
-    /// Hosts that an upstream names must not lead inside.
+    /// A host named by an upstream resolves to a non-public address.
     #[error("{address} is {kind}, which upstream.allow_hosts or upstream.allow_networks must list")]
     Address { address: IpAddr, kind: AddressKind },
-    /// Nor must the name of an upstream itself: whoever owns the name is not who wrote the rule.
+    /// A configured host name resolves to a metadata service. That is blocked too, because the name's owner, not the
+    /// operator, controls where it points.
     #[error("{address} is a metadata service, which a name must not lead to unless upstream.allow_networks lists it")]
     Metadata { address: IpAddr },
     #[error("it leads back to this node")]
     Own,
-    #[error("this is the node of a drill, which reaches nobody")]
+    #[error("this node runs a restore drill and makes no outgoing connections")]
     Drill,
     #[error("a redirect must not lead from https to http")]
     Downgrade,
-    #[error("a redirect must not bring a credential of its own")]
+    #[error("a redirect must not contain credentials")]
     Userinfo,
     #[error("a redirect must not have a fragment")]
     Fragment,
@@ -31,24 +32,24 @@ pub enum BlockReason {
     RealmUnlisted,
 }
 
-/// What an address is that does not belong to the public internet.
+/// The kind of an address that is not on the public internet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressKind {
     Unspecified,
     Loopback,
     LinkLocal,
     Metadata,
-    /// RFC 1918, and ULA of IPv6.
+    /// RFC 1918 addresses, and IPv6 unique local addresses.
     Private,
-    /// The network behind a carrier's NAT (RFC 6598), which clouds use for their own purposes.
+    /// The carrier-grade NAT range (RFC 6598), which clouds also use internally.
     Shared,
     Multicast,
-    /// For documentation, benchmarks, protocols, or not given out at all.
+    /// Reserved for documentation, benchmarks or protocols, or unassigned.
     Reserved,
 }
 
 impl BlockReason {
-    /// As a label of a metric.
+    /// Returns the reason as a metric label.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Address { kind, .. } => kind.label(),
@@ -82,12 +83,12 @@ impl AddressKind {
 impl fmt::Display for AddressKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Unspecified => "no address",
+            Self::Unspecified => "unspecified",
             Self::Loopback => "on this machine",
-            Self::LinkLocal => "on this machine's link",
+            Self::LinkLocal => "link-local",
             Self::Metadata => "a metadata service",
             Self::Private => "private",
-            Self::Shared => "a carrier's or cloud's own",
+            Self::Shared => "in the carrier-grade NAT range",
             Self::Multicast => "multicast",
             Self::Reserved => "reserved",
         })

@@ -1,6 +1,6 @@
 use std::{borrow::Borrow, collections::HashMap, hash::Hash};
 
-/// A map of at most `capacity` entries that forgets the one that was unused for longest.
+/// A map of at most `capacity` entries that evicts the least recently used one.
 pub(crate) struct BoundedMap<K, V> {
     entries: HashMap<K, (V, u64)>,
     capacity: usize,
@@ -25,7 +25,7 @@ impl<K: Eq + Hash + Clone, V> BoundedMap<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         self.tick += 1;
         if self.entries.len() >= self.capacity && !self.entries.contains_key(&key) {
-            // A scan of the whole map, but only when it is full and something new comes.
+            // This scans the entire map, but only when a new key is inserted into a full one.
             let oldest = self.entries.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| key.clone());
             if let Some(oldest) = oldest {
                 self.entries.remove(&oldest);

@@ -1,4 +1,5 @@
-//! Leaves an upstream alone that failed repeatedly, and tries it again with one request at a time.
+//! A circuit breaker: stops requests to an upstream that has failed repeatedly, then probes it with one request at a
+//! time.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -9,10 +10,10 @@ use flotilla_runtime::Backoff;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
-/// Failures in a row that open the circuit.
+/// Consecutive failures that open the circuit.
 const FAILURES: u32 = 5;
 const PERIOD: Backoff = Backoff { first: Duration::from_secs(10), max: Duration::from_secs(60) };
-/// What callers are told to wait while the one trial request is under way.
+/// The wait reported to callers while the trial request is in flight.
 const TRIAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Breaker {
@@ -45,7 +46,7 @@ struct Open {
     trial: bool,
 }
 
-/// Leave to send one request. Dropped without a verdict, it counts as none.
+/// Permission to send one request. Dropping it without reporting a result counts as neither success nor failure.
 #[must_use]
 pub(crate) struct Pass {
     breaker: Arc<Breaker>,
@@ -57,8 +58,10 @@ impl Breaker {
         Self { upstream, state: Mutex::default(), gauge }
     }
 
+    /// Admits one request.
+    ///
     /// # Errors
-    /// How long to wait while the circuit is open.
+    /// Returns how long to wait if the circuit is open.
     pub(crate) fn admit(self: &Arc<Self>) -> Result<Pass, Duration> {
         let mut state = self.lock();
         let trial = match &mut state.open {
@@ -82,7 +85,7 @@ impl Breaker {
         self.lock().open.is_some()
     }
 
-    /// Returns how much longer no request is admitted.
+    /// Returns how much longer the circuit stays open.
     pub(crate) fn wait(&self) -> Option<Duration> {
         let left = self.lock().open.as_ref()?.until.saturating_duration_since(Instant::now());
         (!left.is_zero()).then_some(left)
@@ -97,24 +100,24 @@ impl Breaker {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Whole after a panic: no section panics between two writes.
+        // The state stays valid after a panic, because no critical section can panic between two writes.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Pass {
-    /// The upstream lives, whatever it answered.
+    /// Records that the upstream responded, with whatever status, and closes the circuit.
     pub(crate) fn success(&mut self) {
         self.trial = false;
         let mut state = self.breaker.lock();
         state.failures = 0;
         if state.open.take().is_some() {
             self.breaker.gauge.set(0);
-            tracing::info!(upstream = %self.breaker.upstream, "upstream answers again");
+            tracing::info!(upstream = %self.breaker.upstream, "upstream is responding again");
         }
     }
 
-    /// It could not be reached, timed out, or answered 5xx.
+    /// Records that the upstream was unreachable, timed out, or answered 5xx.
     pub(crate) fn failure(&mut self) {
         let was_trial = std::mem::take(&mut self.trial);
         let state = &mut *self.breaker.lock();
@@ -125,12 +128,12 @@ impl Pass {
                 let period = PERIOD.next(open.period);
                 *open = Open { until: now + period, period, trial: false };
             }
-            // A request from before the circuit opened.
+            // The request began before the circuit opened.
             Some(_) => {}
             None if state.failures >= FAILURES => {
                 state.open = Some(Open { until: now + PERIOD.first, period: PERIOD.first, trial: false });
                 self.breaker.gauge.set(1);
-                tracing::warn!(upstream = %self.breaker.upstream, "upstream failed repeatedly, leaving it alone for a while");
+                tracing::warn!(upstream = %self.breaker.upstream, "upstream failed repeatedly; pausing requests to it");
             }
             None => {}
         }

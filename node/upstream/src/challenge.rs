@@ -1,16 +1,16 @@
-//! `WWW-Authenticate` (RFC 9110, 11.6.1): several challenges in one header or several headers, parameters as tokens or
-//! quoted strings. What cannot be read ends its header; what was read before it counts.
+//! Parses `WWW-Authenticate` (RFC 9110, 11.6.1): several challenges in one or several headers, with parameters as
+//! tokens or quoted strings. Parsing of a header stops at the first error, and keeps the challenges read so far.
 
 use flotilla_oci::Name;
 use http::{HeaderMap, header};
 use url::Url;
 
-/// More than any registry sends; a hostile header costs no more than this.
+/// Limits on parsing a header. They exceed what any registry sends, and bound the cost of a hostile one.
 const MAX_CHALLENGES: usize = 16;
 const MAX_PARAMETERS: usize = 16;
 const MAX_SCOPE_BYTES: usize = 1024;
 
-/// How an upstream wants to be asked.
+/// The authentication scheme that an upstream requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Challenge {
     /// A token from a service (Docker token authentication).
@@ -23,14 +23,14 @@ pub enum Challenge {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Raw {
-    /// In lower case.
+    /// The scheme, in lowercase.
     scheme: String,
-    /// Names in lower case.
+    /// The parameters, with lowercase names.
     parameters: Vec<(String, String)>,
 }
 
 impl Challenge {
-    /// The challenge to answer: Bearer before Basic. `None` when there is none that we can answer.
+    /// Returns the challenge to answer, preferring Bearer to Basic, or `None` if neither is offered.
     pub fn choose(headers: &HeaderMap) -> Option<Self> {
         let raw = parse_all(headers);
         let bearer = raw.iter().filter(|raw| raw.scheme == "bearer").find_map(|raw| {
@@ -56,8 +56,8 @@ pub(crate) fn other_scope(headers: &HeaderMap, name: &Name) -> Option<String> {
     (!scope.is_empty() && scope.len() <= MAX_SCOPE_BYTES && scope != pull_scope(name)).then_some(scope)
 }
 
-/// Reduces a scope of a repository to `pull` and other reads, such as the `metadata_read` that Azure wants for tags.
-/// `pull` is always asked for, so that one token serves all requests for the repository.
+/// Reduces a repository scope to `pull` and other read actions, such as the `metadata_read` that Azure needs for tags.
+/// `pull` is always requested, so that one token serves all requests for the repository.
 fn read_only(scope: &str) -> String {
     let Some((resource, actions)) = scope.rsplit_once(':').filter(|_| scope.starts_with("repository")) else {
         return scope.to_owned();
@@ -128,7 +128,7 @@ impl<'a> Cursor<'a> {
         self.0.strip_prefix(c).map(|rest| self.0 = rest).is_some()
     }
 
-    /// The data of schemes that have no parameters, such as `Negotiate`.
+    /// Skips the token68 data of schemes that have no parameters, such as `Negotiate`.
     fn skip_token68(&mut self) {
         let mut ahead = Cursor(self.0);
         ahead.skip(|c| c.is_ascii_alphanumeric() || "-._~+/".contains(c));
@@ -139,10 +139,10 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// `None` for a quoted string without an end.
+    /// Reads a parameter value. Returns `None` for an unterminated quoted string.
     fn value(&mut self) -> Option<String> {
         if !self.eat('"') {
-            // Wider than a token: some registries do not quote the URL of their realm.
+            // Accept more than a token, because some registries do not quote their realm's URL.
             return Some(self.take(|c| c != ',' && c != '"' && !is_space(c)).to_owned());
         }
         let mut value = String::new();

@@ -3,19 +3,19 @@ use std::cmp::Ordering;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// For whom an upstream is asked: what is scarce there is shared between them. A greater class may take more.
+/// The priority of a request to an upstream. A higher priority may use more of the upstream's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Class {
-    /// A miss of a caller without credentials: at most half of an upstream's places.
+    /// A cache miss of an anonymous caller. Uses at most half of an upstream's concurrency slots.
     Anonymous,
-    /// A tag that is held, whoever pulls it: at most half of the places, and never those that are kept from anonymous
-    /// callers.
+    /// The revalidation of a cached tag, for any caller. Uses at most half of the slots, counted separately from those
+    /// of anonymous callers.
     Revalidation,
-    /// A miss of a caller who signed in, and the node's own work.
+    /// A cache miss of a signed-in caller, or the node's own work.
     #[default]
     Authenticated,
-    /// A prefetch that no client waits for. It is the lowest class, and is declared last because nodes exchange classes by
-    /// their numbers. Nodes below level 6 do not know it.
+    /// A prefetch that no client waits for. This is the lowest priority, but is declared last because nodes exchange
+    /// priorities by number. Nodes below level 6 do not know it.
     Background,
 }
 
@@ -32,13 +32,13 @@ impl PartialOrd for Class {
     }
 }
 
-/// The class of a piece of work that others may join while it waits: it rises to that of the best of them, so that who
-/// joins never waits where he would not have waited alone.
+/// The priority of work that several callers share. It rises to that of the highest-priority caller, so that joining
+/// shared work never makes a caller wait longer than it would alone.
 #[derive(Clone, Debug)]
 pub struct Turn(watch::Receiver<Class>);
 
 impl Turn {
-    /// Follows `class`, until its sender is gone.
+    /// Follows the priority in the channel until its sender is dropped.
     pub fn rising(class: &watch::Sender<Class>) -> Self {
         Self(class.subscribe())
     }
@@ -47,12 +47,12 @@ impl Turn {
         *self.0.borrow()
     }
 
-    /// The class now; [`Turn::rises`] then waits for another one.
+    /// Returns the current priority and marks it as seen, so that [`Self::changed`] waits for the next one.
     pub(crate) fn seen(&mut self) -> Class {
         *self.0.borrow_and_update()
     }
 
-    /// Never, when nobody can raise it any more. Cancel safe.
+    /// Waits until the priority changes. Never returns once the sender is dropped. Cancel safe.
     pub(crate) async fn rises(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending::<()>().await;

@@ -12,80 +12,83 @@ use crate::{
     proxy::Proxies,
 };
 
-/// A longer wait is a mistake in the unit.
+/// Maximum value of any timeout. A longer one is probably given in the wrong unit.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How the node reaches upstream registries: the `[upstream]` table of `flotilla.toml`. Times are in seconds, with a
-/// fraction where wanted, greater than 0 and at most 3600.
+/// The `[upstream]` table of `flotilla.toml`: how the node reaches upstream registries. Times are in seconds, may be
+/// fractional, and must be above 0 and at most 3600.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpstreamConfig {
-    /// What differs for single upstreams, by host (with a port when it is not the scheme's own).
+    /// Settings for individual upstreams, by host (with a port unless it is the scheme's default).
     pub hosts: BTreeMap<String, HostConfig>,
-    /// `connect_timeout_seconds`: resolving a name, connecting and the TLS handshake together. Default 5.
+    /// `connect_timeout_seconds`: time limit for name resolution, connecting and the TLS handshake together. Default 5.
     #[serde(rename = "connect_timeout_seconds", deserialize_with = "seconds")]
     pub connect_timeout: Duration,
-    /// `head_timeout_seconds`: from a request to the head of its response; also how long a request for a manifest
-    /// waits for its turn, and how long it is repeated. Default 10.
+    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. Also limits how
+    /// long a manifest request waits for a slot, and how long it is retried. Default 10.
     #[serde(rename = "head_timeout_seconds", deserialize_with = "seconds")]
     pub head_timeout: Duration,
-    /// `progress_timeout_seconds`: how long a body may stay without a single byte before it is cut and resumed.
-    /// Default 10.
+    /// `progress_timeout_seconds`: how long a body may deliver no bytes before it is aborted and resumed. Default 10.
     #[serde(rename = "progress_timeout_seconds", deserialize_with = "seconds")]
     pub progress_timeout: Duration,
-    /// `queue_timeout_seconds`: how long a blob waits for its turn at an upstream. Default 300.
+    /// `queue_timeout_seconds`: how long a blob download waits for a slot at an upstream. Default 300.
     #[serde(rename = "queue_timeout_seconds", deserialize_with = "seconds")]
     pub queue_timeout: Duration,
-    /// Requests and bodies under way at once, per upstream host; a quarter of them is kept for manifests. At least 1.
-    /// Default 32.
+    /// Maximum requests and downloads in flight per upstream host. A quarter of the slots is reserved for manifests. At
+    /// least 1. Default 32.
     pub concurrency: usize,
-    /// Further hosts (`host` or `host:port`) that may give tokens for any upstream, beside those known to belong to one.
+    /// Additional hosts (`host` or `host:port`) that may act as the token service of any upstream, besides the built-in
+    /// ones.
     pub realm_allow: Vec<String>,
-    /// Hosts (`host` or `host:port`) that redirects and realms may name although their addresses are private, of this
-    /// machine or otherwise not of the public internet.
+    /// Hosts (`host` or `host:port`) that redirects and realms may point to even though their addresses are private,
+    /// local or otherwise not public.
     pub allow_hosts: Vec<String>,
-    /// Networks that redirects and realms may lead into although they are not of the public internet.
+    /// Non-public networks that redirects and realms may point into.
     pub allow_networks: Vec<IpNet>,
     /// PEM file with certificate authorities that are trusted for all upstreams, token services, redirects and proxies,
-    /// beside those of the system.
+    /// in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// URL of the proxy for https origins, `http://` or `https://`, with a user and password if it wants one. `None`:
-    /// none, or at assembly that of the environment; empty: none.
+    /// URL of the proxy for https origins (`http://` or `https://`), with a user and password if it needs them. If
+    /// `None`, node assembly fills in the environment's proxy. An empty string means no proxy.
     #[serde(deserialize_with = "secret")]
     pub https_proxy: Option<Secret>,
-    /// The same for origins without TLS.
+    /// Like `https_proxy`, for http origins.
     #[serde(deserialize_with = "secret")]
     pub http_proxy: Option<Secret>,
-    /// What is reached without a proxy: names with those below them, `host:port`, addresses, networks, or `*`.
+    /// Destinations that are reached without a proxy: names (including subdomains), `host:port`, addresses, networks,
+    /// or `*`.
     pub no_proxy: Option<Vec<String>>,
     /// The `User-Agent` header. Default `flotilla/` and the version.
     pub user_agent: String,
-    /// Sent as `flotilla-hop`: the cluster's id, by which chained caches notice a loop. Set at assembly, not a key of
-    /// the file; nothing is sent while it is empty.
+    /// The cluster's id, sent in `flotilla-hop` so that chained caches can detect a loop. Set during node assembly, not
+    /// in the file. No header is sent if it is empty.
     #[serde(skip)]
     pub hop_header_id: String,
-    /// The addresses of this node's own listeners, to which nothing may lead. Set at assembly, as the next ones.
+    /// The addresses of this node's own listeners, to which no connection is allowed. Set during node assembly, like
+    /// the following fields.
     #[serde(skip)]
     pub own_addresses: Vec<SocketAddr>,
-    /// It is the node of a drill: no connection is made, so no upstream and no receiver of events hears of it.
+    /// Whether the node runs a restore drill. It then makes no connections, so that no upstream or webhook receiver
+    /// notices it.
     #[serde(skip)]
     pub is_drill: bool,
     #[serde(skip)]
     pub resolver: Resolver,
 }
 
-/// What differs for one upstream host.
+/// Settings for one upstream host.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HostConfig {
-    /// Where requests for this host go instead of `https://HOST`; may be `http://`, and may have a path that is put
-    /// before `/v2/`. The host's name stays the upstream's identity.
+    /// The URL to use instead of `https://HOST`. It may be `http://`, and may have a path, which is put before `/v2/`.
+    /// The host's name still identifies the upstream.
     #[serde(deserialize_with = "url")]
     pub base_url: Option<Url>,
-    /// PEM file with certificate authorities that are trusted for this upstream, beside those of the system.
+    /// PEM file with certificate authorities that are trusted for this upstream, in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// Where an Amazon ECR registry's passwords come from instead of `https://api.ecr.REGION.amazonaws.com`; makes any
-    /// host a registry that takes AWS keys.
+    /// The endpoint for Amazon ECR passwords, instead of `https://api.ecr.REGION.amazonaws.com`. Setting it lets any
+    /// host use AWS keys.
     #[serde(deserialize_with = "url")]
     pub ecr_endpoint: Option<Url>,
     /// Replaces `concurrency` for this host.
@@ -96,7 +99,7 @@ pub struct HostConfig {
 pub enum UpstreamConfigError {
     #[error("hosts: '{host}' is not a host name with an optional port")]
     Host { host: String },
-    #[error("hosts: '{host}' is named twice, under two spellings")]
+    #[error("hosts: '{host}' is listed twice, with different spellings")]
     Duplicate { host: String },
     #[error("hosts.{host}.{key}: '{url}' {reason}")]
     Url { host: String, key: &'static str, url: String, reason: &'static str },
@@ -149,15 +152,15 @@ impl Default for UpstreamConfig {
 }
 
 impl UpstreamConfig {
-    /// What types alone do not say; CA files are not read.
+    /// Validates the configuration, without reading the CA files.
     ///
     /// # Errors
-    /// [`UpstreamConfigError`], which names the key.
+    /// The error names the offending key.
     pub fn check(&self) -> Result<(), UpstreamConfigError> {
         self.clone().checked().map(drop)
     }
 
-    /// The configuration with canonical hosts, if it makes sense.
+    /// Validates the configuration and returns it with canonical host names.
     pub(crate) fn checked(mut self) -> Result<Self, UpstreamConfigError> {
         for (key, timeout) in [
             ("connect_timeout_seconds", self.connect_timeout),
@@ -210,20 +213,20 @@ fn check_url(name: &str, key: &'static str, url: &Url) -> Result<(), UpstreamCon
     let reason = if Origin::of(url).is_none() {
         "must begin with https:// or http:// and name a host"
     } else if !url.username().is_empty() || url.password().is_some() {
-        "must not hold a credential: that is a rule's business"
+        "must not contain a credential: set that on the cache rule"
     } else if url.query().is_some() || url.fragment().is_some() {
         "must not have a query or a fragment"
     } else {
         return Ok(());
     };
-    // Without what must not be printed.
+    // Remove the credentials and the query before putting the URL into the error.
     let mut shown = url.clone();
     let _ = (shown.set_username(""), shown.set_password(None));
     shown.set_query(None);
     Err(UpstreamConfigError::Url { host: name.to_owned(), key, url: shown.to_string(), reason })
 }
 
-/// One spelling per upstream: lower case, and one of Docker Hub's several names.
+/// Returns the canonical spelling of a host: lowercase, with Docker Hub's aliases mapped to one name.
 pub(crate) fn canonical(host: &str) -> String {
     match host.to_ascii_lowercase() {
         hub if hub == "docker.io" || hub == "index.docker.io" => "registry-1.docker.io".to_owned(),

@@ -1,7 +1,7 @@
-//! Makes every connection of this crate, and so of the node: resolve, check the addresses, dial, and TLS; or the same
-//! through a proxy.
+//! Makes every outgoing connection of this crate, and therefore of the node: resolves the name, checks the addresses,
+//! connects and performs the TLS handshake, directly or through a proxy.
 //!
-//! Invariant: the address that is dialled is one that was checked; a name is not resolved a second time in between.
+//! Invariant: only a checked address is connected to. The name is not resolved again after the check.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -24,52 +24,53 @@ use crate::{
     tunnel,
 };
 
-/// How long one address may keep the next from being tried (RFC 8305, "Connection Attempt Delay").
+/// Delay before the next address is tried in parallel (RFC 8305, "Connection Attempt Delay").
 const STAGGER: Duration = Duration::from_millis(250);
-/// How long a name is looked up that a proxy will resolve: where only proxies resolve names, each try is in vain.
+/// Time limit for resolving a name that the proxy will resolve anyway. Short, because in some networks only the proxy
+/// can resolve names.
 const LOOK_UP: Duration = Duration::from_secs(1);
 
 pub(crate) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
-    /// To a proxy, or through it.
+    /// A connection to a proxy, or a tunnel through it.
     Proxied(Box<dyn Io>),
     ProxiedTls(Box<TlsStream<Box<dyn Io>>>),
 }
 
-/// A connection to a proxy, with or without TLS of its own.
+/// A connection to a proxy, with or without TLS.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Who is at the other end.
+/// The other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Peer {
     Direct(SocketAddr),
-    /// Reached through a proxy, after the origin was judged for this.
+    /// A proxy. The origin was checked under the rules for this `NamedBy`.
     Proxied(Named),
 }
 
 pub(crate) struct Connector {
-    /// Resolving, dialling and the handshake together.
+    /// Time limit for resolving, connecting and the handshake together.
     pub(crate) timeout: Duration,
     pub(crate) destinations: Destinations,
     pub(crate) resolver: Resolver,
     pub(crate) proxies: Proxies,
-    /// Of connections to proxies.
+    /// The TLS configuration for connections to proxies.
     pub(crate) proxy_tls: Arc<ClientConfig>,
     pub(crate) user_agent: HeaderValue,
 }
 
 impl Peer {
-    /// On this machine: what it sends us to may be so, too.
+    /// Returns whether the other end is on this machine. It may then redirect to other local ports.
     pub(crate) fn is_loopback(self) -> bool {
         matches!(self, Self::Direct(address) if address.ip().to_canonical().is_loopback())
     }
 }
 
 impl Connector {
-    /// Cancel safe.
+    /// Opens a connection to `origin`, if the destination rules allow it. Cancel safe.
     pub(crate) async fn connect(
         &self,
         origin: &Origin,
@@ -87,7 +88,8 @@ impl Connector {
         connected.await.unwrap_or_else(|_| Err(HttpError::ConnectTimeout { target: origin.to_string().into() }))
     }
 
-    /// Whether a connection that stands may carry a request for `origin`: it may have been made under another rule.
+    /// Returns whether an existing connection may carry a request for `origin`. It may have been opened under more
+    /// permissive rules.
     pub(crate) fn permits(&self, named: Named, origin: &Origin, peer: Peer) -> bool {
         match peer {
             Peer::Direct(address) => self.destinations.judge(named, origin, address).is_ok(),
@@ -123,7 +125,7 @@ impl Connector {
             true => Box::new(handshake(&proxy.origin, &self.proxy_tls, tcp).await?),
         };
         let stream = match origin.https {
-            // It is asked for each URL by itself.
+            // Plain HTTP needs no tunnel: each request sends its full URL to the proxy.
             false => Stream::Proxied(stream),
             true => {
                 tunnel::open(&mut stream, proxy, origin, &self.user_agent).await?;
@@ -133,8 +135,9 @@ impl Connector {
         Ok((stream, Peer::Proxied(named)))
     }
 
-    /// The proxy resolves the name, and we cannot know to what. So where an upstream or a caller names a host, all that we
-    /// ourselves know it to be must be permitted; where we cannot tell, the proxy's own rules are all there is.
+    /// Checks a destination that the proxy will resolve. The proxy's result is unknown, so a host named by an upstream
+    /// or a caller is resolved here too, and all its addresses must be allowed. If that lookup fails, only the proxy's
+    /// own rules apply.
     async fn judge_unresolved(&self, origin: &Origin, named: Named) -> Result<(), HttpError> {
         let addresses = match (origin.address(), named) {
             (Some(address), _) => vec![SocketAddr::new(address, origin.port)],
@@ -148,7 +151,7 @@ impl Connector {
         judged.map_err(|reason| HttpError::Blocked { target: origin.to_string().into(), reason })
     }
 
-    /// Connects to what `origin` names, as far as it is permitted.
+    /// Connects to one of the allowed addresses of `origin`.
     async fn dial(&self, origin: &Origin, named: Named) -> Result<(TcpStream, SocketAddr), HttpError> {
         let target: Arc<str> = origin.to_string().into();
         let mut addresses = self.resolve(origin, &target).await?;
@@ -185,7 +188,8 @@ async fn handshake<S: Io>(origin: &Origin, tls: &Arc<ClientConfig>, stream: S) -
     TlsConnector::from(tls.clone()).connect(name, stream).await.map_err(failed)
 }
 
-/// The families by turns, beginning with the resolver's first choice, so that a dead family costs one stagger.
+/// Interleaves IPv4 and IPv6 addresses, starting with the resolver's first choice, so that a broken family costs only
+/// one attempt delay.
 fn alternate(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let v6_first = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|address| address.is_ipv6() == v6_first);
@@ -199,7 +203,7 @@ fn alternate(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     }
 }
 
-/// The first connection that stands; addresses are tried at intervals, and at once when one fails.
+/// Returns the first connection that succeeds. Attempts start at intervals, or at once when one fails.
 #[expect(clippy::disallowed_methods, reason = "this is the connector")]
 async fn dial(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut rest = addresses.into_iter();

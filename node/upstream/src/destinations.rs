@@ -1,4 +1,5 @@
-//! Where connections may go, judged by the address that is dialled: the one place for such rules.
+//! The rules for which addresses connections may go to. All such rules are here, and they apply to the resolved
+//! address.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -11,15 +12,15 @@ use crate::{
     origin::{Listed, Origin},
 };
 
-/// Who named the host that is about to be dialled, which decides where it may resolve to.
+/// The party that named a host, which decides the addresses that it may resolve to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Named {
-    /// In a rule, or in the configuration.
+    /// The operator, in a cache rule or in the configuration.
     Operator,
-    /// In a redirect or a realm. `from_loopback`: the one who said so is itself on this machine, as in tests and
-    /// development, and may send us to other ports of it. An upstream elsewhere never has this.
+    /// An upstream, in a redirect or a realm. If `from_loopback`, that upstream is itself on this machine, as in tests
+    /// and development, and may point to other local ports.
     Upstream { from_loopback: bool },
-    /// By whoever may call the API for it, who need not run the node.
+    /// An API caller, who may not be the node's operator.
     Caller,
 }
 
@@ -48,12 +49,13 @@ impl Destinations {
         self.hosts.iter().any(|host| host.is(origin))
     }
 
-    /// Whether any connection may be made. To be asked before a name is looked up: that is a question to somebody, too.
+    /// Checks that connections are allowed at all. Call this before resolving a name, because a DNS query is outgoing
+    /// traffic too.
     pub(crate) fn may_connect(&self) -> Result<(), BlockReason> {
         if self.is_drill { Err(BlockReason::Drill) } else { Ok(()) }
     }
 
-    /// Whether a connection for `origin` may go to `address`, which is what its name resolved to, or itself.
+    /// Checks that a connection for `origin` may go to `address`, one of its resolved addresses.
     pub(crate) fn judge(&self, named: Named, origin: &Origin, address: SocketAddr) -> Result<(), BlockReason> {
         if self.is_own(address) {
             return Err(BlockReason::Own);
@@ -64,7 +66,8 @@ impl Destinations {
             return Ok(());
         }
         let listed = named == Named::Operator || self.lists(origin);
-        // An address was written by the operator; a name may be made to lead anywhere by whoever owns it.
+        // A metadata address is allowed only if the operator wrote it literally. A name's owner could point the name
+        // anywhere.
         if listed && (kind != AddressKind::Metadata || origin.address().is_some()) {
             return Ok(());
         }
@@ -75,19 +78,20 @@ impl Destinations {
         if near { Ok(()) } else { Err(BlockReason::Address { address: ip, kind }) }
     }
 
-    /// Whether one of our own listeners would answer. What a balancer in front of us leads to is found by the header
-    /// that requests carry.
+    /// Returns whether `address` is one of this node's own listeners. A loop through a load balancer is detected by the
+    /// `flotilla-hop` header instead.
     fn is_own(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
         self.own.iter().filter(|own| own.port() == address.port()).any(|own| match own.ip().to_canonical() {
             own if own.is_unspecified() => is_of_this_machine(ip),
-            // Linux takes 0.0.0.0 and :: for loopback.
+            // Linux treats connections to 0.0.0.0 and :: as loopback.
             own => own == ip || (own.is_loopback() && ip.is_unspecified()),
         })
     }
 }
 
-/// Only addresses of this machine can be bound. Asked only for the port of a listener of ours, and it costs no packet.
+/// Returns whether `ip` belongs to this machine, by trying to bind it. This sends no packet, and runs only if the port
+/// matches one of the node's listeners.
 fn is_of_this_machine(ip: IpAddr) -> bool {
     ip.is_unspecified() || ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }

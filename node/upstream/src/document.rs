@@ -1,4 +1,4 @@
-//! Small documents that the operator named, such as the keys of an identity provider.
+//! Fetches small documents from URLs that the operator configured, such as an identity provider's keys.
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
@@ -13,14 +13,14 @@ use crate::{
 };
 
 impl Upstreams {
-    /// The document at `url`, at most `limit` of it. Redirects are not followed: the operator has named the place.
+    /// Fetches the document at `url`. Redirects are not followed, because the operator named this exact location.
     ///
     /// # Errors
-    /// [`UpstreamError`].
+    /// Fails if the request fails, the status is not 200, or the document is larger than `limit`.
     pub async fn document(&self, url: &str, limit: ByteLen) -> Result<Bytes, UpstreamError> {
         let url = Url::parse(url).ok();
         let named = url.and_then(|url| Origin::of(&url).map(|origin| (url, origin)));
-        let no_url = UpstreamError::Malformed { host: "a document".into(), reason: "its URL is none" };
+        let no_url = UpstreamError::Malformed { host: "a document".into(), reason: "its URL is invalid" };
         let (url, origin) = named.ok_or(no_url)?;
         let client = self.client(&Account { host: origin.authority(), credential: None });
         let session = client.session();

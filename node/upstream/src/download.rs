@@ -1,7 +1,7 @@
-//! The body of a blob that goes on after cuts and stalls.
+//! Blob downloads that resume after disconnects and stalls.
 //!
-//! Invariant: the bytes given out are those of one length and one continuous sequence of offsets; a resumption that does
-//! not fit in with them ends the body with an error.
+//! Invariant: the returned bytes have contiguous offsets and belong to one total length. A resumed response that does
+//! not fit ends the body with an error.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,26 +25,27 @@ use crate::{
     wire::Body,
 };
 
-/// Resumptions in a row that bring nothing; with their pauses about 12 s, and minutes when the upstream asks for them.
+/// Maximum consecutive resumptions without progress. With backoff they take about 12 s, or minutes if the upstream asks
+/// for longer waits.
 const ATTEMPTS: u32 = 8;
-/// Longer than that we do not wait for an upstream in the middle of a body.
+/// The longest wait requested by an upstream that is accepted in the middle of a download.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 /// One response that carries a blob from some offset on.
 struct Opened {
     body: Body,
-    /// To be thrown away first: the response begins earlier than we asked.
+    /// Bytes to discard first, because the response starts before the requested offset.
     skip: u64,
-    /// Of the whole blob, as this response tells.
+    /// The blob's total length, if this response reports it.
     total: Option<u64>,
     /// The decoder of a gzip-encoded body, and the input that it has not consumed yet.
     decoding: Option<(Gunzip, Bytes)>,
 }
 
-/// How the first response for a blob turned out.
+/// The outcome of the first request for a blob.
 enum First {
     Streaming(Opened),
-    /// Its headers left doubt, so it was read to its end and checked.
+    /// The headers were inconclusive, so the body was read to its end and verified.
     Scanned(Scanned),
 }
 
@@ -57,14 +58,15 @@ struct Resuming {
     opened: Option<Opened>,
     /// The upstream applies a gzip encoding to this blob, so its ranges and lengths are not those of the blob.
     gzipped: bool,
-    /// An earlier response was read whole and matched the digest, whatever its label.
+    /// Whether an earlier response was read completely and matched the digest, whatever its content type.
     scanned: bool,
-    /// Resumptions since the last byte.
+    /// Resumptions since the last byte was received.
     attempts: u32,
     failed: bool,
-    /// Of the request that opened it: whoever reads the body may have come by another way, or by none.
+    /// The hop trail of the request that opened the download. The task that reads the body may have a different one, or
+    /// none.
     trail: Trail,
-    /// Given back with the last byte or the error, even when the stream is kept.
+    /// The concurrency permit. Released after the last byte or an error, even if the stream is kept.
     permit: Option<Permit>,
 }
 
@@ -127,8 +129,8 @@ pub(crate) fn ask(method: Method, name: &Name, digest: &Digest, from: u64) -> As
 /// Sends one request for a blob and returns its final response, if that is 200 or 206.
 pub(crate) async fn send(session: &Session, ask: &Ask) -> Result<Answer, UpstreamError> {
     let answer = session.exchange(ask).await?;
-    // A refusal from storage concerns the signed URL and not the account. Its 404 counts as absence, because some
-    // registries redirect without looking whether the blob exists.
+    // A 4xx from the storage behind a redirect concerns the signed URL, not the account. Its 404 still counts as
+    // absence, because some registries redirect without checking that the blob exists.
     if answer.redirected && matches!(answer.status.as_u16(), 400..=403 | 405..=409 | 411..=415 | 417..=428) {
         let error = session.unavailable(&answer);
         answer.body.discard().await;
@@ -147,7 +149,7 @@ async fn first_request(session: &Session, ask: &Ask, digest: &Digest) -> Result<
 }
 
 impl Opened {
-    /// Takes the response to a request for the bytes from `from` on.
+    /// Validates the response to a request for the bytes from `from` on.
     fn new(session: &Session, answer: Answer, from: u64) -> Result<Self, UpstreamError> {
         let Answer { status, headers, body, .. } = answer;
         let mismatch = |reason| UpstreamError::Mismatch { host: session.site.name.clone(), reason };
@@ -158,7 +160,7 @@ impl Opened {
         let ContentRange { start, end, total } = headers::content_range(&headers)
             .ok_or_else(|| mismatch("a partial response without a usable Content-Range"))?;
         if start != from {
-            return Err(mismatch("a Content-Range with another offset than asked for"));
+            return Err(mismatch("a Content-Range that starts at a different offset than requested"));
         }
         if len.is_some_and(|len| len != end - start) {
             return Err(mismatch("a Content-Range that disagrees with the Content-Length"));
@@ -166,7 +168,8 @@ impl Opened {
         Ok(Self { body, skip: 0, total, decoding: None })
     }
 
-    /// Returns the next bytes, possibly none; `None` at the end of the body, and where its encoding is damaged.
+    /// Returns the next bytes, possibly none. Returns `None` at the end of the body, or if its gzip encoding is
+    /// corrupt.
     async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {
         let Some((gunzip, input)) = &mut self.decoding else { return self.body.chunk().await };
         if input.is_empty() {
@@ -180,14 +183,14 @@ impl Opened {
 }
 
 impl Resuming {
-    /// `None` at the end, and after an error.
+    /// Returns the next chunk, or `None` at the end and after an error.
     async fn next(&mut self) -> Option<Result<Bytes, UpstreamError>> {
         if self.failed {
             return None;
         }
         let next = self.try_next().await;
         self.failed = next.is_err();
-        // Not one call later: who knows the length may never ask for the end.
+        // Release the permit now, because a reader that knows the length may never poll for the end.
         if self.failed || self.position == self.total {
             self.opened = None;
             self.permit = None;
@@ -205,13 +208,13 @@ impl Resuming {
                 Some(Ok(mut chunk)) => {
                     let skipped = opened.skip.min(chunk.len() as u64);
                     opened.skip -= skipped;
-                    // At most the chunk's own length.
+                    // The cast is safe: `skipped` is at most the chunk's length.
                     chunk.advance(skipped as usize);
                     if chunk.is_empty() {
                         continue;
                     }
                     if chunk.len() as u64 > self.total - self.position {
-                        return Err(self.mismatch("more bytes than the length it told"));
+                        return Err(self.mismatch("more bytes than the announced length"));
                     }
                     self.position += chunk.len() as u64;
                     self.attempts = 0;
@@ -227,10 +230,10 @@ impl Resuming {
         Ok(None)
     }
 
-    /// One more request, at the registry: the URL it sent us to before has probably expired.
+    /// Requests the rest from the registry itself, because the URL that it redirected to earlier has probably expired.
     async fn resume(&mut self) -> Result<(), UpstreamError> {
         let ask = ask(Method::GET, &self.name, &self.digest, if self.gzipped { 0 } else { self.position });
-        // Boxed: rare, and large beside the body's own state.
+        // Boxed, because this future is rarely needed and much larger than the stream's own state.
         let answer = match self.trail.clone().scope(Box::pin(send(&self.session, &ask))).await {
             Ok(answer) => answer,
             Err(error) => return self.pause(error).await,
@@ -243,7 +246,7 @@ impl Resuming {
             let host = self.session.site.name.clone();
             return self.pause(UpstreamError::NotARegistry { host, reason: "it answers with a web page" }).await;
         } else if opened.total.is_some_and(|total| total != self.total) {
-            return Err(self.mismatch("another length than before"));
+            return Err(self.mismatch("a different length than before"));
         }
         self.opened = Some(opened);
         Ok(())
@@ -252,7 +255,7 @@ impl Resuming {
     /// Waits before the next attempt.
     ///
     /// # Errors
-    /// `error`, when there shall be none.
+    /// Returns `error` if it cannot be retried, or the attempts are used up.
     async fn pause(&mut self, error: UpstreamError) -> Result<(), UpstreamError> {
         let asked = match &error {
             UpstreamError::Throttled { retry_after, .. } => retry_after.unwrap_or_default(),
@@ -272,7 +275,7 @@ impl Resuming {
             %error,
             "resuming a blob"
         );
-        // Less than what it asked for would be in vain, so that chance only adds.
+        // Add the jittered backoff to the requested wait, because retrying earlier than requested would fail.
         sleep(asked + self.session.backoff(self.attempts)).await;
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Amazon ECR as an upstream: a signed `GetAuthorizationToken` gives the password, which is used as any token is: one
-//! request at a time, until 80 % of its life, forgotten when it is refused.
+//! Amazon ECR as an upstream. A signed `GetAuthorizationToken` call returns the password, which is cached like any
+//! token: fetched once at a time, used for 80 % of its lifetime, and dropped when it is rejected.
 
 use flotilla_aws::{
     ErrorBody, Operation,
@@ -21,13 +21,13 @@ use crate::{
     wire::{Incame, Outgoing},
 };
 
-/// A password has some KiB.
+/// Maximum size of the reply. A password is a few KiB.
 const REPLY_LIMIT: ByteLen = ByteLen::kib(64);
 const HOST_SUFFIX: &str = ".amazonaws.com";
-/// Signed for where the host does not say: such an endpoint is the operator's own.
+/// The signing region if the host name contains none, as with an endpoint that the operator configured.
 const OTHER_REGION: &str = "us-east-1";
 
-/// Where a registry's passwords come from.
+/// The ECR API endpoint that issues a registry's passwords.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub(crate) url: Url,
@@ -36,7 +36,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Of `<account>.dkr.ecr.<region>.amazonaws.com`, or where the configuration says. `None` for all other hosts.
+    /// Returns the configured endpoint, or the default one for `<account>.dkr.ecr.<region>.amazonaws.com`. Returns
+    /// `None` for any other host.
     pub(crate) fn of(host: &str, configured: Option<&Url>) -> Option<Self> {
         let region = region(host);
         let url = match (configured, region) {
@@ -59,7 +60,7 @@ fn region(host: &str) -> Option<&str> {
 }
 
 impl Session {
-    /// The password of the registry as the value of an `Authorization` header.
+    /// Returns the registry's password as an `Authorization` header value, from the cache or from ECR.
     pub(crate) async fn ecr_password(&self, keys: &Credentials) -> Result<(TokenKey, Granted), UpstreamError> {
         let refused = UpstreamError::Unauthorized { host: self.site.name.clone(), reason: Refusal::NotEcr };
         let endpoint = self.site.ecr.as_ref().ok_or(refused)?;
@@ -92,7 +93,7 @@ impl Session {
             method: Method::POST,
             url: &endpoint.url,
             origin: &endpoint.origin,
-            // It follows from the upstream's name, or is the operator's own word.
+            // The endpoint is derived from the upstream's name, or configured by the operator.
             named: Named::Operator,
             headers: head.headers,
         };
@@ -105,7 +106,7 @@ impl Session {
         if status == StatusCode::OK {
             self.judged(true);
             let token = password(&reply, now);
-            return token.ok_or(malformed("its GetAuthorizationToken answers without a password"));
+            return token.ok_or(malformed("its GetAuthorizationToken reply has no password"));
         }
         Err(self.refused_by_ecr(&reply, &headers))
     }
@@ -126,7 +127,7 @@ impl Session {
             | "IncompleteSignatureException"
             | "MissingAuthenticationTokenException" => Refusal::AwsKeys,
             _ => {
-                let reason = "its GetAuthorizationToken answers with an error that is not known";
+                let reason = "its GetAuthorizationToken call failed with an unknown error";
                 return UpstreamError::Malformed { host, reason };
             }
         };
@@ -135,7 +136,7 @@ impl Session {
     }
 }
 
-/// The reply's token is a Basic credential already.
+/// Parses the reply. Its token is already an encoded Basic credential.
 fn password(reply: &[u8], now: Timestamp) -> Option<Token> {
     let output: GetAuthorizationTokenOutput = json::decode(reply).ok()?;
     let data = output.authorization_data.into_iter().next()?;

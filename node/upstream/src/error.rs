@@ -4,25 +4,25 @@ use flotilla_base::ByteLen;
 
 use crate::BlockReason;
 
-/// Why an upstream gave no answer that can be used. `host` is the upstream's canonical name.
+/// The reason why a request to an upstream failed. `host` is the upstream's canonical name.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum UpstreamError {
-    /// 404 or 410: what was asked for is definitely not there.
+    /// 404 or 410: the content definitely does not exist.
     #[error("{host} does not have it")]
     NotFound { host: Arc<str> },
-    /// 401, or the token service refused us.
-    #[error("{host} does not let us in: {reason}")]
+    /// 401, or the token service rejected the request.
+    #[error("{host} rejected the sign-in: {reason}")]
     Unauthorized { host: Arc<str>, reason: Refusal },
-    /// 403.
+    /// 403: the account may not access the content.
     #[error("{host} denies this to our account")]
     Denied { host: Arc<str> },
-    /// 429.
+    /// 429: the upstream's rate limit is exceeded.
     #[error("{host} throttles us")]
     Throttled { host: Arc<str>, retry_after: Option<Duration> },
-    /// Its limit is nearly used up; what is left is kept for callers who signed in and for tags that are held.
-    #[error("what is left of {host}'s rate limit is kept from anonymous callers")]
+    /// The rate limit is nearly used up. The rest is reserved for signed-in callers and for revalidating cached tags.
+    #[error("the rest of {host}'s rate limit is reserved for signed-in callers")]
     Reserved { host: Arc<str>, retry_after: Duration },
-    /// Not reached, timed out, cut, or answered 5xx.
+    /// The upstream was unreachable, timed out, closed the connection, or answered 5xx.
     #[error("{host} is not available")]
     Unavailable {
         host: Arc<str>,
@@ -31,29 +31,29 @@ pub enum UpstreamError {
         /// The wait that the upstream asked for, or that the circuit breaker imposes after this failure.
         retry_after: Option<Duration>,
     },
-    /// Too many requests of ours are under way there already.
+    /// No concurrency slot for this upstream became free in time.
     #[error("{host} is busy with other requests of this node")]
     Busy { host: Arc<str> },
-    /// It failed too often of late; nothing was sent.
-    #[error("{host} failed repeatedly and is left alone for {retry_after:?}")]
+    /// The circuit breaker is open after repeated failures, so no request was sent.
+    #[error("{host} failed repeatedly; requests to it are paused for {retry_after:?}")]
     CircuitOpen { host: Arc<str>, retry_after: Duration },
     #[error("{host} does not answer like a registry: {reason}")]
     NotARegistry { host: Arc<str>, reason: &'static str },
-    /// An answer that breaks the distribution spec or HTTP.
+    /// The response violates the distribution specification or HTTP.
     #[error("{host} gave an answer that cannot be used: {reason}")]
     Malformed { host: Arc<str>, reason: &'static str },
-    /// A status that means nothing here.
+    /// The response has a status that is not expected for this request.
     #[error("{host} answered with the unexpected status {status}")]
     Status { host: Arc<str>, status: u16 },
-    /// The bytes are not those that the digest, or an earlier answer, promised.
-    #[error("{host} gave other content than it promised: {reason}")]
+    /// The content does not match its digest or an earlier response.
+    #[error("{host} sent unexpected content: {reason}")]
     Mismatch { host: Arc<str>, reason: &'static str },
-    #[error("{host} gave more than the {limit} that are accepted")]
+    #[error("{host} sent more than the limit of {limit}")]
     TooLarge { host: Arc<str>, limit: ByteLen },
-    /// A redirect, realm or address that our rules forbid to follow.
+    /// A redirect, realm or address is forbidden by the destination rules.
     #[error("{host} leads to {target}, which is refused: {reason}")]
     Blocked { host: Arc<str>, target: Arc<str>, reason: BlockReason },
-    /// 508: the upstream, or one behind it, asks a cluster that is waiting for this very answer.
+    /// 508: the upstream, or one behind it, sent the request back to a cluster that it had already passed through.
     #[error("{host} leads back to a cluster that this request came through")]
     Loop { host: Arc<str> },
     #[error("{host} has this image only as a Docker schema 1 manifest, which is not supported")]
@@ -61,7 +61,7 @@ pub enum UpstreamError {
 }
 
 impl UpstreamError {
-    /// The status with which the upstream answered, if it did.
+    /// Returns the upstream's HTTP status, if it responded.
     pub fn status(&self) -> Option<u16> {
         match self {
             Self::NotFound { .. } => Some(404),
@@ -86,20 +86,20 @@ impl UpstreamError {
     }
 }
 
-/// Why we are not let in.
+/// The reason why authentication to an upstream failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("it wants a username and a password")]
+    #[error("it requires a username and a password")]
     WantsPassword,
     #[error("its token service refuses to give a token")]
     TokenService,
-    #[error("it does not accept what it was given")]
+    #[error("it does not accept the credential or token")]
     NotAccepted,
-    #[error("it says 401 without a challenge that can be answered")]
+    #[error("it answered 401 without a supported challenge")]
     NoChallenge,
-    #[error("the secret holds AWS keys, and it is no registry of Amazon ECR, nor has it an ecr_endpoint")]
+    #[error("the secret holds AWS keys, but the upstream is not an Amazon ECR registry and has no ecr_endpoint")]
     NotEcr,
-    #[error("Amazon ECR does not accept the AWS keys, or the time of this node")]
+    #[error("Amazon ECR does not accept the AWS keys, or this node's clock is wrong")]
     AwsKeys,
     #[error("the AWS keys may not call ecr:GetAuthorizationToken")]
     AwsDenied,
@@ -107,7 +107,7 @@ pub enum Refusal {
     AwsExpired,
 }
 
-/// What failed below the meaning of an answer.
+/// A failure at the connection or HTTP level.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum HttpError {
     #[error("cannot resolve {target}")]
@@ -159,12 +159,12 @@ pub enum HttpError {
 }
 
 impl UpstreamError {
-    /// The upstream said for certain that what was asked for does not exist; anything else says nothing about it.
+    /// Returns whether the upstream said for certain that the content does not exist. No other error implies that.
     pub fn is_definite_absence(&self) -> bool {
         matches!(self, Self::NotFound { .. })
     }
 
-    /// Tells whether a GET might succeed where a HEAD failed like this.
+    /// Returns whether a GET might succeed after a HEAD failed with this error.
     pub fn may_be_specific_to_head(&self) -> bool {
         match self {
             Self::Unauthorized { reason, .. } => matches!(
@@ -184,7 +184,7 @@ impl UpstreamError {
         }
     }
 
-    /// Returns how long another attempt would be in vain, if that is known.
+    /// Returns how long to wait before another attempt, if that is known.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Throttled { retry_after, .. } | Self::Unavailable { retry_after, .. } => *retry_after,
@@ -193,7 +193,8 @@ impl UpstreamError {
         }
     }
 
-    /// Worth another attempt at once. Not what took its full time already.
+    /// Returns whether an immediate retry is worthwhile. Timeouts are not retried, because they have already taken
+    /// their full time.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Unavailable { source, .. } => match source {
@@ -210,7 +211,7 @@ impl UpstreamError {
 }
 
 impl HttpError {
-    /// As a label of a metric.
+    /// Returns the error as a metric label.
     pub(crate) fn code(&self) -> &'static str {
         match self {
             Self::Resolve { .. } => "resolve",

@@ -1,4 +1,5 @@
-//! One request to an upstream and its answer: breaker, authorization, redirects; and the rule by which it is repeated.
+//! Sends one request to an upstream, applying the circuit breaker, authentication and redirects, and defines when it is
+//! retried.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -22,23 +23,23 @@ use crate::{
     wire::{Body, Incame},
 };
 
-/// Requests in all for one call that keeps failing in ways that may pass.
+/// Maximum attempts for a call that keeps failing with transient errors.
 const ATTEMPTS: u32 = 3;
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
 
-/// What is asked of an upstream. Always a GET or HEAD: all of this may be repeated.
+/// A request to an upstream. Always a GET or HEAD, so it is safe to repeat.
 pub(crate) struct Ask {
     pub(crate) method: Method,
-    /// After the base: `/v2/…`, with a query if any. Made of checked names and digests.
+    /// The path after the base URL: `/v2/…`, with any query. Built from validated names and digests.
     pub(crate) path: String,
-    /// The repository that a token must be for.
+    /// The repository that a token must cover.
     pub(crate) name: Option<Name>,
     pub(crate) accept: Option<&'static str>,
-    /// Of a blob: the first byte wanted.
+    /// For a blob, the offset of the first byte wanted.
     pub(crate) from: u64,
-    /// Of a blob: only its first byte is wanted.
+    /// For a blob, whether only its first byte is wanted.
     pub(crate) first_byte_only: bool,
-    /// The breaker has heard of its failure: however often it is repeated, it is one question.
+    /// Whether the circuit breaker has counted this request's failure. Retries of one request count only once.
     pub(crate) failed: AtomicBool,
 }
 
@@ -46,9 +47,9 @@ pub(crate) struct Answer {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Body,
-    /// It comes from where the upstream sent us.
+    /// Whether the response came after a redirect.
     pub(crate) redirected: bool,
-    /// The upstream was asked with a credential or a token.
+    /// Whether the request carried a credential or a token.
     pub(crate) authorized: bool,
 }
 
@@ -57,7 +58,7 @@ impl Ask {
         Self { method, path, name: None, accept: None, from: 0, first_byte_only: false, failed: AtomicBool::new(false) }
     }
 
-    /// What an upstream's limit counts together: Docker Hub counts a GET of a manifest and neither HEAD nor blobs.
+    /// Returns the request's rate limit category. Docker Hub counts manifest GETs, but not HEADs or blobs.
     fn kind(&self) -> Kind {
         match self.method {
             Method::HEAD => Kind::Head,
@@ -92,7 +93,7 @@ impl Ask {
 }
 
 impl Session {
-    /// The answer with its final status, whatever that is. Cancel safe.
+    /// Sends the request and returns the final response after redirects, whatever its status. Cancel safe.
     pub(crate) async fn exchange(&self, ask: &Ask) -> Result<Answer, UpstreamError> {
         let host = &self.site.name;
         let open = |retry_after| UpstreamError::CircuitOpen { host: host.clone(), retry_after };
@@ -113,7 +114,7 @@ impl Session {
             StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
                 ask.count_failure(&mut pass);
             }
-            // Also a 500: it lives, and may be at odds with this one image.
+            // A 500 counts as a success too: the upstream is alive, and may only have a problem with this image.
             _ => pass.success(),
         }
         drop(pass);
@@ -137,8 +138,8 @@ impl Session {
         Box::pin(self.follow(ask, hop, (answer, authorization))).await
     }
 
-    /// Follows redirects to the final answer. An authorization goes along only within one origin; any other host has
-    /// to ask for its own with a challenge.
+    /// Follows redirects to the final response. An authorization is carried along only within one origin; any other
+    /// host must send its own challenge.
     async fn follow(&self, ask: &Ask, mut hop: Hop, answered: Answered) -> Result<Answer, UpstreamError> {
         let (mut answer, mut authorization) = answered;
         let mut authorized = authorization.is_some();
@@ -153,7 +154,7 @@ impl Session {
         Ok(Answer { status, headers, body, redirected: hop.redirects > 0, authorized })
     }
 
-    /// The answer if its status is a success; what the status means otherwise.
+    /// Returns the response if its status is 200 or 206, and otherwise the matching error.
     pub(crate) async fn accept(&self, answer: Answer) -> Result<Answer, UpstreamError> {
         let host = || self.site.name.clone();
         let status = answer.status;
@@ -172,7 +173,7 @@ impl Session {
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 UpstreamError::Mismatch { host: host(), reason: "it does not have the range that was asked for" }
             }
-            // Not worth another attempt, at any node of the circle: each would go round again.
+            // Never retried, because each retry on each node of the loop would go around again.
             StatusCode::LOOP_DETECTED => UpstreamError::Loop { host: host() },
             status if status.is_server_error() => self.unavailable(&answer),
             status => UpstreamError::Status { host: host(), status: status.as_u16() },
@@ -187,8 +188,8 @@ impl Session {
         UpstreamError::Unavailable { host: self.site.name.clone(), source, retry_after }
     }
 
-    /// Repeats `call` a few times over what may pass, with jitter, and only as long as one response may take: callers
-    /// have something to serve meanwhile.
+    /// Calls `call`, and retries transient failures a few times with jitter. Gives up after `head_timeout`, because
+    /// callers can often serve cached content instead.
     pub(crate) async fn retrying<T, F>(&self, call: impl Fn() -> F) -> Result<T, UpstreamError>
     where
         F: Future<Output = Result<T, UpstreamError>>,
@@ -204,7 +205,7 @@ impl Session {
             }
             sleep(self.backoff(attempt)).await;
             match call().await {
-                // The circuit opened over our own failures, which say more.
+                // The earlier attempts opened the circuit, and their error is more informative.
                 Err(UpstreamError::CircuitOpen { .. }) => break,
                 Err(error) => last = error,
                 done => return done,
@@ -216,7 +217,7 @@ impl Session {
         Err(last)
     }
 
-    /// 100 ms doubled with each attempt up to 5 s, half of it by chance.
+    /// Returns the delay before a retry: 100 ms, doubled per attempt up to 5 s, of which half is random.
     pub(crate) fn backoff(&self, attempt: u32) -> Duration {
         Backoff::jitter(RETRY.delay(attempt.saturating_sub(1)), &self.shared.entropy)
     }

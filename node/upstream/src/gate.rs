@@ -10,11 +10,12 @@ use tokio::{
 
 use crate::{Class, Turn};
 
-/// Places of one node that are left when many share an upstream: an image's layers come at once.
+/// Minimum slots per node when many nodes share an upstream, so that an image's layers can still be fetched in
+/// parallel.
 const SHARE_LEAST: usize = 8;
 
-/// The gate of an upstream whose places are the whole cluster's: each node has its share, and another gate when that
-/// changes. What is under way then goes on, and who waits does so where he stands.
+/// This node's share of an upstream's cluster-wide concurrency limit. When the share changes, a new
+/// `ConcurrencyLimiter` replaces the old one; requests in flight or already waiting stay with the old one.
 pub(crate) struct Gates {
     concurrency: usize,
     wait: Duration,
@@ -45,29 +46,32 @@ impl Gates {
     }
 }
 
-/// How much may be under way at one upstream. Bodies of blobs, which last, leave a quarter of it to the rest; anonymous
-/// misses and revalidations take half of it each at most. So whoever signed in finds at least half of the places free of
-/// anonymous callers, however many of those wait. Prefetches queue apart and take at most half of the places for blobs;
-/// together with anonymous callers they take at most three quarters.
+/// Limits the requests in flight to one upstream.
+///
+/// - Blob downloads, which take long, leave a quarter of the slots to other requests.
+/// - Anonymous misses and revalidations each take at most half. So at least half of the slots are free of anonymous
+///   callers, however many are waiting.
+/// - Prefetches have their own queue and take at most half of the blob slots. Together with anonymous callers they take
+///   at most three quarters.
 pub(crate) struct Gate {
     whole: Lane,
     anonymous: Lane,
     revalidation: Lane,
     background: Lane,
-    /// Shared by anonymous callers and prefetches.
+    /// The slots shared by anonymous callers and prefetches.
     low_priority: Lane,
     blobs_at_once: usize,
     wait: Duration,
     wait_blob: Duration,
 }
 
-/// Places, and how many of them bodies of blobs may take.
+/// A pool of slots, with a lower limit for blob downloads.
 struct Lane {
     all: Arc<Semaphore>,
     blobs: Arc<Semaphore>,
 }
 
-/// Held as long as a request or its body is under way.
+/// Holds a request's slots until the request and its body are finished.
 pub(crate) struct Permit(#[expect(dead_code, reason = "held, not read")] Vec<OwnedSemaphorePermit>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -82,7 +86,7 @@ impl Lane {
         Self { all, blobs: Arc::new(Semaphore::new(Self::blobs(places))) }
     }
 
-    /// Of so many places, those that blobs may take.
+    /// Returns how many of `slots` may be used for blob downloads.
     fn blobs(places: usize) -> usize {
         let places = places.clamp(1, Semaphore::MAX_PERMITS);
         (places - places / 4).max(1)
@@ -101,7 +105,7 @@ impl Gate {
     pub(crate) fn new(concurrency: usize, wait: Duration, wait_blob: Duration) -> Self {
         Self {
             whole: Lane::new(concurrency),
-            // With a single place there is nothing to keep from anybody.
+            // A lane has at least one slot, so nothing is reserved if the concurrency is 1.
             anonymous: Lane::new(concurrency / 2),
             revalidation: Lane::new(concurrency / 2),
             background: Lane::new(concurrency.div_ceil(2)),
@@ -116,17 +120,17 @@ impl Gate {
         self.blobs_at_once
     }
 
-    /// `None` when it was not our turn in time. Cancel safe.
+    /// Waits for a slot for a request. Returns `None` on timeout. Cancel safe.
     pub(crate) async fn enter(&self, turn: &Turn) -> Option<Permit> {
         timeout(self.wait, self.wait_for(turn, What::Request)).await.ok()?
     }
 
-    /// As [`Gate::enter`], for a blob.
+    /// Like [`Self::acquire`], for a blob download.
     pub(crate) async fn enter_blob(&self, turn: &Turn) -> Option<Permit> {
         timeout(self.wait_blob, self.wait_for(turn, What::Blob)).await.ok()?
     }
 
-    /// Waits in the queue of its class, and in another one when the class rises.
+    /// Waits in the queue for the current priority, and switches queues when the priority rises.
     async fn wait_for(&self, turn: &Turn, what: What) -> Option<Permit> {
         let mut turn = turn.clone();
         loop {
@@ -139,7 +143,7 @@ impl Gate {
         }
     }
 
-    /// The lane of the class first: who waits for it holds no place of the others.
+    /// Acquires the priority's own lane first, so that a request waiting for it holds no slot of the shared lanes.
     async fn enter_as(&self, class: Class, what: What) -> Option<Permit> {
         let lanes: &[&Lane] = match class {
             Class::Background => &[&self.background, &self.low_priority, &self.whole],

@@ -1,4 +1,4 @@
-//! What response headers say, read without trust.
+//! Parses response headers, treating them as untrusted input.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,7 +16,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok().map(str::trim)
 }
 
-/// `Retry-After` in seconds or as a date; zero for a date that is over.
+/// Parses `Retry-After`, in seconds or as a date. A date in the past gives zero.
 pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let value = text(headers, header::RETRY_AFTER)?;
     if let Ok(seconds) = value.parse() {
@@ -28,16 +28,16 @@ pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duratio
 
 /// Returns the wait that a 429 response asks for, with `Retry-After` or else with the reset of its rate limit.
 pub(crate) fn throttled_for(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
-    // A reset that is more than a day away is a point in time, which some servers send instead of seconds.
+    // A value above one day is a Unix timestamp, which some servers send instead of a duration; ignore it.
     retry_after(headers, now).or_else(|| rate_limit_reset(headers).filter(|reset| reset.as_secs() <= 86_400))
 }
 
-/// `ratelimit-remaining: 76;w=21600`.
+/// Parses a header such as `ratelimit-remaining: 76;w=21600`.
 pub(crate) fn rate_limit_remaining(headers: &HeaderMap) -> Option<i64> {
     text(headers, RATELIMIT_REMAINING)?.split(';').next()?.trim().parse().ok()
 }
 
-/// `ratelimit-limit: 100;w=21600`: how much there is, and in which time.
+/// Parses a header such as `ratelimit-limit: 100;w=21600` into the limit and its time window.
 pub(crate) fn rate_limit(headers: &HeaderMap) -> Option<(u64, Option<Duration>)> {
     let mut parts = text(headers, RATELIMIT_LIMIT)?.split(';').map(str::trim);
     let limit = parts.next()?.parse().ok()?;
@@ -45,7 +45,7 @@ pub(crate) fn rate_limit(headers: &HeaderMap) -> Option<(u64, Option<Duration>)>
     Some((limit, window.map(Duration::from_secs)))
 }
 
-/// `ratelimit-reset: 30`, in seconds.
+/// Parses a header such as `ratelimit-reset: 30`, in seconds.
 pub(crate) fn rate_limit_reset(headers: &HeaderMap) -> Option<Duration> {
     text(headers, RATELIMIT_RESET)?.parse().ok().map(Duration::from_secs)
 }
@@ -54,20 +54,20 @@ pub(crate) fn content_length(headers: &HeaderMap) -> Option<ByteLen> {
     text(headers, header::CONTENT_LENGTH)?.parse().ok().map(ByteLen)
 }
 
-/// `Content-Type` without its parameters.
+/// Returns `Content-Type` without its parameters.
 pub(crate) fn media_type(headers: &HeaderMap) -> Option<MediaType> {
     let essence = text(headers, header::CONTENT_TYPE)?.split(';').next()?.trim();
     (!essence.is_empty()).then(|| MediaType(essence.to_owned()))
 }
 
-/// Tells whether the body is labelled as a web page. Some servers label everything so.
+/// Returns whether the body is labelled as a web page. Some servers label everything that way.
 pub(crate) fn is_html(headers: &HeaderMap) -> bool {
     media_type(headers).is_some_and(|MediaType(essence)| {
         essence.eq_ignore_ascii_case("text/html") || essence.eq_ignore_ascii_case("application/xhtml+xml")
     })
 }
 
-/// Tells whether the body has a label that error messages and login pages have: any text, JSON or XML.
+/// Returns whether the content type is one that error messages and login pages use: any text, JSON or XML.
 pub(crate) fn is_text(headers: &HeaderMap) -> bool {
     media_type(headers).is_some_and(|MediaType(essence)| {
         let essence = essence.to_ascii_lowercase();
@@ -80,26 +80,26 @@ pub(crate) fn is_gzip(headers: &HeaderMap) -> bool {
         .is_some_and(|coding| coding.eq_ignore_ascii_case("gzip") || coding.eq_ignore_ascii_case("x-gzip"))
 }
 
-/// The body is packed, though we asked for it as it is.
+/// Returns whether the body has a content encoding, although the request asked for `identity`.
 pub(crate) fn is_encoded(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_ENCODING).is_some_and(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
 
-/// Reads `Docker-Content-Digest`; a value that is no digest counts as none.
+/// Parses `Docker-Content-Digest`. An invalid value counts as absent.
 pub(crate) fn content_digest(headers: &HeaderMap) -> Option<Digest> {
     text(headers, CONTENT_DIGEST)?.parse().ok()
 }
 
-/// `Content-Range: bytes START-END/TOTAL`, with the end exclusive here.
+/// A parsed `Content-Range: bytes START-END/TOTAL`. Unlike in the header, `end` is exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContentRange {
     pub(crate) start: u64,
     pub(crate) end: u64,
-    /// `None` for `*`.
+    /// `None` if the header has `*`.
     pub(crate) total: Option<u64>,
 }
 
-/// `None` for anything that is not one well-formed range of bytes.
+/// Parses `Content-Range`. Returns `None` unless it is one well-formed byte range.
 pub(crate) fn content_range(headers: &HeaderMap) -> Option<ContentRange> {
     let (range, total) = text(headers, header::CONTENT_RANGE)?.strip_prefix("bytes ")?.trim().split_once('/')?;
     let (start, last) = range.split_once('-')?;

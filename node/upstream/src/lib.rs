@@ -1,11 +1,11 @@
-//! The only way out of the node: registries that we pull through, and receivers of events. Tokens, redirects, resumption,
-//! concurrency limits and the circuit breaker live here; which upstream, whose credentials and which name is said by the
-//! caller.
+//! All outgoing HTTP traffic of the node: requests to upstream registries and to webhook receivers. This crate handles
+//! tokens, redirects, resumption, concurrency limits and the circuit breaker; the caller chooses the upstream, the
+//! credentials and the name. Start reading at [`Upstreams`] and [`Upstream`].
 //!
-//! Invariant: a credential or token goes to the upstream's own origin and to a realm that is allowed for it, and to
-//! nobody else. No query string of a redirect is logged or part of an error.
+//! Invariant: a credential or token is only sent to the upstream's own origin, and to token services allowed for it.
+//! The query string of a redirect never appears in a log or an error.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod account;
 mod address;

@@ -26,7 +26,7 @@ struct TagPage {
     tags: Option<Vec<String>>,
 }
 
-/// The position in a paged list.
+/// A cursor over a paged list.
 struct Pages<'a> {
     upstream: &'a Upstream,
     name: &'a Name,
@@ -103,8 +103,8 @@ impl Upstream {
     }
 }
 
-/// Tells whether `error` is how a registry answers an endpoint that it does not implement. A registry with the referrers
-/// API answers 200 with an empty index for a digest that has no referrers.
+/// Returns whether `error` is how a registry answers an endpoint that it does not implement. A registry with the
+/// referrers API answers 200 with an empty index for a digest that has no referrers.
 fn is_unsupported(error: &UpstreamError) -> bool {
     matches!(error, UpstreamError::NotFound { .. } | UpstreamError::Status { .. } | UpstreamError::NotARegistry { .. })
         || error.status() == Some(501)
@@ -148,8 +148,8 @@ impl<'a> Pages<'a> {
         let url = Url::parse(&format!("{}{current}", base.as_str().trim_end_matches('/')));
         let url = url.and_then(|url| url.join(link)).map_err(|_| self.malformed("its Link header is not a URL"))?;
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-        // A registry behind a proxy or a redirect names itself and the repository as it knows them. Only the query
-        // carries the position then.
+        // A registry behind a proxy or a redirect may use its own host and repository names in the link. Take only the
+        // query, which carries the position.
         if url.path().ends_with(&self.endpoint) {
             return Ok(format!("/v2/{}{}{query}", self.name, self.endpoint));
         }

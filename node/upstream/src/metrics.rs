@@ -6,7 +6,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Labelled by canonical upstream host: as many as the operator has rules for.
+/// The metrics of all upstreams, labelled by canonical host. The cache rules bound the number of hosts.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     requests: Family<Request, Counter>,
@@ -37,7 +37,7 @@ struct Host {
 pub(crate) struct HostMetrics {
     upstream: Arc<str>,
     requests: Family<Request, Counter>,
-    /// Body bytes as they came from the wire, of the upstream itself, its token service and where it redirects to.
+    /// Body bytes received from the upstream, its token service and its redirect targets, before any decoding.
     pub(crate) bytes: Counter,
     pub(crate) circuit_open: Gauge,
     remaining: Family<Host, Gauge>,
@@ -55,23 +55,23 @@ impl Metrics {
         };
         registry.register(
             "flotilla_upstream_requests",
-            "Requests sent for an upstream, by status, or by what failed before there was one",
+            "Requests sent for an upstream, by HTTP status, or by the kind of failure if there was no response",
             metrics.requests.clone(),
         );
         registry.register("flotilla_upstream_bytes", "Body bytes received for an upstream", metrics.bytes.clone());
         registry.register(
             "flotilla_upstream_ratelimit_remaining",
-            "What the upstream's rate limit leaves, as it last said",
+            "Requests remaining in the upstream's rate limit, as last reported",
             metrics.remaining.clone(),
         );
         registry.register(
             "flotilla_upstream_circuit_open",
-            "1 while an upstream is left alone because it failed repeatedly",
+            "1 while requests to an upstream are paused because it failed repeatedly",
             metrics.circuit_open.clone(),
         );
         registry.register(
             "flotilla_upstream_blocked",
-            "Redirects, token services and addresses that were not followed, by what was wrong with them",
+            "Redirects, token services and addresses that were blocked, by reason",
             metrics.blocked.clone(),
         );
         metrics
@@ -91,18 +91,19 @@ impl Metrics {
 }
 
 impl HostMetrics {
-    /// `code` is a status below 600 or one of a few words.
+    /// Counts a request. `code` is an HTTP status below 600, or one of a few fixed failure labels.
     pub(crate) fn request(&self, code: &str) {
         self.requests.get_or_create(&Request { upstream: self.upstream.to_string(), code: code.to_owned() }).inc();
     }
 
-    /// `reason` is one of a few words.
+    /// Counts a blocked destination. `reason` is one of a few fixed labels.
     pub(crate) fn blocked(&self, reason: &'static str) {
         self.blocked.get_or_create(&Blocked { reason }).inc();
     }
 
     pub(crate) fn remaining(&self, requests: i64) {
-        // Made at the first header: most upstreams send none, and a zero would read as an exhausted limit.
+        // Create the gauge only when a header arrives: most upstreams send none, and a zero would look like an
+        // exhausted limit.
         self.remaining.get_or_create(&Host { upstream: self.upstream.to_string() }).set(requests);
     }
 }

@@ -2,17 +2,17 @@ use std::{fmt, net::IpAddr, sync::Arc};
 
 use url::Url;
 
-/// Scheme, host and port: what a connection goes to and a credential belongs to.
+/// A scheme, host and port: the target of a connection, and the scope of a credential.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Origin {
     pub(crate) https: bool,
-    /// In lower case; an IPv6 address without its brackets.
+    /// The host in lowercase; an IPv6 address has no brackets.
     pub(crate) host: Arc<str>,
     pub(crate) port: u16,
 }
 
 impl Origin {
-    /// `None` for anything but http and https.
+    /// Returns the origin of an http or https URL, and `None` for any other.
     pub(crate) fn of(url: &Url) -> Option<Self> {
         let https = match url.scheme() {
             "https" => true,
@@ -35,12 +35,12 @@ impl Origin {
         self.port != if self.https { 443 } else { 80 }
     }
 
-    /// `host` or `host:port`, as the operator wrote it: without a port it means the scheme's own.
+    /// Returns whether this origin matches `host` or `host:port`. Without a port, the scheme's default port is meant.
     pub(crate) fn is_at(&self, authority: &str) -> bool {
         Listed::parse(authority).is_some_and(|listed| listed.is(self))
     }
 
-    /// `host:port`, also where the port is the scheme's own: what a proxy is asked to connect to.
+    /// Formats `host:port` for a proxy's CONNECT request, including the port even if it is the default.
     pub(crate) fn host_and_port(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -49,13 +49,13 @@ impl Origin {
         }
     }
 
-    /// The value of a `Host` header.
+    /// Returns the value for a `Host` header.
     pub(crate) fn authority(&self) -> String {
         self.to_string()
     }
 }
 
-/// `host` or `host:port` in a list of the operator's: without a port it means the scheme's own.
+/// A `host` or `host:port` entry in a configured list. Without a port, the scheme's default port is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listed {
     host: Box<str>,
@@ -64,7 +64,8 @@ pub(crate) struct Listed {
 
 impl Listed {
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        // Under a scheme whose own port no list names: `Url` does not tell a port that was written from the default.
+        // Parse under both schemes, because `Url` drops a port that equals the scheme's default, even if it was
+        // written.
         let url = Url::parse(&format!("https://{}/", authority(text)?)).ok()?;
         let plain = Url::parse(&format!("http://{text}/")).ok()?;
         let host = Origin::of(&url)?.host.as_ref().into();
@@ -77,7 +78,7 @@ impl Listed {
     }
 }
 
-/// `host` if it is a host name or an address, with an optional port, and nothing else.
+/// Returns `host` if it is only a host name or an address, with an optional port.
 pub(crate) fn authority(host: &str) -> Option<&str> {
     let plain = host.bytes().all(|c| c.is_ascii_alphanumeric() || b".-_:[]".contains(&c));
     let parsed = Url::parse(&format!("https://{host}/")).ok()?;

@@ -1,4 +1,5 @@
-//! When an upstream has told an account to come back later: until then nothing of that kind is asked, by any node.
+//! Pauses that an upstream has imposed on an account with a 429. Until a pause ends, no node sends that kind of
+//! request.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -7,10 +8,10 @@ use std::{
 
 use tokio::time::Instant;
 
-/// A longer word of an upstream's is not believed for longer: a mistaken one must not cut us off for a day.
+/// Maximum length of a pause, so that a mistaken `Retry-After` cannot block an upstream for a day.
 const LONGEST: Duration = Duration::from_secs(15 * 60);
 
-/// What an upstream's limit counts together.
+/// The categories of requests that an upstream's rate limit counts separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Head,
@@ -23,18 +24,19 @@ const KINDS: [Kind; 3] = [Kind::Head, Kind::Manifest, Kind::Other];
 #[derive(Debug, Default)]
 pub(crate) struct Pauses(Mutex<Ends>);
 
-/// By kind. What others were told is kept apart, so that no node hears its own word again.
+/// The end times of pauses, by kind of request. Pauses learned from other nodes are kept separately, so that they are
+/// not sent back to them.
 #[derive(Debug, Default)]
 struct Ends {
     own: [Option<Instant>; 3],
     of_others: [Option<Instant>; 3],
-    /// The end that the upstream named, which may be later than [`LONGEST`] allows for the pause itself.
+    /// The end that the upstream requested, which may be later than [`MAX_PAUSE`] allows for the pause itself.
     named: [Option<Instant>; 3],
 }
 
 impl Pauses {
     fn lock(&self) -> MutexGuard<'_, Ends> {
-        // Whole after a panic: each holder sets one value.
+        // The values stay valid after a panic, because lock holders only assign them.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -44,21 +46,21 @@ impl Pauses {
         ends.named[kind as usize] = Instant::now().checked_add(wait);
     }
 
-    /// Another node was told so. A kind that this program does not know is none of its questions.
+    /// Records a pause reported by another node. Kinds that this program does not know are ignored.
     pub(crate) fn hear(&self, kind: u8, wait: Duration) {
         if let Some(end) = self.lock().of_others.get_mut(usize::from(kind)) {
             prolong(end, wait);
         }
     }
 
-    /// Returns how long clients should still wait; `None` when requests may be sent.
+    /// Returns how long clients should still wait, or `None` if requests may be sent.
     pub(crate) fn left(&self, kind: Kind) -> Option<Duration> {
         let ends = self.lock();
         let pause = remaining(ends.own[kind as usize].max(ends.of_others[kind as usize]))?;
         Some(pause.max(remaining(ends.named[kind as usize]).unwrap_or_default()))
     }
 
-    /// What the upstream has told this node, by kind.
+    /// Returns the pauses that the upstream has imposed on this node, by kind.
     pub(crate) fn own(&self) -> impl Iterator<Item = (u8, Duration)> + use<> {
         let own = self.lock().own;
         KINDS.into_iter().filter_map(move |kind| Some((kind as u8, remaining(own[kind as usize])?)))

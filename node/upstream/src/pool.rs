@@ -1,6 +1,6 @@
-//! Idle HTTP/1.1 connections, and the task that drives each connection.
+//! The pool of idle HTTP/1.1 connections, and the task that drives each connection.
 //!
-//! Invariant: a [`Connection`] that is dropped, with the body that it carries, is closed at once: hyper ends a connection
+//! Invariant: dropping a [`Connection`] and its response body closes the connection at once. hyper ends a connection
 //! whose sender and body are gone, even while the server is silent.
 
 use std::{
@@ -25,17 +25,19 @@ use crate::{
     origin::Origin,
 };
 
-/// Shorter than what registries and their CDNs keep (60 s and more), so that we are mostly the ones who close.
+/// How long an idle connection is kept. Shorter than the timeouts of registries and their CDNs (60 s and more), so that
+/// usually this side closes it.
 const IDLE: Duration = Duration::from_secs(30);
-/// Idle connections kept in all.
+/// Maximum total number of idle connections.
 const MAX_IDLE: usize = 256;
-/// A response head of more than this is refused.
+/// Maximum size of a response's headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-/// hyper's read buffer grows up to this while reads fill it: large enough that one stream passes more than 1.5 GB/s, small enough
-/// that 32 of them do not matter.
+/// Maximum size of hyper's read buffer. Large enough for over 1.5 GB/s on one stream, and small enough that 32 of them
+/// do not matter.
 const READ_BUFFER_BYTES: usize = 512 << 10;
 
-/// What may share a connection: an origin under one set of trusted roots (the upstream's number).
+/// Requests may share a connection if they have the same origin and the same trusted roots, identified by the
+/// upstream's number.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PoolKey {
     pub(crate) origin: Origin,
@@ -58,7 +60,7 @@ struct Idle {
 }
 
 impl Pool {
-    /// The connection that was used last, if its peer is acceptable.
+    /// Takes the most recently used idle connection whose remote end `permits` accepts.
     pub(crate) fn take(&self, key: &PoolKey, permits: impl Fn(Peer) -> bool) -> Option<Connection> {
         let mut idle = self.lock();
         idle.prune();
@@ -84,14 +86,14 @@ impl Pool {
         self.lock().prune();
     }
 
-    /// Closes what is idle and keeps nothing from now on.
+    /// Closes all idle connections, and stops pooling new ones.
     fn close(&self) {
         let mut idle = self.lock();
         *idle = Idle { closed: true, ..Idle::default() };
     }
 
     fn lock(&self) -> MutexGuard<'_, Idle> {
-        // Whole after a panic: nothing between the two updates of a section can panic.
+        // The state stays valid after a panic, because nothing can panic between the two updates of a critical section.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -107,7 +109,7 @@ impl Idle {
     }
 }
 
-/// Speaks HTTP/1.1 over `stream`, driven by a task of its own.
+/// Starts an HTTP/1.1 connection over `stream`, driven by its own task.
 pub(crate) async fn start(
     stream: Stream,
     peer: Peer,

@@ -7,7 +7,7 @@ use crate::{
     session::Session,
 };
 
-/// `GET /v2/` as an account that has learned nothing and holds no token yet.
+/// Sends `GET /v2/` from a fresh session, which has no cached challenges or tokens.
 pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
     let fresh = session.fresh();
     let ask = Ask::new(Method::GET, "/v2/".to_owned());
@@ -16,13 +16,13 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
     let not_a_registry = |reason| UpstreamError::NotARegistry { host: fresh.site.name.clone(), reason };
     let mut answer = match answered {
         Ok(answer) => answer,
-        // Some token services give anonymous clients nothing but tokens for a repository, and none is named here.
+        // Some token services issue anonymous tokens only for a specific repository, and this request names none.
         Err(UpstreamError::Unauthorized { reason: Refusal::TokenService, .. }) if anonymous => {
             return Ok(Probe::Anonymous);
         }
         Err(error) => return Err(error),
     };
-    // Some registries label their short answer as HTML, so the body decides.
+    // Some registries label their short response as HTML, so check the body too.
     if answer.status == StatusCode::OK
         && headers::is_html(&answer.headers)
         && answer.body.chunk().await.is_some_and(|start| start.is_ok_and(|start| start.contains(&b'<')))
@@ -37,9 +37,9 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
         StatusCode::UNAUTHORIZED if answer.authorized => {
             Err(UpstreamError::Unauthorized { host: fresh.site.name.clone(), reason: Refusal::NotAccepted })
         }
-        StatusCode::UNAUTHORIZED => Err(not_a_registry("/v2/ answers 401 without a challenge that can be answered")),
+        StatusCode::UNAUTHORIZED => Err(not_a_registry("/v2/ answers 401 without a supported challenge")),
         StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
-            // Never a success, so that what it means is an error.
+            // `check_status` always turns these statuses into their errors.
             fresh.accept(answer).await.and(Err(not_a_registry("/v2/ answers neither 200 nor 401")))
         }
         _ => Err(not_a_registry("/v2/ answers neither 200 nor 401")),
@@ -47,12 +47,12 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
 }
 
 impl Session {
-    /// The same account without its memory.
+    /// Returns a session for the same account, without its cached challenges and tokens.
     fn fresh(&self) -> Self {
         Self::new(self.shared.clone(), self.site.clone(), self.shared.number(), self.credential(), self.pauses.clone())
     }
 
-    /// As [`Session::exchange`], with 5xx as an error, so that it is repeated.
+    /// Like [`Session::exchange`], but turns 5xx into an error, so that it is retried.
     async fn exchange_or_unavailable(&self, ask: &Ask) -> Result<Answer, UpstreamError> {
         let answer = self.exchange(ask).await?;
         if answer.status.is_server_error() { Err(self.unavailable(&answer)) } else { Ok(answer) }

@@ -1,6 +1,6 @@
-//! Which requests leave through a proxy, and through which.
+//! Decides which requests go through a proxy, and through which one.
 //!
-//! Invariant: a proxy's credential is in no message, and goes to that proxy only.
+//! Invariant: a proxy's credential is only sent to that proxy, and never appears in a message.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -22,7 +22,7 @@ pub(crate) struct Proxies {
 
 pub(crate) struct Proxy {
     pub(crate) origin: Origin,
-    /// `Proxy-Authorization`.
+    /// The value of `Proxy-Authorization`.
     pub(crate) authorization: Option<HeaderValue>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Proxy {
 enum Direct {
     All,
     Network(IpNet),
-    /// A host and the names below it. In lower case, without the dot or star that some put before it.
+    /// A host and its subdomains. The name is in lowercase, without a leading `.` or `*.`.
     Host {
         name: String,
         port: Option<u16>,
@@ -50,7 +50,8 @@ impl Proxies {
         })
     }
 
-    /// `None`: directly. So is what is on this machine, where a proxy would look at itself.
+    /// Returns the proxy for `origin`, or `None` for a direct connection. Loopback hosts are always direct, because a
+    /// proxy would connect to its own machine instead.
     pub(crate) fn of(&self, origin: &Origin) -> Option<&Arc<Proxy>> {
         let proxy = if origin.https { self.https.as_ref() } else { self.http.as_ref() }?;
         let here = &*origin.host == "localhost"
@@ -62,7 +63,8 @@ impl Proxies {
 }
 
 impl Proxy {
-    /// An empty text turns a proxy of the environment off. `host:port` alone means `http://`, as it does for others.
+    /// Parses a proxy URL. An empty string disables the environment's proxy. A bare `host:port` means `http://`, as in
+    /// other tools.
     fn read(key: &'static str, text: Option<&Secret>) -> Result<Option<Arc<Self>>, UpstreamConfigError> {
         let wrong = |reason| UpstreamConfigError::Proxy { key, reason };
         let Some(text) = text else { return Ok(None) };
@@ -101,7 +103,7 @@ impl Direct {
             Some((name, port)) => (name, Some(port.parse().ok()?)),
             None => (name, None),
         };
-        // An IPv6 address with a port has its brackets.
+        // An IPv6 address with a port is written in brackets.
         let name = name.trim_matches(['[', ']']);
         let plain = !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || b".-_:".contains(&c));
         plain.then(|| Self::Host { name: name.to_owned(), port })

@@ -1,4 +1,4 @@
-//! What an upstream's limit leaves to an account, as it last said; Docker Hub counts GETs of manifests.
+//! Tracks the remaining rate limit of an account, as the upstream last reported it. Docker Hub counts manifest GETs.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use crate::headers;
 
-/// What is left below one in so many is kept for callers who signed in and for tags that are held.
+/// The last 1/n of the limit is reserved for signed-in callers and for revalidating cached tags.
 const KEPT_ONE_IN: u64 = 10;
 
-/// A word is believed for so long when nothing newer is heard: one more question then tells how it stands.
+/// How long a report is trusted at most. After that, the next request fetches a new one.
 const BELIEVED: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Default)]
@@ -28,11 +28,11 @@ struct Told {
 
 impl Quota {
     fn lock(&self) -> MutexGuard<'_, Option<Told>> {
-        // Whole after a panic: each holder replaces the value as one.
+        // The value stays valid after a panic, because it is only ever replaced as a whole.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes up what a response says, if it says both how much there is and how much is left.
+    /// Records a response's rate limit headers, if it has both the limit and the remainder.
     pub(crate) fn hear(&self, headers: &HeaderMap) {
         let Some((limit, window)) = headers::rate_limit(headers) else { return };
         let Some(remaining) = headers::rate_limit_remaining(headers) else { return };
@@ -41,12 +41,12 @@ impl Quota {
         *self.lock() = Some(Told { limit, remaining, until: Instant::now() + until });
     }
 
-    /// What is left by the last word, as long as it is believed.
+    /// Returns the last reported remainder, unless that report has expired.
     pub(crate) fn remaining(&self) -> Option<u64> {
         (*self.lock()).filter(|told| told.until > Instant::now()).map(|told| told.remaining)
     }
 
-    /// How long what is left is kept from anonymous callers; `None` while there is enough.
+    /// Returns how long the remainder stays reserved from anonymous callers, or `None` if enough is left.
     pub(crate) fn kept(&self) -> Option<Duration> {
         let Told { limit, remaining, until } = (*self.lock())?;
         let left = until.saturating_duration_since(Instant::now());

@@ -1,7 +1,7 @@
 use crate::{BlockReason, destinations::Named, origin::Origin};
 
-/// Token services that belong to an upstream of another name. All others must be on the upstream's own host, or listed
-/// in `realm_allow`.
+/// Built-in token services that are on a different host than their upstream, as (upstream, service) pairs. Any other
+/// must be on the upstream's own host, or be listed in `realm_allow`.
 const KNOWN: [(&str, &str); 6] = [
     ("registry-1.docker.io", "auth.docker.io"),
     ("registry.redhat.io", "sso.redhat.com"),
@@ -11,11 +11,11 @@ const KNOWN: [(&str, &str); 6] = [
     ("docker.elastic.co", "docker-auth.elastic.co"),
 ];
 
-/// Whether the token service `realm` may be given the credential of the upstream `host`, reached at `base`; and then how its
-/// address is to be judged.
+/// Checks that the token service `realm` may receive the credential for the upstream `host`, which is reached at
+/// `base`. Returns the `NamedBy` under which the service's address must be checked.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason if it may not.
 pub(crate) fn judge(
     host: &str,
     base: &Origin,
@@ -35,8 +35,8 @@ pub(crate) fn judge(
     if !realm.https {
         return Err(BlockReason::RealmPlain);
     }
-    // Another port of its own host is the upstream's own business: it is given our credential anyway, and its host was
-    // named by the operator.
+    // Allow other ports of the upstream's own host: the operator named that host, and it receives the credential
+    // anyway.
     if realm.is_at(host) || realm.host == base.host {
         return Ok(Named::Operator);
     }
@@ -46,8 +46,8 @@ pub(crate) fn judge(
     Err(BlockReason::RealmUnlisted)
 }
 
-/// Tells whether the credential for the upstream `host`, reached at `base`, may be sent to `to` after a redirect: only
-/// to the upstream itself and to token services that are known or listed. Other ports of its host are often storage.
+/// Returns whether the credential for the upstream `host`, reached at `base`, may be sent to `to` after a redirect.
+/// Only the upstream itself and known or listed token services may get it; other ports of its host are often storage.
 pub(crate) fn gets_credential_after_redirect(host: &str, base: &Origin, to: &Origin, allow: &[String]) -> bool {
     let is_named = |name: &str| to.is_at(name);
     let is_known = is_named(host) || KNOWN.iter().any(|(upstream, service)| *upstream == host && is_named(service));

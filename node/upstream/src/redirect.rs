@@ -5,7 +5,7 @@ use url::Url;
 
 use crate::{BlockReason, UpstreamError, destinations::Named, origin::Origin, realm, session::Session, wire::Incame};
 
-/// Redirects followed for one request; container engines stop at ten, too.
+/// Maximum redirects followed for one request. Container engines stop at ten, too.
 const MAX_REDIRECTS: usize = 10;
 
 /// One address in a chain of redirects.
@@ -15,13 +15,13 @@ pub(crate) struct Hop {
     pub(crate) named: Named,
     /// The number of redirects that led here.
     pub(crate) redirects: usize,
-    /// The account's credential, and tokens issued for it, may be sent here. Once false, it stays false for the rest of
-    /// the chain: a foreign host must not choose which request carries the credential.
+    /// Whether the account's credential, and tokens issued for it, may be sent here. Once false, it stays false for the
+    /// rest of the chain: a foreign host must not choose which request carries the credential.
     pub(crate) gets_credential: bool,
 }
 
 impl Session {
-    /// Returns the hop to which `answer` redirects, or `None` if it is no redirect.
+    /// Returns the hop to which a response redirects, or `None` if it is not a redirect.
     pub(crate) fn redirect(&self, from: &Hop, answer: &Incame) -> Result<Option<Hop>, UpstreamError> {
         if !is_redirect(answer.status) {
             return Ok(None);
@@ -30,7 +30,7 @@ impl Session {
         let location = answer.headers.get(header::LOCATION).ok_or(malformed("a redirect without a Location"))?;
         let location = std::str::from_utf8(location.as_bytes()).ok().and_then(|location| from.url.join(location).ok());
         let url = location.ok_or(malformed("a redirect whose Location is not a URL"))?;
-        let origin = Origin::of(&url).ok_or(malformed("a redirect to something else than http or https"))?;
+        let origin = Origin::of(&url).ok_or(malformed("a redirect to a scheme other than http or https"))?;
         let blocked = |reason| self.blocked(origin.to_string().into(), reason);
         if from.origin.https && !origin.https {
             return Err(blocked(BlockReason::Downgrade));

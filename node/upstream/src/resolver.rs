@@ -2,19 +2,19 @@ use std::{fmt, io, net::SocketAddr};
 #[cfg(test)]
 use std::{net::IpAddr, sync::Arc};
 
-/// Addresses of one name that are tried.
+/// Maximum number of addresses tried for one name.
 const ADDRESSES: usize = 8;
 
-/// Gives the addresses of a name.
+/// A function that returns the addresses of a name.
 #[cfg(test)]
 pub type Script = dyn Fn(&str) -> Vec<IpAddr> + Send + Sync;
 
-/// Where the addresses of a name come from.
+/// The way in which host names are resolved.
 #[derive(Clone, Default)]
 pub enum Resolver {
     #[default]
     System,
-    /// Asked anew for each connection, as the system is; for tests and simulations.
+    /// A custom function for tests and simulations. Like the system's resolver, it is called for each connection.
     #[cfg(test)]
     Scripted(Arc<Script>),
 }

@@ -1,5 +1,5 @@
-//! Reads a whole response and checks it against a blob's digest, for responses whose headers leave doubt about what
-//! the body is or how long it is.
+//! Reads an entire response and verifies it against a blob's digest. Used when the headers do not show reliably what
+//! the body is, or how long.
 
 use std::time::Duration;
 
@@ -11,34 +11,34 @@ use http::HeaderMap;
 
 use crate::{HttpError, UpstreamError, exchange::Answer, gzip::Gunzip, headers, session::Session};
 
-/// Longest body that is taken for a possible error or login page, and longest blob that a scan keeps in memory.
+/// Maximum size of a body that could be an error or login page, and of a blob that a scan keeps in memory.
 const SMALL: ByteLen = ByteLen::mib(1);
-/// Longest time for one scan; a body without a length might never end.
+/// Time limit for one scan, because a body without a length might never end.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A body that matched its digest.
 pub(crate) struct Scanned {
     pub(crate) len: u64,
-    /// The whole blob, if it is small.
+    /// The blob's bytes, if it is small.
     pub(crate) bytes: Option<Bytes>,
-    /// The body matched only after gzip decoding.
+    /// Whether the body matched only after gzip decoding.
     pub(crate) gzipped: bool,
 }
 
-/// Tells whether a successful response, which gives the blob's length as `len`, may be something other than the blob.
+/// Returns whether a successful response, which gives the blob's length as `len`, may be something other than the blob.
 ///
-/// Servers that answer every path with 200 send nothing or a short text. Storage also puts such labels on real blobs,
-/// and calls gzip files gzip-encoded, so the headers alone decide nothing.
+/// Servers that answer every path with 200 send an empty body or a short text. But storage services also put text
+/// content types on real blobs, and label gzip files as gzip-encoded, so the headers alone cannot decide.
 pub(crate) fn is_doubtful(headers: &HeaderMap, len: Option<u64>, digest: &Digest) -> bool {
     let names_another = headers::content_digest(headers).is_some_and(|named| named != *digest);
     let may_be_page = (headers::is_text(headers) || names_another) && len.is_none_or(|len| len <= SMALL.0);
     may_be_page || len == Some(0) || headers::is_encoded(headers)
 }
 
-/// Reads `answer`, a 200 response to a GET, to its end.
+/// Reads a 200 response to a GET to its end, and verifies it against `digest`.
 ///
 /// # Errors
-/// `NotARegistry` or `Mismatch` if the body is not the blob.
+/// Fails with `NotARegistry` or `Mismatch` if the body is not the blob.
 pub(crate) async fn scan(session: &Session, answer: Answer, digest: &Digest) -> Result<Scanned, UpstreamError> {
     let Answer { headers, mut body, .. } = answer;
     let stalled = HttpError::Stalled { target: body.target().clone() };
@@ -66,7 +66,7 @@ pub(crate) async fn scan(session: &Session, answer: Answer, digest: &Digest) -> 
     })
 }
 
-/// The hash and length of a stream, and its bytes for as long as they are few.
+/// The running hash and length of a stream, and its bytes while it is small.
 struct Tally {
     hash: digest::Context,
     len: u64,

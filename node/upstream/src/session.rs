@@ -1,4 +1,4 @@
-//! One account at one upstream: which credential or token goes with a request.
+//! The state of one account at one upstream, which decides the credential or token to send with each request.
 
 use std::{
     sync::{
@@ -34,29 +34,31 @@ use crate::{
     wire::{Behalf, Body, Incame, Outgoing, Wire},
 };
 
-/// Repositories whose way of asking is remembered per account; nvcr.io, for one, has several.
+/// Maximum repositories whose challenge is remembered per account. Some registries, such as nvcr.io, use different
+/// ones.
 const MAX_CHALLENGES: usize = 1024;
 
-/// For a body that is wanted as one piece: 4 MiB at 70 kB/s.
+/// Time limit for reading a body into memory: 4 MiB at 70 kB/s.
 const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A refusal is told to the log once in this time, however many pulls meet it.
+/// A blocked destination is logged at most once per interval, however many pulls hit it.
 const TOLD: Duration = Duration::from_secs(60);
 const TOLD_MOST: usize = 256;
 
-/// What all upstreams share.
+/// The state shared by all upstreams.
 pub(crate) struct Shared {
     pub(crate) wire: Wire,
     pub(crate) tokens: Tokens,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) head_timeout: Duration,
-    /// How long a token may take in all, whoever fetches it.
+    /// Total time limit for obtaining a token, including waiting for another task's fetch.
     pub(crate) token_timeout: Duration,
     pub(crate) realm_allow: Vec<String>,
-    /// Where the configuration sends upstreams: a redirect to them is as good as the operator's word.
+    /// The origins of the configured upstream hosts. A redirect to one of them is trusted as if the operator had named
+    /// it.
     pub(crate) listed: Vec<Origin>,
-    /// What the log was told of late.
+    /// The blocked destinations that were logged recently.
     told: Recent<(Arc<str>, Arc<str>, &'static str), ()>,
     numbers: AtomicU64,
 }
@@ -82,20 +84,20 @@ impl Shared {
         })
     }
 
-    /// A number that nothing else of this node's upstreams has.
+    /// Returns a new number, unique among this node's upstreams and accounts.
     pub(crate) fn number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 }
 
-/// What all accounts of one upstream share.
+/// The state shared by all accounts of one upstream.
 pub(crate) struct Site {
-    /// Canonical; the upstream's identity whatever `base` says.
+    /// The canonical host, which identifies the upstream even if `base` points elsewhere.
     pub(crate) name: Arc<str>,
-    /// Where `/v2/` is, and its origin; `None` when the name is no host.
+    /// The base URL under which `/v2/` is, and its origin; `None` if the name is not a valid host.
     pub(crate) base: Option<(Url, Origin)>,
     pub(crate) behalf: Behalf,
-    /// Where its passwords come from, if it is a registry of Amazon ECR.
+    /// The endpoint that issues passwords, if the upstream is an Amazon ECR registry.
     pub(crate) ecr: Option<Endpoint>,
     pub(crate) gate: Gates,
     pub(crate) breaker: Arc<Breaker>,
@@ -104,36 +106,37 @@ pub(crate) struct Site {
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
     pub(crate) site: Arc<Site>,
-    /// Under which its tokens are kept, apart from those of other accounts.
+    /// The key that separates this account's cached tokens from those of others.
     number: u64,
     credential: Option<Credential>,
     challenges: Mutex<Challenges>,
     pub(crate) pauses: Arc<Pauses>,
-    /// The upstream said no to the credential itself, and nothing else since.
+    /// Whether the upstream rejected the credential itself, and has not accepted it since.
     refused: AtomicBool,
     pub(crate) quota: Quota,
-    /// The upstream has refused a HEAD of a blob and served its GET, as ECR Public does, so HEAD is not tried again.
+    /// Whether the upstream rejected a HEAD of a blob but served its GET, as ECR Public does. HEAD is then not tried
+    /// again.
     pub(crate) refuses_blob_head: AtomicBool,
 }
 
 pub(crate) struct Challenges {
     by_name: BoundedMap<Name, Learned>,
-    /// For names that were not asked for yet.
+    /// The most recent challenge, used for repositories that have not been requested yet.
     latest: Option<Learned>,
-    /// `/v2/` offered no way to sign in, and is not asked again before this time.
+    /// After `/v2/` offered no way to sign in, it is not requested again before this time.
     pub(crate) no_ping_before: Option<Instant>,
 }
 
-/// A challenge, and whether it came from this machine.
+/// A remembered challenge, and whether it came from this machine.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Learned {
     pub(crate) challenge: Challenge,
     pub(crate) from_loopback: bool,
-    /// The scope to ask for, if it is not the usual one of the repository.
+    /// The scope to request, if it is not the repository's usual one.
     pub(crate) scope: Option<String>,
 }
 
-/// What goes into `Authorization`.
+/// The credential or token for an `Authorization` header.
 pub(crate) enum Authorization {
     Basic(HeaderValue),
     Token(TokenKey, Granted),
@@ -178,12 +181,13 @@ impl Session {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Whether the upstream takes the credential. Of a single repository, or while it is in trouble, it says nothing.
+    /// Records whether the upstream accepted the credential, and logs changes. Do not call this for errors that concern
+    /// one repository or an outage.
     pub(crate) fn judged(&self, accepted: bool) {
         if self.credential.is_some() && self.refused.swap(!accepted, Ordering::Relaxed) == accepted {
             let host = &self.site.name;
             if accepted {
-                tracing::info!(upstream = %host, "the upstream takes our credential again");
+                tracing::info!(upstream = %host, "the upstream accepts our credential again");
             } else {
                 tracing::warn!(upstream = %host, "the upstream refuses our credential; stored images are still served");
             }
@@ -198,7 +202,7 @@ impl Session {
         self.credential.clone()
     }
 
-    /// How requests for `name` are probably to be authorized.
+    /// Returns the challenge that requests for `name` will probably have to answer.
     pub(crate) fn learned(&self, name: Option<&Name>) -> Option<Learned> {
         let mut challenges = self.challenges();
         let own = name.and_then(|name| challenges.by_name.get(name)).cloned();
@@ -221,7 +225,7 @@ impl Session {
         challenges.latest = None;
     }
 
-    /// A token, in the time that one may take.
+    /// Waits for a token, for at most `token_timeout`.
     pub(crate) async fn bounded(
         &self,
         origin: &Origin,
@@ -250,7 +254,7 @@ impl Session {
         }
     }
 
-    /// Counts it, and tells the operator: nobody else can do anything about it.
+    /// Counts and logs a blocked destination, and returns its error. Only the operator can allow it.
     pub(crate) fn blocked(&self, target: Arc<str>, reason: BlockReason) -> UpstreamError {
         let host = &self.site.name;
         self.site.behalf.metrics.blocked(reason.label());
@@ -271,13 +275,13 @@ impl Session {
 
     /// Returns the upstream's URL for `path`, which begins with `/v2/`.
     pub(crate) fn url(&self, path: &str) -> Result<Url, UpstreamError> {
-        // Joined as text, because the base may have a path of its own.
+        // Join as text, because the base URL may have its own path.
         Url::parse(&format!("{}{path}", self.base()?.0.as_str().trim_end_matches('/'))).map_err(|_| {
-            UpstreamError::Malformed { host: self.site.name.clone(), reason: "its base URL and our path make no URL" }
+            UpstreamError::Malformed { host: self.site.name.clone(), reason: "its base URL and the request path do not form a valid URL" }
         })
     }
 
-    /// Reads a JSON body like [`Session::whole`], and decodes it if it is labelled as gzip and really is.
+    /// Reads a JSON body like [`Session::read_body`], and decompresses it if it is labelled as gzip and really is.
     pub(crate) async fn whole_decoded(
         &self,
         headers: &HeaderMap,
@@ -300,7 +304,7 @@ impl Session {
         Ok(decoded.freeze())
     }
 
-    /// The rest of a body, at most `limit`, and not for ever.
+    /// Reads the rest of a body into memory, up to `limit` and within `READ_BODY_TIMEOUT`.
     pub(crate) async fn whole(&self, body: &mut Body, limit: ByteLen) -> Result<Bytes, UpstreamError> {
         let stalled = HttpError::Stalled { target: body.target().clone() };
         let read = tokio::time::timeout(WHOLE_TIMEOUT, self.read_whole(body, limit)).await;
@@ -316,7 +320,7 @@ impl Session {
             if (first.len() + all.len()).saturating_add(chunk.len()) > limit_bytes {
                 return Err(UpstreamError::TooLarge { host: self.site.name.clone(), limit });
             }
-            // Most come in one chunk, which is then not copied.
+            // Most bodies arrive in one chunk, which is then not copied.
             if first.is_empty() && all.is_empty() {
                 first = chunk;
             } else {
@@ -327,7 +331,7 @@ impl Session {
         Ok(if all.is_empty() { first } else { all.freeze() })
     }
 
-    /// What we are known by, as a user and a password.
+    /// Returns the account's credential as Basic authorization. For AWS keys, this fetches an ECR password.
     pub(crate) async fn basic(&self) -> Result<Option<Authorization>, UpstreamError> {
         match &self.credential {
             None => Ok(None),
@@ -342,7 +346,7 @@ impl Session {
     }
 
     pub(crate) fn challenges(&self) -> MutexGuard<'_, Challenges> {
-        // Whole after a panic: an entry is replaced as one, and a lost one is only learned again.
+        // The map stays valid after a panic: entries are replaced whole, and a lost one is learned again.
         self.challenges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

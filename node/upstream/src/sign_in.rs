@@ -15,16 +15,17 @@ use crate::{
     wire::{Incame, Outgoing},
 };
 
-/// Requests for one hop: without a token, with a cached one, with a new one, and with the scope that the host names.
+/// Maximum requests for one hop: without a token, with a cached one, with a new one, and with the scope that the host
+/// names.
 const MAX_ROUNDS: usize = 4;
-/// How long `/v2/` is not asked again after it offered no way to sign in.
+/// How long to wait before requesting `/v2/` again after it offered no way to sign in.
 const PING_PAUSE: Duration = Duration::from_secs(60);
 
 /// A response, and the authorization that its request carried.
 pub(crate) type Answered = (Incame, Option<Authorization>);
 
 impl Session {
-    /// Sends `ask` to the upstream itself, signed in the way that worked before.
+    /// Sends a request to the upstream itself, authenticated in the way that worked before.
     pub(crate) async fn ask_upstream(&self, ask: &Ask, hop: &Hop) -> Result<Answered, UpstreamError> {
         let name = ask.name.as_ref();
         if let Some(learned) = self.learned(name) {
@@ -33,7 +34,8 @@ impl Session {
                 Err(error @ (UpstreamError::Unavailable { .. } | UpstreamError::Throttled { .. })) => {
                     return Err(error);
                 }
-                // The challenge may be outdated, or of another repository, so the upstream has to repeat it.
+                // The cached challenge may be outdated or belong to another repository. Forget it, so that the upstream
+                // sends a new one.
                 Err(_) => self.forget(name),
             }
         }
@@ -49,7 +51,7 @@ impl Session {
         self.ask_hop(ask, hop, Some(learned), Some(granted)).await
     }
 
-    /// Sends `ask` to `hop`, and again for as long as another token or challenge promises a better answer.
+    /// Sends a request to `hop`, and repeats it as long as a new token or challenge may lead to a better response.
     pub(crate) async fn ask_hop(
         &self,
         ask: &Ask,
@@ -75,7 +77,7 @@ impl Session {
                 }
                 _ => false,
             };
-            // A host behind a redirect may know the repository under another name, and so may one behind a proxy.
+            // A host behind a redirect or a proxy may know the repository under another name.
             let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
                 // Harbor answers an expired token with a Basic challenge.
@@ -105,18 +107,18 @@ impl Session {
         }
     }
 
-    /// Tells whether a client that signs in might get a better answer, although this one does not say so with a 401.
+    /// Returns whether signing in might give a better response, even though this one has no usable challenge.
     fn may_hide_from_strangers(&self, answer: &Incame) -> bool {
         match answer.status.as_u16() {
             400 | 401 | 403 | 404 => true,
-            // A login page, or a redirect to one.
+            // The response may be a login page, or a redirect to one.
             200 | 302 | 303 => self.has_credential() && headers::is_html(&answer.headers),
             _ => false,
         }
     }
 
-    /// Signs in with the challenge of `answer` or else of `/v2/`, which is where docker and skopeo take theirs from.
-    /// Returns `None` if this account cannot sign in.
+    /// Signs in with the response's challenge, or else with that of `/v2/`, as docker and skopeo do. Returns `None` if
+    /// this account cannot sign in.
     async fn sign_in_unasked(
         &self,
         ask: &Ask,
@@ -142,7 +144,7 @@ impl Session {
             match self.authorize(ask.name.as_ref(), &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
                 Err(error) if self.has_credential() => return Err(error),
-                // The upstream serves strangers without a token, so its first answer stands.
+                // An anonymous token is not available, so the upstream's first response stands.
                 Err(_) => {}
             }
         }

@@ -1,5 +1,5 @@
-//! Finds out whether an upstream has a blob, and how long it is, with the cheapest request that tells: HEAD, then a
-//! GET of the first byte, then a GET of the whole blob.
+//! Finds out whether an upstream has a blob, and its length, with the cheapest request that works: HEAD, then a GET of
+//! the first byte, then a GET of the entire blob.
 //!
 //! Invariant: only a final 200 or 206 counts. A redirect proves nothing, because registry.k8s.io redirects every blob
 //! request, and the result decides whether a repository may serve a blob that is stored for another one.
@@ -19,9 +19,9 @@ use crate::{
 };
 
 pub(crate) enum Stat {
-    /// The length, from headers.
+    /// The length, taken from the headers.
     Told(u64),
-    /// The headers told too little, so the blob was read.
+    /// The headers were inconclusive, so the blob was read.
     Scanned(Scanned),
 }
 
@@ -36,7 +36,7 @@ impl Stat {
 pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<Stat, UpstreamError> {
     let mut head_refused = false;
     if !session.refuses_blob_head.load(Ordering::Relaxed) {
-        // Marked as failed already: the GET that follows a failure is retried and counted by the circuit breaker.
+        // Mark the HEAD as already counted, so that the circuit breaker only counts the GET that follows a failure.
         let head = Ask { failed: AtomicBool::new(true), ..ask(Method::HEAD, name, digest, 0) };
         match send(session, &head).await {
             Ok(answer) => {
@@ -64,10 +64,10 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
     Ok(stat)
 }
 
-/// Returns `None` if only a request without a range can tell.
+/// Sends one GET and derives the blob's length. Returns `None` if a request without a range is needed.
 async fn get(session: &Session, ask: &Ask, digest: &Digest) -> Result<Option<Stat>, UpstreamError> {
     let answer = match send(session, ask).await {
-        // 416 for an empty blob, or a server that refuses ranges.
+        // An empty blob gives 416, and some servers reject ranges.
         Err(UpstreamError::Mismatch { .. } | UpstreamError::Status { .. }) if ask.first_byte_only => return Ok(None),
         answer => answer?,
     };

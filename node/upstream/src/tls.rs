@@ -7,24 +7,24 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 use crate::UpstreamConfigError;
 
-/// Longest CA file that is read: the bundles of distributions have some 200 KiB.
+/// Maximum size of a CA file. The bundles of Linux distributions are about 200 KiB.
 const CA_FILE_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// TLS towards upstreams: the system's roots with those of the one CA file for all, and per upstream those of its own.
+/// The trusted roots for outgoing TLS: the system's, plus the global `ca_file`. An upstream can add its own.
 pub(crate) struct Trust {
     roots: TrustStore,
     pub(crate) system: Arc<ClientConfig>,
 }
 
 impl Trust {
-    /// `ca_file` is the one for all upstreams.
+    /// Loads the system's roots, and those in the global `ca_file` if given.
     pub(crate) fn load(ca_file: Option<&Path>) -> Result<Self, UpstreamConfigError> {
         let mut roots = TrustStore::default();
         let found = rustls_native_certs::load_native_certs();
         for error in &found.errors {
             tracing::warn!(%error, "cannot read some of the system's root certificates");
         }
-        // The bundles of some systems hold certificates that rustls refuses; the others must still work.
+        // Skip certificates that rustls rejects, which some systems' bundles contain, so that the others still work.
         let usable = roots.add_parsable_certificates(found.certs);
         if usable == 0 && ca_file.is_none() {
             tracing::warn!("this system has no root certificates: https upstreams without a ca_file cannot be reached");
@@ -43,7 +43,7 @@ impl Trust {
     }
 }
 
-/// Adds the certificates of a file, which has at least one; `key` names it to the operator.
+/// Adds the certificates in a file, which must contain at least one. `key` is the configuration key to name in errors.
 fn add(roots: &mut TrustStore, key: &str, path: &Path) -> Result<(), UpstreamConfigError> {
     let read = |source| UpstreamConfigError::ReadCa { key: key.to_owned(), path: path.to_owned(), source };
     let parse = || UpstreamConfigError::ParseCa { key: key.to_owned(), path: path.to_owned() };
@@ -58,8 +58,8 @@ fn add(roots: &mut TrustStore, key: &str, path: &Path) -> Result<(), UpstreamCon
 
 fn client_config(roots: TrustStore) -> Result<Arc<ClientConfig>, UpstreamConfigError> {
     let mut config = roots.into_client_config().map_err(UpstreamConfigError::Tls)?;
-    // No h2: blobs are few and long, its windows and frames cost more than the connections that it saves, and a body
-    // that is cut takes its connection along without touching another.
+    // Do not offer HTTP/2. Blobs are few and large, so its flow control and framing cost more than the saved
+    // connections. With HTTP/1.1, an aborted body also affects no other request.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

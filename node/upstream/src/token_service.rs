@@ -19,7 +19,7 @@ use crate::{
     wire::{Incame, Outgoing},
 };
 
-/// Longest reply of a token service; the tokens of large organisations have some tens of KiB.
+/// Maximum size of a token service's reply. The tokens of large organisations are tens of KiB.
 const REPLY_LIMIT: ByteLen = ByteLen::kib(256);
 /// The user name by which Docker's credential stores mark a password as an OAuth2 refresh token.
 const REFRESH_TOKEN_USER: &str = "<token>";
@@ -50,14 +50,15 @@ impl Session {
         Ok(Authorization::Token(key.clone(), granted))
     }
 
-    /// Decides whether the token service `realm`, which `challenger` named, is asked, and whether with the credential.
+    /// Checks that the token service `realm`, which `challenger` named, may be contacted, and decides whether it gets
+    /// the credential.
     fn token_service(&self, realm: &Url, from_loopback: bool, challenger: &Hop) -> Result<Hop, UpstreamError> {
         let Some(mut origin) = Origin::of(realm).filter(|_| realm.username().is_empty() && realm.password().is_none())
         else {
             return Err(self.blocked("a token service".into(), BlockReason::RealmUrl));
         };
         let mut url = realm.clone();
-        // A registry behind a proxy that ends TLS often names itself with http.
+        // A registry behind a TLS-terminating proxy often names itself with http; upgrade that to https.
         let own = &challenger.origin;
         if own.https && !origin.https && origin.host == own.host && [80, own.port].contains(&origin.port) {
             url = Url::parse(&format!("https://{own}{}", &realm[Position::BeforePath..])).unwrap_or(url);
@@ -67,7 +68,7 @@ impl Session {
         if own.https && !origin.https {
             return Err(blocked(BlockReason::RealmDowngrade));
         }
-        // The token goes to the challenger, so a foreign one gets only an anonymous token.
+        // The token will be sent to the challenger, so a foreign host only gets an anonymous one.
         let with_credential = self.has_credential() && challenger.gets_credential;
         let named =
             match realm::judge(&self.site.name, &self.base()?.1, &origin, &self.shared.realm_allow, from_loopback) {
@@ -80,7 +81,8 @@ impl Session {
         Ok(Hop { url, origin, named, redirects: 0, gets_credential: with_credential })
     }
 
-    /// Asks with GET, which the token specification requires, and with the OAuth2 POST where only that can work.
+    /// Requests a token with GET, as the token specification requires, or with the OAuth2 POST where only that can
+    /// work.
     async fn fetch_token(&self, key: &TokenKey, service: &Hop) -> Result<Token, UpstreamError> {
         let credential = self.credential().filter(|_| service.gets_credential);
         let form = credential.as_ref().and_then(|credential| oauth_form(key, credential));
@@ -102,7 +104,7 @@ impl Session {
             answer = posted;
         }
         let token = self.read_token(answer, service).await;
-        // A password from Amazon ECR has ended early, so the next request asks for another.
+        // The Amazon ECR password was rejected before it expired. Drop it, so that the next request fetches a new one.
         if let (Err(UpstreamError::Unauthorized { .. }), Some(Authorization::Token(key, granted))) = (&token, &basic) {
             self.shared.tokens.drop_refused(key, &granted.token);
         }
@@ -143,7 +145,7 @@ impl Session {
     async fn read_token(&self, answer: Incame, service: &Hop) -> Result<Token, UpstreamError> {
         let Incame { status, headers, mut body, .. } = answer;
         let host = self.site.name.clone();
-        // 403 may be about the repository, and says nothing about the credential.
+        // A 403 may concern the repository, so it says nothing about the credential.
         if service.gets_credential && (status.is_success() || status == StatusCode::UNAUTHORIZED) {
             self.judged(status.is_success());
         }

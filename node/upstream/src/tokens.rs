@@ -1,5 +1,5 @@
-//! Tokens of the Docker token service: one request per scope at a time, used until 80 % of their life, forgotten when
-//! they are refused.
+//! The cache of bearer tokens. Each scope is fetched by one request at a time. A token is used for 80 % of its
+//! lifetime, and dropped when it is rejected.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -14,21 +14,21 @@ use url::Url;
 
 use crate::{UpstreamError, bounded::BoundedMap};
 
-/// Tokens kept in all; each has a few KiB.
+/// Maximum number of cached tokens. Each is a few KiB.
 const MAX_TOKENS: usize = 1024;
-/// Where the service does not say (Docker token specification).
+/// A token's lifetime if the service gives none (Docker token specification).
 const DEFAULT_LIFE: Duration = Duration::from_secs(60);
-/// What is believed of a service that says more: so long a mistake may last.
+/// Upper bound on a token's lifetime, which limits the effect of a wrong value from the service.
 const LONGEST_LIFE: Duration = Duration::from_secs(12 * 3600);
 
-/// How long a token past its refresh is used after the service failed to give another.
+/// After a failed refresh, how long the old token is used before the next attempt.
 const REFRESH_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct TokenKey {
-    /// Whose credential it was asked with.
+    /// The number of the account that the token belongs to.
     pub(crate) account: u64,
-    /// It was asked for without the credential, so it may be shown to a foreign host.
+    /// Whether the token was requested without the credential, so that it may be sent to a foreign host.
     pub(crate) anonymous: bool,
     pub(crate) realm: Url,
     pub(crate) service: Option<String>,
@@ -43,7 +43,7 @@ pub(crate) struct Token {
     expires_at: Instant,
 }
 
-/// Where a token came from decides whether a refusal deserves another one.
+/// A token, and whether it came from the cache. Only a rejected cached token is worth replacing with a new one.
 pub(crate) struct Granted {
     pub(crate) token: Token,
     pub(crate) cached: bool,
@@ -59,8 +59,9 @@ impl Tokens {
         Self { cache: Mutex::new(BoundedMap::new(MAX_TOKENS)), flights: SingleFlight::default() }
     }
 
-    /// The token of `key`, from `fetch` if none is fresh. `fetch` is bounded in time, and so are those who wait for it;
-    /// when its caller goes away, one of them fetches. Cancel safe.
+    /// Returns the token for `key`, calling `fetch` if no fresh one is cached. Concurrent callers share one fetch; if
+    /// the fetching caller is cancelled, another takes over. `fetch` must have a time limit, which then also bounds the
+    /// waiters. Cancel safe.
     pub(crate) async fn get<F>(&self, key: &TokenKey, fetch: impl Fn() -> F) -> Result<Granted, UpstreamError>
     where
         F: Future<Output = Result<Token, UpstreamError>>,
@@ -71,7 +72,7 @@ impl Tokens {
             }
             match self.flights.claim(key.clone()) {
                 Flight::Lead(lead) => {
-                    // Whoever led before us may have brought it since we looked.
+                    // The previous fetch may have stored a token since the check above.
                     let held = self.held(key);
                     if let Some(token) = held.clone().filter(Token::is_fresh) {
                         return Ok(Granted { token, cached: true });
@@ -81,8 +82,8 @@ impl Tokens {
                         self.lock().insert(key.clone(), token.clone());
                     }
                     let granted = match (fetched, held) {
-                        // The service is in trouble, but the old token has some life left. Not every request shall
-                        // wait for the service to fail again.
+                        // The service is failing, but the old token is still valid. Keep using it for a while, so that
+                        // not every request waits for the service to fail again.
                         (Err(UpstreamError::Unavailable { .. } | UpstreamError::Throttled { .. }), Some(token)) => {
                             let refresh_at = Instant::now() + REFRESH_PAUSE;
                             self.lock().insert(key.clone(), Token { refresh_at, ..token.clone() });
@@ -108,12 +109,12 @@ impl Tokens {
         self.lock().get(key).filter(|token| Instant::now() < token.expires_at).cloned()
     }
 
-    /// Forgets every token that was asked for with the credential of `account`.
+    /// Drops all tokens of `account`.
     pub(crate) fn drop_account(&self, account: u64) {
         self.lock().retain(|key| key.account != account);
     }
 
-    /// Forgets `token`, unless another has taken its place already.
+    /// Drops `token`, unless it has already been replaced.
     pub(crate) fn drop_refused(&self, key: &TokenKey, token: &Token) {
         let mut cache = self.lock();
         if cache.get(key).is_some_and(|held| held.header == token.header) {
@@ -122,14 +123,14 @@ impl Tokens {
     }
 
     fn lock(&self) -> MutexGuard<'_, BoundedMap<TokenKey, Token>> {
-        // Whole after a panic: each holder makes one call, and a lost entry is only asked for again.
+        // The cache stays valid after a panic: each lock holder makes one call, and a lost entry is fetched again.
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[derive(Deserialize)]
 struct Reply {
-    /// Go clients match member names without regard to case.
+    /// `Token` is accepted too, because Go clients match member names case-insensitively.
     #[serde(alias = "Token")]
     token: Option<String>,
     access_token: Option<String>,
@@ -139,12 +140,13 @@ struct Reply {
 }
 
 impl Token {
-    /// What Amazon ECR gives, a Basic credential with a life of `seconds`; `None` when it cannot be sent.
+    /// Creates a token from an Amazon ECR password, a Basic credential valid for `seconds`. Returns `None` if it is not
+    /// a valid header value.
     pub(crate) fn basic(credential: &str, seconds: f64) -> Option<Self> {
         Self::living(format!("Basic {credential}"), seconds)
     }
 
-    /// Reads the service's reply; `None` when it holds no token that can be sent.
+    /// Parses a token service's reply. Returns `None` if it has no usable token.
     pub(crate) fn from_reply(reply: &[u8]) -> Option<Self> {
         let reply: Reply = serde_json::from_slice(reply).ok()?;
         let token =
@@ -158,7 +160,7 @@ impl Token {
     }
 
     fn living(header: String, seconds: f64) -> Option<Self> {
-        // Zero and less are taken for a mistake of the service: the token is good for this request at least.
+        // Treat a lifetime of zero or less as the service's mistake: the token is still used for this request.
         let life = Duration::try_from_secs_f64(seconds).unwrap_or_default().min(LONGEST_LIFE);
         let mut header = HeaderValue::try_from(header).ok()?;
         header.set_sensitive(true);

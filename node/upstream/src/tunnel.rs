@@ -1,4 +1,5 @@
-//! CONNECT (RFC 9110, 9.3.6): a way to an https origin through a proxy, which sees its name and no more.
+//! Tunnels to https origins through a proxy with CONNECT (RFC 9110, 9.3.6). The proxy sees only the origin's host and
+//! port.
 
 use std::{io, sync::Arc};
 
@@ -7,10 +8,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{HttpError, origin::Origin, proxy::Proxy};
 
-/// Longest head of an answer to CONNECT.
+/// Maximum size of the headers of a response to CONNECT.
 const HEAD_LIMIT_BYTES: usize = 8 << 10;
 
-/// Has `proxy`, which is at the other end of `stream`, connect to `origin`.
+/// Asks `proxy`, at the other end of `stream`, to connect to `origin`.
 pub(crate) async fn open(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     proxy: &Proxy,
@@ -42,7 +43,8 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>>
         if head.len() == HEAD_LIMIT_BYTES {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "its answer to CONNECT is too long"));
         }
-        // One by one: what follows the head belongs to the TLS session, and no head has more than a few hundred bytes.
+        // Read byte by byte, because whatever follows the headers belongs to the TLS session. The headers are only a
+        // few hundred bytes.
         head.push(stream.read_u8().await?);
     }
     Ok(head)

@@ -18,14 +18,14 @@ use crate::{
     stat::stat,
 };
 
-/// One upstream registry under one account, asked for somebody. All calls are cancel safe: dropping one closes its
-/// connection.
+/// A client for one upstream registry, with one account and one priority. All calls are cancel safe: dropping one
+/// closes its connection.
 pub struct Upstream {
     session: Arc<Session>,
     turn: Turn,
 }
 
-/// What a HEAD of a manifest tells; each part only if the upstream sent it.
+/// The result of a HEAD request for a manifest. Each field is set only if the upstream sent it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManifestHead {
     pub digest: Option<Digest>,
@@ -36,41 +36,42 @@ pub struct ManifestHead {
 /// A manifest whose bytes match `digest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchedManifest {
-    /// The digest that was asked for, else the sha256 of `bytes`.
+    /// The requested digest, or the SHA-256 of `bytes` if a tag was requested.
     pub digest: Digest,
     /// The `Content-Type` without parameters.
     pub media_type: Option<MediaType>,
-    /// Verbatim, at most [`flotilla_oci::MANIFEST_LIMIT`].
+    /// The exact bytes, at most [`flotilla_oci::MANIFEST_LIMIT`].
     pub bytes: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobHead {
-    /// Always known: where no header tells it, the blob is read and counted.
+    /// The blob's length. Always set: if no header gives it, the blob is read and counted.
     pub len: Option<ByteLen>,
 }
 
-/// A body that resumes itself over cuts and stalls, and ends with an error when the upstream is exhausted. Its bytes are
-/// not checked against the digest: that is the fill's work. Dropping it closes the connection.
+/// A blob download that resumes after disconnects and stalls, and ends with an error when its retries are used up. The
+/// fill, not this type, verifies the digest. Dropping it closes the connection.
 pub struct Download {
-    /// Of the whole blob, wherever the body starts.
+    /// The length of the entire blob, wherever the body starts.
     pub len: ByteLen,
-    /// From the asked offset to the end. Errors carry an [`UpstreamError`].
+    /// The bytes from the requested offset to the end. Errors carry an [`UpstreamError`].
     pub body: ByteStream,
 }
 
-/// The upstream is a registry and accepts us.
+/// The result of a successful probe: the upstream is a registry and accepts this account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// It asked for no authentication.
+    /// The upstream requires no authentication.
     Open,
-    /// It asked for authentication and lets anonymous clients have a token.
+    /// The upstream requires a token, and issues them to anonymous clients.
     Anonymous,
-    /// It asked for authentication and accepted our credential.
+    /// The upstream requires authentication, and accepted the credential.
     Authenticated,
 }
 
-/// What we take for a manifest; never `*/*`, for which some registries convert, and never Docker's schema 1.
+/// The `Accept` header for manifests. It never includes `*/*`, which makes some registries convert manifests, or
+/// Docker's schema 1.
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
@@ -79,7 +80,7 @@ impl Upstream {
         Self { session: Arc::new(session), turn: Class::default().into() }
     }
 
-    /// The same upstream and account, asked for those of `turn`.
+    /// Returns a client for the same upstream and account that sends its requests with the given priority.
     #[must_use]
     pub fn on_behalf_of(&self, turn: impl Into<Turn>) -> Self {
         Self { session: self.session.clone(), turn: turn.into() }
@@ -89,7 +90,7 @@ impl Upstream {
         &self.session
     }
 
-    /// Under which its tokens are kept.
+    /// Returns the account number under which its tokens are cached.
     pub(crate) fn account(&self) -> u64 {
         self.session.number()
     }
@@ -98,16 +99,15 @@ impl Upstream {
         self.session.is_refused() && *self.session.site.name == *host
     }
 
-    /// What the limit of `host` leaves to this account.
+    /// Returns this account's remaining rate limit, if its upstream is `host`.
     pub(crate) fn remaining_at(&self, host: &str) -> Option<u64> {
         self.session.quota.remaining().filter(|_| *self.session.site.name == *host)
     }
 
-    /// Asks for a manifest without its bytes. After an error that [may be specific to
-    /// HEAD](UpstreamError::may_be_specific_to_head), only [`Upstream::manifest`] can tell.
+    /// Sends a HEAD request for a manifest.
     ///
     /// # Errors
-    /// [`UpstreamError`].
+    /// If [`UpstreamError::may_be_specific_to_head`] is true for the error, [`Upstream::manifest`] may still succeed.
     pub async fn head(&self, name: &Name, reference: &Reference) -> Result<ManifestHead, UpstreamError> {
         let _permit = self.enter().await?;
         let ask = manifest(Method::HEAD, name, reference);
@@ -120,19 +120,20 @@ impl Upstream {
             && asked.algorithm() == digest.algorithm()
             && asked != digest
         {
-            return Err(self.mismatch("another digest than was asked for"));
+            return Err(self.mismatch("a different digest than requested"));
         }
         Ok(ManifestHead { digest, media_type: headers::media_type(&headers), len: headers::content_length(&headers) })
     }
 
-    /// Fetches a manifest and checks its bytes against the asked digest. `Docker-Content-Digest` is ignored, because
-    /// many registries get it wrong.
+    /// Fetches a manifest, and verifies its bytes if a digest was requested. `Docker-Content-Digest` is ignored,
+    /// because many registries get it wrong.
     ///
     /// # Errors
-    /// [`UpstreamError`].
+    /// Fails if the request fails, or the manifest is too large, uses schema 1 or does not match the digest.
     pub async fn manifest(&self, name: &Name, reference: &Reference) -> Result<FetchedManifest, UpstreamError> {
         let _permit = self.enter().await?;
-        // Asked when it is our turn: what the one before us heard counts, and so does who joined meanwhile.
+        // Check only after acquiring the slot, so that the latest rate limit report and any raised priority are taken
+        // into account.
         if self.turn.class() == Class::Anonymous
             && let Some(retry_after) = self.session.quota.kept()
         {
@@ -140,7 +141,7 @@ impl Upstream {
         }
         let ask = manifest(Method::GET, name, reference);
         let (headers, bytes) = self.session.retrying(|| self.ask_whole(&ask, MANIFEST_LIMIT)).await?;
-        // Before the digest is compared: that of a signed schema 1 manifest leaves out the signatures.
+        // Check this before comparing the digest, because a signed schema 1 manifest's digest excludes its signatures.
         if is_schema_1(&bytes) {
             return Err(UpstreamError::Schema1 { host: self.session.site.name.clone() });
         }
@@ -157,22 +158,22 @@ impl Upstream {
         Ok(FetchedManifest { digest, media_type: headers::media_type(&headers), bytes })
     }
 
-    /// Asks whether the repository `name` has a blob. Succeeds only if the final response, after all redirects, is
-    /// a success that does not look like a page which the server sends for any path.
+    /// Checks that the repository `name` has a blob, and returns its length.
     ///
     /// # Errors
-    /// [`UpstreamError`].
+    /// Fails unless the final response, after all redirects, is a success that does not look like a page which the
+    /// server sends for any path.
     pub async fn blob_head(&self, name: &Name, digest: &Digest) -> Result<BlobHead, UpstreamError> {
         let _permit = self.enter().await?;
         let stat = Box::pin(stat(&self.session, name, digest)).await?;
         Ok(BlobHead { len: Some(ByteLen(stat.len())) })
     }
 
-    /// Opens a blob at byte `from`, which is at most its length. Returns with the head of the response; the body follows
-    /// as it arrives.
+    /// Opens a blob at byte `from`, which must not exceed its length. Returns once the response headers have arrived;
+    /// the body is streamed.
     ///
     /// # Errors
-    /// [`UpstreamError`].
+    /// Fails if no slot becomes free in time, or the request fails.
     pub async fn blob(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
         let site = &self.session.site;
         let permit = site.gate.now().enter_blob(&self.turn).await;
@@ -180,15 +181,15 @@ impl Upstream {
         download::open(&self.session, permit, name, digest, from).await
     }
 
-    /// Bodies of blobs that may be under way at once from this node, of all accounts together.
+    /// Returns how many blob downloads this node may run at once from this upstream, over all accounts.
     pub fn blobs_at_once(&self) -> usize {
         self.session.site.gate.now().blobs_at_once()
     }
 
-    /// Asks whether this is a registry, and whether it accepts us; with new tokens, never with held ones.
+    /// Checks that the upstream is a registry and accepts this account, without using cached tokens.
     ///
     /// # Errors
-    /// [`UpstreamError`]: `NotARegistry` and `Unauthorized` are the verdicts, others say that there is none.
+    /// `NotARegistry` and `Unauthorized` are definite answers. Any other error means that the check was inconclusive.
     pub async fn probe(&self) -> Result<Probe, UpstreamError> {
         let _permit = self.enter().await?;
         probe::probe(&self.session).await

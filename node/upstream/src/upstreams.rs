@@ -26,10 +26,11 @@ use crate::{
     wire::Behalf,
 };
 
-/// Clients and upstreams remembered. One that is forgotten is made anew, without its tokens and its breaker's state.
+/// Maximum number of cached clients, and of cached upstream hosts. An evicted one is recreated without its tokens or
+/// its circuit breaker state.
 const MAX_ACCOUNTS: usize = 1024;
 
-/// What metrics call all receivers of events together; no host has such a name.
+/// The metric label for all webhook receivers together. No host can have this name.
 const WEBHOOKS: &str = "(webhooks)";
 
 /// All upstreams of a node. Clones share connections, tokens, limits and breakers.
@@ -39,7 +40,7 @@ pub struct Upstreams(Arc<Inner>);
 struct Inner {
     shared: Arc<Shared>,
     config: UpstreamConfig,
-    /// Of hosts with a CA file.
+    /// The TLS configurations of the hosts that have their own CA file.
     tls: BTreeMap<String, Arc<ClientConfig>>,
     system_tls: Arc<ClientConfig>,
     metrics: Metrics,
@@ -49,9 +50,10 @@ struct Inner {
 struct Known {
     sites: BoundedMap<String, Arc<Site>>,
     accounts: BoundedMap<AccountKey, Arc<Upstream>>,
-    /// By the accounts' numbers among nodes: what others were told counts for an account that is asked for the first time.
+    /// Pauses by cluster-wide account number. Kept apart from the clients, so that a pause reported by another node
+    /// also applies to an account not yet used here.
     pauses: BoundedMap<u64, Arc<Pauses>>,
-    /// That share the upstreams' places.
+    /// Number of nodes that share each upstream's concurrency limit.
     nodes: usize,
 }
 
@@ -69,7 +71,7 @@ impl Known {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct AccountKey {
     host: String,
-    /// The user, and the hash of its secret: one copy of a secret is enough.
+    /// The user name and a hash of its secret, to avoid another copy of the secret.
     credential: Option<(String, Vec<u8>)>,
 }
 
@@ -87,7 +89,7 @@ impl AccountKey {
         Self { host: canonical(&account.host), credential }
     }
 
-    /// The same on every node: [`Pause::account`].
+    /// Returns the account's number for [`Pause::account`], which is the same on every node.
     fn number(&self) -> u64 {
         let mut hash = digest::Context::new(&digest::SHA256);
         let (user, secret) = self.credential.as_ref().map_or(("", &[][..]), |(user, secret)| (user, secret));
@@ -103,7 +105,7 @@ impl Upstreams {
     /// Reads the system's root certificates and the CA files, and registers the metrics.
     ///
     /// # Errors
-    /// [`UpstreamConfigError`], which names the key.
+    /// Fails if the configuration is invalid. The error names the offending key.
     pub fn new(host: Host, config: UpstreamConfig, registry: &mut Registry) -> Result<Self, UpstreamConfigError> {
         let config = config.checked()?;
         let trust = Trust::load(config.ca_file.as_deref())?;
@@ -131,7 +133,8 @@ impl Upstreams {
         })))
     }
 
-    /// The client of `account`, made at its first use. Accounts of one host share its limits and its breaker.
+    /// Returns the client for `account`, creating it on first use. Accounts of one host share its limits and its
+    /// circuit breaker.
     pub fn client(&self, account: &Account) -> Arc<Upstream> {
         let key = AccountKey::of(account);
         let mut known = self.lock();
@@ -147,7 +150,7 @@ impl Upstreams {
         upstream
     }
 
-    /// The way to receivers of events.
+    /// Returns a client for delivering events to webhooks.
     pub fn webhooks(&self) -> Webhooks {
         let Inner { shared, system_tls, metrics, .. } = &*self.0;
         let behalf =
@@ -155,7 +158,7 @@ impl Upstreams {
         Webhooks::new(shared.clone(), behalf)
     }
 
-    /// Forgets an account that is no longer used, with its credential and its tokens. What is under way goes on.
+    /// Drops an unused account with its credential and tokens. Requests in flight continue.
     pub fn forget(&self, account: &Account) {
         let key = AccountKey::of(account);
         let forgotten = self.lock().accounts.remove(&key);
@@ -164,7 +167,7 @@ impl Upstreams {
         }
     }
 
-    /// What upstreams have told this node to wait for, at most `most`: for the others.
+    /// Returns up to `limit` pauses that upstreams have imposed on this node, to share with other nodes.
     pub fn pauses(&self, most: usize) -> Vec<Pause> {
         let known = self.lock();
         let all = known.pauses.iter().flat_map(|(account, pauses)| {
@@ -174,7 +177,7 @@ impl Upstreams {
         all.take(most).collect()
     }
 
-    /// What another node was told counts here too.
+    /// Applies pauses that another node has reported.
     pub fn hear(&self, pauses: impl IntoIterator<Item = Pause>) {
         for Pause { account, kind, left_ms } in pauses {
             let pauses = self.lock().pauses(account);
@@ -182,7 +185,7 @@ impl Upstreams {
         }
     }
 
-    /// So many nodes, this one among them, share the places that `concurrency` gives at each upstream.
+    /// Sets how many nodes, including this one, share each upstream's `concurrency`.
     pub fn share_among(&self, nodes: usize) {
         let mut known = self.lock();
         if std::mem::replace(&mut known.nodes, nodes) != nodes {
@@ -190,24 +193,24 @@ impl Upstreams {
         }
     }
 
-    /// Whether `host` refuses the credential of an account that is in use.
+    /// Returns whether `host` rejects the credential of an account that is in use.
     pub fn account_refused(&self, host: &str) -> bool {
         let host = canonical(host);
         self.lock().accounts.values().any(|upstream| upstream.is_refused_at(&host))
     }
 
-    /// What the rate limit of `host` leaves, as it last said; of several accounts, to the one with the least.
+    /// Returns the last reported remaining rate limit of `host`; the lowest one if it has several accounts.
     pub fn rate_limit_remaining(&self, host: &str) -> Option<u64> {
         let host = canonical(host);
         self.lock().accounts.values().filter_map(|upstream| upstream.remaining_at(&host)).min()
     }
 
-    /// Whether requests to `host` fail at once because it failed too often of late.
+    /// Returns whether the circuit breaker for `host` is open, so that requests fail at once.
     pub fn circuit_open(&self, host: &str) -> bool {
         self.lock().sites.get(canonical(host).as_str()).is_some_and(|site| site.breaker.is_open())
     }
 
-    /// Tells how this node's latest request to `host` ended.
+    /// Returns how this node's latest request to `host` ended.
     pub fn reachability(&self, host: &str) -> Reachability {
         self.lock().sites.get(canonical(host).as_str()).map(|site| site.breaker.reachability()).unwrap_or_default()
     }
@@ -234,7 +237,7 @@ impl Upstreams {
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        // Whole after a panic: an entry is written as one, and a lost one is made anew.
+        // The maps stay valid after a panic: entries are written whole, and a lost one is recreated.
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -243,7 +246,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Where requests for `host` go.
+/// Returns the base URL and origin for requests to `host`.
 fn base(host: &str, own: Option<&HostConfig>) -> Option<(Url, Origin)> {
     let url = match own.and_then(|own| own.base_url.clone()) {
         Some(url) => url,

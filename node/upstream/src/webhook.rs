@@ -1,5 +1,5 @@
-//! An event for somebody who asked to hear of it: a signed POST. Where it goes was said through the API, by somebody who need
-//! not be the one who runs the node. So its address is judged as that of a redirect is, and nothing is followed.
+//! Delivers an event to a webhook as a signed POST. The URL comes from an API caller, who may not be the node's
+//! operator. Its address is therefore checked like that of a redirect, and redirects are not followed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,26 +17,27 @@ use crate::{
     wire::{Behalf, Outgoing},
 };
 
-/// `t=<seconds since 1970>,v1=<hex of HMAC-SHA256>`, over the seconds, a dot and the body.
+/// The signature header: `t=<Unix seconds>,v1=<hex HMAC-SHA256>`, computed over the seconds, a dot and the body.
 const SIGNATURE: &str = "flotilla-signature";
 const EVENT_ID: &str = "flotilla-event-id";
 
-/// Connection, request and the head of the answer together: a receiver that thinks longer should answer first.
+/// Time limit for connecting, sending and receiving the response headers. A slow receiver should respond before it
+/// processes the event.
 const DEADLINE: Duration = Duration::from_secs(15);
 
-/// Clones share connections.
+/// A client for webhook receivers. Clones share connections.
 #[derive(Clone)]
 pub struct Webhooks {
     shared: Arc<Shared>,
     behalf: Behalf,
 }
 
-/// None of them names more of a receiver's URL than its host: the rest may be a secret.
+/// A failed webhook delivery. Errors show only the host of the receiver's URL, because the rest may be secret.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WebhookError {
-    #[error("the URL of a receiver begins with https:// and has no user, password or fragment")]
+    #[error("a receiver's URL must begin with https:// and have no user, password or fragment")]
     Url,
-    #[error("http:// is for hosts that upstream.allow_hosts lists")]
+    #[error("http:// is only allowed for hosts listed in upstream.allow_hosts")]
     Plain,
     #[error("the receiver was not reached")]
     Http(#[source] HttpError),
@@ -51,18 +52,19 @@ impl Webhooks {
         Self { shared, behalf }
     }
 
-    /// Whether events could go there, as far as the URL and this node's configuration say.
+    /// Checks that `url` is allowed as a receiver, without contacting it.
     ///
     /// # Errors
-    /// `Url` and `Plain`.
+    /// Fails with `Url` or `Plain`.
     pub fn check(&self, url: &str) -> Result<(), WebhookError> {
         self.receiver(url).map(|_| ())
     }
 
-    /// One attempt. Returns when the receiver has answered that it has it. Cancel safe: it may have it then.
+    /// Makes one delivery attempt, and succeeds if the receiver answers 2xx. Cancel safe, but a cancelled attempt may
+    /// still have been delivered.
     ///
     /// # Errors
-    /// [`WebhookError`]; redirects are one, too.
+    /// Fails if the receiver is not reached in time or answers any other status, including a redirect.
     pub async fn post(&self, url: &str, secret: Option<&Secret>, id: &str, event: Bytes) -> Result<(), WebhookError> {
         let (url, origin) = self.receiver(url)?;
         let mut headers = HeaderMap::new();

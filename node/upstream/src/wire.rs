@@ -1,4 +1,5 @@
-//! One request, one response, over one connection: no credentials of its own, no redirects, no retries.
+//! Sends one HTTP request over one connection. Adds no upstream credentials, follows no redirects and does not retry
+//! failed responses.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,9 +23,10 @@ use crate::{
     proxy::Proxies,
 };
 
-/// By which chained caches notice that they ask each other in a circle: all that a request came through, then we.
+/// The header with which chained caches detect a loop. It lists the clusters that the request has passed through,
+/// ending with this one.
 const HOP: &str = "flotilla-hop";
-/// What is read of a body that nobody wants, to keep its connection: error texts are shorter.
+/// How many bytes of an unwanted body are read in order to reuse its connection. Error messages are shorter.
 const DISCARD_BYTES: usize = 16 << 10;
 const DISCARD_TIME: Duration = Duration::from_secs(1);
 
@@ -35,14 +37,14 @@ pub(crate) struct Wire {
     head_timeout: Duration,
     progress_timeout: Duration,
     user_agent: HeaderValue,
-    /// Our own cluster's id.
+    /// This cluster's id.
     hop: Option<String>,
 }
 
-/// On whose behalf requests are sent.
+/// The TLS roots and metrics of the upstream (or of the webhooks) for which a request is sent.
 #[derive(Clone)]
 pub(crate) struct Behalf {
-    /// Tells apart whose roots a connection was verified with.
+    /// Identifies the TLS roots, so that a connection verified with one set is not reused for another.
     pub(crate) number: u64,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) metrics: HostMetrics,
@@ -64,7 +66,7 @@ pub(crate) struct Incame {
 }
 
 impl Wire {
-    /// `tls` is for proxies; upstreams bring their own.
+    /// Creates the client. `tls` is used for proxies; each upstream has its own configuration.
     pub(crate) fn new(
         host: &Host,
         config: &UpstreamConfig,
@@ -92,7 +94,7 @@ impl Wire {
         })
     }
 
-    /// Whether the operator lists the host among those that may be anywhere.
+    /// Returns whether the host is listed in `allow_hosts`.
     pub(crate) fn lists(&self, origin: &Origin) -> bool {
         self.connector.destinations.lists(origin)
     }
@@ -104,7 +106,8 @@ impl Wire {
         HeaderValue::try_from(hops.join(", ")).ok()
     }
 
-    /// Cancel safe: closes the connection. A request with a body may be sent twice as any other.
+    /// Sends a request. It is sent again, even with a body, if a reused connection turns out to be closed. Cancel safe:
+    /// cancelling closes the connection.
     pub(crate) async fn send(&self, behalf: &Behalf, outgoing: Outgoing<'_>, body: Bytes) -> Result<Incame, HttpError> {
         let result = self.send_uncounted(behalf, outgoing, body).await;
         match &result {
@@ -127,12 +130,12 @@ impl Wire {
         let unusable = || HttpError::Url { target: target.clone() };
         headers.insert(header::HOST, HeaderValue::from_str(&origin.authority()).map_err(|_| unusable())?);
         headers.insert(header::USER_AGENT, self.user_agent.clone());
-        // A coding would make lengths, ranges and digests those of something else.
+        // A content encoding would change the lengths, ranges and digests.
         headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         if let Some(hops) = self.hops() {
             headers.insert(HOP, hops);
         }
-        // Through a proxy, an http origin's whole URL is asked for; an https one is at the end of a tunnel.
+        // A plain http request through a proxy uses the full URL. An https request goes through a tunnel instead.
         let proxy = self.connector.proxies.of(origin).filter(|_| !origin.https);
         if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization.clone()) {
             headers.insert(header::PROXY_AUTHORIZATION, authorization);
@@ -162,7 +165,8 @@ impl Wire {
             });
             match sent.await {
                 Ok(Ok(response)) => break (connection, response),
-                // The server had closed the idle connection before it saw the request; all our requests may be repeated.
+                // The server closed the idle connection before it saw the request. Retry, because all requests here are
+                // safe to repeat.
                 Ok(Err(error)) if reused && !error.is_parse() => {}
                 Ok(Err(error)) => return Err(cut(&target, error)),
                 Err(_) => return Err(HttpError::HeadTimeout { target }),
@@ -188,7 +192,8 @@ fn cut(target: &Arc<str>, source: hyper::Error) -> HttpError {
     HttpError::Cut { target: target.clone(), source: Arc::new(source) }
 }
 
-/// A body as it arrives, in the buffers it was read into. Dropped before its end, it closes the connection.
+/// A streaming response body, which yields its buffers without copying. Dropping it before its end closes the
+/// connection.
 pub(crate) struct Body {
     incoming: Incoming,
     lease: Option<(Arc<Pool>, PoolKey, Connection)>,
@@ -202,8 +207,8 @@ impl Body {
         &self.target
     }
 
-    /// `None` at the end. Cancel safe. Fails when no byte came for the progress timeout; a body that ends short of its
-    /// `Content-Length` or chunking fails too.
+    /// Returns the next chunk, or `None` at the end. Fails if no byte arrives within the progress timeout, or if the
+    /// body is truncated. Cancel safe.
     pub(crate) async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {
         loop {
             let Ok(frame) = timeout(self.progress_timeout, self.incoming.frame()).await else {
@@ -233,7 +238,7 @@ impl Body {
         }
     }
 
-    /// Reads what is left of a short body that nobody wants, so that its connection can be used again.
+    /// Reads and drops the rest of a short unwanted body, so that its connection can be reused.
     pub(crate) async fn discard(mut self) {
         let mut left = DISCARD_BYTES;
         let read = async {

@@ -1,7 +1,8 @@
-//! The authority that clients trust where `http.tls` is `"internal"`: one record of the replicated state, which the first node
-//! that needs it makes. Any node certifies itself with it, also without a leader.
+//! The certificate authority that clients trust when `http.tls` is `"internal"`. It is one record in the replicated
+//! state, created by the first node that needs it. After that, any node can issue its own server certificate, even
+//! without a leader.
 //!
-//! Invariant: its key leaves a node only sealed, as it is in the record.
+//! Invariant: the authority's key only leaves a node in encrypted form.
 
 use flotilla_base::Timestamp;
 use flotilla_peer::{ServerAuthority, ServerCertificate, certificate_pem};
@@ -14,17 +15,17 @@ use flotilla_state::Op;
 
 use super::Authorities;
 
-/// The authority is dated back by so much: the clock of a machine that has just begun may be that of another time zone, and what it
-/// dates is made once.
+/// How far the authority's validity is backdated. The clock of a freshly booted machine may be set to another time
+/// zone, and the authority is created only once.
 const DATED_BACK_MS: u64 = 24 * 3600 * 1000;
 
 impl Authorities {
-    /// What this node shows to clients that call it by one of `names`, host names or addresses. With a new key, which is
-    /// nowhere else.
+    /// Issues this node's server certificate for `names` (host names or addresses), with a new key that is not stored
+    /// anywhere else.
     ///
     /// # Errors
-    /// `Unavailable` when there is no authority yet, and no leader or no right clock; `Unseal` while this node lacks a new key of
-    /// the cluster.
+    /// `Unavailable` if the authority has to be created while there is no leader or this node's clock is wrong.
+    /// `Decrypt` while this node lacks the cluster's newest key.
     pub async fn certify_server(&self, names: Vec<String>) -> Result<ServerCertificate, ServiceError> {
         let held = self.http_authority().await?;
         let key = self.keyring.open(HTTP_AUTHORITY_PURPOSE, &held.key);
@@ -33,10 +34,10 @@ impl Authorities {
         authority.issue(names, self.serial(), self.host.clock.now()).map_err(ServiceError::Authority)
     }
 
-    /// The certificate that clients have to trust, in PEM. It may be asked for before any node needs it.
+    /// Returns the certificate that clients have to trust, in PEM. Creates the authority if no node has needed it yet.
     ///
     /// # Errors
-    /// `Unavailable` when there is no authority yet, and no leader.
+    /// `Unavailable` if the authority has to be created while there is no leader.
     pub async fn export_http_authority(&self, _: Permit<'_>) -> Result<String, ServiceError> {
         Ok(certificate_pem(&self.http_authority().await?.certificate))
     }
@@ -46,15 +47,16 @@ impl Authorities {
         if let Some(held) = held() {
             return Ok(held);
         }
-        // Another node may have made it.
+        // Another node may have created the authority already.
         self.proposer.barrier().await?;
         if let Some(held) = held() {
             return Ok(held);
         }
         let cluster = self.view.load().meta.cluster;
-        let cluster = cluster.ok_or(ServiceError::Unexpected("an authority before the founding"))?;
+        let cluster = cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
         self.proposer.check_clock()?;
-        // A node that missed a new key of the cluster would seal with one that the others have forgotten, and nobody open it ever.
+        // Check that this node has the current cluster key. If it missed a rotation, it would encrypt with a key that
+        // the other nodes have dropped, and the result could never be decrypted.
         if self.view.load().cluster.trusted().next().is_some() {
             self.open_newest()?;
         }
@@ -64,13 +66,13 @@ impl Authorities {
         let authority = HttpAuthority { certificate: made.certificate().to_vec(), key };
         let op = Op::PutDocument { expect_revision: 0, document: Box::new(authority.into()) };
         match self.proposer.propose_as_node(op).await {
-            Ok(_) => tracing::info!("an authority for clients was made: `flotilla ca export` shows it"),
-            // At this very moment.
+            Ok(_) => tracing::info!("created the certificate authority for clients; `flotilla ca export` prints its certificate"),
+            // Another node created the authority concurrently.
             Err(ServiceError::Refused(Refusal::DocumentExists(_))) => {
                 self.proposer.barrier().await?;
             }
             Err(error) => return Err(error),
         }
-        held().ok_or(ServiceError::Unexpected("an authority after it was made"))
+        held().ok_or(ServiceError::Unexpected("reading the newly created authority"))
     }
 }

@@ -1,5 +1,5 @@
-//! What each node holds, and its eviction on demand. Every node counts and evicts for itself; what may go is `storage`'s to
-//! know.
+//! Reports each node's cache usage, and evicts on request. Each node counts and evicts its own blobs; `storage` decides
+//! which blobs can be evicted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,45 +15,45 @@ use tokio::task::JoinSet;
 
 use super::Cluster;
 
-/// Of one call: whoever wants more calls again.
+/// How long one eviction call works. The client calls again to continue.
 const GO: Duration = Duration::from_secs(10);
 
 const VERIFY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Asks a node what it holds.
+/// Peer request for a node's cache usage.
 pub struct AskHoldings;
 
 impl Protocol for AskHoldings {
     const KIND: Kind = Kind(0x0330);
     const CLASS: Class = Class::Control;
-    /// It walks through all its blobs.
+    /// The node has to scan all of its blobs.
     const DEADLINE: Duration = Duration::from_secs(30);
     const AFTER_SEEN: bool = false;
-    /// Whether by rule, too.
+    /// Whether to include the usage of each cache rule.
     type Request = bool;
     type Response = CacheReport;
 }
 
-/// Has a node evict.
+/// Peer request that makes a node evict blobs.
 pub struct Evict;
 
 impl Protocol for Evict {
     const KIND: Kind = Kind(0x0331);
     const CLASS: Class = Class::Control;
-    /// A last batch may find a slow disk.
+    /// Far longer than the eviction's time limit, because the last batch may hit a slow disk.
     const DEADLINE: Duration = Duration::from_secs(60);
     type Request = EvictionOrder;
     type Response = EvictionOutcome;
 }
 
-/// What a node says of its disk.
+/// A node's report of its disk usage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheReport {
     pub holdings: Holdings,
-    /// With what is on its way, and what was set aside.
+    /// Bytes in use, including partial and quarantined blobs.
     pub used_bytes: u64,
     pub max_bytes: u64,
-    /// In the order of their prefixes, when they were asked for.
+    /// The usage per cache rule, ordered by prefix. Empty unless requested.
     pub rules: Vec<RuleCache>,
 }
 
@@ -67,15 +67,15 @@ pub struct RuleCache {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOrder {
-    /// `None`: all of the rule that is named; without one, down to the node's low watermark.
+    /// How much to evict. `None` means all blobs of `rule`, or, without a rule, down to the node's low watermark.
     pub goal: Option<EvictionGoal>,
-    /// Only blobs of the repositories that this rule covers.
+    /// If set, evict only blobs of the repositories that this rule covers.
     pub rule: Option<Prefix>,
-    /// Nothing goes; the answer is what would.
+    /// Whether this is a dry run, which only reports what would be evicted.
     pub is_rehearsal: bool,
 }
 
-/// A node, and what it said or why it said nothing.
+/// A node with its cache report, or the reason why there is none.
 #[derive(Clone, Debug)]
 pub struct NodeCache {
     pub id: NodeId,
@@ -101,13 +101,12 @@ impl Serve<Evict> for Cluster {
 }
 
 impl Cluster {
-    /// What the nodes hold, in the order of their names. Asks all of them at once; those that are not heard are not waited
-    /// for.
+    /// Returns the cache usage of all nodes, ordered by name. Queries them in parallel, and skips suspect nodes.
     pub async fn caches(&self, _: Permit<'_>, by_rule: bool) -> Vec<NodeCache> {
         let (mut asked, mut caches) = (JoinSet::new(), Vec::new());
         for node in self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone()) {
             let id = node.record.id;
-            let silence = if node.suspect { "it is not heard" } else { "it did not answer" };
+            let silence = if node.suspect { "it is unreachable" } else { "it did not answer" };
             caches.push(NodeCache { id, name: node.record.name, report: Err(silence.to_owned()) });
             if id != self.node.node && !node.suspect {
                 let peers = self.peers.clone();
@@ -129,10 +128,10 @@ impl Cluster {
         caches
     }
 
-    /// Evicts on one node, for some seconds; the answer says whether there is more to do.
+    /// Evicts blobs on one node for a few seconds. The outcome says whether more remains to be done.
     ///
     /// # Errors
-    /// `NoNode`; `Refused(NoRule)`; `NotNow` when the node does not answer.
+    /// `NoNode`; `Refused(NoRule)`; `NotNow` if the node does not respond.
     pub async fn evict(
         &self,
         _: Permit<'_>,
@@ -149,7 +148,7 @@ impl Cluster {
         let answer = self.peers.call::<Evict>(found.id(), &order).await;
         answer
             .map(|answer| answer.head)
-            .map_err(|error| ServiceError::NotNow(format!("'{}' did not evict: {}", found.record.name, causes(&error))))
+            .map_err(|error| ServiceError::NotNow(format!("eviction on '{}' failed: {}", found.record.name, causes(&error))))
     }
 
     async fn cache_here(&self, by_rule: bool) -> Result<CacheReport, ServiceError> {
@@ -173,11 +172,11 @@ impl Cluster {
         let eviction = Eviction { goal: goal.unwrap_or(default), among, is_rehearsal, is_patient: false, within: GO };
         let evicted = self.blobs.evict(eviction).await.map_err(|error| ServiceError::Transfer(error.into()))?;
         if evicted.end == EvictionEnd::OutOfTime && evicted.blobs() == 0 {
-            // Other nodes are verifying their copies, and the caller asks again at once.
+            // Other nodes are still verifying their copies. Pause here, because the client retries immediately.
             tokio::time::sleep(VERIFY_PAUSE).await;
         }
         if !is_rehearsal && evicted.blobs() > 0 {
-            tracing::info!(blobs = evicted.blobs(), bytes = evicted.bytes(), "cached blobs were evicted on demand");
+            tracing::info!(blobs = evicted.blobs(), bytes = evicted.bytes(), "evicted cached blobs on request");
         }
         Ok(evicted)
     }

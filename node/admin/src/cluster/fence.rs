@@ -1,5 +1,5 @@
-//! What the cluster waits for of its regions for disaster recovery before it acknowledges a change, and how that changes
-//! (`protocols.md` §2.6).
+//! Configures what a change waits for in the disaster recovery regions before it is acknowledged (see
+//! `docs/protocols.md#losing-the-majority`).
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -12,35 +12,38 @@ use flotilla_state::{Op, Outcome};
 
 use super::{Cluster, NodeView};
 
-/// A shorter one would end with the restart of a node, and nobody waits for the end of a longer one.
+/// Allowed lease durations. A shorter lease would expire during a node restart, and a longer one would delay a
+/// promotion too much.
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
-/// Nodes of a region that must have what is acknowledged.
+/// Number of nodes in a disaster recovery region that must have a change before it is acknowledged.
 const COPIES: usize = 2;
 
-/// Who sees to it that those who are lost acknowledge nothing any more when others go on without them.
+/// How lost nodes are kept from acknowledging changes after a forced promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
-    /// He says that they are off.
+    /// The operator confirms that the lost nodes are shut down.
     Operator,
-    /// They themselves, when they did not hear the regions for disaster recovery for so long.
+    /// The nodes stop by themselves when they have not heard from the disaster recovery regions for this long.
     Lease(Duration),
 }
 
-/// `None` leaves a part as it is.
+/// A change to the disaster recovery settings. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecoveryWish {
     pub fence: Option<Fence>,
-    /// Whether what is acknowledged is in the regions for disaster recovery.
+    /// Whether a change must reach the disaster recovery regions before it is acknowledged.
     pub sync: Option<bool>,
-    /// An operator knows that nobody goes on by the lease of before: the nodes there need not know of the change.
+    /// Whether to proceed even if the disaster recovery nodes do not learn of the change. The operator vouches that
+    /// none of them will be promoted under the old lease.
     pub by_force: bool,
 }
 
 impl Cluster {
-    /// All nodes obey alike when this returns. What was cut may be said again.
+    /// Changes the disaster recovery settings. They are in effect on all nodes when this returns. An interrupted call
+    /// can be repeated.
     ///
     /// # Errors
-    /// `Invalid` for a lease that is too short or too long; `NotNow` says what is in the way.
+    /// `Invalid` if the lease is too short or too long; `NotNow` with the reason why the change is not possible.
     pub async fn put_recovery(&self, permit: Permit<'_>, wish: RecoveryWish) -> Result<Recovery, ServiceError> {
         self.proposer.barrier().await?;
         let view = self.view.load();
@@ -57,7 +60,7 @@ impl Cluster {
         };
         let wanted = Recovery { lease, is_ending: false, sync: wish.sync.unwrap_or(held.sync) };
         if wanted.is_counted_on() && view.cluster.for_recovery().next().is_none() {
-            let text = "no region is for disaster recovery: set `node.dr` on all nodes of one before they join";
+            let text = "there is no disaster recovery region: set `node.dr` on all nodes of a region before they join";
             return Err(ServiceError::NotNow(text.to_owned()));
         }
         if wanted == held {
@@ -67,18 +70,19 @@ impl Cluster {
         let mut revision = record.map_or(0, |record| record.revision);
         let grows = held.lease.is_some_and(|held| lease.is_none_or(|lease| lease > held));
         if grows && !wish.by_force {
-            // The nodes there go on by what they know: the lease of before binds until they know better.
+            // The disaster recovery nodes may still promote under the old lease, so it stays binding until they have
+            // seen the change.
             revision = self.record_recovery(permit, revision, Recovery { is_ending: true, ..held }).await?;
         }
         let asks_more = (wanted.sync && !held.sync) || lease != held.lease;
         if asks_more && !wish.by_force && !self.consensus.is_known_for_recovery().await {
             if grows {
-                // All is as before: they may go on by the lease.
+                // Roll back: the old lease remains in force.
                 self.record_recovery(permit, revision, Recovery { is_ending: false, ..held }).await?;
             }
             return Err(ServiceError::NotNow(
-                "too few of the nodes for disaster recovery answer: more than half must know of the change. If they \
-                 are off, or nobody will promote one of them, use --force"
+                "too few disaster recovery nodes respond: more than half must learn of the change. If they \
+                 are shut down, or none of them will be promoted, use --force"
                     .to_owned(),
             ));
         }
@@ -86,7 +90,7 @@ impl Cluster {
         Ok(wanted)
     }
 
-    /// From the revision that was read; the new one.
+    /// Stores the settings if the document is still at `expect_revision`. Returns the new revision.
     async fn record_recovery(
         &self,
         permit: Permit<'_>,
@@ -94,7 +98,8 @@ impl Cluster {
         recovery: Recovery,
     ) -> Result<u64, ServiceError> {
         let op = Op::PutDocument { expect_revision, document: Box::new(recovery.into()) };
-        // Unmarked: the second change of a call is not the first one sent again.
+        // Use no idempotency key: one call makes several changes, and the second must not be taken for a retry of the
+        // first.
         match self.proposer.propose_unmarked(permit, op).await {
             Ok(Outcome::Document(record)) => Ok(record.revision),
             Ok(_) => Err(ServiceError::Unexpected("PutDocument")),
@@ -105,14 +110,14 @@ impl Cluster {
         }
     }
 
-    /// Why this node acknowledges no changes, though there is a leader.
+    /// Returns warnings that explain why this node cannot acknowledge changes although there is a leader.
     pub(super) fn fence_warnings(&self, nodes: &[NodeView]) -> Vec<String> {
         let recovery = self.view.load().recovery();
         let mut warnings = Vec::new();
         if self.consensus.lease_left() == Some(Duration::ZERO) {
             warnings.push(
-                "the regions for disaster recovery are not heard, and may go on without this one: this node acknowledges no \
-                 changes (`flotilla dr configure --fence`)"
+                "the disaster recovery regions are unreachable and may be promoted: this node acknowledges \
+                 no changes (`flotilla dr configure --fence`)"
                     .to_owned(),
             );
         }
@@ -126,8 +131,8 @@ impl Cluster {
             let short = regions.into_iter().filter(|(_, (all, heard))| *heard < (*all).min(COPIES));
             warnings.extend(short.map(|(region, (all, heard))| {
                 format!(
-                    "{heard} of {all} nodes in '{region}' are heard, and all changes wait for that region (`flotilla dr \
-                     configure --sync`)"
+                    "{heard} of {all} nodes in '{region}' are reachable, and all changes wait for that \
+                     region (`flotilla dr configure --sync`)"
                 )
             }));
         }

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Cluster, NodeView};
 
-/// Both methods return at once.
+/// Access to this node's scrub and repair jobs. Neither method blocks.
 pub trait Integrity: Send + Sync {
     fn report(&self) -> IntegrityReport;
 
-    /// Starts a scrub at full speed, unless one that was asked for is running.
+    /// Starts a scrub at full speed, unless a requested scrub is already running.
     fn start_scrub(&self);
 }
 
@@ -27,7 +27,7 @@ pub struct IntegrityReport {
     pub scrub: Option<ScrubProgress>,
     /// When the last complete scrub began. Every copy has been read or written since.
     pub verified_at: Option<Timestamp>,
-    /// Blobs that the last scrub could not open, for another reason than damage.
+    /// Number of blobs that the last scrub could not open, for a reason other than damage.
     pub skipped: u64,
     /// Copies that were found damaged or missing since the node started.
     pub damaged: u64,
@@ -35,19 +35,19 @@ pub struct IntegrityReport {
     pub repaired: u64,
     /// Damaged or missing copies that are still to be replaced.
     pub unrepaired: u64,
-    /// Blobs that have to be kept, and of which no node has a good copy.
+    /// Number of durable blobs of which no node has a good copy.
     pub unrecoverable: u64,
-    /// The first attempts at a repair are still under way.
+    /// Whether the first repair attempts are still running.
     pub is_repairing: bool,
-    /// Some of these blobs, the unrecoverable ones first.
+    /// A sample of the damaged blobs, the unrecoverable ones first.
     pub blobs: Vec<DamagedBlob>,
-    /// The node's work for the newest ring, worded to follow its name, such as "copies 3 blobs".
+    /// The node's progress on the newest ring, worded to follow its name, such as "is copying 3 blobs".
     pub ring_work: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// An operator asked for it.
+    /// Whether an operator requested this scrub.
     pub is_requested: bool,
     pub bytes_read: u64,
     pub bytes_total: u64,
@@ -57,7 +57,7 @@ pub struct ScrubProgress {
 pub struct DamagedBlob {
     pub digest: Digest,
     pub state: CopyState,
-    /// Some images that contain it.
+    /// Some of the images that contain the blob.
     pub images: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ pub struct NodeIntegrity {
     pub report: Result<IntegrityReport, String>,
 }
 
-/// Asks a node for its report. Nodes below level 7 do not know this.
+/// Peer request for a node's integrity report. Nodes below level 7 do not support it.
 pub struct AskIntegrity;
 
 impl Protocol for AskIntegrity {
@@ -89,7 +89,7 @@ impl Serve<AskIntegrity> for Cluster {
 }
 
 impl Cluster {
-    /// Only the first call counts.
+    /// Registers the source of this node's integrity reports. Later calls are ignored.
     pub fn follow_integrity(&self, integrity: Arc<dyn Integrity>) {
         let _ = self.integrity.set(integrity);
     }
@@ -99,14 +99,14 @@ impl Cluster {
         self.ask_integrity(true).await
     }
 
-    /// Asks all nodes at once, and returns them in the order of their names. It takes a second at most.
+    /// Returns the reports of all nodes, ordered by name. Queries them in parallel, and takes at most a second.
     pub(super) async fn ask_integrity(&self, scrub: bool) -> Vec<NodeIntegrity> {
         let ask = async |node: NodeView| {
             let id = node.record.id;
             let report = if id == self.node.node {
                 Ok(self.own_integrity(scrub))
             } else if node.suspect {
-                Err("it is not heard".to_owned())
+                Err("it is unreachable".to_owned())
             } else {
                 match self.peers.call::<AskIntegrity>(id, &scrub).await {
                     Ok(answer) => Ok(answer.head),
@@ -129,7 +129,7 @@ impl Cluster {
         integrity.report()
     }
 
-    /// Says, in one sentence per node, why the newest ring is not settled.
+    /// Explains, in one sentence per node, why the newest ring is not settled.
     pub(super) fn ring_waits_for(&self, nodes: &[NodeIntegrity]) -> Vec<String> {
         let cluster = &self.view.load().cluster;
         let is_awaited = |node: &&NodeIntegrity| {

@@ -1,8 +1,8 @@
-//! The sealing keys on their way between nodes. Whoever asks is a member, by its certificate and its record: it has been
-//! trusted with them before.
+//! Distributes the cluster's encryption keys between nodes. The peer layer has verified that each requester is a
+//! member, and members are already trusted with these keys.
 //!
-//! Invariant: a node that was removed gets no key that was made because of it, whichever node it asks: one takes such a key
-//! only after it has applied the removal, and gives none without a look at the record.
+//! Invariant: a removed node cannot get a key that was created because of its removal, from any node. A node accepts
+//! such a key only after applying the removal, and checks the requester's record before it hands out keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,16 +18,17 @@ use tokio::{task::JoinSet, time::timeout};
 use super::Cluster;
 use crate::authorities::PURPOSE;
 
-/// A file is written and synced.
+/// Timeout of a keyring request, which has to write and sync a file.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Between two rounds of asking for a key that nobody gave.
+/// The pause between attempts to get a missing key from the other nodes.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// How long a node that missed only the end of an old key may keep it.
+/// How often the keyring is compared with the other nodes'. This bounds how long a node keeps an old key whose removal
+/// it missed.
 const COMPARE_EVERY: Duration = Duration::from_secs(600);
 
-/// Changes another node's keyring.
+/// Peer request that changes a node's keyring.
 pub struct ChangeKeys;
 
 impl Protocol for ChangeKeys {
@@ -38,7 +39,7 @@ impl Protocol for ChangeKeys {
     type Response = ();
 }
 
-/// Asks for the keys of another node: this one was away when they changed.
+/// Peer request for another node's keys, sent by a node that missed a rotation.
 pub struct AskKeys;
 
 impl Protocol for AskKeys {
@@ -59,7 +60,7 @@ pub enum KeyChange {
 
 impl Serve<ChangeKeys> for Cluster {
     async fn serve(self: Arc<Self>, from: Peer, change: KeyChange, _: ByteStream) -> Result<Answer<()>, Fault> {
-        tracing::info!(from = %from.node, change = change.name(), "the keyring changes");
+        tracing::info!(from = %from.node, change = change.name(), "changing the keyring at another node's request");
         self.change_own_keys(change).await.map_err(|error| Fault::failed(&error))?;
         Ok(Answer::head(()))
     }
@@ -68,13 +69,13 @@ impl Serve<ChangeKeys> for Cluster {
 impl Serve<AskKeys> for Cluster {
     async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<ExportedKeys>, Fault> {
         let keys = self.authorities.keys_for(from.node).map_err(|refusal| Fault::failed(&refusal))?;
-        tracing::info!(from = %from.node, "a node takes the keys");
+        tracing::info!(from = %from.node, "sending the cluster keys to another node");
         Ok(Answer::head(keys))
     }
 }
 
 impl Cluster {
-    /// All at once; returns those that did it.
+    /// Sends a keyring change to `nodes` in parallel. Returns the nodes that applied it.
     pub(super) async fn change_keys(&self, nodes: &[NodeId], change: &KeyChange) -> Vec<NodeId> {
         let mut asked = JoinSet::new();
         for node in nodes.iter().copied() {
@@ -87,7 +88,7 @@ impl Cluster {
                 Ok((node, Ok(_))) => did.push(node),
                 Ok((node, Err(error))) => {
                     let error = causes(&error);
-                    tracing::warn!(%node, change = change.name(), error, "a node did not change its keyring");
+                    tracing::warn!(%node, change = change.name(), error, "failed to change the keyring of another node");
                 }
                 Err(_) => {}
             }
@@ -101,8 +102,8 @@ impl Cluster {
         changed.map_err(ServiceError::Keyring)
     }
 
-    /// For as long as the node runs: follows the keys of the others when the state shows that this one missed a change, and
-    /// now and then, since of an old key's end the state shows nothing.
+    /// Spawns a task that syncs the keyring from the other nodes whenever the state shows that a key is missing. The
+    /// task also syncs periodically, because the state does not show that an old key was dropped.
     pub(super) fn keep_keys(self: &Arc<Self>) {
         let (cluster, drain) = (self.clone(), self.host.tasks.drain());
         self.host.tasks.spawn("keys", async move {
@@ -118,7 +119,7 @@ impl Cluster {
         let keyring = &self.authorities.keyring;
         loop {
             match timeout(COMPARE_EVERY, view.wait_until(|view| lacks_key(view, keyring))).await {
-                // With the state, which ends with the node.
+                // The view is closed, so the node is stopping.
                 Ok(None) => return,
                 Ok(Some(_)) | Err(_) => self.follow_others().await,
             }
@@ -138,12 +139,12 @@ impl Cluster {
                 Err(error) => Err(causes(&error)),
             };
             if let Err(error) = followed {
-                tracing::warn!(from = %node, error, "the keys of another node could not be followed");
+                tracing::warn!(from = %node, error, "failed to sync the keyring from another node");
             }
         }
     }
 
-    /// Those of a node that is behind are of no use: it follows this one.
+    /// Adopts another node's keys, unless they are outdated. A node with outdated keys will sync from this one instead.
     async fn follow(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !newest(&view).is_some_and(|newest| keys.open(PURPOSE, &newest.key)) {
@@ -154,7 +155,7 @@ impl Cluster {
         self.host.blocking.run(move || keyring.follow(&keys)).await.map_err(ServiceError::Keyring)?;
         let sealing = self.authorities.keyring.sealing();
         if sealing != before {
-            tracing::info!(key = sealing, "the cluster's new key was taken over");
+            tracing::info!(key = sealing, "adopted the new cluster key");
         }
         Ok(())
     }
@@ -164,7 +165,8 @@ fn newest(view: &View) -> Option<&Authority> {
     view.cluster.trusted().max_by_key(|authority| authority.id)
 }
 
-/// The newest authority is sealed with the newest key there is, or one before it while that is on its way.
+/// Returns whether this node missed a key rotation. The newest authority serves as the test: it is encrypted with the
+/// newest key, or with the previous one during a rotation.
 fn lacks_key(view: &View, keyring: &Keyring) -> bool {
     newest(view)
         .is_some_and(|newest| keyring.sealing() < newest.key.key_id || keyring.open(PURPOSE, &newest.key).is_err())
@@ -174,8 +176,8 @@ impl KeyChange {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Add { .. } => "add",
-            Self::SealWith { .. } => "seal with",
-            Self::DropBefore { .. } => "drop older ones",
+            Self::SealWith { .. } => "encrypt with",
+            Self::DropBefore { .. } => "drop older keys",
         }
     }
 

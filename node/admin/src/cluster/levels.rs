@@ -1,4 +1,5 @@
-//! Levels of the state's format (`protocols.md` §2.2).
+//! Reports and raises the cluster's level, which is the version of the replicated state's format and rules (see
+//! `docs/protocols.md#raft`).
 
 use flotilla_base::NodeId;
 use flotilla_service::{Permit, ServiceError};
@@ -8,13 +9,13 @@ use super::Cluster;
 
 #[derive(Clone, Debug)]
 pub struct Levels {
-    /// What the cluster is at.
+    /// The cluster's current level.
     pub level: u16,
-    /// What all present nodes speak, as of their last starts.
+    /// The highest level that all current members supported when they last started.
     pub possible: u16,
-    /// The highest that one of them speaks.
+    /// The highest level that any member supports.
     pub highest: u16,
-    /// In the order of their names.
+    /// The level that each member supports, ordered by node name.
     pub nodes: Vec<Level>,
 }
 
@@ -31,12 +32,12 @@ impl Cluster {
         self.known_levels()
     }
 
-    /// Raises the cluster to what all its nodes speak; says what it was at before, and is at now.
+    /// Raises the cluster to the highest level that all of its nodes support. Returns the old and the new level.
     ///
     /// # Errors
-    /// `Refused(BadSetting)` when a node that speaks less has come meanwhile.
+    /// `Refused(BadSetting)` if a node with a lower level has joined in the meantime.
     pub async fn finalize_upgrade(&self, permit: Permit<'_>) -> Result<(u16, u16), ServiceError> {
-        // A node may have joined, or been upgraded, where this one has not looked yet.
+        // Catch up first: a node may have joined or been upgraded without this node knowing yet.
         self.proposer.barrier().await?;
         let levels = self.known_levels();
         if levels.possible > levels.level {

@@ -1,4 +1,4 @@
-//! The nodes of the cluster, and what an operator does to one of them.
+//! Lists the nodes of the cluster, and lets an operator drain, remove, reweight or put a node into maintenance.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,23 +10,24 @@ use flotilla_state::{ClusterNode, Op, View};
 
 use super::{Cluster, Exposed, KeyRotation, NodeReport, overview::Membership};
 
-/// A node as lists show it.
+/// A node as shown in listings.
 #[derive(Clone, Debug)]
 pub struct NodeView {
     pub record: NodeRecord,
-    /// `None`: it was founded alone and has told nothing of itself yet.
+    /// The node's membership data. `None` for a node that was founded standalone and has not registered any yet.
     pub member: Option<Member>,
     pub role: NodeRole,
-    /// Of its region's blobs, of 1.
+    /// The fraction of its region's blobs that the node owns, from 0 to 1.
     pub share: f64,
-    /// What it owned has other owners, and it has no vote.
+    /// Whether draining has finished: other nodes own this node's blobs, and it has no vote.
     pub drained: bool,
     pub suspect: bool,
-    /// As it is heard from here; `None` for this node, and for one that was never heard.
+    /// The node's health as seen by the local node. `None` for the local node itself, and for a node that never
+    /// responded.
     pub heard: Option<PeerHealth>,
-    /// Entries that this node has applied and that one had not when it was last heard.
+    /// How many log entries the node was behind the local node when it last responded.
     pub applied_lag: Option<u64>,
-    /// Its own word, or why there is none; `None` when it was not asked.
+    /// The node's own status report, or the reason why there is none. `None` if no report was requested.
     pub report: Option<Result<NodeReport, String>>,
 }
 
@@ -38,16 +39,16 @@ pub enum NodeRole {
     None,
 }
 
-/// What became of a node that somebody else may have.
+/// The result of removing a node that may be compromised.
 pub struct Theft {
     pub node: NodeView,
     pub warnings: Vec<String>,
-    /// It is out in any case.
+    /// The result of the key rotation that follows. The node is removed even if the rotation failed.
     pub renewed: Result<(KeyRotation, Exposed), ServiceError>,
 }
 
 impl Cluster {
-    /// In the order of their names, with what each says of itself.
+    /// Lists the nodes, ordered by name, each with its own status report.
     pub async fn list_nodes(&self, _: Permit<'_>, include_gone: bool) -> Vec<NodeView> {
         let mut nodes = self.all_nodes();
         nodes.retain(|node| include_gone || !node.record.state.is_gone());
@@ -55,7 +56,7 @@ impl Cluster {
         nodes
     }
 
-    /// The node may be away until then, by the state's time; `None`: it is back.
+    /// Puts a node into maintenance, so that it may be offline for `span`. `None` ends the maintenance.
     ///
     /// # Errors
     /// `NoNode`, `Refused(NodeGone)`.
@@ -66,12 +67,14 @@ impl Cluster {
         span: Option<Duration>,
     ) -> Result<NodeView, ServiceError> {
         let node = self.find(node).await?.id();
-        // The clock, not the state's time: that one stands still while nothing happens.
+        // Use the local clock, because the state's time does not advance while the cluster is idle.
         let until = span.map(|span| self.host.clock.now().plus(span));
         self.proposer.propose(permit, Op::SetMaintenance { node, until }).await?;
         self.one(node)
     }
 
+    /// Starts draining a node. Returns the node and warnings about the remaining cluster.
+    ///
     /// # Errors
     /// `NoNode`, `Refused(NodeTransition | LastNode | RingBusy)`.
     pub async fn drain(&self, permit: Permit<'_>, node: &str) -> Result<(NodeView, Vec<String>), ServiceError> {
@@ -80,7 +83,8 @@ impl Cluster {
         Ok((self.one(node)?, self.warnings_after(node)))
     }
 
-    /// For good. A node that answers must have been drained, unless it is `compromised`: then every moment counts.
+    /// Removes a node permanently. A reachable node must be drained first, unless it is `compromised` and removal is
+    /// urgent.
     ///
     /// # Errors
     /// `NoNode`, `NotNow`, `Refused(NodeTransition | LastNode)`.
@@ -96,7 +100,7 @@ impl Cluster {
         };
         let (node, name) = (found.id(), &found.record.name);
         if node == self.node.node {
-            return Err(ServiceError::NotNow(format!("'{name}' is the node that was asked: ask another one")));
+            return Err(ServiceError::NotNow(format!("'{name}' cannot remove itself: send the request to another node")));
         }
         let view = self.one(node)?;
         let first = match view.record.state {
@@ -106,7 +110,7 @@ impl Cluster {
             _ => None,
         };
         if let Some(first) = first {
-            return Err(ServiceError::NotNow(format!("'{name}' answers, and {first}, or stop it")));
+            return Err(ServiceError::NotNow(format!("'{name}' is running, and {first}, or stop it")));
         }
         if !view.record.state.is_gone() {
             self.check_majority_without(&view)?;
@@ -115,8 +119,8 @@ impl Cluster {
         Ok((self.one(node)?, self.warnings_after(node)))
     }
 
-    /// Removes a node that somebody else may have, and renews all that it had. Goes on when who asked for it goes away, and
-    /// may be repeated with the same name: what was cut is then done again.
+    /// Removes a compromised node and rotates the keys that it had. The work continues if the client disconnects. If it
+    /// was interrupted, it can be repeated with the same node name.
     ///
     /// # Errors
     /// As [`Cluster::remove`].
@@ -129,14 +133,15 @@ impl Cluster {
             let renewed = cluster.renew_after_theft(permit).await;
             if let Err(error) = &renewed {
                 let error = causes(error);
-                tracing::error!(node = node.record.name, error, "the keys were not renewed after a node was removed");
+                tracing::error!(node = node.record.name, error, "failed to rotate the keys after removing a compromised node");
             }
             Ok(Theft { node, warnings, renewed })
         })
         .await
     }
 
-    /// From the moment at which it is removed the others refuse it: its vote is lost before it can be given to another.
+    /// Checks that a majority of voters remains reachable without `node`. The other nodes reject a removed node
+    /// immediately, so its vote is lost before it can be reassigned.
     pub(super) fn check_majority_without(&self, node: &NodeView) -> Result<(), ServiceError> {
         let voters = self.membership().voters;
         let id = node.record.id;
@@ -150,12 +155,14 @@ impl Cluster {
         }
         let name = &node.record.name;
         Err(ServiceError::NotNow(format!(
-            "without '{name}' there are {heard} of {} votes, too few to change anything: drain it first, so that its vote \
-             goes to another node",
+            "without '{name}' there are {heard} of {} votes, too few to change anything: drain it first, so \
+             that its vote moves to another node",
             voters.len()
         )))
     }
 
+    /// Sets a node's weight on the ring.
+    ///
     /// # Errors
     /// `NoNode`, `Refused(BadSetting | LastNode | RingBusy)`.
     pub async fn reweight(&self, permit: Permit<'_>, node: &str, weight: u32) -> Result<NodeView, ServiceError> {
@@ -164,7 +171,7 @@ impl Cluster {
         self.one(node)
     }
 
-    /// By name or id; "no" only after a barrier.
+    /// Finds a node by name or id. Reports a missing node only after a read barrier.
     pub(super) async fn find(&self, node: &str) -> Result<ClusterNode, ServiceError> {
         if let Some(found) = look_up(&self.view.load(), node) {
             return Ok(found);
@@ -173,7 +180,7 @@ impl Cluster {
         look_up(&self.view.load(), node).ok_or_else(|| ServiceError::NoNode(node.to_owned()))
     }
 
-    /// The last one that had this name.
+    /// Finds the most recent node that had this name, including removed and lost nodes.
     fn find_gone(&self, name: String) -> Result<ClusterNode, ServiceError> {
         let view = self.view.load();
         let gone = view.cluster.nodes.values().filter(|node| node.record.name == name);
@@ -185,7 +192,7 @@ impl Cluster {
         node.ok_or_else(|| ServiceError::NoNode(id.to_string()))
     }
 
-    /// Without their own word.
+    /// Returns all nodes, ordered by name, without their status reports.
     pub(super) fn all_nodes(&self) -> Vec<NodeView> {
         let view = self.view.load();
         let health = self.health.load();
@@ -234,7 +241,8 @@ impl Cluster {
     }
 }
 
-/// A present one by its name, or any by its id: names of those that are gone are used again.
+/// Finds a current member by name, or any node by id. Former members are not found by name, because their names can be
+/// reused.
 pub(super) fn look_up(view: &View, node: &str) -> Option<ClusterNode> {
     let by_id = || {
         let id = u64::from_str_radix(node, 16).ok().filter(|_| node.len() == 16)?;

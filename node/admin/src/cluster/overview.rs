@@ -1,4 +1,4 @@
-//! The cluster as a whole: who decides, which rings are not settled, and what an operator should look at.
+//! Builds the cluster overview: Raft membership, unsettled rings, and warnings for the operator.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,39 +8,41 @@ use flotilla_service::Permit;
 
 use super::{Cluster, NodeIntegrity, NodeView, Work, integrity, report::name_of};
 
-/// Renewal is due a month before the end; what is closer did not work.
+/// Warn about a certificate that expires within this time. Renewal starts a month before expiry, so it must have
+/// failed.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
-/// A leader that is further off does not stamp time any more (`protocols.md` §2.3).
+/// Warn about a node whose clock is off by more than this. A leader with such a clock stops advancing the state's time
+/// (invariant 19).
 const CLOCK_WARNING_MS: u64 = 5_000;
 
-/// What concerns all nodes, as this one sees it.
+/// The status of the entire cluster, as seen by this node.
 #[derive(Clone, Debug)]
 pub struct Overview {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// No leader was heard for so long that what is here may be old.
+    /// Whether this node has been without a leader for so long that its state may be stale.
     pub isolated: bool,
     pub cluster_epoch: u64,
     pub level: u16,
     pub ring_epoch: u64,
-    /// Rings whose owners have not fetched everything yet, newest first.
+    /// The ring epochs whose owners have not fetched all of their blobs yet, newest first.
     pub unsettled_epochs: Vec<u64>,
-    /// Of all nodes that answered, here and below.
+    /// Running fills, summed over all nodes that responded.
     pub fills_in_flight: u64,
-    /// `None`: nobody counts it.
+    /// The repair and rebalancing backlog, summed over all nodes that responded. `None` if no node reports one.
     pub work: Option<Work>,
-    /// Those that are present, in the order of their names.
+    /// The current members, ordered by name.
     pub nodes: Vec<NodeView>,
-    /// Of the same nodes.
+    /// The integrity reports of those members.
     pub integrity: Vec<NodeIntegrity>,
     /// Why the newest ring is not settled, one sentence per node.
     pub ring_waits_for: Vec<String>,
-    /// A sentence each.
+    /// Problems that need the operator's attention, one sentence each.
     pub warnings: Vec<String>,
 }
 
-/// Who is in the group that decides.
+/// The members of the Raft group and their roles.
 pub(super) struct Membership {
     pub(super) leader: Option<NodeId>,
     pub(super) voters: BTreeSet<NodeId>,
@@ -49,14 +51,14 @@ pub(super) struct Membership {
 }
 
 impl Cluster {
-    /// Asks the other nodes; at most a second.
+    /// Builds the overview. Queries the other nodes, which takes at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
         let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.ask_integrity(false));
         let view = self.view.load();
         let membership = self.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut unsettled: Vec<u64> = view.cluster.map.epochs().collect();
-        // The oldest one that counts is settled; the others wait for it to be of no use any more.
+        // The oldest epoch in the list is the settled one, so leave it out.
         unsettled.pop();
         Overview {
             isolated: membership.is_isolated,
@@ -84,18 +86,18 @@ impl Cluster {
         Membership { leader: status.leader, voters: of(true), learners: of(false), is_isolated: status.is_isolated }
     }
 
-    /// What is worth knowing once `node` is on its way out.
+    /// Returns warnings about the cluster that remains once `node` has left.
     pub(super) fn warnings_after(&self, node: NodeId) -> Vec<String> {
         let staying: Vec<NodeView> =
             self.all_nodes().into_iter().filter(|view| stays(view) && view.record.id != node).collect();
         match staying.as_slice() {
             [] => vec!["no other node is active: there is nowhere for its data to go".to_owned()],
             [one] => vec![format!(
-                "'{}' will be alone: nothing is served while it is away, and there is only one copy of its data",
+                "'{}' will be alone: nothing is served while it is down, and there is only one copy of its data",
                 one.record.name
             )],
             [_, _] => vec![
-                "two nodes are left: one of them has the only vote, and while it is away nothing can be changed"
+                "two nodes are left: one of them has the only vote, and while it is down nothing can be changed"
                     .to_owned(),
             ],
             _ => Vec::new(),
@@ -105,7 +107,7 @@ impl Cluster {
     fn warnings(&self, nodes: &[NodeView], membership: &Membership) -> Vec<String> {
         let mut warnings = Vec::new();
         if membership.is_isolated {
-            let text = "this node is isolated: it serves what it has, which may be old, and accepts no changes";
+            let text = "this node is isolated: it serves its stored content, which may be stale, and accepts no changes";
             warnings.push(text.to_owned());
         } else if membership.leader.is_none() {
             warnings.push("there is no leader at the moment: changes wait for one".to_owned());
@@ -128,7 +130,7 @@ impl Cluster {
             let newest = view.cluster.trusted().map(|authority| authority.id).max().unwrap_or_default();
             warnings.push(match self.certified_by_others(newest).as_slice() {
                 [] => {
-                    "all nodes have certificates of the new authority: `flotilla ca rotate` ends the old one".to_owned()
+                    "all nodes have certificates from the new authority: `flotilla ca rotate` retires the old one".to_owned()
                 }
                 behind => format!("certificates of an old authority are still in use, by {}", behind.join(", ")),
             });
@@ -140,7 +142,7 @@ impl Cluster {
         let (name, now) = (&node.record.name, self.host.clock.now());
         let excused = node.member.as_ref().and_then(|member| member.maintenance_until).is_some_and(|until| until > now);
         if node.suspect && !excused {
-            warnings.push(format!("node '{name}' is not heard"));
+            warnings.push(format!("node '{name}' is unreachable"));
         }
         if let Some(heard) = node.heard.as_ref().filter(|_| !node.suspect) {
             if heard.sample.disk_full {
@@ -156,10 +158,10 @@ impl Cluster {
             }
             if work.lost_blobs > 0 {
                 let lost = work.lost_blobs;
-                warnings.push(format!("{lost} blobs that node '{name}' must keep are on no node that answers"));
+                warnings.push(format!("{lost} blobs that node '{name}' must keep are not on any reachable node"));
             }
         }
-        // An id of 0: it has no certificate, being founded without a peer port.
+        // Authority 0 means that the node was founded without a peer port, and has no certificate.
         let certificate = node.member.as_ref().filter(|member| member.authority > 0);
         if let Some(ends_at) = certificate.map(|member| member.certificate_not_after) {
             if ends_at <= now {
@@ -176,18 +178,18 @@ fn stays(node: &NodeView) -> bool {
     matches!(node.record.state, NodeState::Active | NodeState::Joining)
 }
 
-/// How much the cluster bears before nothing can be changed.
+/// Returns a warning if losing one more voter would make changes impossible.
 fn vote_warning(nodes: &[NodeView], membership: &Membership) -> Option<String> {
     let voters: Vec<NodeId> = membership.voters.iter().copied().collect();
     let unheard = nodes.iter().filter(|node| node.suspect && voters.contains(&node.record.id)).count();
     match (voters.as_slice(), nodes.len()) {
         ([only], 2..) => Some(format!(
-            "'{}' has the only vote: nothing can be changed while it is away, and losing it means losing the cluster; \
-             with three nodes you can lose one",
+            "'{}' has the only vote: nothing can be changed while it is down, and losing it means losing \
+             the cluster; with three nodes you can lose one",
             name_of(nodes, *only)
         )),
         (voters, _) if unheard > 0 && voters.len() / 2 == unheard => Some(format!(
-            "{unheard} of {} voters are not heard: if one more is lost, nothing can be changed",
+            "{unheard} of {} voters are unreachable: if one more is lost, nothing can be changed",
             voters.len()
         )),
         _ => None,

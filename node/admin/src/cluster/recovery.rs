@@ -1,4 +1,5 @@
-//! What would be left if the others were lost, and going on without them (`protocols.md` §2.6).
+//! Disaster recovery: reports what each region would keep if the others were lost, and performs a forced promotion (see
+//! `docs/protocols.md#losing-the-majority`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,119 +18,128 @@ use tokio::time::sleep;
 
 use super::{Cluster, NodeIntegrity, NodeView, nodes::look_up};
 
-/// Records that are read at once.
+/// Number of records read from the state at a time.
 const PAGE: usize = 1_000;
-/// Blobs whose holders are asked for, in a hundred round trips or more: with more it says so.
+/// Maximum number of blobs whose copies are counted, which takes a hundred round trips or more. With more blobs, the
+/// status is marked as incomplete.
 const BLOBS_MOST: u64 = 100_000;
-/// Pages of links that are looked through for names.
+/// Maximum number of pages of links that are scanned to find the repositories of missing blobs.
 const LINK_PAGES: usize = 100;
-/// Repositories that are named.
+/// Maximum number of affected repositories that the status lists.
 const NAMED_MOST: usize = 20;
-/// Copies that outlive the loss of one node of a region.
+/// Number of copies that a region needs to survive the loss of one node.
 const COPIES: usize = 2;
-/// Who asked for a promotion waits for so long until it is safe; the command line gives an answer two minutes.
+/// How long a promotion request waits for the lease of the lost nodes to expire. The command line times out after two
+/// minutes.
 const WAITS_MOST: Duration = Duration::from_secs(75);
-/// Of the state's format: below it nobody knows of promotions.
+/// The lowest cluster level that supports promotions.
 const LEVEL: u16 = 5;
 
-/// What is where, as of now.
+/// The current disaster recovery status: which regions have which changes and blobs.
 #[derive(Clone, Debug)]
 pub struct RecoveryStatus {
     pub cluster_epoch: u64,
-    /// Entries of the log that this node has applied.
+    /// Number of log entries that this node has applied.
     pub applied: u64,
-    /// Entries that a node which is not heard any more had applied, and this one lacks.
+    /// Number of log entries that an unreachable node had applied, and that this node lacks.
     pub missing_entries: u64,
-    /// A majority agrees.
+    /// Whether there is a leader that a majority still follows.
     pub has_leader: bool,
-    /// Since a leader was heard here.
+    /// The time since this node last heard from a leader.
     pub leader_heard: Duration,
-    /// Name of the node that has this one's word to go on alone: this one takes no part meanwhile.
+    /// The name of the node whose promotion this node has promised to support. This node stays out of Raft while the
+    /// promise stands.
     pub promised_to: Option<String>,
-    /// How this epoch began, unless it is the first.
+    /// The promotion that started this epoch. `None` in the first epoch.
     pub promotion: Option<Promotion>,
-    /// In the order of their names.
+    /// The regions, ordered by name.
     pub regions: Vec<RegionStatus>,
-    /// Pushed or promised ones that were looked for.
+    /// Number of durable blobs that were checked.
     pub blobs: u64,
-    /// Of them, those that nobody has who answers.
+    /// Number of checked blobs that no reachable node has.
     pub missing_blobs: u64,
-    /// Some of the repositories that they belong to.
+    /// Some of the repositories that the missing blobs belong to.
     pub repositories: Vec<String>,
-    /// `false`: there are more blobs than were looked for.
+    /// Whether all durable blobs were checked.
     pub is_complete: bool,
-    /// What is waited for before a change is acknowledged.
+    /// The settings that say what a change waits for before it is acknowledged.
     pub recovery: Recovery,
-    /// For how long this node acknowledges changes without hearing the regions for disaster recovery; `None`: without end.
+    /// How much longer this node acknowledges changes without hearing from the disaster recovery regions. `None` if
+    /// there is no lease.
     pub lease_left: Option<Duration>,
 }
 
-/// What would be left if all nodes elsewhere were lost.
+/// The data that a region would keep if all other regions were lost.
 #[derive(Clone, Debug, Default)]
 pub struct RegionStatus {
     pub name: String,
-    /// For disaster recovery.
+    /// Whether this is a disaster recovery region.
     pub dr: bool,
     pub nodes: u64,
     pub answering: u64,
-    /// Entries that fewer than two of its nodes have; `None`: too few answer.
+    /// Number of log entries that fewer than two of the region's nodes have. `None` if too few nodes respond.
     pub entries_behind: Option<u64>,
-    /// When one of its nodes was last heard; `None`: this node is there, or none ever was.
+    /// When a node of the region last responded. `None` if this node is in the region, or if none ever responded.
     pub last_heard: Option<Timestamp>,
-    /// Pushed or promised blobs of which it has fewer copies than two.
+    /// Number of durable blobs with fewer than two copies in the region.
     pub blobs_behind: u64,
-    /// Their lengths.
+    /// The total size of those blobs.
     pub bytes_behind: ByteLen,
-    /// Since when the oldest image waits that is on its way there; `None`: none is.
+    /// When the oldest image in the region's replication queue was queued. `None` if the queue is empty.
     pub oldest_waiting: Option<Timestamp>,
-    /// Every copy on its answering nodes has been read or written since then; `None` if one has not finished a scrub.
+    /// The time since which every copy on the region's reachable nodes has been read or written. `None` if a node has
+    /// not finished a scrub.
     pub verified_at: Option<Timestamp>,
-    /// All that was acknowledged would be there.
+    /// Whether the region has every acknowledged change and blob.
     pub is_safe: bool,
 }
 
-/// Who goes on.
+/// The options of a forced promotion.
 #[derive(Clone, Debug, Default)]
 pub struct PromotionWish {
-    /// Names or ids of those of whom more than half must agree.
+    /// Names or ids of the surviving nodes. More than half of them must agree.
     pub nodes: Vec<String>,
-    /// All of this region instead; without both, of this node's.
+    /// The region whose nodes are used if `nodes` is empty. Defaults to this node's region.
     pub region: Option<String>,
-    /// Fewer may agree, and a word that somebody else has does not count.
+    /// Whether to proceed with fewer agreeing nodes, and to ignore promises given to another candidate.
     pub by_force: bool,
-    /// Nobody says that those who do not answer are off: their lease must have ended, which is waited for.
+    /// Whether to wait for the lease of the unreachable nodes to expire, instead of relying on the operator's
+    /// confirmation that they are shut down.
     pub by_lease: bool,
 }
 
-/// This node begins anew now, and goes on alone.
+/// The result of a forced promotion. This node is about to restart as the only member of the cluster.
 #[derive(Clone, Debug)]
 pub struct Promoted {
     pub promotion: Promotion,
-    /// Names of those that agreed; they come back as new nodes by themselves.
+    /// Names of the nodes that agreed. They rejoin automatically under new ids.
     pub agreed: Vec<String>,
 }
 
-/// The blobs that somebody was told are kept.
+/// The result of counting the copies of all durable blobs.
 #[derive(Default)]
 struct Survey {
     blobs: u64,
-    /// By region: how many it has too few copies of, and their lengths.
+    /// For each region, the number and total size of the blobs that have too few copies there.
     short: BTreeMap<String, (u64, ByteLen)>,
     missing: BTreeSet<Digest>,
-    /// Those that told of themselves, and of all blobs.
+    /// The nodes that answered the status request and every query about blobs.
     answering: BTreeSet<NodeId>,
     is_complete: bool,
 }
 
 impl Cluster {
-    /// Asks the other nodes for what they have: seconds with many blobs.
+    /// Returns the disaster recovery status. Asks the other nodes which blobs they have, which takes seconds if there
+    /// are many.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn recovery_status(&self, permit: Permit<'_>) -> Result<RecoveryStatus, ServiceError> {
-        // A leader that was left with too few is still heard by them. On an isolated node the barrier would only run out.
+        // Use a barrier to confirm the majority, because a minority still hears from a leader that was cut off with it.
+        // Skip it on an isolated node, where it would only time out.
         let has_leader = !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_ok();
-        // Before the others say how far they are: what they have applied by then is not behind.
+        // Load the view before the other nodes report their progress, so that entries committed in between do not make
+        // them appear behind.
         let view = self.view.load();
         let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.ask_integrity(false));
         let survey = self.survey_promised(&view, &nodes).await?;
@@ -205,14 +215,14 @@ impl Cluster {
             let copies = wanted.entry(*region).or_default();
             *copies = (*copies + 1).min(COPIES);
         }
-        // Who has just failed to answer is not waited for again.
+        // Skip the nodes that just failed to answer, to avoid waiting for them again.
         let answering = nodes.iter().filter(|node| node.report.as_ref().is_some_and(Result::is_ok));
         let mut survey = Survey { answering: answering.map(|node| node.record.id).collect(), ..Survey::default() };
         let mut after: Option<Digest> = None;
         while survey.blobs < BLOBS_MOST {
             let page = view.tables().blobs_page(after.as_ref(), PAGE)?;
             after = page.last().map(|(digest, _)| *digest);
-            // Of cached ones nobody is asked, and there may be a million.
+            // Yield explicitly: pages with only cached blobs cause no requests, and there may be a million such blobs.
             tokio::task::yield_now().await;
             let kept = page.iter().filter(|(_, record)| record.is_promised() && !record.condemned);
             let kept: Vec<_> = kept.map(|(digest, record)| (*digest, record.size)).collect();
@@ -239,11 +249,11 @@ impl Cluster {
         Ok(survey)
     }
 
-    /// This node goes on without those that are lost. What is decided when this returns is done by the next start of the process,
-    /// which begins at once. Goes on when who asked goes away.
+    /// Promotes this node so that it continues without the lost nodes. The decision is durable when this returns; the
+    /// process then restarts immediately and carries it out. The work continues if the client disconnects.
     ///
     /// # Errors
-    /// `NotNow` says what is in the way, and what to do.
+    /// `NotNow` with the reason and what to do about it.
     pub async fn promote(self: &Arc<Self>, permit: Permit<'_>, wish: PromotionWish) -> Result<Promoted, ServiceError> {
         let (cluster, permit) = (self.clone(), permit.into_owned());
         self.to_the_end("promotion", async move {
@@ -252,7 +262,7 @@ impl Cluster {
             let permit = permit.as_permit();
             cluster.proposer.promoted(permit, &promoted.promotion);
             let caller = permit.caller();
-            tracing::warn!(principal = %caller.principal, epoch, last, "this node was told to go on without the others");
+            tracing::warn!(principal = %caller.principal, epoch, last, "forced promotion: this node continues without the lost nodes");
             Ok(promoted)
         })
         .await
@@ -292,14 +302,15 @@ impl Cluster {
                 Ok(Promoted { promotion, agreed })
             }
             Err(error) => {
-                // Nobody is to wait for what does not come.
+                // Release the promises, so that the other nodes do not wait for a promotion that will not happen.
                 let _ = self.consensus.withdraw().await;
                 Err(error)
             }
         }
     }
 
-    /// The word of the others, and nobody can acknowledge anything any more who did not give his. When it fails no word is kept.
+    /// Collects the promises of the other nodes. With `by_lease`, also waits until the nodes that did not promise can
+    /// no longer acknowledge changes. On failure, all promises are released.
     async fn consent(
         &self,
         view: &View,
@@ -317,31 +328,32 @@ impl Cluster {
                 let _ = self.consensus.withdraw().await;
                 return Err(ServiceError::NotNow(unfenced(consent.fenced_in)));
             };
-            tracing::info!(?left, "the lease of those that are lost has to end before this node goes on without them");
+            tracing::info!(?left, "waiting for the lease of the lost nodes to expire before the promotion");
             tokio::select! {
                 () = drain.begun() => {
-                    // The way to the others is still open.
+                    // The node is stopping, but its peer connections are still open, so release the promises.
                     if self.consensus.promised_to() == Some(self.node.node) {
                         let _ = self.consensus.withdraw().await;
                     }
-                    return Err(ServiceError::NotNow("this node stops: ask again".to_owned()));
+                    return Err(ServiceError::NotNow("this node is shutting down: try again".to_owned()));
                 }
                 () = sleep(left) => {}
             }
             waited += left;
-            // A word may have been taken back meanwhile, or the others be there again.
+            // Ask again: a promise may have been withdrawn, or the lost nodes may have returned.
             stood = self.consensus.stand_again(among, wish.by_force).await;
         }
     }
 
-    /// Takes back this node's word that it, or another one, may go on alone. The name of who had it.
+    /// Withdraws this node's promise to support a promotion, whether its own or another node's. Returns the name of the
+    /// candidate.
     ///
     /// # Errors
-    /// `NotNow` when nobody has it, or when it is decided.
+    /// `NotNow` if there is no promise, or if the promotion is already decided.
     pub async fn abort_promotion(&self, _: Permit<'_>) -> Result<String, ServiceError> {
         let view = self.view.load();
         let had = self.consensus.withdraw().await.map_err(|error| refused(&view, &error))?;
-        let nobody = || ServiceError::NotNow("no promotion is under way here that could be taken back".to_owned());
+        let nobody = || ServiceError::NotNow("there is no promotion to abort on this node".to_owned());
         had.map(|node| name_in(&view, node)).ok_or_else(nobody)
     }
 
@@ -356,7 +368,7 @@ impl Cluster {
             among = here.map(ClusterNode::id).collect();
         }
         if !among.contains(&self.node.node) {
-            let text = format!("'{}' is not one of them: ask the node that should continue", self.node.name);
+            let text = format!("'{}' is not among the selected nodes: send the request to the node that should continue", self.node.name);
             return Err(ServiceError::NotNow(text));
         }
         Ok(among)
@@ -366,16 +378,17 @@ impl Cluster {
 fn unfenced(left: Option<Duration>) -> String {
     match left {
         Some(left) => format!(
-            "the lost nodes may acknowledge changes for {} s more: ask again then. --yes says that they are off",
+            "the lost nodes may acknowledge changes for another {} s: try again then, or confirm with --yes \
+             that they are shut down",
             left.as_secs().saturating_add(1)
         ),
-        None => "more than half of the nodes for disaster recovery must agree, and know of the lease. If the lost \
-                 nodes are off, confirm that with --yes instead"
+        None => "more than half of the disaster recovery nodes must agree and know of the lease. If the lost \
+             nodes are shut down, confirm that with --yes instead"
             .to_owned(),
     }
 }
 
-/// For messages.
+/// Returns a node's name for messages, or its id if the node is unknown.
 fn name_in(view: &View, id: NodeId) -> String {
     view.cluster.get(id).map_or_else(|| id.to_string(), |node| node.record.name.clone())
 }
@@ -384,20 +397,20 @@ fn refused(view: &View, error: &PromotionError) -> ServiceError {
     let name = |node: &NodeId| name_in(view, *node);
     ServiceError::NotNow(match error {
         PromotionError::HasLeader(node) => {
-            format!("'{}' follows a leader that may have a majority, or is one: nothing has to be promoted", name(node))
+            format!("'{}' is or follows a leader that may have a majority: no promotion is needed", name(node))
         }
         PromotionError::Majority { answering, voters } => format!(
             "{answering} of {voters} voters answer: they elect a leader by themselves. If one of them should not \
              count, stop it"
         ),
         PromotionError::Promised { node, to } => format!(
-            "'{}' has promised to let '{}' go on: ask there, or take it back there with `flotilla dr abort`. When '{1}' is gone \
-             for good, --force does without it",
+            "'{}' has promised to support the promotion of '{}': promote that node, or run `flotilla dr \
+             abort` there. If '{1}' is permanently gone, use --force",
             name(node),
             name(to)
         ),
         PromotionError::Behind { node, entries } => {
-            format!("'{}' has {entries} changes that this node lacks: ask it to go on instead", name(node))
+            format!("'{}' has {entries} changes that this node lacks: promote that node instead", name(node))
         }
         PromotionError::TooFew { promised, of } => format!(
             "{promised} of {of} nodes agree, and more than half must. If the others are off, use --force; if they are \
@@ -405,16 +418,17 @@ fn refused(view: &View, error: &PromotionError) -> ServiceError {
         ),
         PromotionError::Later(node) => {
             format!(
-                "'{}' is in a later epoch: others have continued already, and this node joins them by itself",
+                "'{}' is in a later epoch: another node was already promoted, and this node will rejoin \
+                 automatically",
                 name(node)
             )
         }
-        PromotionError::NotAsked => "the promotion was taken back".to_owned(),
+        PromotionError::NotAsked => "the promotion was aborted".to_owned(),
         other => causes(other),
     })
 }
 
-/// Some of those that have these blobs.
+/// Returns the names of some of the repositories that link to these blobs.
 fn repositories_of(view: &View, blobs: &BTreeSet<Digest>) -> Result<Vec<String>, StoreError> {
     let mut names: BTreeSet<Name> = BTreeSet::new();
     let mut after: Option<(Name, Digest)> = None;

@@ -1,4 +1,4 @@
-//! What a node says of itself to another one that is asked for the status of all.
+//! The status report that a node sends to the node that builds the cluster overview.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,15 +11,15 @@ use tokio::task::JoinSet;
 
 use super::{Cluster, NodeView, Work};
 
-/// Asks a node how it is.
+/// Peer request for a node's status report.
 pub struct AskReport;
 
 impl Protocol for AskReport {
     const KIND: Kind = Kind(0x0301);
     const CLASS: Class = Class::Control;
-    /// Somebody looks at a screen; a node across the world answers well within it.
+    /// Short, because an operator is waiting. Even a node on another continent responds well within this time.
     const DEADLINE: Duration = Duration::from_secs(1);
-    /// A node that is behind shall say so.
+    /// A node that lags behind should report that immediately instead of catching up first.
     const AFTER_SEEN: bool = false;
     type Request = ();
     type Response = NodeReport;
@@ -29,7 +29,7 @@ impl Protocol for AskReport {
 pub struct NodeReport {
     pub version: String,
     pub started_at: Timestamp,
-    /// By its own clock, when it answered.
+    /// The node's clock at the time of the report.
     pub now: Timestamp,
     pub ready: bool,
     pub applied: LogIndex,
@@ -39,7 +39,7 @@ pub struct NodeReport {
     pub blobs: u64,
     pub quarantined: u64,
     pub fills_in_flight: u64,
-    /// `None`: nothing counts it there.
+    /// The node's repair and rebalancing backlog, or `None` if it does not track one.
     pub work: Option<Work>,
 }
 
@@ -68,7 +68,7 @@ impl Cluster {
         }
     }
 
-    /// Asks all of them at once; those that are not heard are not waited for. At most one deadline.
+    /// Fetches the reports of all `nodes` in parallel, skipping suspect nodes. Takes at most one request deadline.
     pub(super) async fn add_reports(&self, nodes: &mut [NodeView]) {
         let mut asked = JoinSet::new();
         for node in nodes.iter_mut().filter(|node| !node.record.state.is_gone()) {
@@ -76,7 +76,7 @@ impl Cluster {
             if id == self.node.node {
                 node.report = Some(Ok(self.report()));
             } else if node.suspect {
-                node.report = Some(Err("it is not heard".to_owned()));
+                node.report = Some(Err("it is unreachable".to_owned()));
             } else {
                 let peers = self.peers.clone();
                 asked.spawn(async move { (id, peers.call::<AskReport>(id, &()).await) });
@@ -92,7 +92,7 @@ impl Cluster {
     }
 }
 
-/// For messages: the name of a node, or its id where there is none.
+/// Returns a node's name for messages, or its id if the node is unknown.
 pub(super) fn name_of(nodes: &[NodeView], id: NodeId) -> String {
     nodes.iter().find(|node| node.record.id == id).map_or_else(|| id.to_string(), |node| node.record.name.clone())
 }

@@ -1,8 +1,8 @@
-//! The cluster's own keys, renewed while it runs (`protocols.md` §4.1).
+//! Rotates the cluster's encryption key and its certificate authority while the cluster runs.
 //!
-//! A new sealing key is on every node that answers before any seals with it. Then everything in the state is sealed
-//! again, a new authority is made (an old one's key cannot be sealed again), and the old key is forgotten, so that
-//! nothing that was sealed under it, a forged token above all, opens any more.
+//! A new key is distributed to every reachable node before any node encrypts with it. Then all secrets in the state are
+//! re-encrypted, and a new authority is created, because an existing authority's key cannot be re-encrypted. Finally
+//! the old key is dropped, so that nothing encrypted with it can be decrypted any more, in particular no forged token.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,21 +21,22 @@ use tokio::sync::oneshot;
 use super::{Cluster, keys::KeyChange, report::name_of};
 use crate::sha256::sha256;
 
-/// How often a value is sealed again that somebody changed meanwhile.
+/// Maximum attempts to re-encrypt a value that is being changed concurrently.
 const ATTEMPTS: usize = 4;
 
-/// After which every proposal has an outcome (`protocols.md` §3.2).
+/// The time within which every proposal has an outcome (see `docs/protocols.md#raft`).
 const PROPOSALS_END: Duration = Duration::from_secs(5);
 
-/// Rows that are looked at in one go.
+/// Number of rows read from the state at a time.
 const PAGE: usize = 256;
 
-/// What a new authority means for the nodes.
+/// The progress of an authority rotation.
 #[derive(Clone, Debug)]
 pub struct AuthorityRotation {
     /// SHA-256 of the certificate of the newest authority.
     pub fingerprint: [u8; 32],
-    /// Names of the nodes whose certificates are of an older one, or may be: they are not heard.
+    /// Names of the nodes that still have a certificate from an older authority, or may have one because they are
+    /// unreachable.
     pub nodes_to_renew: Vec<String>,
     pub retired: u64,
 }
@@ -44,27 +45,28 @@ pub struct AuthorityRotation {
 pub struct KeyRotation {
     pub key_id: u32,
     pub resealed: u64,
-    /// Names of the nodes that did not take the key, or did not forget the old one. They do by themselves when they are
-    /// back.
+    /// Names of the nodes that did not receive the new key or did not drop the old one. They catch up automatically
+    /// when they return.
     pub nodes_without: Vec<String>,
 }
 
-/// What a node that was taken over could open, or make.
+/// The credentials that a compromised node could have read or created.
 #[derive(Clone, Debug, Default)]
 pub struct Exposed {
-    /// Names.
+    /// Names of the secrets.
     pub secrets: Vec<String>,
-    /// Ids.
+    /// Ids of the access keys.
     pub access_keys: Vec<String>,
-    /// Ids; they are revoked.
+    /// Ids of the join tokens, which have been revoked.
     pub join_tokens: Vec<String>,
-    /// Names of the nodes that waited for an operator's word; they are sent away.
+    /// Names of the nodes that were waiting for approval to join. Their requests have been refused.
     pub join_requests: Vec<String>,
 }
 
 impl Cluster {
-    /// A new authority; or, when all nodes are certified by the newest one, the end of the older ones. While some are not,
-    /// it only says which.
+    /// Advances the authority rotation by one step. With a single authority, creates a new one. Once all nodes have
+    /// certificates from the newest authority, retires the older ones. Until then, only reports the nodes that have to
+    /// renew.
     ///
     /// # Errors
     /// `NotNow` in a cluster without an authority.
@@ -88,14 +90,16 @@ impl Cluster {
         self.authority_rotation(retired)
     }
 
+    /// Rotates the cluster's encryption key. The work continues if the client disconnects.
+    ///
     /// # Errors
-    /// `NotNow` when the keyring cannot be written, and when the state cannot be read.
+    /// Fails if the keyring cannot be written or the state cannot be read.
     pub async fn rotate_key(self: &Arc<Self>, permit: Permit<'_>) -> Result<KeyRotation, ServiceError> {
         let (cluster, permit) = (self.clone(), permit.into_owned());
         self.to_the_end("key rotation", async move { cluster.replace_key(permit.as_permit(), false).await }).await
     }
 
-    /// Does what must not stay half done when whoever asked for it goes away.
+    /// Runs `work` in a task of its own, so that it completes even if the client disconnects.
     pub(super) async fn to_the_end<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -105,21 +109,21 @@ impl Cluster {
         self.host.tasks.spawn(name, async move {
             let _asker_gone = done.send(work.await);
         });
-        outcome.await.unwrap_or_else(|_| Err(ServiceError::NotNow("this node stops: ask again".to_owned())))
+        outcome.await.unwrap_or_else(|_| Err(ServiceError::NotNow("this node is shutting down: try again".to_owned())))
     }
 
-    /// After a node was removed that somebody else may have: nothing that it had is of use any more, as far as that is in
-    /// the cluster's hands. What is not is listed.
+    /// Invalidates the cluster's own keys and join tokens after a compromised node was removed. Also lists the exposed
+    /// credentials that the operator has to replace.
     pub(super) async fn renew_after_theft(&self, permit: Permit<'_>) -> Result<(KeyRotation, Exposed), ServiceError> {
         let mut exposed = self.exposed()?;
         self.close_doors(permit, &mut exposed).await?;
         let rotation = self.replace_key(permit, true).await?;
-        // One that it had made a moment before may have been on its way into the state.
+        // Revoke again: a token that the compromised node had just created may have been committed in the meantime.
         self.close_doors(permit, &mut exposed).await?;
         Ok((rotation, exposed))
     }
 
-    /// Nobody comes in any more with what was made until now.
+    /// Revokes all join tokens and refuses all pending join requests.
     async fn close_doors(&self, permit: Permit<'_>, exposed: &mut Exposed) -> Result<(), ServiceError> {
         self.proposer.barrier().await?;
         let view = self.view.load();
@@ -141,7 +145,7 @@ impl Cluster {
     }
 
     async fn replace_key(&self, permit: Permit<'_>, was_stolen: bool) -> Result<KeyRotation, ServiceError> {
-        // Never closed.
+        // The semaphore is never closed.
         let _alone = self.rotating.acquire().await;
         let (id, key) = self.authorities.keyring.make_key();
         let bare: [u8; 32] = key.expose().try_into().map_err(|_| ServiceError::Unexpected("a key's length"))?;
@@ -152,7 +156,8 @@ impl Cluster {
         self.change_own_keys(KeyChange::SealWith { id }).await?;
         let mut resealed = self.reseal(permit, id).await?;
         if !others.is_empty() {
-            // What another node sealed a moment before it changed its key may still be on its way into the state.
+            // Wait for pending proposals: another node may have encrypted a value with the old key just before it
+            // switched.
             tokio::time::sleep(PROPOSALS_END).await;
         }
         self.proposer.barrier().await?;
@@ -163,13 +168,14 @@ impl Cluster {
         }
         let nodes = self.all_nodes();
         let mut did = took;
-        // A node that still seals with the old key would be understood by nobody; a thief must not be.
+        // Drop the old key only if all nodes have switched; otherwise values from the remaining nodes could not be
+        // decrypted. After a compromise, drop it regardless, to lock the attacker out.
         if did.len() == others.len() || was_stolen {
             did = self.change_keys(&did, &KeyChange::DropBefore { id }).await;
             self.change_own_keys(KeyChange::DropBefore { id }).await?;
         }
         let without: Vec<NodeId> = others.into_iter().filter(|node| !did.contains(node)).collect();
-        tracing::warn!(key = id, resealed, "the cluster's key was renewed");
+        tracing::warn!(key = id, resealed, "rotated the cluster key");
         let nodes_without = without.into_iter().map(|node| name_of(&nodes, node)).collect();
         Ok(KeyRotation { key_id: id, resealed, nodes_without })
     }
@@ -209,7 +215,7 @@ impl Cluster {
         Err(Refusal::Moved.into())
     }
 
-    /// With another generation: tokens of before end.
+    /// Re-encrypts all access keys. This raises their generation, which invalidates existing tokens.
     async fn reseal_access_keys(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
         let (mut after, mut resealed) = (None, 0);
         loop {
@@ -296,13 +302,13 @@ impl Cluster {
     fn authority_rotation(&self, retired: u64) -> Result<AuthorityRotation, ServiceError> {
         let view = self.view.load();
         let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
-        let newest = newest.ok_or(ServiceError::Unexpected("no authority after a rotation"))?;
+        let newest = newest.ok_or(ServiceError::Unexpected("reading the authority after a rotation"))?;
         let fingerprint = sha256(&newest.certificate);
         Ok(AuthorityRotation { fingerprint, nodes_to_renew: self.not_renewed(newest.id), retired })
     }
 
-    /// Names of the nodes that may need an older authority still. A silent one may have been cut off between its new
-    /// certificate's entry in the state and its own disk.
+    /// Returns the names of the nodes that may still need an older authority. This includes unreachable nodes, whose
+    /// new certificate may be recorded in the state but not yet written to their disk.
     fn not_renewed(&self, authority: u64) -> Vec<String> {
         let mut names = self.certified_by_others(authority);
         let nodes = self.all_nodes().into_iter().filter(|node| node.suspect && !names.contains(&node.record.name));
@@ -311,7 +317,7 @@ impl Cluster {
         names
     }
 
-    /// Names of the present nodes whose certificates another authority made.
+    /// Returns the names of the current members whose certificates were issued by a different authority.
     pub(super) fn certified_by_others(&self, authority: u64) -> Vec<String> {
         let nodes = self.all_nodes().into_iter();
         let others = nodes.filter(|node| {

@@ -1,5 +1,5 @@
-//! What lets nodes in: tokens, and an operator's word for those that only ask. The secret of a token is told once; the
-//! state keeps its hash.
+//! Manages join tokens, and the approval of nodes that are waiting to join. A token's secret is returned once; the
+//! state stores only its hash.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{enrol, sha256::sha256};
 
 pub(crate) const SECRET_BYTES: usize = 16;
 
-/// What a token shall be good for.
+/// The options of a new join token.
 #[derive(Clone, Debug)]
 pub struct TokenWish {
     pub name: Option<String>,
@@ -24,20 +24,22 @@ pub struct TokenWish {
     pub approve: bool,
 }
 
-/// A token with its secret, which is never told again.
+/// A new join token with its secret, which cannot be retrieved later.
 pub struct NewJoinToken {
     pub token: JoinToken,
     pub secret: Secret,
-    /// SHA-256 of the certificate of the authority that a new node meets.
+    /// SHA-256 of the authority's certificate, by which a joining node verifies the cluster.
     pub authority: [u8; 32],
-    /// Where the nodes of the cluster are met.
+    /// The peer addresses that a joining node can contact.
     pub peer_addresses: Vec<String>,
 }
 
 impl Cluster {
+    /// Creates a join token.
+    ///
     /// # Errors
-    /// `NotNow` in a cluster without an authority, which is one without a peer port; `Unavailable` where the clock is wrong;
-    /// `Refused(Limit)`.
+    /// `NotNow` if the cluster has no peer port and therefore no authority; `Unavailable` if this node's clock is
+    /// wrong; `Refused(Limit)`.
     pub async fn create_join_token(&self, permit: Permit<'_>, wish: TokenWish) -> Result<NewJoinToken, ServiceError> {
         self.proposer.check_clock()?;
         let view = self.view.load();
@@ -51,7 +53,7 @@ impl Cluster {
         let token = JoinToken {
             id: hex::encode(self.host.entropy.bytes::<4>()),
             hash: sha256(&secret),
-            // Stamped when it is applied.
+            // The state machine overwrites this when it applies the change.
             created_at: now,
             expires_at: now.plus(wish.expires_in),
             uses_left: wish.uses,
@@ -66,10 +68,10 @@ impl Cluster {
         Ok(NewJoinToken { token, secret: Secret::new(secret), authority, peer_addresses: addresses.collect() })
     }
 
-    /// With whether each has expired, in the order of their ends.
+    /// Lists the join tokens in order of expiry, each with a flag that says whether it has expired.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn join_tokens(&self, _: Permit<'_>) -> Result<Vec<(JoinToken, bool)>, ServiceError> {
         let view = self.view.load();
         let now = self.now(view.meta.time);
@@ -89,17 +91,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// The oldest first.
+    /// Lists the pending join requests, oldest first.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn join_requests(&self, _: Permit<'_>) -> Result<Vec<JoinRequest>, ServiceError> {
         let mut requests = self.view.load().tables().join_requests()?;
         requests.sort_by_key(|request| (request.at, request.spki));
         Ok(requests)
     }
 
-    /// Lets a waiting node in; it gets its papers when it asks the next time.
+    /// Approves a pending join request. The node gets its credentials with its next attempt.
     ///
     /// # Errors
     /// As for [`Cluster::refuse_join`]; `Refused(NodeNameTaken | Limit)`.
@@ -116,17 +118,18 @@ impl Cluster {
         Ok(request)
     }
 
-    /// The one whose fingerprint begins like this; "no" only after a barrier.
+    /// Finds the join request whose fingerprint starts with `fingerprint`. Reports a missing request only after a read
+    /// barrier.
     ///
     /// # Errors
-    /// `Refused(NoJoinRequest)`, `Invalid` where it begins more than one.
+    /// `Refused(NoJoinRequest)`, or `Invalid` if several requests match.
     pub(super) async fn find_request(&self, fingerprint: &str) -> Result<JoinRequest, ServiceError> {
         let look_up = || -> Result<Option<JoinRequest>, ServiceError> {
             let requests = self.view.load().tables().join_requests()?;
             let mut found = requests.into_iter().filter(|request| hex::encode(request.spki).starts_with(fingerprint));
             match (found.next(), found.next()) {
                 (Some(_), Some(_)) => {
-                    let why = "names more than one waiting node: give more of its digits".to_owned();
+                    let why = "matches more than one waiting node: give more digits".to_owned();
                     Err(ServiceError::Invalid { member: "fingerprint", why })
                 }
                 (found, _) => Ok(found),
@@ -139,7 +142,8 @@ impl Cluster {
         look_up()?.ok_or_else(|| Refusal::NoJoinRequest.into())
     }
 
-    /// The state's time moves once a minute: whichever is later says what is over.
+    /// Returns the time against which expiry is checked: the later of the local clock and the state's time, which may
+    /// advance only once a minute.
     pub(super) fn now(&self, state_time: Timestamp) -> Timestamp {
         self.host.clock.now().max(state_time)
     }

@@ -1,5 +1,5 @@
-//! What nodes still have to fetch of what they own. It is counted by the job that fetches it, which is above this crate:
-//! at assembly it hands down how to ask it.
+//! The backlog of blobs that nodes own but have not fetched yet. The job that fetches them is in a higher layer, and
+//! registers a callback when the node is assembled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 
-/// Of one node, or of all of them.
+/// The repair and rebalancing backlog of one node, or the sum over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
-    /// What had one copy left.
+    /// Blobs that had only one copy left.
     pub repair: Moving,
-    /// What had enough, on nodes that do not own it any more.
+    /// Blobs that had enough copies, but on nodes that no longer own them.
     pub rebalance: Moving,
-    /// Blobs that were promised to be kept and that no node has.
+    /// Number of durable blobs that no node has.
     pub lost_blobs: u64,
-    /// There is no room for what was promised to be kept.
+    /// Whether the disk has no room for the durable blobs that the node must keep.
     pub is_full: bool,
 }
 
@@ -25,21 +25,21 @@ pub struct Moving {
     pub blobs_left: u64,
     pub bytes_left: u64,
     pub bytes_moved: u64,
-    /// Until the rest is here at the pace so far; `None` while nothing says.
+    /// The estimated time to finish at the current rate. `None` while there is no estimate.
     pub time_left: Option<Duration>,
 }
 
-/// Asked for each status: it reads what is in memory.
+/// A callback that returns this node's backlog. It is called for every status report, so it must only read from memory.
 pub type AskWork = Arc<dyn Fn() -> Work + Send + Sync>;
 
 impl Cluster {
-    /// Where this node's own work is asked from now on; only the first call counts.
+    /// Registers the source of this node's backlog. Later calls are ignored.
     pub fn follow_work(&self, ask: AskWork) {
-        // A second job of the kind would be a mistake of assembly, and no reason to stop.
+        // A second registration would be an assembly bug, but is no reason to stop the node.
         let _ = self.work.set(ask);
     }
 
-    /// `None` on a node where nothing counts it.
+    /// Returns this node's backlog, or `None` if no source is registered.
     pub(super) fn own_work(&self) -> Option<Work> {
         self.work.get().map(|ask| ask())
     }
@@ -57,7 +57,7 @@ impl Work {
 }
 
 impl Moving {
-    /// Nodes work at the same time: the slowest says when all are done.
+    /// Adds up the progress of two nodes. They work in parallel, so the slower one determines the time left.
     fn and(self, other: Self) -> Self {
         Self {
             blobs_left: self.blobs_left.saturating_add(other.blobs_left),

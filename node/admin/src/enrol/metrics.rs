@@ -4,15 +4,15 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// What whoever asked was told.
+/// The outcome of an enrolment request, used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Told {
     Admitted,
     Waiting,
     Refused,
-    /// A secret that is no token's: somebody guesses, or the token was revoked.
+    /// The secret matches no token: it was guessed, or the token was revoked.
     UnknownToken,
-    /// Asked for what only a member may.
+    /// The sender did not prove the key pair or the membership that the request requires.
     Unproven,
     Malformed,
     Failed,
@@ -32,7 +32,7 @@ impl Metrics {
         let metrics = Self { answers: Family::default() };
         registry.register(
             "flotilla_enrolments",
-            "Requests to become a member, or for new papers of one, by what they were told",
+            "Requests to join the cluster or to renew a member's credentials, by answer",
             metrics.answers.clone(),
         );
         metrics

@@ -1,5 +1,5 @@
-//! What a new node and the cluster say to each other. Programs of several versions speak it: variants are only appended,
-//! fields never.
+//! The messages of the enrolment protocol. Different releases exchange them, so variants may only be appended, and
+//! fields must never be added.
 
 use std::fmt;
 
@@ -15,34 +15,37 @@ use serde::{Deserialize, Serialize};
 
 const FORMAT: u8 = 1;
 
-/// What the transport carries, either way.
+/// Maximum size of a request or response that the transport accepts.
 const LIMIT: ByteLen = ByteLen::kib(64);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnrolRequest {
-    /// Also asks again: after a lost answer, and while it waits for an approval.
+    /// A request to join. The node repeats it after a lost response, and while it waits for approval.
     Join(Box<JoinAsk>),
-    /// New papers for a member, whose certificate may have ended. The request may be of a new key.
+    /// A member's request for a new certificate, even if the old one has expired. The certificate request may be for a
+    /// new key.
     Renew { certificate_request: Bytes },
-    /// A member that lost its log, or was lost itself: another id, the key of before.
+    /// A request to be readmitted under a new id with the same key, from a member that lost its log or was declared
+    /// lost.
     Rejoin(Box<RejoinAsk>),
-    /// As `Rejoin`, of a member that was told that it is lost: whoever still counts it in was left behind with it, and does not
-    /// answer.
+    /// Like `Rejoin`, from a member that was told that it is lost. Only a node that also considers it lost grants this;
+    /// any other node was left behind together with it.
     Return(Box<RejoinAsk>),
-    /// Others went on without the node that is asked, and whoever asks has their word (`protocols.md` §2.6).
+    /// A signed notice that a forced promotion has left the receiver behind (see
+    /// `docs/protocols.md#losing-the-majority`).
     Promoted(Box<Promotion>),
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinAsk {
-    /// Of the token.
+    /// The secret of the join token.
     pub secret: Bytes,
-    /// Minted by the newcomer. The answer may name another one, which it then takes.
+    /// The id that the joining node proposes for itself. It must adopt the id in the response if that differs.
     pub node: NodeId,
     pub name: String,
     pub region: String,
     pub zone: String,
-    /// PKCS #10, DER.
+    /// The certificate request: PKCS #10 in DER.
     pub certificate_request: Bytes,
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
@@ -54,7 +57,7 @@ pub struct JoinAsk {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejoinAsk {
     pub node: NodeId,
-    /// PKCS #10, DER.
+    /// The certificate request: PKCS #10 in DER.
     pub certificate_request: Bytes,
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
@@ -64,32 +67,33 @@ pub struct RejoinAsk {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnrolAnswer {
     Admitted(Box<Admitted>),
-    /// An operator must approve the key of this fingerprint (SHA-256 of its SubjectPublicKeyInfo): ask again later.
+    /// An operator must first approve the key with this fingerprint (SHA-256 of its SubjectPublicKeyInfo). The node
+    /// should retry later.
     Waiting {
         fingerprint: [u8; 32],
     },
     Refused(Refusal),
-    /// The connection did not prove the key pair, or the member, whose business this is.
+    /// The connection did not prove the key pair or the membership that the request requires.
     Unproven,
-    /// To a `Promoted` that counts here: this node joins again under a new id.
+    /// The receiver accepted a `Promoted` notice, and will rejoin under a new id.
     LeftBehind,
 }
 
-/// All that a member needs.
+/// Everything that an admitted node needs to act as a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admitted {
     pub cluster: ClusterId,
-    /// Its id from now on.
+    /// The id that the node must use.
     pub node: NodeId,
-    /// What the cluster is at.
+    /// The cluster's current level.
     pub level: u16,
     pub account_id: String,
     pub home_region: String,
-    /// DER.
+    /// The node's certificate, in DER.
     pub certificate: Bytes,
-    /// DER, the newest first; it issued the certificate.
+    /// The certificates of the trusted authorities, in DER. The newest comes first and is the issuer of `certificate`.
     pub authorities: Vec<Bytes>,
-    /// Whom to meet first; the state names the others.
+    /// The members to contact first. The node learns of the rest from the replicated state.
     pub members: Vec<EnrolledMember>,
     pub keys: ExportedKeys,
 }
@@ -103,7 +107,7 @@ pub struct EnrolledMember {
 
 impl EnrolRequest {
     /// # Errors
-    /// `TooLong` for more than the transport carries.
+    /// `TooLong` if the message exceeds the transport's limit.
     pub fn encode(&self) -> Result<Bytes, CodecError> {
         encode(self)
     }
@@ -117,7 +121,7 @@ impl EnrolRequest {
 
 impl EnrolAnswer {
     /// # Errors
-    /// `TooLong` for more than the transport carries.
+    /// `TooLong` if the message exceeds the transport's limit.
     pub fn encode(&self) -> Result<Bytes, CodecError> {
         encode(self)
     }
@@ -130,11 +134,12 @@ impl EnrolAnswer {
 }
 
 impl EnrolledMember {
-    /// Enough to find the rest; an answer of this many stays far below the transport's limit.
+    /// Maximum number of members in a response. This is enough to find the rest, and stays far below the transport's
+    /// size limit.
     pub(super) const MOST: usize = 64;
     const ADDRESSES_MOST: usize = 2;
 
-    /// `None` for one that cannot be met.
+    /// Returns `None` for a node without a peer address.
     pub(super) fn of(node: &ClusterNode) -> Option<Self> {
         let member = node.member.as_ref().filter(|member| !member.peer_addresses.is_empty())?;
         let peer_addresses = member.peer_addresses.iter().take(Self::ADDRESSES_MOST).cloned().collect();

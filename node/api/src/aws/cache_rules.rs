@@ -23,7 +23,8 @@ use super::{
 
 const PREFIX: &str = "ecrRepositoryPrefix";
 
-/// Rules belong to the registry; a policy about a repository says nothing about them.
+/// Returns the resource for cache rule operations. Rules belong to the registry, so repository policies do not apply to
+/// them.
 fn registry<T>(_: &T) -> Result<Resource, InvalidParameter> {
     Ok(Resource::Registry)
 }
@@ -90,7 +91,7 @@ impl Handle for DescribePullThroughCacheRules {
         let found = rules.describe(call.permit, named.as_deref(), page.after.as_deref(), page.fetch());
         let mut rules = found.await?;
         if page.after.is_some() || rules.len() > page.limit() {
-            // Named rules come in the order of the request, but pages need the order of their tokens.
+            // Rules requested by name come back in request order, but page tokens need them sorted by prefix.
             rules.sort_by(|a, b| a.prefix.as_str().cmp(b.prefix.as_str()));
             rules.retain(|rule| page.after.as_deref().is_none_or(|after| rule.prefix.as_str() > after));
         }
@@ -110,7 +111,7 @@ impl Handle for UpdatePullThroughCacheRule {
         registry(input)
     }
 
-    /// With neither field given nothing changes, and the call succeeds: Terraform sends such calls.
+    /// Succeeds without changing anything if neither field is given. Terraform sends such calls.
     async fn handle(
         call: Call<'_>,
         input: UpdatePullThroughCacheRuleInput,

@@ -16,18 +16,18 @@ use serde_json::Value;
 
 pub(super) const TOO_LARGE: ErrorCode = ErrorCode("RequestEntityTooLargeException");
 
-/// What an AWS client is told.
+/// An error response of the AWS API.
 #[derive(Debug)]
 pub(super) struct AwsError {
     code: ErrorCode,
     message: String,
-    /// What a few errors of the contract have for programs.
+    /// Extra JSON members that AWS defines for a few errors.
     members: BTreeMap<&'static str, Value>,
     retry_after: Option<Duration>,
     cause: Option<String>,
 }
 
-/// An error as a JSON reply has it.
+/// The JSON body of an error response.
 #[derive(Serialize)]
 struct Told<'a> {
     #[serde(flatten)]
@@ -50,7 +50,7 @@ impl AwsError {
         json::encode(&Told { error: ErrorBody::new(self.code, self.message.as_str()), members: &self.members })
     }
 
-    /// By the name that an operation has of its own for what others call `from`.
+    /// Replaces the code `from` with `to`, for operations that have their own name for a common error.
     pub(super) fn renamed(self, from: ErrorCode, to: ErrorCode) -> Self {
         if self.code == from { Self { code: to, ..self } } else { self }
     }
@@ -67,7 +67,8 @@ impl AwsError {
         self.retry_after
     }
 
-    /// 503 where there is hope: SDKs retry every 5xx, and proxies understand this one.
+    /// Returns the HTTP status. Retryable server errors get 503: SDKs retry every 5xx, and proxies also treat 503 as
+    /// temporary.
     pub(super) fn status(&self) -> StatusCode {
         if self.code == ErrorCode::SERVER && self.retry_after.is_some() {
             StatusCode::SERVICE_UNAVAILABLE
@@ -76,12 +77,12 @@ impl AwsError {
         }
     }
 
-    /// For the log line.
+    /// Formats the error for the access log, with its internal cause if there is one.
     pub(super) fn logged(&self) -> String {
         format!("{}: {}", self.code, self.cause.as_deref().unwrap_or(&self.message))
     }
 
-    /// The one table from what went wrong to what AWS calls it.
+    /// Maps a service error to its AWS error code and message.
     pub(super) fn from_service(error: &ServiceError, account_id: &str) -> Self {
         use ServiceError as E;
         let mapped = match error {
@@ -89,7 +90,7 @@ impl AwsError {
             E::Denied { action, .. } => {
                 Self::new(ErrorCode::ACCESS_DENIED, format!("not authorized to perform: {}", action.0))
             }
-            // Who may not have it fetched learns what is here, as AWS has it.
+            // As in AWS, a caller without permission to import is only told that the content is not here.
             E::Withheld { absence, .. } => Self::from_service(absence, account_id),
             E::Invalid { member, why } => InvalidParameter::new(*member, why.as_str()).into(),
             E::Push(error) => from_push(error),
@@ -103,11 +104,11 @@ impl AwsError {
             E::NoBlob { repository, digest } => no_blob(repository, digest, account_id),
             E::Filtered { repository, .. } => Self::new(
                 ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE,
-                format!("The filters of its cache rule keep '{repository}' from the upstream registry"),
+                format!("The filters of its cache rule exclude '{repository}' from the upstream registry"),
             ),
             E::Offline { repository, .. } => Self::new(
                 ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE,
-                format!("'{repository}' does not have it, and its cache rule is offline"),
+                format!("The content is not stored in '{repository}', and its cache rule is offline"),
             ),
             E::Blocked { .. } => Self::new(ErrorCode::ACCESS_DENIED, error.to_string()),
             E::Unmapped(unmapped) => InvalidParameter::new("ns", unmapped.to_string()).into(),
@@ -122,7 +123,7 @@ impl AwsError {
             E::NotNow(text) => Self::new(ErrorCode("ConflictException"), text.clone()),
             E::NoSecretVersion(_) => Self::new(ErrorCode::SECRET_NOT_FOUND, error.to_string()),
             E::SecretRequest(text) => Self::new(ErrorCode::UNABLE_TO_ACCESS_SECRET, text.clone()),
-            E::Unseal(_) => Self::new(ErrorCode::UNABLE_TO_DECRYPT_SECRET_VALUE, "The secret's value cannot be opened"),
+            E::Unseal(_) => Self::new(ErrorCode::UNABLE_TO_DECRYPT_SECRET_VALUE, "The secret's value cannot be decrypted"),
             E::Busy { .. } => Self::new(ErrorCode::THROTTLING, "Rate exceeded"),
             E::Limited { retry_after, .. } => {
                 Self { retry_after: Some(*retry_after), ..Self::new(ErrorCode::THROTTLING, "Rate exceeded") }
@@ -135,7 +136,7 @@ impl AwsError {
                 Self { retry_after: Some(Duration::from_secs(5)), ..Self::new(ErrorCode::SERVER, apart.to_string()) }
             }
             E::Upstream(_) | E::Origin(_) | E::Transfer(TransferError::Upstream(_) | TransferError::Origin(_)) => {
-                Self::new(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, "It could not be read from its upstream registry")
+                Self::new(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, "The content could not be read from its upstream registry")
             }
             E::Transfer(_) | E::State(_) | E::Authority(_) | E::Keyring(_) | E::Unexpected(_) => {
                 Self::new(ErrorCode::SERVER, "internal error")
@@ -144,7 +145,8 @@ impl AwsError {
         Self { cause: Some(causes(error)), ..mapped }
     }
 
-    /// AWS's text for a denial names who, what and on what.
+    /// Like [`Self::from_service`], but formats a denial as AWS does, naming the principal, the action and the
+    /// resource.
     pub(super) fn from_denied(error: &ServiceError, caller: &Caller, account_id: &str, home_region: &str) -> Self {
         let ServiceError::Denied { action, resource } = error else { return Self::from_service(error, account_id) };
         let region = caller.region.as_deref().unwrap_or(home_region);
@@ -262,15 +264,15 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
         Refusal::Limit { what, limit } => (C::LIMIT_EXCEEDED, format!("at most {limit} {what} are allowed")),
         Refusal::TooManyTags(_) => return TagsRefused::TooMany.into(),
         Refusal::BadSetting(name) => {
-            let why = format!("'{name}' is not known, or has no such value");
+            let why = format!("'{name}' is not a known setting, or the value is not valid for it");
             return InvalidParameter::new("name", why).into();
         }
         Refusal::BadManifest(_) | Refusal::PartsMissing(_) => {
             (C::UNABLE_TO_GET_UPSTREAM_IMAGE, "The image could not be read from its upstream registry".to_owned())
         }
-        // What the same call meets differently; SDKs send it again.
+        // These are transient conflicts. SDKs retry a server error, and the retry sees the new state.
         Refusal::Moved | Refusal::Condemned(_) | Refusal::StaleOperation => {
-            let error = AwsError::new(C::SERVER, "it changed meanwhile, retry");
+            let error = AwsError::new(C::SERVER, "the resource changed concurrently, retry");
             return AwsError { retry_after: Some(Duration::from_secs(1)), ..error };
         }
         Refusal::NoSecret(id) => (C::SECRET_NOT_FOUND, format!("The secret '{id}' does not exist")),
@@ -351,7 +353,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
     AwsError::new(code, text)
 }
 
-/// What AWS calls it where its service has a name for exactly this.
+/// Returns AWS's not-found code for a document family, or a generic code if AWS has no specific one.
 fn no_document(family: Family) -> ErrorCode {
     ErrorCode(match family {
         Family::RegistryPolicy => "RegistryPolicyNotFoundException",
@@ -389,7 +391,7 @@ fn from_push(error: &PushError) -> AwsError {
         ),
         PushError::SmallPart => AwsError::new(
             ErrorCode("LayerPartTooSmallException"),
-            "Layer parts must be at least 5 MiB in size, but for the last one",
+            "Layer parts must be at least 5 MiB in size, except for the last one",
         ),
         PushError::BadManifest(why) => InvalidParameter::new("imageManifest", why.as_str()).into(),
         PushError::RuleTakesNone(_) => InvalidParameter::new("repositoryName", error.to_string()).into(),

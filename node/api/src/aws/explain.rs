@@ -63,16 +63,17 @@ impl Handle for ExplainImage {
 
 fn listener(call: &Call<'_>, namespace: Namespace<'_>, mirror: bool) -> ExplainedStep {
     if mirror && !call.door.mirror_listens && !call.arrival.has_mirror_hosts {
-        let text = "this node has no address or Host that stands in for a registry".to_owned();
+        let text = "this node has no mirror address or mirror host name".to_owned();
         let hint = Some("set mirror.listen or mirror.hosts; `flotilla dev` takes --mirror-port".to_owned());
         return ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Failed, text, hint };
     }
     let text = match namespace {
         Namespace::Of(host) if mirror => {
-            format!("an address or Host of [mirror], where names are those of {host} and own repositories do not exist")
+            format!("an address or Host of [mirror], where names refer to {host} and local repositories are not \
+                 visible")
         }
         Namespace::Of(host) => format!("{}, for a client that names {host}", call.arrival.origin),
-        Namespace::Own => format!("{}, where names are those of repositories", call.arrival.origin),
+        Namespace::Own => format!("{}, where names refer to local repositories", call.arrival.origin),
     };
     ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Ok, text, hint: None }
 }
@@ -80,7 +81,7 @@ fn listener(call: &Call<'_>, namespace: Namespace<'_>, mirror: bool) -> Explaine
 pub(super) fn source(address: Option<&str>) -> Result<IpAddr, InvalidParameter> {
     match address {
         None => Ok(Ipv4Addr::LOCALHOST.into()),
-        Some(address) => address.parse().map_err(|_| InvalidParameter::new("sourceIp", "is no IP address")),
+        Some(address) => address.parse().map_err(|_| InvalidParameter::new("sourceIp", "is not an IP address")),
     }
 }
 
@@ -89,7 +90,7 @@ pub(super) fn principal(account_id: &str, named: Option<&str>, caller: &Principa
         None => caller.clone(),
         Some("root") => PrincipalArn::root(account_id),
         Some("anonymous") => PrincipalArn::anonymous(),
-        // A role asks through its sessions.
+        // A role makes requests through a session, so simulate one.
         Some(role) if role.contains(":role/") || role.starts_with("role/") => {
             let name = role.rsplit('/').next().unwrap_or_default();
             PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{name}/simulated"))

@@ -1,4 +1,4 @@
-//! The cluster's own operations.
+//! Flotilla's own operations, which have no AWS equivalent.
 
 mod audit;
 mod backup;

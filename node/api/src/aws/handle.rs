@@ -12,23 +12,24 @@ use flotilla_service::{Permit, ServiceError, Services};
 use super::AwsError;
 use crate::{Door, http::Arrival};
 
-/// Of the operations without a limit of their own the largest carries a template with both of its policies.
+/// Default limit on the size of a request body. The largest request without its own limit is a creation template with
+/// both of its policies.
 pub(super) const BODY_LIMIT_BYTES: usize = 1 << 20;
 
-/// How this server does an operation of the contract. Its row has checked the input and asked for the permission before
-/// `handle` runs.
+/// The server's implementation of one AWS operation. `table::run` validates the input and checks the permission before
+/// it calls `handle`.
 pub(super) trait Handle: Operation {
     const ACTION: Action;
     const OPEN_TO: OpenTo = OpenTo::Permitted;
     const BODY_LIMIT_BYTES: usize = BODY_LIMIT_BYTES;
 
-    /// What the action is done to.
+    /// Returns the resource on which the permission is checked.
     ///
     /// # Errors
-    /// Only for an input that breaks a constraint.
+    /// Fails only if the input violates a constraint.
     fn resource(input: &Self::Input) -> Result<Resource, InvalidParameter>;
 
-    /// Resource tags that the call brings: policies may ask for them.
+    /// Returns the resource tags sent with the call, which policy conditions can refer to.
     fn tags(_: &Self::Input) -> Tags {
         Tags::new()
     }
@@ -36,17 +37,17 @@ pub(super) trait Handle: Operation {
     fn handle(call: Call<'_>, input: Self::Input) -> impl Future<Output = Result<Self::Output, Failure>> + Send;
 }
 
-/// Who may call an operation.
+/// The check that a caller must pass before the operation's handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpenTo {
     Permitted,
-    /// Whoever signs: it needs no permission, or asks for it itself.
+    /// Any caller with a valid signature. The operation needs no permission, or its handler checks one itself.
     Signers,
-    /// Also who signs nothing, and proves himself otherwise.
+    /// Even callers without a signature. The handler authenticates them by other means.
     Anybody,
 }
 
-/// One permitted call.
+/// The context of one authorized call, passed to its handler.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
     pub(super) door: &'a Door,
@@ -54,7 +55,7 @@ pub(super) struct Call<'a> {
     pub(super) permit: Permit<'a>,
 }
 
-/// Why a call failed; its row turns it into a code.
+/// A handler's error. `table::run` converts it into an AWS error response.
 pub(super) enum Failure {
     Service(ServiceError),
     Aws(AwsError),
@@ -87,16 +88,17 @@ impl<'a> Call<'a> {
         &self.door.admin
     }
 
-    /// The region of the caller's signature: a label in replies (`requirements.md` A).
+    /// Returns the region of the caller's signature, or else the cluster's home region. It is only used as a label in
+    /// replies.
     pub(super) fn region(&self) -> String {
         let region = self.permit.caller().region.clone().filter(|region| !region.is_empty());
         region.unwrap_or_else(|| self.admin().cluster.home_region())
     }
 
-    /// The registry that the call is for, which is ours or none.
+    /// Returns this registry's account id, after checking that `requested` does not name another registry.
     ///
     /// # Errors
-    /// For another one: nothing of it is told.
+    /// Fails with an invalid parameter error if it does.
     pub(super) fn registry(&self, asked: Option<&str>) -> Result<String, Failure> {
         let account = self.door.account_id();
         match asked {
@@ -107,18 +109,18 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The registry and the repository that a call is about.
+    /// Returns the registry id and the parsed repository name of a call.
     ///
     /// # Errors
-    /// As [`Call::registry_of`] and [`repository`].
+    /// Same as [`Call::registry_of`] and [`repository`].
     pub(super) fn target(&self, asked: Option<&str>, repository_name: &str) -> Result<(String, Name), Failure> {
         Ok((self.registry_of(asked, repository_name)?, repository("repositoryName", repository_name)?))
     }
 
-    /// As [`Call::registry`], for a call about one repository, which another registry does not have.
+    /// Like [`Call::registry`], for a call about one repository.
     ///
     /// # Errors
-    /// `RepositoryNotFoundException`.
+    /// Fails with `RepositoryNotFoundException` if `requested` names another registry.
     pub(super) fn registry_of(&self, asked: Option<&str>, repository: &str) -> Result<String, Failure> {
         let account = self.door.account_id();
         match asked {
@@ -132,8 +134,8 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Operations whose code is a function, and which are done to the whole registry or to the repository that their input
-/// names. Each needs the permission of its own name.
+/// Implements [`Handle`] for operations whose handler is a plain function. Each operation requires the permission of
+/// the same name, either on the registry or on the repository that its input names.
 macro_rules! calls {
     ($service:literal registry { $($whole:ident: $of_whole:path,)* } repository { $($one:ident: $of_one:path,)* }) => {
         $(impl $crate::aws::Handle for $whole {
@@ -164,14 +166,18 @@ macro_rules! calls {
 }
 pub(super) use calls;
 
+/// Parses a repository name.
+///
 /// # Errors
-/// For a name that breaks the grammar.
+/// Fails if the name is invalid; the error names the input `member`.
 pub(super) fn repository(member: &'static str, name: &str) -> Result<Name, InvalidParameter> {
     name.parse().map_err(|_| InvalidParameter::new(member, "is not a repository name"))
 }
 
+/// Parses a repository name into the resource on which permissions are checked.
+///
 /// # Errors
-/// As [`repository`].
+/// Same as [`repository`].
 pub(super) fn repository_resource(name: &str) -> Result<Resource, InvalidParameter> {
     repository("repositoryName", name).map(Resource::Repository)
 }

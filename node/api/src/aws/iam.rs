@@ -1,4 +1,5 @@
-//! IAM: an operation is a line that says whom it is done to and what is done; its shapes are the contract's.
+//! IAM operations. Each is a short `serve!` block that calls `service::Principals`; the input and output types come
+//! from `flotilla_aws`.
 
 mod held;
 mod keys;
@@ -16,7 +17,7 @@ use flotilla_service::{Entry, Principals};
 
 use super::{AwsError, Call, Failure, Handle, page::Page};
 
-/// Implements an operation under the permission of its name.
+/// Implements an IAM operation that requires the permission `iam:<operation name>`.
 macro_rules! serve {
     ($operation:ident, |$call:ident, $input:ident| $body:expr) => {
         impl $crate::aws::Handle for $operation {
@@ -40,8 +41,10 @@ macro_rules! serve {
 }
 use serve;
 
+/// Checks that `text` is a valid policy of the given kind.
+///
 /// # Errors
-/// `MalformedPolicyDocument`.
+/// Fails with `MalformedPolicyDocument` if it is not.
 pub(super) fn check_policy(text: &str, kind: Kind) -> Result<(), AwsError> {
     let malformed = |error| AwsError::new(ErrorCode::MALFORMED_POLICY_DOCUMENT, causes(&error));
     Policy::parse(text, kind).map(drop).map_err(malformed)
@@ -57,7 +60,7 @@ fn tag_shapes(tags: &BTreeMap<String, String>) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag { key: key.clone(), value: value.clone() }).collect()
 }
 
-/// Checked: no key is there twice.
+/// Collects tags into a map. Input validation has already rejected duplicate keys.
 fn tag_map(tags: Vec<Tag>) -> BTreeMap<String, String> {
     tags.into_iter().map(|tag| (tag.key, tag.value)).collect()
 }
@@ -66,7 +69,7 @@ fn time(at: Timestamp) -> Time {
     Time(at)
 }
 
-/// The next page of what is below a path, and its marker.
+/// Returns the page of `entries` that follows `marker`, and the marker of the next page.
 fn page<O: Handle, T>(
     call: Call<'_>,
     entries: Vec<Entry<T>>,

@@ -9,7 +9,7 @@ use flotilla_registry::{mapping::Namespace, upstream};
 
 use super::{Call, Failure, repository};
 
-/// A reference without its tag or digest.
+/// An image reference without its tag or digest.
 pub(super) struct ImageName {
     /// The canonical host of the other registry that `name` belongs to; `None` if `name` is a repository of this cluster.
     registry: Option<String>,
@@ -17,8 +17,10 @@ pub(super) struct ImageName {
 }
 
 impl ImageName {
+    /// Parses the host and name of an image reference.
+    ///
     /// # Errors
-    /// If the name is invalid (`member` names the input in the error), or the state cannot be read.
+    /// Fails if the name is invalid (`member` names the input in the error), or if the state cannot be read.
     pub(super) fn parse(call: Call<'_>, member: &'static str, text: &str) -> Result<Self, Failure> {
         let (host, name) = split_host(text);
         let name = repository(member, name)?;
@@ -46,7 +48,7 @@ fn split_host(reference: &str) -> (Option<&str>, &str) {
         _ => reference,
     };
     match name.split_once('/') {
-        // docker's rule for what is a host: a dot, a port, or localhost.
+        // As in docker, the first segment is a host if it contains a dot or a port, or is `localhost`.
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), rest),
         _ => (None, name),
     }

@@ -59,7 +59,8 @@ impl Handle for ListImages {
     }
 }
 
-/// One entry of a list: an image by one of its tags, or without one.
+/// One entry of a `ListImages` reply: an image with one of its tags, or an untagged image. Also serves as the paging
+/// cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Position {
     digest: Digest,
@@ -93,7 +94,7 @@ impl Position {
     }
 }
 
-/// A page may end between two tags of one image; these are its later ones, as far as they are still there.
+/// Returns the remaining tags of the image at `last`, if it still exists. A page may end between two tags of one image.
 async fn rest_of(
     call: Call<'_>,
     name: &Name,
@@ -132,11 +133,11 @@ impl Handle for DescribeImages {
         let is_none = wants_activating(input.filter.as_ref().and_then(|filter| filter.image_status.as_deref()));
         let (found, next) = match input.image_ids {
             Some(ids) => {
-                // Who names an image wants to see it wherever it is, unless he says otherwise.
+                // An image requested by id is returned whether or not it is archived, unless the filter names a status.
                 if input.filter.is_none_or(|filter| filter.image_status.is_none()) {
                     filter.archived = None;
                 }
-                // An unknown repository is said before an unknown image.
+                // An unknown repository is reported before an unknown image.
                 call.services().repositories.get(call.permit, &name).await?;
                 let ids = ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id));
                 let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
@@ -166,7 +167,7 @@ pub(super) fn wants_activating(status: Option<&str>) -> bool {
     status == Some("ACTIVATING")
 }
 
-/// Whether archived images are wanted, or others; `None`: all.
+/// Converts a status filter: `Some(true)` selects archived images, `Some(false)` active ones, and `None` both.
 pub(super) fn archived(status: Option<&str>) -> Option<bool> {
     match status {
         Some("ANY") => None,
@@ -187,8 +188,10 @@ fn filter(filter: Option<&ImagesFilter>) -> ImageFilter {
     }
 }
 
+/// Parses an image identifier.
+///
 /// # Errors
-/// For an id that names nothing, and for one that no image can have.
+/// Fails if it has neither tag nor digest, or if either is malformed.
 pub(super) fn image_id(id: &ImageIdentifier, repository: &str, registry_id: &str) -> Result<ImageId, Failure> {
     let (digest, tag) = (id.image_digest.as_deref(), id.image_tag.as_deref());
     if digest.is_none() && tag.is_none() {

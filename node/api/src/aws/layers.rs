@@ -1,4 +1,5 @@
-//! Pushes through the AWS API: the same uploads and manifests as the distribution API's.
+//! Layer, manifest and referrer operations of the ECR API. They use the same uploads and manifests as the distribution
+//! API.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -31,15 +32,16 @@ use super::{
     shapes::distinct,
 };
 
-/// The part size that AWS proposes.
+/// The part size recommended to clients, the same as in AWS.
 const PART_BYTES: u64 = 10 << 20;
 
-/// Of a page, unless the caller says otherwise.
+/// Default number of referrers per page.
 const REFERRERS: i64 = 20;
 
 const DIGEST_MISMATCH: &str = "ImageDigestDoesNotMatchException";
 
-/// A pull of a layer, and what a first one brings about.
+/// The actions involved in pulling a layer: the download itself, then the import and repository creation that a first
+/// pull may cause.
 const PULL_LAYER: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
@@ -59,7 +61,8 @@ impl Handle for InitiateLayerUpload {
 
 impl Handle for UploadLayerPart {
     const ACTION: Action = Action("ecr:UploadLayerPart");
-    /// 20 MiB in Base64 take 27 MiB. The rest lets a part that is a little too large get the error that names its limit.
+    /// A 20 MiB part takes 27 MiB in Base64. The headroom lets a slightly oversized part get the error that names the
+    /// part size limit.
     const BODY_LIMIT_BYTES: usize = 32 << 20;
 
     fn resource(input: &UploadLayerPartInput) -> Result<Resource, InvalidParameter> {
@@ -71,7 +74,7 @@ impl Handle for UploadLayerPart {
         let part = BASE64_STANDARD.decode(input.layer_part_blob);
         let part = part.map_err(|_| InvalidParameter::new("layerPartBlob", "is not Base64"))?;
         let (first, last) = (input.part_first_byte.unsigned_abs(), input.part_last_byte.unsigned_abs());
-        // Clients go on behind the last byte that they are told of.
+        // Clients resume the upload after `lastValidByteReceived`.
         let invalid = |at: ByteLen, text: String| {
             AwsError::new(ErrorCode("InvalidLayerPartException"), text)
                 .with("registryId", registry_id.as_str())
@@ -89,7 +92,7 @@ impl Handle for UploadLayerPart {
         let appended = push.append_part(call.permit, &name, &input.upload_id, first, Bytes::from(part)).await;
         let at = match appended {
             Err(ServiceError::Push(PushError::OutOfOrder { at })) => {
-                return Err(invalid(at, format!("The upload goes on at byte {}", at.0)).into());
+                return Err(invalid(at, format!("The upload continues at byte {}", at.0)).into());
             }
             appended => appended.map_err(failed)?,
         };
@@ -127,8 +130,8 @@ impl Handle for CompleteLayerUpload {
                     return Err(AwsError::new(ErrorCode("LayerAlreadyExistsException"), text).into());
                 }
             }
-            // An attempt of before may have sealed the layer, and failed to record it, or to be heard: SDKs try again, and it
-            // ends here.
+            // An earlier attempt may have completed the layer but failed to record it or to reply. SDKs then retry, and
+            // `finish` below handles the retry.
             Err(ServiceError::Push(PushError::UnknownUpload)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -199,7 +202,8 @@ impl Handle for GetDownloadUrlForLayer {
     ) -> Result<GetDownloadUrlForLayerOutput, Failure> {
         let name = existing(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
         let digest = digest("layerDigest", &input.layer_digest, "LayersNotFoundException")?;
-        // Of a cached image nobody may have pulled the layers yet: its upstream is asked, as for a HEAD at `/v2`.
+        // The layers of a cached image may not have been pulled yet, so ask the upstream, as a HEAD request to `/v2`
+        // does.
         let (access, pull) = (&call.services().access, &call.services().pull);
         let allowed = access.allow_pull(call.permit.caller(), &PULL_LAYER, pull.target(&name), Sought::Blob(&digest));
         let (permit, target) = allowed.await?;
@@ -214,7 +218,7 @@ impl Handle for GetDownloadUrlForLayer {
 
 impl Handle for PutImage {
     const ACTION: Action = Action("ecr:PutImage");
-    /// 4 MiB, in which every character may be escaped.
+    /// Fits a 4 MiB manifest in which every character is escaped.
     const BODY_LIMIT_BYTES: usize = 9 << 20;
 
     fn resource(input: &PutImageInput) -> Result<Resource, InvalidParameter> {
@@ -241,7 +245,7 @@ impl Handle for PutImage {
                 let text = "The calculated digest of the manifest does not match the one that was given";
                 AwsError::new(ErrorCode(DIGEST_MISMATCH), text).into()
             }
-            // What a list lacks are images.
+            // The missing parts of a manifest list are images, not layers.
             ServiceError::Refused(Refusal::Unlinked { .. })
                 if is_list(input.image_manifest_media_type.as_deref(), &bytes) =>
             {
@@ -271,7 +275,8 @@ impl Handle for PutImage {
 
 impl Handle for ListImageReferrers {
     const ACTION: Action = Action("ecr:ListImageReferrers");
-    /// Who may read an image may see what refers to it (`ecr-api.md` §6): AWS's policies have no other permission for it.
+    /// The handler checks the permission to read images, because AWS's policies have no separate permission for listing
+    /// referrers.
     const OPEN_TO: OpenTo = OpenTo::Signers;
 
     fn resource(input: &ListImageReferrersInput) -> Result<Resource, InvalidParameter> {
@@ -298,7 +303,7 @@ impl Handle for ListImageReferrers {
         let images = &call.services().images;
         let (mut found, next) = images.referrers(permit, &name, &subject, &filter, after.as_ref(), page.limit())?;
         if page.after.is_none() {
-            // What its upstream has of it comes with the first page, as at `/v2`.
+            // The upstream's referrers are added to the first page, as in the distribution API.
             let others = images.upstream_referrers(permit, &target, &subject, &filter).await;
             let failed =
                 |error: ServiceError| upstream_failure(call, &error, "UnableToListUpstreamImageReferrersException");
@@ -350,7 +355,7 @@ fn check_media_type(input: &PutImageInput) -> Result<(), InvalidParameter> {
     Ok(())
 }
 
-/// With AWS's text for an upload that is not there, which names it.
+/// Converts an upload error. An unknown upload gets AWS's message, which names the upload.
 fn upload_failure(error: ServiceError, upload_id: &str, name: &Name, registry_id: &str) -> Failure {
     match error {
         ServiceError::Push(PushError::UnknownUpload) => {
@@ -364,7 +369,8 @@ fn upload_failure(error: ServiceError, upload_id: &str, name: &Name, registry_id
     }
 }
 
-/// AWS has a name for each thing that an upstream does not give.
+/// Converts an error, reporting upstream failures under `code`. AWS has a separate code for each kind of upstream
+/// content.
 fn upstream_failure(call: Call<'_>, error: &ServiceError, code: &'static str) -> Failure {
     let error = AwsError::from_service(error, &call.door.account_id());
     error.renamed(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, ErrorCode(code)).into()
@@ -374,7 +380,8 @@ fn is_list(media_type: Option<&str>, manifest: &[u8]) -> bool {
     Manifest::parse(media_type, manifest).is_ok_and(|manifest| !manifest.children.is_empty())
 }
 
-/// The registry and the repository, which these calls do not create.
+/// Returns the registry id and the repository name, and fails if the repository does not exist. These calls never
+/// create it.
 async fn existing(call: Call<'_>, registry: Option<&str>, name: &str) -> Result<(String, Name), Failure> {
     let registry_id = call.registry_of(registry, name)?;
     let name = repository("repositoryName", name)?;

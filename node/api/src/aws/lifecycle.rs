@@ -66,7 +66,7 @@ async fn start_preview(
         registry_id,
         repository_name: input.repository_name,
         lifecycle_policy_text: text,
-        // What clients expect to wait for; the first look finds it complete.
+        // Clients expect to wait for the preview. Their first poll finds it complete.
         status: "IN_PROGRESS".to_owned(),
     })
 }

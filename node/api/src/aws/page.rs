@@ -1,5 +1,5 @@
-//! Pages of a listing. A token carries the last key that was looked at, sealed, so it is good on every node, after a
-//! restart, and when what it names is gone (`ecr-api.md` §1.2); and it tells nobody what he may not see.
+//! Pagination of listings. A page token contains the last key that was examined, encrypted. It therefore works on every
+//! node, after a restart, and after that entry is deleted, and it reveals no names that the caller may not see.
 
 use flotilla_aws::{Operation, validate::InvalidParameter};
 use flotilla_service::ServiceError;
@@ -10,14 +10,16 @@ const DEFAULT_LIMIT: usize = 100;
 
 #[derive(Debug)]
 pub(super) struct Page {
-    /// Show what comes after this.
+    /// The key after which this page starts; `None` for the first page.
     pub(super) after: Option<String>,
     limit: usize,
 }
 
 impl Page {
+    /// Reads the paging parameters of a call.
+    ///
     /// # Errors
-    /// For a token that this operation did not give.
+    /// Fails if the token was not issued by this operation.
     pub(super) fn read<O: Operation>(
         call: Call<'_>,
         next_token: Option<&str>,
@@ -36,15 +38,15 @@ impl Page {
         self.limit
     }
 
-    /// One more than is shown: whether there is a next page.
+    /// Returns how many entries to fetch: one more than the page size, to detect whether a next page exists.
     pub(super) fn fetch(&self) -> usize {
         self.limit.saturating_add(1)
     }
 
-    /// Cuts what was fetched to the page, and makes the token of the next one.
+    /// Truncates `entries` to the page size, and returns the next page's token if there were more.
     ///
     /// # Errors
-    /// As [`token`].
+    /// Same as [`token`].
     pub(super) fn cut<O: Operation, T>(
         &self,
         call: Call<'_>,
@@ -57,8 +59,10 @@ impl Page {
     }
 }
 
+/// Creates the token of the page that starts after `key`.
+///
 /// # Errors
-/// Before a cluster is founded.
+/// Fails if the cluster has not been founded yet.
 pub(super) fn token<O: Operation>(call: Call<'_>, key: &str) -> Result<String, ServiceError> {
     call.services().access.page_token(call.permit.caller(), O::NAME, key)
 }

@@ -1,4 +1,4 @@
-//! Policies of repositories and of the registry, and what they make of a request.
+//! Repository and registry policies, and the simulation of policy decisions.
 
 use flotilla_aws::{
     arn::RepositoryArn,
@@ -154,20 +154,24 @@ impl Handle for SimulatePolicy {
     }
 }
 
-/// Actions without an operation of their own name here: what a pull or a replication rule brings about.
+/// Actions that have no operation of their own: a pull or a replication rule performs them implicitly.
 const BESIDE_OPERATIONS: [&str; 2] = ["ecr:BatchImportUpstreamImage", "ecr:ReplicateImage"];
 
+/// Looks up an action by name, ignoring case.
+///
 /// # Errors
-/// For what nobody can ask for here.
+/// Fails if this server never checks that action.
 fn action(name: &str) -> Result<Action, InvalidParameter> {
     let known = TABLE.iter().map(|row| row.action).chain(BESIDE_OPERATIONS.map(Action));
     let found = known.into_iter().find(|action| action.0.eq_ignore_ascii_case(name));
     found
-        .ok_or_else(|| InvalidParameter::new("action", "is not an action that is asked for here, as ecr:BatchGetImage"))
+        .ok_or_else(|| InvalidParameter::new("action", "is not a known action, such as ecr:BatchGetImage"))
 }
 
+/// Parses the resource of a simulated request: `*`, an ARN, or a repository name.
+///
 /// # Errors
-/// For an ARN or a name that is none.
+/// Fails if the ARN or name is invalid.
 fn resource_of(action: Action, text: &str) -> Result<Resource, InvalidParameter> {
     let unknown = || InvalidParameter::new("resource", "is not a repository, a secret or *");
     match text {
@@ -177,7 +181,7 @@ fn resource_of(action: Action, text: &str) -> Result<Resource, InvalidParameter>
             Some(arn) => repository("resource", &arn.name).map(Resource::Repository),
             None => {
                 let (_, name) = arn.split_once(":secret:").ok_or_else(unknown)?;
-                // AWS puts six letters behind the name.
+                // AWS appends a six-character suffix to the name in a secret's ARN.
                 let name = name.rsplit_once('-').filter(|(_, end)| end.len() == 6).map_or(name, |(name, _)| name);
                 Ok(Resource::Secret(name.to_owned()))
             }
@@ -186,8 +190,10 @@ fn resource_of(action: Action, text: &str) -> Result<Resource, InvalidParameter>
     }
 }
 
+/// Checks that `text` is a valid repository policy.
+///
 /// # Errors
-/// With AWS's text for a repository policy that is none.
+/// Fails with AWS's message if it is not.
 pub(super) fn check_repository_policy(text: &str) -> Result<(), InvalidParameter> {
     Policy::parse(text, Kind::Repository).map(|_| ()).map_err(|error| {
         tracing::debug!(%error, "a repository policy was refused");

@@ -1,4 +1,4 @@
-//! The two forms in which an operation comes and goes.
+//! The two wire formats of AWS operations: JSON, and Query (form-encoded requests with XML replies).
 
 use bytes::Bytes;
 use flotilla_aws::{ErrorCode, Service, query};
@@ -16,17 +16,17 @@ pub(super) enum Protocol {
     Query,
 }
 
-const METRICS: &str = "CloudWatch is not served here: /metrics has what AWS/ECR RepositoryPullCount counts, as \
-                       flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in all as \
-                       flotilla_pulls_total";
+const METRICS: &str = "CloudWatch is not served here: the equivalent of AWS/ECR RepositoryPullCount is at /metrics, as \
+     flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in total as \
+     flotilla_pulls_total";
 
-/// Services that clients expect beside a registry, by target or by API version, and what to say about them.
+/// Error messages for AWS services that are not served, or only in part, keyed by target prefix or API version.
 const ELSEWHERE: [(&str, &str); 10] = [
     ("GraniteServiceVersion20100801", METRICS),
     ("2010-08-01", METRICS),
     ("2010-05-15", "CloudFormation is not served here; see flotilla apply"),
-    ("2010-05-08", "Of IAM only users, roles, their policies and access keys are served here"),
-    ("secretsmanager", "Of Secrets Manager only what credentials of cache rules need is served here"),
+    ("2010-05-08", "Only IAM users, roles, their policies and access keys are served here"),
+    ("secretsmanager", "Only the Secrets Manager operations needed for cache rule credentials are served here"),
     ("TrentService", "KMS is not served here: encryption settings are stored and returned"),
     ("AmazonSSM", "Systems Manager is not served here"),
     ("AWSEvents", "EventBridge is not served here; see flotilla events rule"),
@@ -42,8 +42,10 @@ impl Protocol {
         if form && !headers.contains_key("x-amz-target") { Self::Query } else { Self::Json }
     }
 
+    /// Finds the operation that a request names, and returns it with the undecoded input.
+    ///
     /// # Errors
-    /// `UnknownOperationException` with a word about what is served, and forms that are none.
+    /// Fails if the form is malformed, or with `UnknownOperationException` and a hint if the operation is not served.
     pub(super) fn read(self, head: &request::Parts, body: &Bytes) -> Result<(&'static Row, Payload), AwsError> {
         match self {
             Self::Json => {
@@ -67,7 +69,7 @@ impl Protocol {
         }
     }
 
-    /// How long a body the operation may have that the head names.
+    /// Returns the body size limit of the operation named in `X-Amz-Target`.
     pub(super) fn body_limit_bytes(self, headers: &HeaderMap) -> usize {
         let target = headers.get("x-amz-target").and_then(|target| target.to_str().ok());
         let row = target.and_then(Service::of_target).and_then(|(service, name)| Row::find(service, name));
@@ -81,7 +83,7 @@ impl Protocol {
     pub(super) fn failure(self, error: &AwsError, request: RequestId) -> Response<Body> {
         let body = match self {
             Self::Json => error.body(),
-            // Clients look at the code, and not at the namespace.
+            // Clients read only the error code, so STS's XML namespace also works for IAM errors.
             Self::Query => query::error(Service::Sts, error.code(), error.message(), &request.to_string()).into_bytes(),
         };
         let status = match self {
@@ -116,7 +118,7 @@ fn unknown(message: &str) -> AwsError {
 fn not_served(service: &str, operation: &str) -> AwsError {
     let known = ELSEWHERE.iter().find(|(name, _)| service.eq_ignore_ascii_case(name));
     known.map_or_else(
-        // Names come from the client: no longer than a name is.
+        // The name comes from the client, so truncate it.
         || unknown(&format!("{} is not served here", operation.chars().take(80).collect::<String>())),
         |(_, text)| unknown(text),
     )

@@ -1,4 +1,4 @@
-//! Replication: its rules, how far an image is, and backfills, which bring what was here before a rule.
+//! Replication rules, the replication status of an image, and backfills, which replicate images that predate a rule.
 
 mod backfills;
 

@@ -1,4 +1,4 @@
-//! What AWS has no member for on a cache rule.
+//! Options of cache rules that AWS's API has no fields for.
 
 use std::time::Duration;
 

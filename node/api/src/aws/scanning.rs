@@ -1,5 +1,5 @@
-//! Scanning is configured, and there is no scanner. Where a push should have been scanned, the scan has failed; of other
-//! images there is none. Clients that wait for one hear so at once.
+//! Image scanning operations. The configuration is stored, but there is no scanner. An image that should have been
+//! scanned reports a failed scan, and any other image reports that no scan exists, so clients never wait for a result.
 
 use flotilla_aws::{ErrorCode, arn::RepositoryArn, ecr::*};
 use flotilla_registry::{

@@ -1,4 +1,4 @@
-//! Secrets Manager, as far as the credentials of upstream registries need it.
+//! The subset of Secrets Manager that is needed to store credentials for upstream registries.
 
 mod listing;
 mod policies;
@@ -29,7 +29,8 @@ use super::{AwsError, Call, Failure, Handle, shapes::resource_tags_shape};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const DEFAULT_WINDOW_DAYS: u32 = 30;
 
-/// The secret as a policy names it: what is more likely meant, where an ARN can be read in two ways.
+/// Returns the resource on which permissions for secret `id` are checked. If an ARN can be parsed in two ways, the more
+/// likely one is used.
 fn resource(id: &str) -> Result<Resource, InvalidParameter> {
     match SecretId::readings(id).into_iter().next() {
         Some(reading) => Ok(Resource::Secret(reading.name)),
@@ -37,7 +38,7 @@ fn resource(id: &str) -> Result<Resource, InvalidParameter> {
     }
 }
 
-/// As this service calls what went wrong, which is not what ECR calls it.
+/// Maps a service error to Secrets Manager's error codes, which differ from ECR's.
 pub(super) fn error(error: &ServiceError, account_id: &str) -> AwsError {
     use ErrorCode as C;
     let (code, text) = match error {
@@ -59,7 +60,7 @@ pub(super) fn error(error: &ServiceError, account_id: &str) -> AwsError {
         }
         ServiceError::SecretRequest(text) => (C::RESOURCE_EXISTS, text.clone()),
         ServiceError::Unseal(_) => {
-            (C::DECRYPTION_FAILURE, "The value cannot be opened with the keys of this node.".to_owned())
+            (C::DECRYPTION_FAILURE, "The value cannot be decrypted with this node's keys.".to_owned())
         }
         _ => return AwsError::from_service(error, account_id),
     };
@@ -152,7 +153,7 @@ impl Handle for DeleteSecret {
         resource(&input.secret_id)
     }
 
-    /// At once, what is not there is deleted: the same call again meets it so.
+    /// A forced deletion succeeds even if the secret does not exist, so that a retried call succeeds too.
     async fn handle(call: Call<'_>, input: DeleteSecretInput) -> Result<DeleteSecretOutput, Failure> {
         let window = match input.force_delete_without_recovery {
             Some(true) => None,

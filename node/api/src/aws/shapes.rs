@@ -1,4 +1,4 @@
-//! Between the contract's shapes and our values, where several operations share them.
+//! Conversions between AWS's wire types (shapes) and Flotilla's types that several operations share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::http::Origin;
 
 pub(super) type Filters = Vec<ImageTagMutabilityExclusionFilter>;
 
-/// The mode's name is checked before; anything else is the default.
+/// Converts a tag mutability mode and its filters. The mode has already been validated; the default is mutable.
 pub(super) fn mutability(mode: Option<&str>, filters: Option<Filters>) -> Mutability {
     let filters = filters.unwrap_or_default().into_iter().map(|filter| Glob(filter.filter)).collect();
     match mode {
@@ -62,14 +62,16 @@ pub(super) fn encryption_shape(encryption: &Encryption) -> EncryptionConfigurati
     EncryptionConfiguration { encryption_type: kind.to_owned(), kms_key: encryption.kms_key.clone() }
 }
 
+/// Validates resource tags and collects them into a map.
+///
 /// # Errors
-/// `InvalidTagParameterException`, `TooManyTagsException`.
+/// Fails with `InvalidTagParameterException` or `TooManyTagsException`.
 pub(super) fn resource_tags(tags: Vec<ecr::Tag>) -> Result<BTreeMap<String, String>, AwsError> {
     check_tags(&tags)?;
     Ok(tags.into_iter().map(|tag| (tag.key, tag.value)).collect())
 }
 
-/// As policies see them, whether they are good or not.
+/// Returns the request's tags for policy evaluation, without validating them.
 pub(super) fn sent_tags(tags: Option<&[ecr::Tag]>) -> Tags {
     tags.unwrap_or_default().iter().map(|tag| (tag.key.clone(), tag.value.clone())).collect()
 }
@@ -78,23 +80,25 @@ pub(super) fn resource_tags_shape(tags: &BTreeMap<String, String>) -> Vec<ecr::T
     tags.iter().map(|(key, value)| ecr::Tag { key: key.clone(), value: value.clone() }).collect()
 }
 
+/// Parses a repository prefix.
+///
 /// # Errors
-/// For a prefix that breaks the grammar.
+/// Fails if the prefix is invalid.
 pub(super) fn prefix(member: &'static str, text: &str) -> Result<Prefix, InvalidParameter> {
     text.parse().map_err(|_| InvalidParameter::new(member, "is not a repository prefix"))
 }
 
-/// Returns each prefix once: `a` and `a/` are the same.
+/// Parses prefixes and removes duplicates (`a` and `a/` are the same).
 ///
 /// # Errors
-/// For the first prefix that breaks the grammar.
+/// Fails on the first invalid prefix.
 pub(super) fn prefixes(member: &'static str, texts: Option<&[String]>) -> Result<Option<Vec<Prefix>>, Failure> {
     let Some(texts) = texts else { return Ok(None) };
     let parsed: Result<Vec<_>, _> = texts.iter().map(|text| prefix(member, text)).collect();
     Ok(Some(distinct(parsed?, Prefix::to_string)))
 }
 
-/// Keeps the first item of each key, so that a reply describes once what a request names twice.
+/// Removes items with duplicate keys, keeping the first, so that an item requested twice appears once in the reply.
 pub(super) fn distinct<T, K: Ord>(mut items: Vec<T>, key: impl Fn(&T) -> K) -> Vec<T> {
     let mut seen = BTreeSet::new();
     items.retain(|item| seen.insert(key(item)));
@@ -102,8 +106,8 @@ pub(super) fn distinct<T, K: Ord>(mut items: Vec<T>, key: impl Fn(&T) -> K) -> V
 }
 
 impl Call<'_> {
-    /// Returns the address under which replies name images: the entry of `http.ecr_hosts` for the caller's region, or this
-    /// node.
+    /// Returns the address used in image URIs in replies: the entry of `http.ecr_hosts` for the caller's region, or
+    /// else this node's address.
     pub(super) fn registry_origin(&self) -> Origin {
         self.arrival.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.arrival.origin.clone())
     }

@@ -1,4 +1,4 @@
-//! Who signed a call.
+//! Authenticates AWS calls by their SigV4 signature.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use http::{HeaderMap, request};
 use super::{AwsError, Row};
 use crate::{Door, http::Arrival};
 
-/// SDKs send a UUID.
+/// Maximum length of the `amz-sdk-invocation-id` header. SDKs send a UUID.
 const MAX_INVOCATION_BYTES: usize = 64;
 
-/// Whose key a request names; to be believed only after [`Signer::verify`].
+/// The owner of the access key that a request names. Not authenticated until [`Signer::verify`] succeeds.
 pub(super) struct Signer {
     claim: sigv4::Claim,
     principal: PrincipalArn,
@@ -25,8 +25,10 @@ pub(super) struct Signer {
 }
 
 impl Signer {
+    /// Looks up the access key or session that the request names.
+    ///
     /// # Errors
-    /// Every request that is not signed as it must be, or with no key of ours.
+    /// Fails if the request is not properly signed, or if the key is unknown or expired.
     pub(super) async fn find(door: &Door, head: &request::Parts) -> Result<Self, AwsError> {
         let claim = sigv4::claim(head).map_err(|error| refused(&error))?;
         let invalid =
@@ -49,8 +51,10 @@ impl Signer {
         Ok(Self { claim, principal: session.principal.clone(), secret, session: Some(session) })
     }
 
+    /// Verifies the request's signature and returns the authenticated caller.
+    ///
     /// # Errors
-    /// Everything that keeps a signature from being believed.
+    /// Fails if the signature is invalid or scoped to another service.
     pub(super) fn verify(
         self,
         door: &Door,
@@ -85,7 +89,8 @@ fn refused(error: &sigv4::SignatureError) -> AwsError {
     AwsError::new(error.code(), error.to_string())
 }
 
-/// The same on every attempt of one call, so that a create whose reply was lost succeeds again.
+/// Returns a key that is the same for every attempt of one SDK call, so that retrying a create whose reply was lost
+/// succeeds.
 fn idempotency(headers: &HeaderMap, operation: &str, body: &[u8]) -> Option<IdempotencyKey> {
     let invocation = headers.get("amz-sdk-invocation-id")?.to_str().ok()?;
     (1..=MAX_INVOCATION_BYTES).contains(&invocation.len()).then(|| IdempotencyKey {

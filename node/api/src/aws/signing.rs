@@ -1,4 +1,5 @@
-//! Signing is configured, and nobody signs: what a rule covers has failed.
+//! Image signing operations. The configuration is stored, but nothing is signed: an image that a rule covers reports a
+//! failed signing status.
 
 use flotilla_aws::ecr::*;
 use flotilla_registry::{
@@ -57,7 +58,7 @@ async fn status(call: Call<'_>, input: ImageInput) -> Result<DescribeImageSignin
         signing_profile_arn: profile.to_owned(),
         status: "FAILED".to_owned(),
         failure_code: Some("SIGNING_NOT_AVAILABLE".to_owned()),
-        failure_reason: Some("This registry does not sign: push signatures beside the image".to_owned()),
+        failure_reason: Some("This registry does not sign images: push signatures alongside the image".to_owned()),
     };
     Ok(DescribeImageSigningStatusOutput {
         signing_statuses: signing.profiles_of(&image.repository).into_iter().map(status).collect(),

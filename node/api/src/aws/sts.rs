@@ -22,7 +22,7 @@ use flotilla_service::{RoleWish, ServiceError, SessionKeys, TakenRole, WebIdenti
 
 use super::{AwsError, Call, Failure, Handle, OpenTo, iam};
 
-/// What AWS calls a session that nobody named.
+/// The session name used when the caller gives none, as in AWS.
 const SESSION_NAME: &str = "web-identity";
 
 impl Handle for GetCallerIdentity {
@@ -42,7 +42,7 @@ impl Handle for GetCallerIdentity {
                 let own = name.rsplit('/').next().unwrap_or_default();
                 principals.known::<User>(own).map_or(name, |user| user.id)
             }
-            // AWS gives root the account's number.
+            // In AWS, the root principal's user id is the account id.
             Some(PrincipalArn::Root { .. }) => account.clone(),
             None => {
                 session_id(&arn, |role| Some(principals.known::<Role>(role)?.id)).unwrap_or_else(|| account.clone())
@@ -135,7 +135,7 @@ impl Handle for GetAccessKeyInfo {
     }
 
     async fn handle(call: Call<'_>, input: GetAccessKeyInfoInput) -> Result<GetAccessKeyInfoOutput, Failure> {
-        // Sessions leave no trace: of theirs only the form is known.
+        // Session keys (prefix `ASIA`) are not stored, so only other keys can be checked for existence.
         if !input.access_key_id.starts_with("ASIA") {
             call.services().principals.last_use(call.permit, &input.access_key_id).await?;
         }
@@ -147,12 +147,12 @@ fn check_policy(policy: Option<&str>) -> Result<(), AwsError> {
     policy.map_or(Ok(()), |policy| iam::check_policy(policy, Kind::Identity))
 }
 
-/// Checked: at least 15 minutes.
+/// Converts a session duration. Input validation guarantees at least 15 minutes.
 fn life(seconds: Option<i64>) -> Option<Duration> {
     seconds.map(|seconds| Duration::from_secs(seconds.unsigned_abs()))
 }
 
-/// `<the role's id>:<the session's name>`, for the ARN of a session.
+/// Returns `<role id>:<session name>` if `arn` is the ARN of a role session.
 fn session_id(arn: &str, id_of: impl FnOnce(&str) -> Option<String>) -> Option<String> {
     let (role, session) = arn.split_once(":assumed-role/")?.1.split_once('/')?;
     Some(format!("{}:{session}", id_of(role)?))
@@ -171,7 +171,7 @@ fn credentials(keys: SessionKeys) -> Credentials {
     }
 }
 
-/// With AWS's text, which names the role.
+/// Converts an error. A denial gets AWS's message, which names the role.
 fn denied(error: ServiceError, principal: &str, role_arn: &str) -> Failure {
     match error {
         ServiceError::Denied { action, .. } => {

@@ -28,7 +28,7 @@ use crate::{
 
 type Run = for<'a> fn(&'a Door, &'a Arrival, &'a Caller, Payload) -> BoxFuture<'a, Result<Vec<u8>, AwsError>>;
 
-/// One operation: its name on the wire, its permission, its code.
+/// One entry of the operation table: the operation's wire name, required permission and handler.
 pub(super) struct Row {
     pub(super) service: Service,
     pub(super) name: &'static str,
@@ -38,7 +38,7 @@ pub(super) struct Row {
     pub(super) run: Run,
 }
 
-/// Every operation that is served, a line each; the code of a family is a file beside this one.
+/// All operations that are served. Their handlers are in the `ecr`, `flotilla`, `iam`, `secrets` and `sts` modules.
 pub(super) static TABLE: &[Row] = &[
     row::<CreatePullThroughCacheRule>(),
     row::<DescribePullThroughCacheRules>(),
@@ -270,7 +270,8 @@ const fn row<O: Handle>() -> Row {
     }
 }
 
-/// Constraints, permission, then the code: the order of `ecr-api.md` §4.
+/// Runs one operation: decodes and validates the input, checks the permission, calls the handler and encodes the
+/// output.
 async fn run<O: Handle>(
     door: &Door,
     arrival: &Arrival,
@@ -278,7 +279,7 @@ async fn run<O: Handle>(
     payload: Payload,
 ) -> Result<Vec<u8>, AwsError> {
     let malformed = |text: String| match O::SERVICE {
-        // The text shows what has the wrong type, and that may be a value.
+        // The decoder's message quotes the offending value, which may be a secret for these services.
         Service::SecretsManager | Service::Sts => {
             AwsError::new(ErrorCode::SERIALIZATION, "a member of the body has the wrong type")
         }
@@ -297,7 +298,7 @@ async fn run<O: Handle>(
     };
     let access = &door.services.access;
     let permit = match O::OPEN_TO {
-        // No policy counts there: it is the way back for who locked himself out.
+        // Policies do not apply on the Unix socket, so that operators who locked themselves out can recover.
         _ if arrival.entrance == Entrance::Socket => access.admit(caller, O::ACTION),
         OpenTo::Permitted => {
             let allowed = access.allow_tagged(caller, O::ACTION, &resource, &O::tags(&input)).await;

@@ -1,4 +1,4 @@
-//! Resource tags, which only repositories have.
+//! ECR's resource tag operations. Only repositories can be tagged.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use flotilla_registry::{
 
 use super::{AwsError, Call, Failure, Handle, repository_resource, shapes};
 
-/// More keys than a repository can have.
+/// Maximum number of keys in one `UntagResource` call; more than a repository can have.
 const MAX_UNTAG_KEYS: usize = 200;
 
 fn parse(arn: &str) -> Result<RepositoryArn, InvalidParameter> {
@@ -30,7 +30,7 @@ fn resource(arn: &str) -> Result<Resource, InvalidParameter> {
     repository_resource(&parse(arn)?.name)
 }
 
-/// The repository, which must be of our account; its region is a label.
+/// Returns the repository that `arn` names, which must belong to this account. The ARN's region is ignored.
 fn own(call: Call<'_>, arn: &str) -> Result<Name, Failure> {
     let arn = parse(arn)?;
     call.registry_of(Some(&arn.account), &arn.name)?;
@@ -63,7 +63,7 @@ impl Handle for UntagResource {
         resource(&input.resource_arn)
     }
 
-    /// Their names, which is all that there is.
+    /// Returns the tag keys with empty values, because the request contains only keys.
     fn tags(input: &UntagResourceInput) -> Tags {
         input.tag_keys.iter().flatten().map(|key| (key.clone(), String::new())).collect()
     }

@@ -55,7 +55,7 @@ impl Handle for CreateRepositoryCreationTemplate {
             },
             applied_for: scenarios(&input.applied_for.unwrap_or_default()),
             custom_role_arn: given(input.custom_role_arn),
-            // Stamped when it is applied.
+            // The timestamps are set when the change is applied.
             created_at: Timestamp(0),
             updated_at: Timestamp(0),
         };
@@ -78,7 +78,7 @@ impl Handle for DescribeRepositoryCreationTemplates {
         call: Call<'_>,
         input: DescribeRepositoryCreationTemplatesInput,
     ) -> Result<DescribeRepositoryCreationTemplatesOutput, Failure> {
-        // A client that names none means all, whether it leaves the list out or empty.
+        // A missing or empty list of prefixes means all templates.
         let named = input.prefixes.filter(|prefixes| !prefixes.is_empty());
         let next_token = input.next_token.as_deref();
         validate::no_paging_with("prefixes", named.is_some(), next_token, input.max_results)?;
@@ -107,7 +107,7 @@ impl Handle for UpdateRepositoryCreationTemplate {
         Ok(Resource::Registry)
     }
 
-    /// An absent member stays as it is, an empty text clears.
+    /// Leaves absent members unchanged, and clears those that are set to an empty string.
     async fn handle(
         call: Call<'_>,
         input: UpdateRepositoryCreationTemplateInput,
@@ -164,7 +164,7 @@ impl Handle for DeleteRepositoryCreationTemplate {
     }
 }
 
-/// Filters without a mode change those of the mode that is stored.
+/// Combines new exclusion filters with the template's stored mode, for an update that gives filters but no mode.
 async fn refiltered(call: Call<'_>, prefix: &Prefix, filters: Filters) -> Result<Mutability, Failure> {
     let named = std::slice::from_ref(prefix);
     let found = call.services().templates.describe(call.permit, Some(named), None, 1).await?;
@@ -178,7 +178,7 @@ async fn refiltered(call: Call<'_>, prefix: &Prefix, filters: Filters) -> Result
             ErrorCode::INVALID_PARAMETER,
             InvalidParameter::new(
                 "imageTagMutabilityExclusionFilters",
-                format!("must be given with a mode that excludes, and only then; the template's is {mode}"),
+                format!("must be given if and only if the mode has exclusions; the template's mode is {mode}"),
             )
             .to_string(),
         )
@@ -190,7 +190,7 @@ fn given(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-/// In the order of the request, each once; their names are checked before.
+/// Converts scenario names, keeping their order and removing duplicates. The names have already been validated.
 fn scenarios(names: &[String]) -> Vec<Scenario> {
     let mut scenarios = Vec::new();
     for name in names {

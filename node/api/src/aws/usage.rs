@@ -1,4 +1,4 @@
-//! Whose pulls count, and the archive.
+//! Pull time update exclusions (principals whose pulls do not update an image's last pull time), and archiving images.
 
 use flotilla_aws::{ErrorCode, ecr::*};
 use flotilla_oci::{Digest, Name};
@@ -79,11 +79,11 @@ async fn update_storage_class(
     })
 }
 
-/// An image that a call names, and that is there.
+/// An existing image that a call refers to.
 pub(super) struct FoundImage {
     pub(super) registry_id: String,
     pub(super) repository: Name,
-    /// With its digest, and with the tag that was asked for.
+    /// The image's digest, and the tag if the call named one.
     pub(super) id: ImageIdentifier,
     pub(super) digest: Digest,
     pub(super) is_archived: bool,
@@ -104,8 +104,10 @@ impl Call<'_> {
         Ok((registry_id, name, asked, id))
     }
 
+    /// Looks up the image that `input` names.
+    ///
     /// # Errors
-    /// `RepositoryNotFoundException`, `ImageNotFoundException`.
+    /// Fails with `RepositoryNotFoundException` or `ImageNotFoundException`.
     pub(super) async fn image(&self, input: ImageInput) -> Result<FoundImage, Failure> {
         let ImageInput { repository_name, image_id, registry_id } = input;
         let (registry_id, repository, asked, id) =

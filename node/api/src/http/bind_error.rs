@@ -6,12 +6,12 @@ use flotilla_peer::IdentityError;
 
 use super::origin::InvalidHost;
 
-/// Why the doors cannot be opened. Names what an operator must change.
+/// An error in setting up the listeners. The message names what the operator must change.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("no address to listen on")]
     NoAddress,
-    /// Each address keeps room for the connection that it waits for.
+    /// Each listener holds one connection permit while it waits to accept.
     #[error("max_connections is {max}: it must be more than the {addresses} addresses to listen on")]
     TooFewConnections { max: usize, addresses: usize },
     #[error("{0} is in use by another process")]
@@ -24,7 +24,7 @@ pub enum BindError {
     NoCertificate(PathBuf),
     #[error("the certificate and its key cannot be used")]
     Tls(#[source] rustls::Error),
-    #[error("cannot make a certificate")]
+    #[error("cannot create a certificate")]
     Certificate(#[source] IdentityError),
     #[error("http.tls cannot be switched on or off, or between files and \"internal\", without a restart")]
     TlsSwitched,

@@ -8,7 +8,7 @@ use futures_core::Stream;
 
 use super::multipart::{Multipart, Rewind};
 
-/// Every response body we have. An enum: no box for a manifest, no copy for a blob from disk.
+/// A response body. An enum, so that manifests need no boxing and blobs from disk need no copy.
 pub(crate) enum Body {
     Empty,
     Full(Bytes),
@@ -17,16 +17,16 @@ pub(crate) enum Body {
     Multipart(Box<Multipart<Reader>>),
 }
 
-/// The body ends here and is not complete; the client is made to see that.
+/// An error that ends a body early. The response is aborted so that the client notices.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
-    #[error("blob was cut")]
+    #[error("failed to read the rest of the blob")]
     Blob(#[from] TransferError),
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("the store lost the blob while its parts were sent")]
     Lost,
-    #[error("body ended before the length that its head announced")]
+    #[error("body ended before its announced Content-Length")]
     Short,
 }
 
@@ -72,13 +72,13 @@ impl Rewind for Reader {
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BodyError>>> {
         let polled = Self::poll_chunk(self, cx);
-        // The whole blob would pass by once for every part that is left.
+        // The reader fell back to pass-through. Fail, because each remaining part would stream the entire blob again.
         if self.is_passing() { Poll::Ready(Some(Err(BodyError::Lost))) } else { polled.map_err(BodyError::from) }
     }
 }
 
-/// The part `range` of a stream that only runs forward. It ends with the last byte of the range; a stream that ends
-/// before is passed on short.
+/// Returns the bytes of `range` from a stream that cannot seek. If the stream ends before the range does, the result
+/// ends early too.
 pub(crate) fn slice(stream: ByteStream, range: ByteRange) -> ByteStream {
     struct Slice {
         stream: ByteStream,

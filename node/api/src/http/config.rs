@@ -10,86 +10,87 @@ use tokio::sync::Semaphore;
 
 use super::TlsConfig;
 
-/// `[http]` of the configuration. 0 stands for "unlimited" nowhere; where nothing works without it, it is an error.
+/// The `[http]` section of the configuration. No setting uses 0 to mean "unlimited"; 0 is rejected where the server
+/// could not work with it.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HttpConfig {
-    /// Addresses to listen on, IPv4 or IPv6 in brackets, each with its port; port 0 takes a free one.
-    /// Default: `["127.0.0.1:5000"]`.
+    /// Addresses to listen on, each with a port (IPv6 in brackets). Port 0 picks a free port. Default:
+    /// `["127.0.0.1:5000"]`.
     pub listen: Vec<SocketAddr>,
     /// Serves TLS on every address of `listen`. Default: plain HTTP.
     pub tls: Option<TlsConfig>,
-    /// How clients reach this node, `https://registry.example.com[:port]`; what replies name as realm, `proxyEndpoint`
-    /// and `repositoryUri`. Default: the Host of the request where it is a listed one, a loopback name or the address that
-    /// the request came to, else that address. A node behind address translation needs it, or its outer address in
-    /// `allowed_hosts`.
+    /// The URL at which clients reach this node, `https://registry.example.com[:port]`. Replies use it for the token
+    /// realm, `proxyEndpoint` and `repositoryUri`.
+    ///
+    /// Default: the request's Host if that is a listed name, a loopback name or the local address; otherwise the local
+    /// address. A node behind NAT needs this setting, or its external address in `allowed_hosts`.
     pub public_url: Option<String>,
-    /// URLs of this node, which the other nodes tell clients and people. Default: made of `listen`.
+    /// URLs of this node that other nodes report to clients and operators. Default: derived from `listen`.
     pub advertise: Vec<String>,
-    /// Further names that clients use in Host, as `name` or `name:port`. On loopback listeners any other name is
-    /// refused. Default: none.
+    /// Additional names that clients use in Host, as `name` or `name:port`. Loopback listeners reject any other name.
+    /// Default: none.
     pub allowed_hosts: Vec<String>,
-    /// Names of an Amazon ECR registry that lead to the cluster instead, `<account>.dkr.ecr.<region>.amazonaws.com`. They
-    /// are allowed as Host, and `repositoryUri` and `proxyEndpoint` name that of the caller's region, or else the first.
+    /// Amazon ECR host names that have been pointed at this cluster, `<account>.dkr.ecr.<region>.amazonaws.com`. They
+    /// are allowed as Host. `repositoryUri` and `proxyEndpoint` use the one for the caller's region, or else the first.
     /// Default: none.
     pub ecr_hosts: Vec<String>,
-    /// Connections at once; further ones wait in the listen queue. More than there are addresses in `listen`.
-    /// Default: 4096.
+    /// Maximum concurrent connections; further ones wait in the listen queue. Must exceed the number of addresses in
+    /// `listen`. Default: 4096.
     pub max_connections: NonZeroU32,
-    /// Bytes of a request's head. Default: 32 KiB.
+    /// Maximum size of a request's headers, in bytes. Default: 32 KiB.
     pub max_header_bytes: usize,
-    /// Headers of a request. Default: 100.
+    /// Maximum number of headers in a request. Default: 100.
     pub max_headers: usize,
-    /// Longest wait for a request's head once its first byte is there, and for a TLS handshake. Default: 10.
+    /// Timeout for receiving a request's headers, counted from the first byte, and for a TLS handshake. Default: 10.
     pub header_read_timeout_seconds: NonZeroU64,
-    /// After which a connection without a request is closed. Default: 60.
+    /// Time after which a connection without requests is closed. Default: 60.
     pub idle_timeout_seconds: NonZeroU64,
-    /// After which a connection whose client takes nothing of a response is cut. Default: 60.
+    /// Time after which a connection is closed if the client reads nothing of a response. Default: 60.
     pub write_stall_timeout_seconds: NonZeroU64,
-    /// Connections at once of one client address (IPv6: of its /64), but for loopback and `trusted_proxies`; further
-    /// ones are closed. Default: 1024.
+    /// Maximum concurrent connections per client address (per /64 for IPv6); further ones are closed. Loopback and
+    /// `trusted_proxies` are exempt. Default: 1024.
     pub max_connections_per_client: NonZeroU32,
-    /// Bytes of a request's target. Default: 8 KiB.
+    /// Maximum length of a request's path and query, in bytes. Default: 8 KiB.
     pub max_uri_bytes: usize,
-    /// Networks of the proxies that are believed in `Forwarded`, `X-Forwarded-For` and `X-Forwarded-Proto`, and with
-    /// `proxy_protocol`. Default: none.
+    /// Networks of the proxies whose `Forwarded`, `X-Forwarded-For`, `X-Forwarded-Proto` and PROXY protocol headers are
+    /// trusted. Default: none.
     pub trusted_proxies: Vec<IpNet>,
-    /// Connections to `listen` and `mirror.listen` begin with a PROXY header of version 2 and come from
-    /// `trusted_proxies`; others are closed. Default: false.
+    /// Whether connections to `listen` and `mirror.listen` must come from `trusted_proxies` and begin with a version 2
+    /// PROXY header. Other connections are closed. Default: false.
     pub proxy_protocol: bool,
-    /// Accept credentials over plain HTTP on addresses that are not loopback. Default: false.
+    /// Whether to accept credentials over plain HTTP on non-loopback addresses. Default: false.
     pub allow_plaintext: bool,
-    /// How long a stopping node still accepts while `/readyz` already says no, so that load balancers turn away.
-    /// Default: 5.
+    /// How long a stopping node keeps accepting connections after `/readyz` starts failing, so that load balancers can
+    /// stop routing to it. Default: 5.
     pub drain_delay_seconds: u64,
-    /// Longest wait for responses under way when a node stops; the rest is cut. Default: 30.
+    /// How long a stopping node waits for responses in flight before it aborts them. Default: 30.
     pub drain_timeout_seconds: u64,
 }
 
-/// `[mirror]`: plain image names, as docker's `registry-mirrors` asks for them: no host is named, and none of the node's
-/// own repositories exist.
+/// The `[mirror]` section: serves one upstream registry under its plain image names, as docker's `registry-mirrors`
+/// expects. The node's own repositories are not visible there.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MirrorConfig {
-    /// Addresses on which all requests are for the mirror. Served with `http.tls` as those of `http.listen` are.
-    /// Default: none.
+    /// Addresses on which all requests go to the mirror. `http.tls` applies to them too. Default: none.
     pub listen: Vec<SocketAddr>,
-    /// Names in Host that mean the mirror on the addresses of `http.listen`, as `name` or `name:port`. Default: none.
+    /// Host names that select the mirror on the addresses of `http.listen`, as `name` or `name:port`. Default: none.
     pub hosts: Vec<String>,
-    /// The registry that the mirror stands for. Default: `docker.io`.
+    /// The registry that is mirrored. Default: `docker.io`.
     pub upstream: String,
 }
 
-/// `[admin]`: what those who run the node ask.
+/// The `[admin]` section: a separate listener for health checks and metrics.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AdminConfig {
-    /// Addresses for `/metrics`, `/healthz` and `/readyz?verbose`, without TLS and without a registry. When there is one,
-    /// other listeners no longer tell metrics and details. Default: none.
+    /// Addresses that serve `/metrics`, `/healthz` and `/readyz?verbose`, without TLS and without the registry. If any
+    /// is set, other listeners stop serving metrics and readiness details. Default: none.
     pub listen: Vec<SocketAddr>,
 }
 
-/// What the doors are opened with.
+/// The configuration of all HTTP listeners.
 #[derive(Clone, Debug, Default)]
 pub struct DoorsConfig {
     pub http: HttpConfig,
@@ -98,7 +99,7 @@ pub struct DoorsConfig {
 }
 
 const MAX_CONNECTIONS: NonZeroU32 = NonZeroU32::new(4096).expect("it is not zero");
-/// More than a fleet behind one address translation opens: each host has a few.
+/// Default connection limit per client address. High enough for a fleet behind one NAT, where each host opens a few.
 const MAX_CONNECTIONS_PER_CLIENT: NonZeroU32 = NonZeroU32::new(1024).expect("it is not zero");
 const WRITE_STALL_TIMEOUT: NonZeroU64 = NonZeroU64::new(60).expect("it is not zero");
 const HEADER_READ_TIMEOUT: NonZeroU64 = NonZeroU64::new(10).expect("it is not zero");

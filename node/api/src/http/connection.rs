@@ -1,5 +1,5 @@
-//! What a connection knows of itself: whether requests are under way, whether a head is being received, and how often
-//! everything written had left. The socket reports it, the watchdog and the bodies read it.
+//! Tracks the activity of one connection: requests in flight, partly received headers, blocked writes and completed
+//! flushes. The socket wrapper records it; the timeout watchdog and response bodies read it.
 
 use std::{
     io::{self, IoSlice},
@@ -20,17 +20,18 @@ use tokio::{
 
 use super::live::Patience;
 
-/// Shared by the socket, the requests and the watchdog of one connection.
+/// The activity of one connection, shared by its socket, its requests and its watchdog.
 pub(super) struct Activity {
     born: Instant,
     in_flight: AtomicU64,
-    /// Milliseconds since `born` at which the connection became idle.
+    /// When the connection became idle, in milliseconds since `opened_at`.
     idle_since_ms: AtomicU64,
-    /// Milliseconds since `born` at which the head that is being received began; `NEVER` when there is none.
+    /// When the request head being received began, in milliseconds since `opened_at`; `NEVER` if there is none.
     head_since_ms: AtomicU64,
-    /// Milliseconds since `born` since which the client takes nothing of what is written; `NEVER` while it does.
+    /// When writes began to block because the client is not reading, in milliseconds since `opened_at`; `NEVER` if they
+    /// do not block.
     blocked_since_ms: AtomicU64,
-    /// One connection, many requests: reading while idle then says nothing about a head.
+    /// Whether the connection is HTTP/2. Bytes received while idle then do not imply the start of a request head.
     multiplexed: AtomicBool,
     flushes: AtomicU64,
     flushed: AtomicWaker,
@@ -38,14 +39,14 @@ pub(super) struct Activity {
 
 const NEVER: u64 = u64::MAX;
 
-/// Why a connection is closed by us.
+/// The timeout for which the server closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Overdue {
-    /// No request came.
+    /// No request arrived.
     Idle,
-    /// A head did not end.
+    /// The request's headers did not arrive in time.
     SlowHead,
-    /// Nothing of a response was taken.
+    /// The client stopped reading the response.
     Stalled,
 }
 
@@ -95,7 +96,7 @@ impl Activity {
         self.flushed.wake();
     }
 
-    /// How often everything that had been written until then had left this process.
+    /// Returns how many times all buffered output has been flushed to the kernel.
     pub(super) fn flushes(&self) -> u64 {
         self.flushes.load(Ordering::Acquire)
     }
@@ -105,8 +106,8 @@ impl Activity {
         if self.flushes() > count { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns when the connection has waited too long: for a request, for the rest of a head, or for its client to take
-    /// something. Looks in steps of the shortest, so each gets that much more at most.
+    /// Waits until one of the connection's timeouts expires, and returns which. Polls at the interval of the shortest
+    /// timeout, so detection is late by at most that long.
     pub(super) async fn overdue(&self, patience: Patience) -> Overdue {
         let Patience { idle, head, stall } = patience;
         loop {
@@ -131,7 +132,7 @@ impl Activity {
     }
 }
 
-/// A request is under way while this lives.
+/// A guard that marks a request as in flight until it is dropped.
 pub(super) struct InFlight(Arc<Activity>);
 
 impl InFlight {

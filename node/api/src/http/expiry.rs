@@ -1,6 +1,6 @@
 //! When a certificate ends.
 
-/// Seconds since 1970 at the end of a certificate's validity; `None` for what is no certificate.
+/// Returns the certificate's `notAfter` in Unix seconds, or `None` if it cannot be parsed.
 pub(super) fn not_after(certificate: &[u8]) -> Option<i64> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(certificate.validity().not_after.timestamp())

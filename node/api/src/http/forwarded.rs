@@ -1,7 +1,7 @@
-//! Who is behind a proxy. `Forwarded` (RFC 7239), `X-Forwarded-For` and `X-Forwarded-Proto` come from anybody: they are
-//! believed as far as proxies that the operator trusts have written them, from the right to the first foreign hop.
+//! Finds the client behind a proxy. Any client can forge `Forwarded` (RFC 7239), `X-Forwarded-For` and
+//! `X-Forwarded-Proto`, so they are read from right to left, and only up to the first hop that is not a trusted proxy.
 //!
-//! `X-Forwarded-Host` is never looked at: what replies name as this node is `public_url`, or Host where it is listed.
+//! `X-Forwarded-Host` is ignored: replies refer to this node by `public_url`, or by the Host header if it is listed.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,15 +11,15 @@ const FORWARDED: &str = "forwarded";
 const X_FORWARDED_FOR: &str = "x-forwarded-for";
 const X_FORWARDED_PROTO: &str = "x-forwarded-proto";
 
-/// Who sent a request, as far as it can be known.
+/// The client that sent a request, as far as trusted proxies report it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sender {
     pub(super) client: IpAddr,
-    /// Whether the proxy before us was reached by TLS; `None` when there is no proxy, or none that says so.
+    /// Whether the nearest proxy was reached over TLS; `None` if there is no proxy or it does not say.
     pub(super) tls: Option<bool>,
 }
 
-/// `peer` is the other end of the connection, in its canonical form.
+/// Determines the client of a request. `peer` is the canonical address of the connection's other end.
 pub(super) fn sender(headers: &HeaderMap, peer: IpAddr, trusts: impl Fn(IpAddr) -> bool) -> Sender {
     if !trusts(peer) {
         return Sender { client: peer, tls: None };
@@ -30,7 +30,8 @@ pub(super) fn sender(headers: &HeaderMap, peer: IpAddr, trusts: impl Fn(IpAddr) 
     let hops: Vec<&str> = lines(headers, X_FORWARDED_FOR).flat_map(|line| line.split(',').map(str::trim)).collect();
     let usual = (!hops.is_empty()).then(|| walk(hops.iter().map(|hop| Some((*hop).to_owned())), peer, &trusts));
     let client = match (standard, usual) {
-        // A proxy writes one of the two and passes the other on as its client sent it: neither can be believed.
+        // A proxy writes one of the two headers and passes the other through from its client. If they disagree, neither
+        // can be trusted.
         (Some(standard), Some(usual)) if standard != usual => return Sender { client: peer, tls: None },
         (Some(client), _) | (None, Some(client)) => client,
         (None, None) => peer,
@@ -42,7 +43,8 @@ pub(super) fn sender(headers: &HeaderMap, peer: IpAddr, trusts: impl Fn(IpAddr) 
     Sender { client, tls }
 }
 
-/// From the hop that our peer saw to the first that nobody we trust vouches for.
+/// Walks the hops from the nearest to the farthest, and returns the first address that is not a trusted proxy. Stops
+/// early at a hop that cannot be parsed.
 fn walk(
     hops: impl DoubleEndedIterator<Item = Option<String>>,
     peer: IpAddr,
@@ -60,11 +62,12 @@ fn walk(
 }
 
 fn lines<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item = &'a str> {
-    // A line that is no text says nothing, and ends the walk.
+    // A header value that is not text becomes an empty hop, which stops `find_client`.
     headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default())
 }
 
-/// Of one line. A quote that a client left open would swallow what a proxy appended: such a line is one empty element.
+/// Splits one `Forwarded` header into its elements. A header with unbalanced quotes yields one empty element, because a
+/// quote left open by the client would swallow what a proxy appended.
 fn elements(line: &str) -> Vec<&str> {
     if line.matches('"').count() % 2 == 1 {
         return vec![""];
@@ -87,7 +90,7 @@ fn outside_quotes(text: &str, separator: char) -> impl Iterator<Item = &str> {
     })
 }
 
-/// An address, with a port or without, IPv6 in brackets or without. `unknown` and invented names are none.
+/// Parses an address with optional port and optional IPv6 brackets. Returns `None` for `unknown` and obfuscated names.
 fn address(text: &str) -> Option<IpAddr> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let parsed = bare.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|with_port| with_port.ip()));

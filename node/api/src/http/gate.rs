@@ -1,4 +1,5 @@
-//! From a connection that was accepted to its requests: who it comes from, whether it may stay, and how long.
+//! Serves an accepted connection: identifies the client, applies the per-client limit, performs the TLS handshake and
+//! enforces timeouts.
 
 use std::{
     io,
@@ -29,12 +30,12 @@ use super::{
     shared::{Peer, Shared, Stage, reached},
 };
 
-/// A peer that acknowledges nothing, or leaves its window shut, for this long is gone. Longer than any pause a client
-/// makes to unpack a layer that it reads from the wire.
+/// A connection is dropped if its peer acknowledges nothing, or keeps its receive window closed, for this long. Longer
+/// than any pause that a client makes while unpacking a layer.
 const DEAD_AFTER: Duration = Duration::from_secs(300);
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 
-/// Serves a connection to its end.
+/// Serves a TCP connection until it closes.
 pub(super) async fn connection<A: Answer>(
     shared: &Arc<Shared<A>>,
     mut stream: TcpStream,
@@ -43,7 +44,7 @@ pub(super) async fn connection<A: Answer>(
 ) {
     let Ok(local) = stream.local_addr() else { return };
     if let Err(error) = tune(&stream) {
-        tracing::debug!(%error, client = %from, "a client left while its connection was set up");
+        tracing::debug!(%error, client = %from, "client disconnected during connection setup");
         return;
     }
     let live = shared.live.load();
@@ -62,7 +63,7 @@ pub(super) async fn connection<A: Answer>(
     let Some(tls) = tls else { return serve(shared, &live, stream, peer, false).await };
     match tokio::time::timeout(live.patience.head, tls.accept(stream)).await {
         Ok(Ok(stream)) => {
-            // Without its name in the handshake nobody speaks HTTP/2 to us.
+            // HTTP/2 is only used if it was negotiated with ALPN.
             let is_h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
             serve(shared, &live, stream, peer, is_h2).await;
         }
@@ -77,7 +78,8 @@ pub(super) async fn connection<A: Answer>(
     }
 }
 
-/// Whose connection it is; `None` when it had to say so and did not.
+/// Returns the client's address, from the PROXY header if one is required. Returns `None` if that header is missing or
+/// invalid, or the peer is not a trusted proxy.
 async fn client<A>(
     shared: &Shared<A>,
     live: &Live,
@@ -89,13 +91,13 @@ async fn client<A>(
         return Some(peer);
     }
     if !live.trusts(peer) {
-        tracing::debug!(%peer, "a connection past the proxies is refused: not in http.trusted_proxies");
+        tracing::debug!(%peer, "refused a connection that bypassed the proxies: peer is not in http.trusted_proxies");
         return None;
     }
     match tokio::time::timeout(live.patience.head, proxy_protocol::read(stream)).await {
         Ok(Ok(source)) => Some(source.unwrap_or(peer)),
         Ok(Err(error)) => {
-            tracing::debug!(error = causes(&error), %peer, "a proxy's connection is refused");
+            tracing::debug!(error = causes(&error), %peer, "refused a connection with an invalid PROXY header");
             None
         }
         Err(_) => {
@@ -162,7 +164,7 @@ where
     }
 }
 
-/// What hyper has answered by itself, before there was a request.
+/// Returns the metric label for a request head that hyper rejected before any handler saw it.
 fn unreadable(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
     let error = error.downcast_ref::<hyper::Error>()?;
     match error {
@@ -172,7 +174,7 @@ fn unreadable(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
     }
 }
 
-/// Settings of an accepted connection.
+/// Sets the TCP options of an accepted connection.
 fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);

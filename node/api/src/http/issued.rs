@@ -1,5 +1,5 @@
-//! Certificates of the cluster's own authority, where `http.tls` is `"internal"`. They are made here, for every name that
-//! clients may use for this node, are kept in memory only, and are replaced while they are served.
+//! Issues the node's TLS certificate from the cluster's own authority when `http.tls` is `"internal"`. The certificate
+//! covers every name that clients may use for this node, is kept only in memory, and is renewed without a restart.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -10,14 +10,16 @@ use tokio::time::sleep;
 
 use super::{live::Live, tls::Certificates};
 
-/// Of the 90 days that one is good for.
+/// How long before its expiry a certificate is renewed. Certificates are valid for 90 days.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// What a clock may be set back without a new certificate: each is dated back by an hour, and clients take none of the future.
+/// How far the clock may go back before a new certificate is issued. Certificates are backdated by an hour, and clients
+/// reject one that is not valid yet.
 const SET_BACK_MOST: Duration = Duration::from_secs(30 * 60);
-/// Until a certificate that could not be made is tried again: nobody gets in meanwhile if it is the first.
+/// How often to check the certificate and to retry a failed issuance. Short, because clients cannot connect until the
+/// first certificate exists.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Keeps a node certified.
+/// Issues and renews this node's TLS certificate.
 pub(super) struct Issuer {
     certificates: Arc<Certificates>,
     authorities: Authorities,
@@ -44,13 +46,13 @@ impl Issuer {
         issuer
     }
 
-    /// Until the node stops.
+    /// Renews the certificate whenever needed, until the node stops.
     pub(super) async fn keep(mut self, mut live: Published<Live>) {
         let drain = self.host.tasks.drain();
         loop {
             tokio::select! {
                 () = drain.begun() => return,
-                // Other names, perhaps. None come any more when the server was dropped.
+                // The host names may have changed. This branch is disabled once the server is dropped.
                 Some(_) = live.changed() => {}
                 () = sleep(LOOK_EVERY) => {}
             }
@@ -70,12 +72,12 @@ impl Issuer {
         });
         match served {
             Ok(not_after) => {
-                tracing::info!(?names, "the cluster's authority has certified this node for its clients");
+                tracing::info!(?names, "issued a TLS certificate from the cluster's authority");
                 self.served = Some(Served { names: names.clone(), made_at: now, not_after });
             }
             Err(error) => {
                 let is_trusted = self.served.is_some();
-                tracing::warn!(error, is_trusted, "no certificate for clients could be made; it is tried again");
+                tracing::warn!(error, is_trusted, "failed to issue a TLS certificate; will retry");
             }
         }
     }

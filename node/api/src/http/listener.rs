@@ -14,21 +14,21 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{BindError, DoorsConfig, Entrance, HttpConfig, issued::Issuer, live::Live, socket, tls::Certificates};
 
-/// Connections that the kernel completes while we are busy: a fleet that restarts at once must not see refusals.
+/// Length of the kernel's accept queue. Large enough that a fleet restarting at once sees no refused connections.
 const BACKLOG: i32 = 1024;
 
-/// Addresses that are taken, and everything checked that configuration can get wrong; nothing is accepted yet.
+/// Bound listeners with a validated configuration, which do not accept connections yet.
 pub struct Bound {
     pub(super) config: HttpConfig,
     pub(super) live: Live,
     pub(super) tls: Option<(Arc<Certificates>, TlsAcceptor)>,
-    /// Where `http.tls` is `"internal"`, once there is a cluster.
+    /// Set once the cluster exists, if `http.tls` is `"internal"`.
     pub(super) issuer: Option<Issuer>,
     pub(super) listeners: Vec<Listening>,
     pub(super) socket: Option<UnixListener>,
 }
 
-/// One address that is taken.
+/// One bound TCP listener.
 pub(super) struct Listening {
     pub(super) listener: TcpListener,
     pub(super) address: SocketAddr,
@@ -36,19 +36,19 @@ pub(super) struct Listening {
 }
 
 impl Bound {
-    /// Takes every address of the configuration, or none.
+    /// Binds all configured addresses, or none.
     ///
     /// # Errors
-    /// [`BindError`].
+    /// Fails if the configuration is invalid or an address cannot be bound.
     pub fn bind(config: DoorsConfig) -> Result<Self, BindError> {
         Self::take_over(config, Vec::new())
     }
 
-    /// As [`Bound::bind`], with the sockets of [`Server::hand_over`](super::Server::hand_over) and the connections that wait in
-    /// them. Those whose addresses are not configured any more are closed.
+    /// Like [`Self::bind`], but reuses the sockets from [`Server::hand_over`](crate::Server::hand_over) with their
+    /// queued connections. Sockets whose addresses are no longer configured are closed.
     ///
     /// # Errors
-    /// [`BindError`].
+    /// Same as [`Self::bind`].
     pub fn take_over(config: DoorsConfig, sockets: Vec<net::TcpListener>) -> Result<Self, BindError> {
         let live = Live::new(&config)?;
         let DoorsConfig { http: config, mirror, admin } = config;
@@ -64,7 +64,7 @@ impl Bound {
         let wanted = wanted.chain(mirror.listen.iter().map(|address| (address, Entrance::Mirror)));
         let wanted = wanted.chain(admin.listen.iter().map(|address| (address, Entrance::Admin)));
         let sockets = sockets.into_iter().filter_map(|socket| Some((socket.local_addr().ok()?, socket)));
-        // The others are closed first: one may have the port that is wanted under another address.
+        // Close the unwanted sockets first: one of them may hold a port that is now wanted on another address.
         let mut sockets: BTreeMap<_, _> = sockets.filter(|(at, _)| wanted.clone().any(|(one, _)| one == at)).collect();
         let mut listeners = Vec::with_capacity(addresses + admin.listen.len());
         for (&address, entrance) in wanted {
@@ -84,8 +84,8 @@ impl Bound {
         Ok(Self { config, live, tls, issuer: None, listeners, socket: None })
     }
 
-    /// Where `http.tls` is `"internal"`: returns with the first certificate, or, when the cluster has no authority for clients
-    /// yet and no leader either, without one; then it is tried again for as long as the doors are open.
+    /// Tries to issue the first certificate if `http.tls` is `"internal"`. That fails while the cluster has neither an
+    /// HTTP authority nor a leader; the server then keeps retrying in the background.
     pub(crate) async fn certified_by(mut self, authorities: &Authorities, host: &Host) -> Self {
         if let Some((certificates, _)) = &self.tls
             && certificates.are_issued()
@@ -96,22 +96,22 @@ impl Bound {
         self
     }
 
-    /// Also takes calls by the socket at `path`, in a folder that is this node's alone. Without it the node serves all the
-    /// same.
+    /// Also listens on the Unix socket at `path`, in a folder private to this node. A failure is only logged, because
+    /// the node can serve without the socket.
     #[must_use]
     pub fn with_socket(self, path: &Path) -> Self {
         let listener = socket::listen(path).inspect_err(|error| {
-            tracing::warn!(%error, path = %path.display(), "no socket for `flotilla admin`");
+            tracing::warn!(%error, path = %path.display(), "failed to create the socket for `flotilla admin`");
         });
         Self { socket: listener.ok(), ..self }
     }
 
-    /// Those of the registry, as they are: with the ports that were given out.
+    /// Returns the addresses of the registry listeners, with the ports actually assigned.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses_of(Entrance::Registry)
     }
 
-    /// Of every entrance.
+    /// Returns the addresses of all TCP listeners.
     pub fn all_addresses(&self) -> Vec<SocketAddr> {
         self.listeners.iter().map(|one| one.address).collect()
     }
@@ -120,7 +120,7 @@ impl Bound {
         self.listeners.iter().filter(|one| one.entrance == entrance).map(|one| one.address).collect()
     }
 
-    /// `http://` or `https://` and the configured host, or the first address.
+    /// Returns the node's URL: `public_url` if it is set, or else the first registry address with its scheme.
     pub fn url(&self) -> String {
         let first = self.addresses().first().copied().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
         self.live.hosts.origin(None, first, self.tls.is_some(), Entrance::Registry).to_string()
@@ -130,10 +130,10 @@ impl Bound {
 fn listen(address: SocketAddr) -> io::Result<net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // Or `[::]` would take the port of `0.0.0.0` on some machines and not on others.
+        // Otherwise `[::]` would also take the port on `0.0.0.0` on some machines.
         socket.set_only_v6(true)?;
     }
-    // A restart must not wait for connections of its predecessor to time out.
+    // A restart must not wait for the previous process's connections to time out.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

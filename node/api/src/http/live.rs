@@ -1,5 +1,5 @@
-//! What an operator may change while the doors are open. Read once per connection or request, so that what one of them
-//! sees does not change under it.
+//! Settings that can be reloaded while the server runs. They are loaded once per connection or request, so that each
+//! sees consistent values.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +16,7 @@ use super::{
 
 pub(super) struct Live {
     pub(super) hosts: HostPolicy,
-    /// What clients may call this node: its certificate must say all of it.
+    /// The host names and addresses that clients may use for this node. Its certificate must cover all of them.
     pub(super) names: BTreeSet<String>,
     trusted_proxies: Vec<IpNet>,
     pub(super) max_uri_bytes: usize,
@@ -24,14 +24,14 @@ pub(super) struct Live {
     pub(super) patience: Patience,
 }
 
-/// How long a connection may make us wait.
+/// The timeouts of a connection.
 #[derive(Clone, Copy)]
 pub(super) struct Patience {
-    /// Without a request.
+    /// Maximum time without a request.
     pub(super) idle: Duration,
-    /// Between the first and the last byte of a head.
+    /// Maximum time between the first and the last byte of a request's head.
     pub(super) head: Duration,
-    /// Without taking a byte of what we send.
+    /// Maximum time for which the client reads nothing of a response.
     pub(super) stall: Duration,
 }
 
@@ -54,7 +54,7 @@ impl Live {
         })
     }
 
-    /// Whether `address`, in its canonical form, may say for whom it speaks.
+    /// Returns whether the canonical `address` is a trusted proxy, which may report its client's address.
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(&address))
     }

@@ -1,5 +1,5 @@
-//! `multipart/byteranges` (RFC 9110, 14.6): parts in the order they were asked for. Clients of zstd:chunked layers match
-//! parts to their requests by position.
+//! `multipart/byteranges` responses (RFC 9110, 14.6). Parts are sent in the requested order, because clients of
+//! zstd:chunked layers match them by position.
 
 use std::{
     collections::VecDeque,
@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{ByteLen, ByteRange};
 
-/// A source that can be read from any place, again and again.
+/// A source from which any byte range can be read, any number of times.
 pub(crate) trait Rewind {
     type Error;
 
@@ -18,7 +18,7 @@ pub(crate) trait Rewind {
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Self::Error>>>;
 }
 
-/// The bytes around the parts; known before any part is read, and with them the length of the whole.
+/// Produces the boundaries and headers around the parts. The total length can be computed before any part is read.
 pub(crate) struct Framing {
     boundary: String,
     content_type: &'static str,
@@ -26,7 +26,7 @@ pub(crate) struct Framing {
 }
 
 impl Framing {
-    /// `boundary` must not occur in the content; 128 random bits do not.
+    /// Creates the framing. `boundary` must not occur in the content; 128 random bits ensure that.
     pub(crate) fn new(boundary: u128, content_type: &'static str, total: ByteLen) -> Self {
         Self { boundary: format!("{boundary:032x}"), content_type, total }
     }
@@ -54,7 +54,7 @@ impl Framing {
     }
 }
 
-/// Value of Content-Range; `range` must not be empty.
+/// Formats a `Content-Range` value. `range` must not be empty.
 pub(crate) fn content_range(range: ByteRange, total: ByteLen) -> String {
     format!("bytes {}-{}/{}", range.start, range.end.saturating_sub(1), total.0)
 }

@@ -1,4 +1,4 @@
-//! `?ns=`: the registry that a client believes it speaks to, as containerd tells its mirrors.
+//! The `?ns=` parameter, with which containerd tells a mirror which registry a request is meant for.
 
 use std::net::SocketAddr;
 
@@ -7,23 +7,24 @@ use http::{Uri, uri::Authority};
 
 use super::origin::HostPolicy;
 
-/// Longer than a host with its port can be.
+/// Maximum length of the parameter: enough for any host name with a port.
 const MAX_LEN: usize = 261;
 
-/// A key to look up, whoever sent it; nobody is asked for it.
+/// The parsed `ns` parameter. It is only a key for looking up cache rules; the node never connects to the host that it
+/// names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ns {
     Absent,
-    /// A name that we go by ourselves.
+    /// One of this node's own names.
     Own(String),
     /// Another registry, by its canonical host.
     Of(String),
-    /// Given twice, or no host.
+    /// The parameter was given twice, or is not a valid host.
     Unreadable,
 }
 
 impl Ns {
-    /// `host` is what the request calls us.
+    /// Parses the parameter from `uri`. `host` is the request's Host.
     pub(super) fn read(uri: &Uri, hosts: &HostPolicy, host: &Authority, local: SocketAddr) -> Self {
         let Some(query) = uri.query() else { return Self::Absent };
         let mut given = url::form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == "ns");

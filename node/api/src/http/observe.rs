@@ -1,5 +1,5 @@
-//! One log line and one count per request, written when its body has ended or was cut: only then bytes and outcome are
-//! known. Never a query string, a header's value or a token.
+//! Access logging and request metrics. A request is recorded when its response body ends or is aborted, because only
+//! then are its size and outcome known. Query strings, header values and tokens are never logged.
 
 use std::{
     fmt::Write,
@@ -21,22 +21,22 @@ use super::{
 };
 use crate::metrics::{ApiMetrics, RequestLabels, SourceLabels};
 
-/// How long a body that failed waits for the bytes before the failure to leave. A client that stopped reading gets a
-/// reset instead of an end.
+/// How long a failed body waits for the bytes before the failure to be flushed. After that, a client that stopped
+/// reading gets a connection reset.
 const FLUSH_WAIT: Duration = Duration::from_secs(10);
 
-/// What the client went away with; nginx's number for it.
+/// The status logged when the client disconnects before the response, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
-/// What a door finds out about a request, for its log line.
+/// The fields that handlers contribute to a request's log line.
 #[derive(Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) api: &'static str,
-    /// Of the AWS door.
+    /// The AWS operation, for calls to the AWS API.
     pub(crate) operation: Option<&'static str>,
     pub(crate) principal: Option<String>,
     pub(crate) ns: Option<String>,
-    /// The mapped name, never the raw one.
+    /// The repository after name mapping, never the raw name from the request.
     pub(crate) repository: Option<String>,
     pub(crate) reference: Option<String>,
     pub(crate) source: Option<&'static str>,
@@ -44,7 +44,8 @@ pub(crate) struct Facts {
     pub(crate) error: Option<String>,
 }
 
-/// Shared by the door and the one who writes the line: a request that is dropped has a line too.
+/// The log fields of one request, shared by its handler and its `Observation`, so that a cancelled request is logged
+/// too.
 #[derive(Clone, Default)]
 pub(crate) struct Record(Arc<Mutex<Facts>>);
 
@@ -54,19 +55,19 @@ impl Record {
     }
 
     fn facts(&self) -> MutexGuard<'_, Facts> {
-        // Whole after a panic: each holder stores plain values.
+        // The fields stay valid after a panic, because lock holders only assign plain values.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What every line of this node has in common.
+/// The node's name, region and metrics, used to record every request.
 pub(crate) struct Observer {
     pub(crate) node: String,
     pub(crate) region: String,
     pub(crate) metrics: ApiMetrics,
 }
 
-/// One request from its head to its last byte; dropping it writes the line.
+/// Tracks one request from its head to the last byte of its response. Dropping it writes the log line.
 pub(super) struct Observation {
     pub(super) observer: Arc<Observer>,
     pub(super) record: Record,
@@ -154,14 +155,14 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A response's body on its way out: counted, held to the length that its head announced, and cut in a way that a client
-/// can tell from the end.
+/// A response body that counts its bytes, enforces the announced length, and aborts on failure in a way that the client
+/// can detect.
 ///
-/// Invariant: a response never looks complete when its body was not. What was handed out before a failure leaves first
-/// (h1), so that the client can resume after it; then the connection ends without a reset.
+/// Invariant: a truncated response never looks complete. On HTTP/1, the bytes before a failure are flushed first, so
+/// that the client can resume from there; the connection is then closed without a reset.
 pub(crate) struct ObservedBody {
     body: Body,
-    /// Bytes still to come; known for every body we send.
+    /// Bytes still to be sent. The length of every response body is known in advance.
     left: u64,
     multiplexed: bool,
     failure: Option<Failure>,
@@ -175,7 +176,7 @@ struct Failure {
 }
 
 impl ObservedBody {
-    /// `len` is the length that the response's head announces, or 0 for a response that carries no body.
+    /// Wraps `body`. `len` is the announced content length, or 0 for a response without a body.
     pub(super) fn new(body: Body, len: u64, multiplexed: bool, mut observation: Observation) -> Self {
         observation.complete = len == 0;
         Self { body, left: len, multiplexed, failure: None, observation }
@@ -203,7 +204,7 @@ impl ObservedBody {
 
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(mut failure) = self.failure.take() else { return Poll::Ready(None) };
-        // A stream of h2 has a reset of its own; what is queued before it is not ours to wait for.
+        // HTTP/2 resets only the stream, so there is no need to wait for a flush.
         if !self.multiplexed && failure.patience.as_mut().poll(cx).is_pending() {
             let activity = self.observation.in_flight.activity();
             if activity.poll_flushes_above(failure.flushes_before, cx).is_pending() {

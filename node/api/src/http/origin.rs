@@ -1,5 +1,5 @@
-//! How a client names this node, and whether a name may be believed: Host comes from the client, and realms, endpoints
-//! and links that replies carry are made from it.
+//! Validates the Host of a request, and decides under which name replies refer to this node. Host is supplied by the
+//! client, yet token realms, endpoints and links are built from it.
 
 use std::{
     collections::BTreeSet,
@@ -18,7 +18,7 @@ use super::{Entrance, HttpConfig, MirrorConfig};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub scheme: &'static str,
-    /// Host, with its port where one is written.
+    /// The host, with its port if one was given.
     pub authority: String,
 }
 
@@ -28,10 +28,10 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A name in the configuration that cannot be one.
+/// An invalid host name or URL in the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidHost {
-    #[error("public_url '{0}' is not http:// or https:// with a host and nothing behind it")]
+    #[error("public_url '{0}' must be http:// or https:// followed by a host, without a path")]
     PublicUrl(String),
     #[error("'{0}' in mirror.hosts is not a host with an optional port")]
     Mirror(String),
@@ -46,10 +46,10 @@ pub enum InvalidHost {
 /// Why a request's Host is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HostRefused {
-    /// Missing, given twice, or no host: 400.
+    /// Host is missing, repeated or invalid. Answered with 400.
     Malformed,
-    /// On a loopback listener a name that we do not go by: 421. A web page whose name was made to point at 127.0.0.1
-    /// must not reach a registry that believes it is alone with its machine.
+    /// A loopback listener received a name that is not this node's. Answered with 421. This prevents DNS rebinding: a
+    /// web page whose name resolves to 127.0.0.1 must not reach a registry meant for local use only.
     Foreign,
 }
 
@@ -57,12 +57,12 @@ pub(crate) enum HostRefused {
 pub(crate) struct HostPolicy {
     public: Option<Origin>,
     allowed: Vec<Authority>,
-    /// Those that mean the mirror.
+    /// The host names that select the mirror.
     mirror: Vec<Authority>,
     pub(super) ecr_hosts: EcrHosts,
 }
 
-/// The entries of `http.ecr_hosts`, under which API replies name images.
+/// The entries of `http.ecr_hosts`, which API replies use in image URIs.
 #[derive(Clone, Debug)]
 pub(crate) struct EcrHosts(Arc<[Authority]>);
 
@@ -86,7 +86,7 @@ impl HostPolicy {
         }
         let public = config.public_url.as_deref().map(public_origin).transpose()?;
         let mut allowed = authorities(&config.allowed_hosts, InvalidHost::Allowed)?;
-        // Whoever was told of this node by another one comes by these.
+        // Clients that learn of this node from another node use its advertised URLs.
         let advertised = config.advertise.iter().filter_map(|url| public_origin(url).ok());
         allowed.extend(advertised.filter_map(|own| parse_authority(&own.authority)));
         allowed.extend(public.as_ref().and_then(|public| parse_authority(&public.authority)));
@@ -96,14 +96,14 @@ impl HostPolicy {
         Ok(Self { public, allowed, mirror: authorities(&mirror.hosts, InvalidHost::Mirror)?, ecr_hosts })
     }
 
-    /// What the client calls us.
+    /// Returns the host that the request is addressed to.
     pub(crate) fn host(uri: &Uri, headers: &HeaderMap) -> Result<Authority, HostRefused> {
         let mut named = headers.get_all(header::HOST).iter();
         let first = named.next();
         if named.next().is_some() {
             return Err(HostRefused::Malformed);
         }
-        // The target's own authority wins (RFC 9112, 3.2.2); h2 has only that one.
+        // An authority in the request target overrides the Host header (RFC 9112, 3.2.2). HTTP/2 has only the former.
         if let Some(authority) = uri.authority() {
             return parse_authority(authority.as_str()).ok_or(HostRefused::Malformed);
         }
@@ -117,7 +117,8 @@ impl HostPolicy {
         Ok(())
     }
 
-    /// Where a request to `host` goes that came to a listener of `listener`'s kind.
+    /// Returns the effective listener kind of a request: a mirror host name on the registry listener selects the
+    /// mirror.
     pub(crate) fn entrance(&self, host: &Authority, listener: Entrance) -> Entrance {
         match listener {
             Entrance::Registry if lists(&self.mirror, host) => Entrance::Mirror,
@@ -129,14 +130,15 @@ impl HostPolicy {
         !self.mirror.is_empty()
     }
 
-    /// What replies name as this node. `public_url` is the registry's: a mirror's clients stay where they are.
+    /// Returns the origin under which replies refer to this node. `public_url` applies only to the registry listener,
+    /// so that mirror clients keep using the mirror.
     pub(crate) fn origin(&self, host: Option<&Authority>, local: SocketAddr, tls: bool, entrance: Entrance) -> Origin {
         if let Some(public) = self.public.as_ref().filter(|_| entrance == Entrance::Registry) {
             return public.clone();
         }
         let scheme = if tls { "https" } else { "http" };
         let is_here = |host: &&Authority| match address(host) {
-            // An address in Host is what the client wrote, not where it came to.
+            // An IP address in Host is only the client's claim, so it must match the local address or be listed.
             Some(ip) => same_place(ip, local.ip()) || self.is_listed(host),
             None => self.is_ours(host),
         };
@@ -147,7 +149,7 @@ impl HostPolicy {
         Origin { scheme, authority }
     }
 
-    /// Host names and addresses of a node that listens at `listen`, without ports.
+    /// Returns all host names and addresses of this node, without ports, given the addresses on which it listens.
     pub(super) fn names(&self, listen: impl Iterator<Item = IpAddr>) -> BTreeSet<String> {
         let listed = self.allowed.iter().chain(&self.mirror).filter_map(|host| match address(host) {
             Some(ip) => Some(ip.to_canonical().to_string()),
@@ -158,8 +160,8 @@ impl HostPolicy {
         listed.chain(bound).chain(loopback).collect()
     }
 
-    /// Whether `name`, which a client uses for a registry, is one of ours: configured, what this very request calls us, or
-    /// a loopback name with our port.
+    /// Returns whether the registry name `name` refers to this node: it is configured, equals this request's Host, or
+    /// is a loopback name with this listener's port.
     pub(super) fn goes_by(&self, name: &Authority, host: &Authority, local: SocketAddr) -> bool {
         let is_host = bare_name(name).eq_ignore_ascii_case(bare_name(host)) && name.port_u16() == host.port_u16();
         let is_loopback = bare_name(name).eq_ignore_ascii_case("localhost")
@@ -167,7 +169,8 @@ impl HostPolicy {
         lists(&self.allowed, name) || is_host || (is_loopback && name.port_u16() == Some(local.port()))
     }
 
-    /// A loopback name, an address (a page cannot be served under one that is not its server's), or a listed name.
+    /// Returns whether `host` is a loopback name, a listed name or an IP address. Addresses are safe, because DNS
+    /// rebinding cannot serve a page under another server's address.
     fn is_ours(&self, host: &Authority) -> bool {
         let name = bare_name(host);
         let below_localhost = name.rsplit_once('.').is_some_and(|(_, last)| last.eq_ignore_ascii_case("localhost"));
@@ -199,7 +202,8 @@ fn address(host: &Authority) -> Option<IpAddr> {
     name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name).parse().ok()
 }
 
-/// An authority in a URL may be more than a name of a host, and a client may refuse a whole certificate for one odd name in it.
+/// Returns whether `name` is a plain DNS name. URL authorities allow more characters, and one odd name can make a
+/// client reject the entire certificate.
 fn is_plain(name: &str) -> bool {
     name.split('.')
         .all(|label| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)))
@@ -230,7 +234,7 @@ fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
 
 fn parse_authority(text: &str) -> Option<Authority> {
     let authority: Authority = text.parse().ok()?;
-    // `user@host` and `host:` parse too.
+    // The parser also accepts `user@host` and `host:`, which must be rejected.
     let whole = authority.port_u16().map_or_else(
         || authority.host().len() == text.len(),
         |port| text.strip_prefix(authority.host()).is_some_and(|rest| rest == format!(":{port}")),

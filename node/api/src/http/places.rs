@@ -1,4 +1,4 @@
-//! How many connections one client holds, so that one cannot take them all.
+//! Limits the connections per client, so that one client cannot use them all.
 
 use std::{
     collections::HashMap,
@@ -6,18 +6,19 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// An entry only while its client has a connection: bounded as connections are.
+/// The number of open connections per client. An entry exists only while its client is connected, so the connection
+/// limit bounds the map.
 #[derive(Default)]
 pub(super) struct Places(Mutex<HashMap<IpAddr, u32>>);
 
-/// A connection of a client, while it lives.
+/// A guard that counts one connection of a client until it is dropped.
 pub(super) struct Place {
     places: Arc<Places>,
     client: IpAddr,
 }
 
 impl Places {
-    /// `None` when `client` holds `max` already.
+    /// Counts a new connection of `client`, or returns `None` if the client already has `max`.
     pub(super) fn take(self: &Arc<Self>, client: IpAddr, max: u32) -> Option<Place> {
         let client = who(client);
         let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -42,7 +43,8 @@ impl Drop for Place {
     }
 }
 
-/// A host with IPv6 has a whole /64 to come from.
+/// Returns the key under which a client is counted. IPv6 clients are grouped by /64, because one host can use that
+/// entire prefix.
 fn who(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),

@@ -1,4 +1,4 @@
-//! The PROXY protocol, version 2: how a load balancer that passes bytes on tells whose they are.
+//! The PROXY protocol, version 2, with which a TCP load balancer reports the client's address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,24 +6,25 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const HEAD_BYTES: usize = 16;
-/// Addresses of the largest family and room for what balancers add; 536 bytes with the head are what fits every packet.
+/// Maximum size of the header after its fixed part: the largest addresses plus the load balancer's extensions. The
+/// total of 536 bytes fits in any TCP segment.
 const MAX_REST_BYTES: usize = 520;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProxyHeaderError {
-    #[error("the proxy's header was cut")]
+    #[error("failed to read the PROXY header")]
     Read(#[from] std::io::Error),
-    /// Version 1 is text without a length; plain HTTP looks the same here.
+    /// Version 1 (the text form) and plain HTTP both end up here.
     #[error("the connection does not begin with a PROXY header of version 2")]
     NotVersion2,
-    #[error("a PROXY header of {0} bytes is longer than any that is needed")]
+    #[error("a PROXY header of {0} bytes is too long")]
     TooLong(usize),
-    #[error("the PROXY header contradicts itself")]
+    #[error("the PROXY header is malformed")]
     Malformed,
 }
 
-/// Reads the header and not a byte more. `None` when the proxy speaks for itself, as its health checks do, or for a
-/// family of addresses that has no meaning here.
+/// Reads exactly the header, and returns the client's address. Returns `None` for the proxy's own connections, such as
+/// health checks, and for unsupported address families.
 pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<IpAddr>, ProxyHeaderError> {
     let mut head = [0; HEAD_BYTES];
     stream.read_exact(&mut head).await?;
@@ -34,7 +35,7 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option
     source(family, rest)
 }
 
-/// Who is named in what follows the head.
+/// The address family of the client, or `Local` if the header names no usable client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Family {
     Itself,
@@ -58,7 +59,7 @@ fn parse_head(head: &[u8; HEAD_BYTES]) -> Result<(Family, usize), ProxyHeaderErr
 }
 
 fn source(family: Family, rest: &[u8]) -> Result<Option<IpAddr>, ProxyHeaderError> {
-    // Both addresses and both ports; the source's address is first.
+    // The block holds both addresses and both ports, starting with the source address.
     match family {
         Family::Itself => Ok(None),
         Family::V4 => {

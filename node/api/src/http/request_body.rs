@@ -1,4 +1,5 @@
-//! Bodies of requests. Whoever sends one may be nobody: it is bounded in length, in time, and together with all others.
+//! Reads request bodies. The sender may be unauthenticated, so each body is limited in size and time, and all bodies
+//! share a memory budget.
 
 use std::{
     pin::{Pin, pin},
@@ -13,12 +14,12 @@ use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout_at};
 
-/// Longest silence within a body.
+/// Maximum time between two chunks of a body.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Longest wait for a whole body: one of a mebibyte over a slow line.
+/// Maximum time for receiving an entire body: enough for 1 MiB over a slow link.
 const WITHIN: Duration = Duration::from_secs(60);
-/// How much of a body that is too long is still read: a client that is not read to its end may see a reset instead of
-/// the answer.
+/// How many bytes of a rejected body are still read and discarded. If a body is left unread, the client may see a
+/// connection reset instead of the response.
 const DISCARD_LIMIT_BYTES: usize = 8 << 20;
 
 /// Why a request's body cannot be used.
@@ -26,20 +27,20 @@ const DISCARD_LIMIT_BYTES: usize = 8 << 20;
 pub(crate) enum CollectError {
     #[error("the body has more than {0} bytes")]
     TooLong(usize),
-    #[error("the body did not come in time")]
+    #[error("the body did not arrive in time")]
     Slow,
     #[error("too many requests are being received")]
     Busy,
-    #[error("the body was cut")]
+    #[error("the body was truncated")]
     Cut,
 }
 
-/// Bytes that all bodies which are being collected may hold together. Nobody waits for it: what it has no room for is
-/// refused, so that a body which comes slowly holds up no other.
+/// The memory shared by the bodies that are being collected, in bytes. A body that does not fit is rejected instead of
+/// waiting, so that a slow body cannot hold up others.
 #[derive(Clone)]
 pub(crate) struct Room(Arc<Mutex<usize>>);
 
-/// What one body has taken of the room.
+/// The bytes that one body has taken from a budget. They are returned on drop.
 struct Taken<'a> {
     room: &'a Room,
     bytes: usize,
@@ -70,16 +71,16 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// The whole of a request's body.
+/// Reads an entire request body into memory.
 ///
 /// # Errors
-/// [`CollectError`].
+/// Fails if the body is too long, too slow or truncated, or if the budget is exhausted.
 pub(crate) async fn collect<B>(body: B, limit_bytes: usize, room: &Room) -> Result<Bytes, CollectError>
 where
     B: http_body::Body<Data = Bytes>,
 {
     let most = DISCARD_LIMIT_BYTES.max(limit_bytes);
-    // It would not be read to its end anyway: who announces it is told at once, and not after a pause.
+    // A body this long would not be read to its end anyway, so reject it at once.
     if body.size_hint().lower() > most as u64 {
         return Err(CollectError::TooLong(limit_bytes));
     }
@@ -104,20 +105,20 @@ where
     if seen > limit_bytes { Err(CollectError::TooLong(limit_bytes)) } else { Ok(collected.freeze()) }
 }
 
-/// Reads what belongs to a request that is refused already, keeping nothing.
+/// Reads and drops the body of a request that has already been rejected.
 pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(body: B) {
-    // However it ends, the answer is known.
+    // The result does not matter, because the response is already decided.
     let _ = collect(body, 0, &Room::new(0)).await;
 }
 
-/// Longest wait for so many bytes of a body that is passed on: slower ones hold places for nothing.
+/// A streamed body must deliver `MIN_RATE_BYTES` within this time. Slower uploads would tie up resources.
 const DRIP: Duration = Duration::from_secs(60);
 const DRIP_BYTES: usize = 64 << 10;
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, StreamError>> + Send>>;
 
-/// A body that is handed on while it comes. What the other side did not want is read here, within bounds, so that the
-/// client sees the answer.
+/// A request body that is streamed to its consumer. If the consumer stops early, a bounded amount of the rest can be
+/// discarded, so that the client sees the response.
 pub(crate) struct Passing(Arc<Mutex<Chunks>>);
 
 impl Passing {
@@ -131,7 +132,7 @@ impl Passing {
             loop {
                 let begun = Instant::now();
                 let next = timeout_at(begun + PAUSE, body.frame()).await;
-                // Only what the client takes counts, not what the disk does.
+                // Only time spent waiting for the client counts, not time spent writing to the disk.
                 waited += begun.elapsed();
                 let frame = match next {
                     Ok(Some(Ok(frame))) => frame,
@@ -159,7 +160,7 @@ impl Passing {
         }))
     }
 
-    /// Reads what is left of a body that was refused.
+    /// Reads and drops the rest of a rejected body, up to `DISCARD_LIMIT_BYTES`.
     pub(crate) async fn discard(self) {
         let (mut rest, mut seen) = (self.stream(), 0);
         while let Some(Ok(chunk)) = rest.chunk().await {

@@ -1,4 +1,4 @@
-//! A request becomes an [`Arrival`] here, and every response leaves with the headers that all have in common.
+//! Validates a request, builds its [`RequestContext`], and adds the common headers to every response.
 
 use flotilla_base::RequestId;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -14,18 +14,19 @@ use super::{
     shared::{Peer, Shared},
 };
 
-/// Content of others is served under our name: a browser must neither guess a type, nor run it, nor frame it, nor tell
-/// others that it was here.
+/// Security headers for every response. The node serves third-party content under its own name, so browsers must not
+/// sniff its type, execute it, frame it or send a referrer.
 const SECURITY: [(HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
     (header::X_FRAME_OPTIONS, "DENY"),
     (header::REFERRER_POLICY, "no-referrer"),
 ];
-/// A year, and only this very name: what else lives below it is not ours to decide for.
+/// HSTS for one year. Subdomains are not included, because they may belong to other services.
 const HSTS: &str = "max-age=31536000";
 
-/// h2 carries the Host in its target; signatures and doors look for the header.
+/// Adds a Host header if it is missing. HTTP/2 carries the host in the request target, but signature checks and
+/// handlers read the header.
 pub(super) fn restore_host(request: &mut Request<Incoming>) {
     if !request.headers().contains_key(header::HOST)
         && let Some(authority) = request.uri().authority()
@@ -54,7 +55,7 @@ pub(super) async fn respond<A: Answer>(
         let text = "the request's target is longer than http.max_uri_bytes\n";
         return refuse("uri_too_long", StatusCode::URI_TOO_LONG, text);
     }
-    // hyper looks only when a read has ended, which may be twice as far.
+    // hyper checks its limit only after each read, which can let through headers of twice the size.
     let head_bytes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 4);
     if head_bytes.sum::<usize>() > shared.max_header_bytes {
         let text = "the request's headers are longer than http.max_header_bytes\n";
@@ -68,7 +69,7 @@ pub(super) async fn respond<A: Answer>(
             return refuse("host", StatusCode::BAD_REQUEST, "the request needs one valid Host\n");
         }
         Err(HostRefused::Foreign) => {
-            let text = "this node does not go by that Host on its loopback address; see http.allowed_hosts\n";
+            let text = "this Host is not allowed on the node's loopback address; see http.allowed_hosts\n";
             return refuse("host", StatusCode::MISDIRECTED_REQUEST, text);
         }
     };
@@ -94,7 +95,7 @@ pub(super) async fn respond<A: Answer>(
     response
 }
 
-/// What every response carries, and the length that its body is held to.
+/// Adds the headers that every response carries, and wraps the body so that its length is enforced.
 pub(super) fn finish(
     mut response: Response<Body>,
     id: RequestId,

@@ -1,4 +1,4 @@
-//! Listeners, and the end of all connections.
+//! Runs the accept loops, and shuts connections down gracefully.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -27,24 +27,27 @@ use super::{
     tls::Certificates,
 };
 
-/// Streams of one h2 connection: more than any client opens, and a bound for what one connection may cost.
+/// Maximum concurrent streams per HTTP/2 connection. More than any client opens, and it bounds the cost of one
+/// connection.
 const MAX_STREAMS: u32 = 32;
-/// Probes of an idle h2 connection, whose peer may have vanished without a word.
+/// Ping interval of an idle HTTP/2 connection, to detect a peer that has vanished.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PONG_WITHIN: Duration = Duration::from_secs(20);
-/// What a stream of h2 holds while its client does not read. A body is asked for more as soon as there is room here.
+/// Bytes buffered per HTTP/2 stream while the client is not reading. The body is polled again as soon as there is
+/// space.
 const H2_SEND_BUFFER: usize = 64 << 10;
-/// hyper refuses a read buffer below it.
+/// The smallest read buffer that hyper accepts.
 const MIN_HEAD_BYTES: usize = 8 << 10;
-/// Connections to `[admin]`, which a crowd at the registry must not keep out.
+/// Separate connection limit of the `[admin]` listeners, so that load on the registry cannot lock operators out.
 const ADMIN_CONNECTIONS: usize = 64;
 
-/// The doors, open. Dropping it stops nothing; [`Server::drain`] does.
+/// The running HTTP server. Dropping it does not stop it; call [`Server::drain`].
 pub struct Server {
     stage: watch::Sender<Stage>,
     ended: watch::Receiver<bool>,
     drain: Box<dyn Fn() + Send + Sync>,
-    /// Second descriptors of the listeners: while they are open, the kernel queues connections.
+    /// Duplicate descriptors of the listeners. While they are open, the kernel keeps queueing connections, even after
+    /// accepting has stopped.
     sockets: Mutex<Vec<TcpListener>>,
     addresses: Vec<SocketAddr>,
     mirror_addresses: Vec<SocketAddr>,
@@ -57,13 +60,13 @@ pub struct Server {
 }
 
 impl Server {
-    /// Begins to accept on everything that is bound.
+    /// Starts accepting connections on all bound listeners.
     pub(crate) fn start<A: Answer>(bound: Bound, door: Arc<A>, host: Host, observer: Arc<Observer>) -> Self {
         let addresses = bound.addresses();
         let (mirror_addresses, admin_addresses) =
             (bound.addresses_of(Entrance::Mirror), bound.addresses_of(Entrance::Admin));
         let Bound { config, live, tls, issuer, listeners, socket } = bound;
-        // Without one the port is only closed for a moment when it is handed over.
+        // If a descriptor cannot be duplicated, its port is merely closed for a moment during a hand-over.
         let sockets = listeners.iter().filter_map(|one| one.listener.as_fd().try_clone_to_owned().ok());
         let sockets = Mutex::new(sockets.map(TcpListener::from).collect());
         let (stage, watch_stage) = watch::channel(Stage::Open);
@@ -119,26 +122,26 @@ impl Server {
         }
     }
 
-    /// Those of the registry.
+    /// Returns the addresses of the registry listeners.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Those of `mirror.listen`.
+    /// Returns the bound addresses of `mirror.listen`.
     pub fn mirror_addresses(&self) -> &[SocketAddr] {
         &self.mirror_addresses
     }
 
-    /// Those of `admin.listen`.
+    /// Returns the bound addresses of `admin.listen`.
     pub fn admin_addresses(&self) -> &[SocketAddr] {
         &self.admin_addresses
     }
 
-    /// Takes over what may change while the doors are open: names, proxies, time-outs, limits per client and the files of
-    /// TLS. Connections keep the time-outs that they began with.
+    /// Applies the reloadable settings: host names, proxies, timeouts, per-client limits and TLS files. Open
+    /// connections keep their old timeouts.
     ///
     /// # Errors
-    /// [`BindError`]; then nothing has changed.
+    /// Fails without changing anything if the new configuration is invalid.
     pub async fn reload(&self, config: &DoorsConfig) -> Result<(), BindError> {
         let live = Live::new(config)?;
         match (&self.certificates, &config.http.tls) {
@@ -150,8 +153,8 @@ impl Server {
         Ok(())
     }
 
-    /// Says "not ready", goes on accepting for `drain_delay`, finishes what is under way for at most `drain_timeout`,
-    /// and cuts the rest. `false` when something was cut.
+    /// Shuts down gracefully: makes `/readyz` fail, keeps accepting for `drain_delay`, waits up to `drain_timeout` for
+    /// requests in flight, and aborts the rest. Returns `false` if any was aborted.
     pub async fn drain(&self) -> bool {
         (self.drain)();
         tokio::time::sleep(self.delay).await;
@@ -159,8 +162,9 @@ impl Server {
         self.finish(self.timeout).await
     }
 
-    /// For a process that is replaced at once, by one that gives these sockets to [`Bound::take_over`]. New connections wait in
-    /// them meanwhile, so nobody is told to turn away. What is under way has `within` to finish, `drain_timeout` at most.
+    /// Stops serving and returns the listening sockets, for a replacement process to pass to
+    /// [`BoundListeners::take_over`]. New connections queue in the sockets meanwhile, so `/readyz` does not have to
+    /// fail. Requests in flight get `within` to finish, but at most `drain_timeout`.
     pub async fn hand_over(&self, within: Duration) -> Vec<TcpListener> {
         self.finish(within.min(self.timeout)).await;
         self.take_sockets()
@@ -170,13 +174,14 @@ impl Server {
         std::mem::take(&mut self.sockets.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Accepts no more, and cuts what has not ended `within`. `false` when something was cut.
+    /// Stops accepting, and aborts the connections that are still open after `within`. Returns `false` if any was
+    /// aborted.
     async fn finish(&self, within: Duration) -> bool {
         let mut all = self.ended.clone();
         self.stage.send_replace(Stage::Finishing);
         let finished = tokio::time::timeout(within, ended(&mut all)).await.is_ok();
         if !finished {
-            tracing::warn!(timeout_seconds = within.as_secs(), "responses were cut: they did not end in time");
+            tracing::warn!(timeout_seconds = within.as_secs(), "aborting responses that did not finish in time");
             self.stage.send_replace(Stage::Cutting);
             ended(&mut all).await;
         }
@@ -184,7 +189,7 @@ impl Server {
     }
 }
 
-/// Also when the accepting task is gone with its runtime: then there is nothing left to wait for.
+/// Waits until all connections have ended. Also returns if the accepting task was dropped with its runtime.
 async fn ended(ended: &mut watch::Receiver<bool>) {
     let _ = ended.wait_for(|ended| *ended).await;
 }
@@ -192,7 +197,8 @@ async fn ended(ended: &mut watch::Receiver<bool>) {
 fn protocol(max_header_bytes: usize, max_headers: usize) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     let head = max_header_bytes.max(MIN_HEAD_BYTES);
-    // hyper's own timer for heads also ends idle connections; the watchdog tells the two apart.
+    // hyper's header timeout also closes idle connections, so disable it. The connection's watchdog distinguishes the
+    // two cases.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None).max_headers(max_headers).max_buf_size(head);
     builder
         .http2()
@@ -210,7 +216,7 @@ async fn accept<A: Answer>(shared: Arc<Shared<A>>, listening: Listening, permits
     let mut connections = JoinSet::new();
     let mut stage = shared.stage.clone();
     loop {
-        // A permit before the accept: what is above the limit waits in the kernel's queue.
+        // Acquire a permit before accepting, so that connections above the limit wait in the kernel's queue.
         let next = async {
             let permit = permits.clone().acquire_owned().await;
             (listener.accept().await, permit)

@@ -16,14 +16,14 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{Arrival, Body, Entrance, live::Live, observe::Observer, places::Places};
 
-/// After a failed accept (too many open files) the next would fail at once too.
+/// Pause after a failed accept (such as too many open files), because an immediate retry would fail too.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Who answers requests. Errors are responses already.
+/// Handles requests. Errors are returned as responses.
 pub(crate) trait Answer: Send + Sync + 'static {
     fn answer(&self, arrival: Arrival, request: Request<Incoming>) -> impl Future<Output = Response<Body>> + Send;
 
-    /// From now on `/readyz` says no.
+    /// Makes `/readyz` fail from now on.
     fn drain(&self);
 }
 
@@ -48,17 +48,18 @@ pub(super) struct Shared<A> {
     pub(super) stage: watch::Receiver<Stage>,
 }
 
-/// A server that is gone without a shutdown leaves its connections alone.
+/// Waits until shutdown reaches the stage `wanted`. Never returns if the server was dropped without a shutdown, so that
+/// its connections keep running.
 pub(super) async fn reached(stage: &mut watch::Receiver<Stage>, wanted: Stage) {
     if stage.wait_for(|stage| *stage >= wanted).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// What is known of a connection.
+/// The addresses and properties of one connection.
 #[derive(Clone, Copy)]
 pub(super) struct Peer {
-    /// The other end, or whom a trusted proxy's header named; canonical.
+    /// The canonical address of the other end, or of the client named in a trusted proxy's PROXY header.
     pub(super) client: IpAddr,
     pub(super) local: SocketAddr,
     pub(super) tls: bool,

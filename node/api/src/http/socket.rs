@@ -1,4 +1,4 @@
-//! A socket in the node's own folder, of mode 0600: the way in for an operator whom no key and no policy lets in any more.
+//! The Unix socket in the node's folder, with mode 0600. It gives an operator access even when no key or policy does.
 
 use std::{
     fs::{self, File},
@@ -18,10 +18,10 @@ use super::{
     shared::{ACCEPT_PAUSE, Peer, Shared, Stage, reached},
 };
 
-/// Connections at once: one operator has a few.
+/// Maximum concurrent connections. One operator needs only a few.
 const MOST: usize = 16;
 
-/// Takes the place of what an earlier start left there.
+/// Binds the socket at `path`, replacing one left by an earlier run.
 pub(super) fn listen(path: &Path) -> io::Result<UnixListener> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -31,14 +31,14 @@ pub(super) fn listen(path: &Path) -> io::Result<UnixListener> {
     socket.set_nonblocking(true)?;
     let (address, _open_until_bound) = address(path)?;
     socket.bind(&address)?;
-    // Before anybody can connect.
+    // Restrict the permissions before listening, so that no other user can connect in between.
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
     socket.listen(i32::try_from(MOST).unwrap_or(i32::MAX))?;
     UnixListener::from_std(socket.into())
 }
 
-/// A folder's path may be longer than that of a socket may be: then it is reached through the folder, which has to be open for as
-/// long as the address is used.
+/// Returns the socket address for `path`. A path that is too long for a socket address is reached through
+/// `/proc/self/fd`; the returned folder must then stay open while the address is used.
 fn address(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
     if let Ok(address) = SockAddr::unix(path) {
         return Ok((address, None));

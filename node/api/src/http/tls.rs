@@ -1,4 +1,4 @@
-//! The certificate that is served, and how it is replaced while it is.
+//! Holds the server's TLS certificate, and replaces it without a restart.
 
 use std::{
     fmt, fs, io,
@@ -27,36 +27,40 @@ use tokio_rustls::TlsAcceptor;
 use super::{BindError, TlsConfig, TlsFiles, expiry};
 use crate::metrics::{ApiMetrics, CertificateLabels};
 
-/// rustls takes the first of these that the client offers: HTTP/1.1 costs half the processor time of h2 when a blob is
-/// served, and a client that wants only h2 still gets it.
+/// Protocols in order of preference. HTTP/1.1 comes first because it needs half the CPU time of HTTP/2 to serve a blob.
+/// A client that offers only HTTP/2 still gets it.
 const ALPN: [&[u8]; 2] = [b"http/1.1", b"h2"];
-/// How often the files are looked at. Whoever renews them does so days before they end.
+/// How often to check the certificate files for changes. Certificates are renewed days before they expire, so this can
+/// be slow.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// The size limit of the certificate file and of the key file.
 const PEM_FILE_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// What is served, and where it comes from.
+/// The certificate being served, and its source.
 pub(super) struct Certificates {
     serving: Published<CertifiedKey>,
     publisher: Publisher<CertifiedKey>,
-    /// `None`: an [`Issuer`](super::issued::Issuer) makes them.
+    /// `None` if the cluster's own authority issues the certificates.
     files: Option<Mutex<Files>>,
 }
 
-/// The pair of files and what they held when they last made a pair.
+/// The paths of the certificate and key files, and their metadata for detecting changes.
 #[derive(Clone)]
 struct Files {
     config: TlsFiles,
-    /// As they were when they were last read.
+    /// The files' metadata when they were last read.
     seen: Stamps,
 }
 
-/// What tells a file from its predecessor: a renewal may keep its length, and a copy its time.
+/// Inode, length, mtime and ctime of both files. All are compared, because a renewal may keep the length and a copy may
+/// keep the mtime.
 type Stamps = [Option<(u64, u64, i64, i64, i64, i64)>; 2];
 
 impl Certificates {
+    /// Loads the initial certificate and builds the TLS acceptor.
+    ///
     /// # Errors
-    /// Files that cannot be read or are no pair.
+    /// Fails if the files cannot be read, or the key does not match the certificate.
     pub(super) fn read(config: &TlsConfig) -> Result<(Arc<Self>, TlsAcceptor), BindError> {
         let (first, files) = match config {
             TlsConfig::Files(config) => {
@@ -75,24 +79,25 @@ impl Certificates {
         Ok((Arc::new(Self { serving, publisher, files }), TlsAcceptor::from(Arc::new(server))))
     }
 
-    /// Whether they are of the cluster's own authority.
+    /// Returns whether the cluster's own authority issues the certificates.
     pub(super) fn are_issued(&self) -> bool {
         self.files.is_none()
     }
 
-    /// From now on; the connections that are there keep what they have.
+    /// Uses `issued` for new connections. Open connections are not affected.
     ///
     /// # Errors
-    /// For a key that TLS does not know.
+    /// Fails if rustls does not support the key.
     pub(super) fn serve(&self, issued: &ServerCertificate) -> Result<(), BindError> {
         self.publisher.publish(certified(issued)?);
         Ok(())
     }
 
-    /// Serves the files of `config` from now on, as [`Certificates::serve`] does.
+    /// Reloads the files of `config`, and uses them for new connections.
     ///
     /// # Errors
-    /// As [`Certificates::read`], and when they come from elsewhere than before; what was served is served on.
+    /// Fails like [`Certificates::read`], or if `config` switches between files and `"internal"`. The old certificate
+    /// then stays in use.
     pub(super) async fn replace(&self, config: &TlsConfig, host: &Host) -> Result<(), BindError> {
         match (config, &self.files) {
             (TlsConfig::Files(config), Some(files)) => self.read_again(config, files, host).await,
@@ -110,11 +115,11 @@ impl Certificates {
         Ok(())
     }
 
-    /// Looks at the files until the node stops. What is no pair is told once, and not served.
+    /// Reloads the files when they change, until the node stops. Invalid files are logged once and not served.
     pub(super) async fn watch(self: Arc<Self>, host: Host, metrics: ApiMetrics) {
         let drain = host.tasks.drain();
         let mut served = self.serving.clone();
-        // Whatever was published before is told once.
+        // Mark the current certificate as seen, so that it is reported only once.
         let _ = served.wait_until(|_| true).await;
         self.tell(&metrics);
         loop {
@@ -134,7 +139,7 @@ impl Certificates {
             return;
         }
         if let Err(error) = self.read_again(&held.config, files, host).await {
-            tracing::warn!(error = causes(&error), "the new certificate cannot be used: the old one is served");
+            tracing::warn!(error = causes(&error), "the new certificate cannot be used; still serving the old one");
             lock(files).seen = now;
         }
     }
@@ -145,12 +150,12 @@ impl Certificates {
         if let Some(ends) = ends {
             metrics.certificate_expiry.get_or_create(&CertificateLabels { purpose: "http" }).set(ends);
         }
-        tracing::info!(ends_unix_seconds = ends, "certificate is served");
+        tracing::info!(ends_unix_seconds = ends, "serving a TLS certificate");
     }
 }
 
 fn lock(files: &Mutex<Files>) -> MutexGuard<'_, Files> {
-    // Whole after a panic: it is only ever replaced.
+    // The value stays valid after a panic, because it is only ever replaced as a whole.
     files.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -168,8 +173,8 @@ impl ResolvesServerCert for Serving {
     }
 }
 
-/// What is shown before the cluster's authority has made one: no client believes it, and a probe that asks for no trust is
-/// answered.
+/// Creates a placeholder certificate to serve until the cluster's authority issues one. No client trusts it, but health
+/// probes that skip verification can connect.
 fn untrusted() -> Result<CertifiedKey, BindError> {
     let long_ago = Timestamp::default();
     let nobody = ServerAuthority::create(ClusterId::default(), long_ago).map_err(BindError::Certificate)?;

@@ -1,4 +1,4 @@
-//! `http.tls` of the configuration.
+//! The `http.tls` setting.
 
 use std::{fmt, path::PathBuf};
 
@@ -7,26 +7,26 @@ use serde::{
     de::{Error, MapAccess, Unexpected, Visitor, value::MapAccessDeserializer},
 };
 
-/// Whose certificates are served.
+/// The source of the server's TLS certificate.
 #[derive(Clone, Debug)]
 pub enum TlsConfig {
-    /// `"internal"`: those that the cluster's authority for clients makes.
+    /// `"internal"`: certificates are issued by the cluster's own HTTP authority.
     Internal,
     Files(TlsFiles),
 }
 
-/// Files are PEM.
+/// The paths of a certificate and its key, both in PEM format.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// The certificate and those between it and the root, in this order.
+    /// The server certificate, followed by any intermediate certificates.
     pub cert_file: PathBuf,
     pub key_file: PathBuf,
 }
 
 const INTERNAL: &str = "internal";
 
-/// By hand, so that an unknown key among the files is named as everywhere else.
+/// Implemented by hand, so that an unknown key in the table of files is named in the error, as for other settings.
 impl<'de> Deserialize<'de> for TlsConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Written;

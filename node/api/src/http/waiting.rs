@@ -1,4 +1,4 @@
-//! What a node says while it is waiting to become one of a cluster: that it lives, and that others are to be asked.
+//! Answers HTTP requests while the node waits to join a cluster: `/healthz` succeeds, and everything else gets 503.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -17,15 +17,16 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{Bound, shared::ACCEPT_PAUSE};
 
-/// Connections of one address at a time; others wait in the kernel's queue.
+/// Maximum concurrent connections per listener. Others wait in the kernel's queue.
 const CONNECTIONS: usize = 64;
-/// Most starts wait for nobody. Their first clients are better off in the kernel's queue than sent away.
+/// Delay before answering begins. Most nodes start sooner, and their first clients are better off waiting in the
+/// kernel's queue than getting 503.
 const QUIET: Duration = Duration::from_secs(2);
-/// For one connection with its one request.
+/// Time limit for one connection and its single request.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 impl Bound {
-    /// Answers after 2 s, and until it is dropped: yes at `/healthz`, and "not yet" to all else.
+    /// After 2 s, answers `/healthz` with 200 and all other requests with 503, until the future is dropped.
     pub async fn wait(&self) {
         sleep(QUIET).await;
         let tls = self.tls.as_ref().map(|(_, tls)| tls);
@@ -48,7 +49,7 @@ impl Bound {
     }
 }
 
-/// A client that is gone, or speaks no HTTP, is nobody's loss.
+/// Serves one request. Errors are ignored, because they only mean that the client left or does not speak HTTP.
 async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>) {
     match tls {
         None => serve(stream).await,

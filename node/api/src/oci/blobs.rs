@@ -21,7 +21,8 @@ use crate::{
     },
 };
 
-/// Whatever a manifest calls it: a browser that is sent here must not show it as ours (`requirements.md` A).
+/// The content type of every blob, whatever its manifest says, so that browsers never render a blob under this host's
+/// name.
 const MEDIA_TYPE: &str = "application/octet-stream";
 
 /// Why a blob is not served.
@@ -36,7 +37,7 @@ impl From<ServiceError> for BlobFailure {
     }
 }
 
-/// The length, without fetching anything.
+/// Answers a HEAD request with the blob's length, without fetching the blob.
 pub(super) async fn head(
     door: &Door,
     permit: Permit<'_>,
@@ -63,7 +64,7 @@ pub(super) async fn get(
 ) -> Result<Response<Body>, BlobFailure> {
     let etag = ETag::new(digest);
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
-        // The client holds it already; whether it may know that it is here is asked all the same.
+        // The client already has the blob. Still check that it exists in this repository before answering 304.
         door.services.pull.blob_len(permit, target, digest).await?;
         let response = reply::content(&etag, Freshness::Hit).status(StatusCode::NOT_MODIFIED);
         return Ok(reply::finish(response, Body::Empty));
@@ -71,7 +72,7 @@ pub(super) async fn get(
     let served = door.services.pull.blob(permit, target, digest).await?;
     arrival.record.note(|facts| {
         facts.source = Some(served.source.as_str());
-        // Bytes that come from there now follow a head that said so.
+        // Bytes that are streaming from the upstream imply that it answered 200.
         facts.upstream_status = matches!(served.source, Source::Upstream | Source::Passthrough).then_some(200);
     });
     let len = served.len;
@@ -103,7 +104,7 @@ pub(super) async fn get(
                 let parts = Multipart::new(framing, reader, ranges);
                 Ok(reply::finish(response, Body::Multipart(Box::new(parts))))
             }
-            // What passes by is read once, forwards; the whole is an answer too.
+            // A pass-through stream cannot seek. HTTP allows answering a multi-range request with the entire blob.
             (_, Blob::Through { body, .. }) => Ok(reply::finish(whole(response, len), Body::Stream(body))),
         },
         (Wanted::Whole, Blob::Local(reader)) => Ok(reply::finish(whole(response, len), Body::Blob(Box::new(reader)))),

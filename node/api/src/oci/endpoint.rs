@@ -11,7 +11,8 @@ use percent_encoding::percent_decode_str;
 
 use super::OciError;
 
-/// Every endpoint of the distribution API, decoded. HEAD is GET without a body, but for a blob, which it does not open.
+/// A parsed request to the distribution API. HEAD shares the variant of GET, except for blobs, where HEAD does not open
+/// the blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Ping,
@@ -36,7 +37,7 @@ pub(crate) enum Endpoint {
         name: Name,
         digest: Digest,
     },
-    /// Begins an upload, sends a whole blob, or mounts one.
+    /// Starts an upload, uploads a blob in one request, or mounts a blob.
     BeginUpload {
         name: Name,
     },
@@ -59,7 +60,7 @@ pub(crate) enum Endpoint {
     },
 }
 
-/// What is done with an upload.
+/// The operation on an existing upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Look,
@@ -70,7 +71,8 @@ pub(crate) enum Step {
 
 pub(crate) const SEE_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
 
-/// A pull of a covered repository: the read, and what a first one brings about.
+/// The actions for pulling a manifest through a cache rule: the read, then the import and repository creation that a
+/// first pull may cause.
 const PULL_MANIFEST: [Action; 3] =
     [Action("ecr:BatchGetImage"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 /// Only a caller who could import a tag may have the upstream list its tags.
@@ -78,16 +80,18 @@ const LIST_TAGS: [Action; 3] =
     [Action("ecr:ListImages"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 const PULL_BLOB: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// The upstream's word that it has the blob makes a link, and so a repository.
+/// A HEAD request can create a repository too: if the upstream confirms the blob, it is linked to the repository.
 const LOOK_AT_BLOB: [Action; 3] =
     [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
-/// The last bytes may come with the request that ends an upload.
+/// Finishing needs both actions, because the final request may carry the last bytes.
 const FINISH_UPLOAD: [Action; 2] = [Action("ecr:CompleteLayerUpload"), Action("ecr:UploadLayerPart")];
 
 impl Endpoint {
+    /// Parses a request's method and path.
+    ///
     /// # Errors
-    /// Names, digests and tags that break their grammar, and paths and methods that mean nothing here.
+    /// Fails for an invalid name, digest or tag, and for an unknown path or method.
     pub(crate) fn parse(method: &Method, path: &str) -> Result<Self, OciError> {
         let path = decode(path).ok_or_else(unknown)?;
         let read = matches!(*method, Method::GET | Method::HEAD);
@@ -99,7 +103,8 @@ impl Endpoint {
             _ => {}
         }
         let path = path.strip_prefix("/v2/").ok_or_else(unknown)?;
-        // Names hold slashes, and may hold the words of the API too: the last parts say what it is.
+        // Match from the end of the path, because repository names contain slashes and may contain words such as
+        // `blobs`.
         if let Some(raw) = path.strip_suffix("/tags/list") {
             return only(read, Self::Tags { name: name(raw)? });
         }
@@ -143,14 +148,14 @@ impl Endpoint {
         }
     }
 
-    /// The permission table of this API: the action that names the request, then what it may bring about where a cache
-    /// rule covers the repository.
+    /// Returns the actions that the request needs; this is the API's permission table. The first is the request's own
+    /// action. If a cache rule covers the repository, a pull also lists the actions that it may cause.
     pub(crate) const fn actions(&self, covered: bool) -> &'static [Action] {
         const fn pull(actions: &[Action; 3], covered: bool) -> &[Action] {
             if covered { actions } else { actions.split_at(1).0 }
         }
         match self {
-            // Signing in is all there is to them.
+            // These endpoints need only authentication.
             Self::Ping | Self::Token => &[],
             Self::BeginUpload { .. } => &[Action("ecr:InitiateLayerUpload")],
             Self::Upload { step: Step::Finish, .. } => &FINISH_UPLOAD,
@@ -165,7 +170,7 @@ impl Endpoint {
         }
     }
 
-    /// The content that the permission to import is about.
+    /// Returns the content that the request asks for, which the import permission check needs.
     pub(crate) const fn sought(&self) -> Sought<'_> {
         match self {
             Self::Manifest { reference, .. } => Sought::Manifest(reference),
@@ -175,7 +180,7 @@ impl Endpoint {
         }
     }
 
-    /// What is pulled, as pulls are counted.
+    /// Returns the `kind` label for pull metrics, or `None` if the request is not counted as a pull.
     pub(crate) const fn pulled(&self) -> Option<&'static str> {
         match self {
             Self::Manifest { .. } => Some("manifest"),
@@ -200,7 +205,7 @@ impl Endpoint {
         }
     }
 
-    /// It would change a repository.
+    /// Returns whether the request would change a repository.
     pub(crate) const fn is_write(&self) -> bool {
         matches!(
             self,
@@ -212,7 +217,7 @@ impl Endpoint {
         )
     }
 
-    /// What a token must be for.
+    /// Returns the scope that a token must cover for this request.
     pub(crate) const fn wanted(&self) -> Wanted<'_> {
         match (self, self.name()) {
             (Self::Catalog, _) => Wanted::Catalog,
@@ -222,7 +227,7 @@ impl Endpoint {
         }
     }
 
-    /// The tag or digest that is asked for.
+    /// Returns the tag or digest that the request names.
     pub(crate) fn reference(&self) -> Option<String> {
         match self {
             Self::Manifest { reference, .. }
@@ -247,7 +252,7 @@ fn unknown() -> OciError {
 }
 
 fn method_not_allowed() -> OciError {
-    OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, "this endpoint has no such method")
+    OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, "this endpoint does not support the method")
 }
 
 fn name(text: &str) -> Result<Name, OciError> {
@@ -270,12 +275,13 @@ fn reference(text: &str) -> Result<Reference, OciError> {
     }
     text.parse().map_err(|_| {
         let why =
-            "a tag has at most 128 characters of A-Z, a-z, 0-9, '_', '.' and '-', and begins with none of the last two";
+            "a tag has at most 128 characters of A-Z, a-z, 0-9, '_', '.' and '-', and must not begin with \
+             '.' or '-'";
         OciError::new(StatusCode::BAD_REQUEST, ErrorCode::TagInvalid, why)
     })
 }
 
-/// Percent-decoded once; `None` when that is not possible or gives no UTF-8.
+/// Percent-decodes `path` once. Returns `None` for an invalid escape or invalid UTF-8.
 fn decode(path: &str) -> Option<Cow<'_, str>> {
     // `percent_decode_str` leaves a malformed escape as it is, but a path that has one must be refused.
     let starts_with_hex = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;

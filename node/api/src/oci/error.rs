@@ -10,8 +10,8 @@ use serde_json::json;
 
 use crate::http::{Arrival, Body};
 
-/// What a registry client is told. `reason` is a stable word for programs; with the hint it is shown only to those who
-/// signed in (`requirements.md` A).
+/// An error response of the distribution API. `reason` is a stable identifier for programs. The reason and the hint are
+/// shown only to signed-in callers.
 #[derive(Debug)]
 pub(crate) struct OciError(Box<Told>);
 
@@ -22,12 +22,12 @@ struct Told {
     message: String,
     reason: &'static str,
     hint: Option<&'static str>,
-    /// The permission that who asks lacks.
+    /// The permission that the caller lacks.
     action: Option<&'static str>,
     retry_after: Option<Duration>,
     challenge: Option<String>,
     headers: Vec<(HeaderName, String)>,
-    /// Said each on its own, instead of the message.
+    /// Missing digests. Each is reported as a separate error, in place of `message`.
     missing: Vec<Digest>,
     upstream_status: Option<u16>,
     cause: Option<String>,
@@ -61,10 +61,10 @@ impl OciError {
         error
     }
 
-    /// For who pulls from a mirror what a node cannot tell without a leader: its client then asks the registry itself
-    /// (`requirements.md` B).
+    /// Returns the error for a mirror request that the node cannot answer without a leader. It is a 404, so that the
+    /// client falls back to the upstream registry.
     pub(super) fn mirror_without_leader() -> Self {
-        let text = "this mirror cannot tell at the moment whether it has the image";
+        let text = "this mirror cannot currently determine whether it has the image";
         Self::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text).reason("mirror-no-leader")
     }
 
@@ -126,7 +126,7 @@ impl OciError {
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(after) = told.retry_after {
-            // Whole seconds; none would be "now".
+            // Round up to whole seconds, and to at least 1, because 0 would mean "retry at once".
             headers.insert(header::RETRY_AFTER, HeaderValue::from(after.as_secs_f64().ceil().max(1.0) as u64));
         }
         let challenge = told.challenge.map(|challenge| (header::WWW_AUTHENTICATE, challenge));
@@ -143,7 +143,7 @@ impl OciError {
     }
 }
 
-/// How much of an upload is there, as the spec writes it.
+/// Formats the `Range` header that reports how many bytes of an upload have arrived.
 pub(super) fn received(len: ByteLen) -> String {
     format!("0-{}", len.0.saturating_sub(1))
 }

@@ -1,4 +1,4 @@
-//! Content discovery: tags, repositories, referrers.
+//! Content discovery: listing tags, repositories and referrers.
 
 use std::collections::BTreeSet;
 
@@ -12,29 +12,31 @@ use serde_json::json;
 use super::{OciError, reply::cache_status};
 use crate::{Door, http::Body};
 
-/// Page when the client names none, and the largest: a page is built in memory.
+/// The default and maximum number of entries per page. Pages are built in memory.
 const PAGE: usize = 1000;
 
-/// Their manifests are read for their annotations.
+/// Referrers per page. Kept small, because each referrer's manifest is read for its annotations.
 const REFERRERS: usize = 100;
 
 const CATALOG: &str = "/v2/_catalog";
 
-/// Begins a `last` that is sealed; no repository's name does.
+/// Prefix that marks a `last` parameter as an encrypted token. No repository name begins with it.
 const SEALED: char = '~';
 
-/// `?n=` and `?last=`.
+/// The paging parameters `?n=` and `?last=`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Page {
     limit: usize,
     last: Option<String>,
-    /// Whose name the next page is asked for by, as for this one.
+    /// The request's `ns` parameter, repeated in the link to the next page.
     ns: Option<String>,
 }
 
 impl Page {
+    /// Parses the paging parameters of `uri`.
+    ///
     /// # Errors
-    /// 400 for an `n` that is no number.
+    /// Fails with 400 if `n` is not a number.
     pub(super) fn read(uri: &Uri) -> Result<Self, OciError> {
         let mut page = Self { limit: PAGE, last: None, ns: None };
         for (name, value) in url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
@@ -46,7 +48,7 @@ impl Page {
                         let code = ErrorCode::PaginationNumberInvalid;
                         return Err(OciError::new(StatusCode::BAD_REQUEST, code, text));
                     }
-                    // More digits than fit ask for more than a page has.
+                    // A number that overflows is treated as the maximum page size.
                     page.limit = value.parse().unwrap_or(usize::MAX).min(PAGE);
                 }
                 "ns" => page.ns = Some(value.into_owned()),
@@ -57,8 +59,8 @@ impl Page {
         Ok(page)
     }
 
-    /// One entry more than is shown says whether there is a next page. `n=0` shows nothing (distribution spec,
-    /// "Listing Tags").
+    /// Returns how many entries to fetch: one more than the page size, to detect a next page. `n=0` lists nothing
+    /// (distribution spec, "Listing Tags").
     fn fetch(&self) -> usize {
         if self.limit == 0 { 0 } else { self.limit + 1 }
     }
@@ -73,7 +75,7 @@ impl Page {
         HeaderValue::from_str(&format!("<{path}?{query}>; rel=\"next\"")).ok()
     }
 
-    /// Cuts what was fetched to the page, and names the next one.
+    /// Truncates `entries` to the page size, and returns the `Link` header for the next page if there were more.
     fn cut(&self, entries: &mut Vec<String>, path: &str) -> Option<HeaderValue> {
         let more = entries.len() > self.limit;
         entries.truncate(self.limit);
@@ -94,7 +96,7 @@ pub(super) async fn tags(
     after: Option<&Tag>,
 ) -> Result<Response<Body>, ServiceError> {
     let name = &target.repository;
-    // Asked even for nothing: an unknown repository is 404 whatever `n` is.
+    // Query even for `n=0`, so that an unknown repository always gets 404.
     let found = door.services.pull.tag_list(permit, target, after, page.fetch().max(1)).await?;
     let mut tags: Vec<String> = found.tags.iter().map(ToString::to_string).collect();
     let link = page.cut(&mut tags, &format!("/v2/{name}/tags/list"));
@@ -103,8 +105,8 @@ pub(super) async fn tags(
     Ok(response)
 }
 
-/// A name to go on from is shown as it is where the client has just seen it, and sealed where it may be one that he may
-/// not know of.
+/// Lists repositories. The next page's cursor is a plain name if that name is the last one on this page. Otherwise it
+/// is encrypted, because it may name a repository that the caller may not see.
 pub(super) async fn catalog(
     door: &Door,
     permit: Permit<'_>,
@@ -115,7 +117,7 @@ pub(super) async fn catalog(
     let after: Option<Name> = match page.last.as_deref().and_then(|last| last.strip_prefix(SEALED)) {
         Some(token) => {
             let name = access.open_page_token(caller, CATALOG, token).and_then(|name| name.parse().ok());
-            Some(name.ok_or_else(|| no_position("last is not one that this registry gave"))?)
+            Some(name.ok_or_else(|| no_position("last is not a token that this registry issued"))?)
         }
         None => page.last("repository name")?,
     };
@@ -153,10 +155,10 @@ pub(super) async fn referrers(
     let last = url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "last");
     let last: Option<Digest> = last.and_then(|(_, last)| last.parse().ok());
     let types = artifact_type.iter().map(ToString::to_string).collect();
-    // Also what is archived: its upstream may list it, too.
+    // Include archived referrers, so that they can be removed from the upstream's list too.
     let filter = ReferrerFilter { types, archived: None };
     let (images, repository) = (&door.services.images, &target.repository);
-    // The upstream's referrers come with the first page.
+    // The upstream's referrers are added to the first page.
     let (index, freshness) = match last {
         None => door.services.pull.referrers(permit, target, digest).await.map(|list| (list.index, list.freshness))?,
         Some(_) => (Bytes::new(), Freshness::Hit),
@@ -165,7 +167,7 @@ pub(super) async fn referrers(
     let comes_later =
         |other: &Digest| next.is_some_and(|end| images.is_later_referrer(repository, digest, other, &end));
     let index = if held.is_empty() && last.is_none() { index } else { joined(&index, &held, comes_later) };
-    // The upstream's list has every artifact type.
+    // The upstream's list contains all artifact types, so filter it here.
     let filtered = artifact_type.and_then(|wanted| filtered(&index, &wanted));
     let is_filtered = filtered.is_some();
     let mut response = Response::new(filtered.map_or(Body::Full(index), Body::from));
@@ -188,7 +190,8 @@ pub(super) async fn referrers(
     Ok(response)
 }
 
-/// An index of what is held here and not archived, and of what `index` has beside all that is held.
+/// Builds an index of the local referrers that are not archived, plus the entries of the upstream's `index` that are
+/// neither in `local` nor on a later page.
 fn joined(index: &[u8], held: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
     let mut seen: BTreeSet<String> = held.iter().map(|referrer| referrer.digest.to_string()).collect();
     let active = held.iter().filter(|referrer| !referrer.is_archived);
@@ -204,7 +207,7 @@ fn joined(index: &[u8], held: &[Referrer], comes_later: impl Fn(&Digest) -> bool
     json!({ "schemaVersion": 2, "mediaType": media_type, "manifests": manifests }).to_string().into()
 }
 
-/// The index with the referrers of one type only; `None` when it is no index.
+/// Returns `index` with only the referrers of `artifact_type`, or `None` if it is not a valid index.
 fn filtered(index: &[u8], artifact_type: &str) -> Option<Vec<u8>> {
     let mut index: serde_json::Value = serde_json::from_slice(index).ok()?;
     let referrers = index.get_mut("manifests")?.as_array_mut()?;

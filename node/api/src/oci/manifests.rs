@@ -9,7 +9,8 @@ use crate::{
     http::{Arrival, Body},
 };
 
-/// The bytes as upstream wrote them; Accept chooses nothing, for another form would have another digest.
+/// Serves a manifest exactly as it is stored. `Accept` is ignored, because a converted manifest would have a different
+/// digest.
 pub(super) async fn get(
     door: &Door,
     arrival: &Arrival,
@@ -28,7 +29,7 @@ pub(super) async fn get(
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
         return Ok(reply::finish(response.status(StatusCode::NOT_MODIFIED), Body::Empty));
     }
-    // HEAD has the length of what GET would send; the server takes the body off.
+    // HEAD reports the same length as GET; the HTTP layer removes the body.
     let response = response
         .header(header::CONTENT_TYPE, manifest.media_type.0.as_str())
         .header(header::CONTENT_LENGTH, manifest.bytes.len());

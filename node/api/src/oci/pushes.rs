@@ -1,4 +1,4 @@
-//! Everything that changes a repository (distribution spec 1.1, "Push" and "Content Management").
+//! Requests that change a repository (distribution spec 1.1, "Push" and "Content Management").
 
 use flotilla_oci::{Digest, ErrorCode, MANIFEST_LIMIT, Name, Reference, Tag};
 use flotilla_registry::{access::Resource, mapping::Namespace};
@@ -16,10 +16,10 @@ use crate::{
     },
 };
 
-/// Tags beside the one in the path.
+/// Maximum number of `?tag=` parameters, in addition to the tag in the path.
 const TAGS_MOST: usize = 16;
 
-/// A request of a caller who is known and whose token is for it.
+/// A write request whose caller is authenticated and whose token scope covers it.
 pub(super) struct Request<'a> {
     pub(super) door: &'a Door,
     pub(super) arrival: &'a Arrival,
@@ -30,7 +30,7 @@ pub(super) struct Request<'a> {
 
 impl Request<'_> {
     pub(super) async fn serve(&self, endpoint: &Endpoint, body: Incoming) -> Result<Response<Body>, OciError> {
-        let name = endpoint.name().ok_or_else(|| unsupported("this endpoint changes nothing"))?;
+        let name = endpoint.name().ok_or_else(|| unsupported("this endpoint does not accept writes"))?;
         let target = self.door.services.pull.map(Namespace::Own, name);
         let name = target.map_err(|error| self.told(&error))?.repository;
         self.arrival.record.note(|facts| facts.repository = Some(name.to_string()));
@@ -47,7 +47,7 @@ impl Request<'_> {
             Endpoint::PutManifest { reference, .. } => self.put_manifest(permit, &name, reference, body).await,
             Endpoint::DeleteManifest { reference, .. } => self.delete_manifest(permit, &name, reference).await,
             Endpoint::DeleteBlob { digest, .. } => self.delete_blob(permit, &name, digest).await,
-            _ => Err(unsupported("this endpoint changes nothing")),
+            _ => Err(unsupported("this endpoint does not accept writes")),
         }
     }
 
@@ -60,7 +60,7 @@ impl Request<'_> {
         OciError::from_service(error, &self.door.account_id())
     }
 
-    /// The values of a parameter of the query.
+    /// Returns all values of the query parameter `wanted`.
     pub(super) fn query(&self, wanted: &str) -> Vec<String> {
         let query = self.head.uri.query().unwrap_or_default();
         let pairs = url::form_urlencoded::parse(query.as_bytes());
@@ -85,7 +85,7 @@ impl Request<'_> {
         })?;
         let tags: Result<Vec<Tag>, _> = self.query("tag").iter().map(|tag| tag.parse()).collect();
         let tags = tags.ok().filter(|tags| tags.len() <= TAGS_MOST).ok_or_else(|| {
-            let text = format!("tag is given at most {TAGS_MOST} times, and each time as a tag");
+            let text = format!("the tag parameter must be a valid tag, and may be given at most {TAGS_MOST} times");
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::TagInvalid, text)
         })?;
         let media_type = self.head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
@@ -120,7 +120,7 @@ impl Request<'_> {
         match deleted.map_err(|error| self.told(&error))? {
             ImageDeletion::Deleted { .. } => Ok(accepted()),
             ImageDeletion::ReferencedByList => {
-                let text = "a list in this repository names the image: delete the list first";
+                let text = "a manifest list in this repository refers to the image: delete the list first";
                 Err(OciError::new(StatusCode::CONFLICT, ErrorCode::Denied, text))
             }
             _ => {

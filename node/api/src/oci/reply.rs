@@ -1,4 +1,4 @@
-//! What replies with content have in common.
+//! Headers and helpers shared by manifest and blob responses.
 
 use flotilla_oci::Digest;
 use flotilla_service::Freshness;
@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header, response};
 
 use crate::http::Body;
 
-/// The digest in quotes: content never changes under it, so it is a strong tag.
+/// An entity tag: the digest in quotes. It is a strong tag, because the content of a digest never changes.
 pub(super) struct ETag {
     digest: String,
     tag: String,
@@ -18,7 +18,7 @@ impl ETag {
         Self { tag: format!("\"{digest}\""), digest }
     }
 
-    /// If-None-Match, where a weak tag is as good as a strong one.
+    /// Returns whether any `If-None-Match` value matches. Weak tags match too.
     pub(super) fn matches_any(&self, values: header::GetAll<'_, HeaderValue>) -> bool {
         values
             .iter()
@@ -28,8 +28,8 @@ impl ETag {
             .any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag) == self.tag)
     }
 
-    /// Whether If-Range lets a Range through: without the header, or when it names this content. A date never does: we
-    /// send none.
+    /// Returns whether `Range` should be honoured: `If-Range` is absent or equals this tag. A date never matches,
+    /// because responses have no `Last-Modified`.
     pub(super) fn allows_range(&self, headers: &HeaderMap) -> bool {
         headers.get(header::IF_RANGE).is_none_or(|value| value.as_bytes() == self.tag.as_bytes())
     }
@@ -52,11 +52,11 @@ pub(super) fn content(etag: &ETag, freshness: Freshness) -> response::Builder {
         .header("X-Flotilla-Cache", cache_status(freshness))
 }
 
-/// A builder fails only on a header that is none; every value here is ours, or was held against its grammar when it came
-/// in.
+/// Builds the response, or a 500 if a header is invalid. That should not happen: every value is generated here or was
+/// validated on input.
 pub(super) fn finish(builder: response::Builder, body: Body) -> Response<Body> {
     builder.body(body).unwrap_or_else(|error| {
-        tracing::error!(%error, "a reply cannot be written");
+        tracing::error!(%error, "failed to build a response");
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         response

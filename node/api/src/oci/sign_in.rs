@@ -1,6 +1,8 @@
-//! Who a registry client is (`requirements.md` A, "Sign-in"). With anonymous pull on, `/v2/` without credentials is 401
-//! *Bearer*: docker and skopeo then ask for a token, with their login where they have one. A 200 there would make them
-//! never sign in, and `docker login` accept every password.
+//! Authenticates registry clients and issues bearer tokens.
+//!
+//! Even with anonymous pulls enabled, `/v2/` without credentials answers 401 with a Bearer challenge. docker and skopeo
+//! then request a token, with their login if they have one. After a 200 they would never sign in, and `docker login`
+//! would accept any password.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_oci::ErrorCode;
@@ -18,10 +20,10 @@ use crate::{
     },
 };
 
-/// More than any token or form of a login.
+/// Maximum size of a token request's form; more than any login needs.
 const FORM_LIMIT_BYTES: usize = 16 << 10;
 
-/// Credentials as a request carries them; not to be printed.
+/// The credentials of a request. They must never be printed.
 pub(super) enum Sent {
     None,
     Basic {
@@ -29,7 +31,7 @@ pub(super) enum Sent {
         password: String,
     },
     Bearer(String),
-    /// A scheme that we do not know, or a header that is none.
+    /// An unknown scheme or a malformed header.
     Unusable,
 }
 
@@ -65,12 +67,12 @@ impl Sent {
     }
 }
 
-/// What is asked for: part of the challenge, so that clients ask for the right token.
+/// The scope that a request needs. Challenges include it, so that clients request the right token.
 #[derive(Clone, Copy)]
 pub(super) struct Wish<'a>(pub(super) Wanted<'a>);
 
 impl Wish<'_> {
-    /// As clients send it to the realm.
+    /// Formats the scope as clients send it to the token endpoint.
     fn scope(self) -> Option<String> {
         match self.0 {
             Wanted::SignIn => None,
@@ -98,18 +100,18 @@ fn bearer_challenge(arrival: &Arrival, wish: Wish<'_>) -> String {
     challenge
 }
 
-/// For a token that is good, but for something else: clients get one for this (RFC 6750, section 3.1). The challenge is
-/// Bearer even where strangers are told Basic, or a token's holder would take it for a wrong password.
+/// Returns the error for a valid token with the wrong scope, upon which clients request a new token (RFC 6750, section
+/// 3.1). The challenge is always Bearer, because a client would take a Basic challenge to mean a wrong password.
 pub(super) fn insufficient_scope(arrival: &Arrival, wish: Wish<'_>) -> OciError {
     let challenge = format!("{},error=\"insufficient_scope\"", bearer_challenge(arrival, wish));
-    OciError::unauthorized("this token is for something else", challenge)
+    OciError::unauthorized("the token's scope does not cover this request", challenge)
 }
 
-/// Takes a login at another registry off a request to a mirror: dockerd sends every mirror what it has for Docker Hub.
-/// It is neither looked at nor logged, and the client is who he is without it.
+/// Drops credentials for another registry from a mirror request, because dockerd sends its Docker Hub login to every
+/// mirror. They are neither checked nor logged, and the client counts as anonymous.
 ///
 /// # Errors
-/// When the state cannot tell whose key it is.
+/// Fails if the node cannot determine whether the user name is one of this cluster's keys.
 pub(super) async fn without_foreign(door: &Door, arrival: &Arrival, sent: Sent) -> Result<Sent, OciError> {
     let Sent::Basic { user, .. } = &sent else { return Ok(sent) };
     if arrival.entrance != Entrance::Mirror {
@@ -120,8 +122,10 @@ pub(super) async fn without_foreign(door: &Door, arrival: &Arrival, sent: Sent) 
     Ok(if foreign { Sent::None } else { sent })
 }
 
+/// Authenticates the caller.
+///
 /// # Errors
-/// 401 with the challenge for missing, wrong and expired credentials.
+/// Fails with 401 and a challenge for missing, wrong or expired credentials.
 pub(super) async fn sign_in(door: &Door, arrival: &Arrival, sent: &Sent, wish: Wish<'_>) -> Result<SignedIn, OciError> {
     let refuse = |why: &str| OciError::unauthorized(why, challenge(door, arrival, wish));
     may_send(door, arrival, sent)?;
@@ -135,7 +139,7 @@ pub(super) async fn sign_in(door: &Door, arrival: &Arrival, sent: &Sent, wish: W
     })
 }
 
-/// For the audit log. What has expired was good once, and what is missing is how clients begin.
+/// Records wrong credentials in the audit log. Expired and missing credentials are normal, and are not recorded.
 fn note_wrong_key(door: &Door, arrival: &Arrival, sent: &Sent, refused: &SignInError) {
     if *refused == SignInError::Wrong {
         let key = if let Sent::Basic { user, .. } = sent { Some(user.as_str()) } else { None };
@@ -151,7 +155,8 @@ fn may_send(door: &Door, arrival: &Arrival, sent: &Sent) -> Result<(), OciError>
     Err(OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text))
 }
 
-/// `GET /v2/token`, and the form that OAuth2 clients post. The scope only narrows: permissions are asked at use.
+/// Issues a token for `GET /v2/token`, or for the form that OAuth2 clients post. The scope only restricts the token;
+/// permissions are checked when it is used.
 pub(super) async fn token(
     door: &Door,
     arrival: &Arrival,
@@ -185,9 +190,9 @@ pub(super) async fn token(
         .map_err(|error| OciError::new(StatusCode::BAD_REQUEST, ErrorCode::Unsupported, error.to_string()))?;
     let sent = without_foreign(door, arrival, sent).await?;
     may_send(door, arrival, &sent)?;
-    // The client is at the realm already: what it lacks is a login.
+    // The client is already at the token endpoint, so challenge it for a login.
     let refuse = |why: &str| OciError::unauthorized(why, format!("Basic realm=\"{}/v2/token\"", arrival.origin));
-    // A token is not renewed by itself, or it would live for ever.
+    // A token cannot be used to obtain another token, or it could be renewed forever.
     let credential = sent.credential().filter(|credential| !matches!(credential, Credential::Bearer(_)));
     let credential = credential.ok_or_else(|| refuse("a user name and a password are needed here"))?;
     let of_service = |error| OciError::from_service(&error, &door.account_id());
@@ -204,7 +209,7 @@ pub(super) async fn token(
     Ok(super::json(&token_reply(&issued)))
 }
 
-/// Parameters of a token request, in its query or its form.
+/// The parameters of a token request, from its query or its form.
 #[derive(Default)]
 struct Asked {
     grant: String,
@@ -213,10 +218,10 @@ struct Asked {
     scopes: Vec<String>,
 }
 
-/// What a form brings to sign in with.
+/// The credentials in a posted form.
 enum Posted {
     Credential(Sent),
-    /// A refresh token of another registry, at a mirror.
+    /// Another registry's refresh token, sent to a mirror.
     Foreign,
     None,
 }
@@ -236,7 +241,8 @@ impl Asked {
         asked
     }
 
-    /// Only the password grant. dockerd offers a mirror the refresh token of Docker Hub: that is no login here.
+    /// Returns the form's credentials. Only the password grant is supported. dockerd sends its Docker Hub refresh token
+    /// to mirrors, which does not count as a login.
     fn credential(&self, entrance: Entrance) -> Result<Posted, OciError> {
         match (self.grant.as_str(), &self.user, &self.password) {
             ("password", Some(user), Some(password)) => {
@@ -254,7 +260,7 @@ impl Asked {
 
 fn token_reply(issued: &IssuedToken) -> serde_json::Value {
     json!({
-        // Two names for one thing: docker reads the first, OAuth2 clients the second.
+        // The token appears under two names: docker reads the first, OAuth2 clients the second.
         "token": issued.token,
         "access_token": issued.token,
         "expires_in": issued.expires_at.since(issued.issued_at).as_secs(),

@@ -1,4 +1,4 @@
-//! Uploads of blobs: at once, in one stream, or in chunks.
+//! Blob uploads: in a single request, as one stream, or in chunks.
 
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, ErrorCode, Name, range};
@@ -15,11 +15,12 @@ use super::{
 };
 use crate::http::{Body, request_body::Passing};
 
-/// Smaller chunks are taken; each costs a sync of the disk.
+/// The minimum chunk size advertised to clients. Smaller chunks are accepted, but each chunk costs a disk sync.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 impl Request<'_> {
-    /// Three requests in one: a blob of another repository, a whole blob, or the beginning of an upload.
+    /// Handles `POST .../blobs/uploads/`, which mounts a blob from another repository, uploads a complete blob, or
+    /// starts an upload.
     pub(super) async fn begin_upload(
         &self,
         permit: Permit<'_>,
@@ -30,7 +31,7 @@ impl Request<'_> {
         if let Some(digest) = self.query("mount").first() {
             let digest = digest_of(digest)?;
             let from: Option<Name> = self.query("from").first().and_then(|from| from.parse().ok());
-            // A token that is for this repository alone opens no other.
+            // Ignore the source repository unless the token's scope allows pulling from it.
             let from = from.filter(|from| self.scope.covers(Wanted::Pull(from)));
             let mounted = push.mount_blob(permit, name, &digest, from.as_ref()).await;
             if mounted.map_err(|error| self.told(&error))? {
@@ -44,7 +45,7 @@ impl Request<'_> {
             let upload = push.begin(permit, name).await.map_err(|error| self.told(&error))?;
             let finished = self.finish(permit, name, &upload, digest, body).await;
             if finished.as_ref().is_err_and(|error| error.status() != StatusCode::RANGE_NOT_SATISFIABLE) {
-                // Its client was not told its name, and cannot go on with it.
+                // The client never learned the upload's id and cannot resume it, so cancel it.
                 let _ = push.cancel(permit, name, &upload).await;
             }
             return finished;
@@ -107,7 +108,7 @@ impl Request<'_> {
         }
     }
 
-    /// Where the client goes on is part of the answer to a chunk out of order.
+    /// Converts an upload error. An out-of-order chunk also gets the `Location` at which to continue.
     fn of_upload(&self, error: &ServiceError, name: &Name, upload: &str) -> OciError {
         let told = self.told(error);
         match error {
@@ -116,8 +117,8 @@ impl Request<'_> {
         }
     }
 
-    /// Of `Content-Range: <first>-<last>`, which says nothing else than where the body belongs; HTTP's own form is taken
-    /// too.
+    /// Returns the offset at which the body starts, from `Content-Range: <first>-<last>`. The standard HTTP form of the
+    /// header is accepted too.
     fn begins_at(&self) -> Result<Option<u64>, OciError> {
         let headers = &self.head.headers;
         let Some(content_range) = headers.get(header::CONTENT_RANGE) else { return Ok(None) };
@@ -160,6 +161,6 @@ fn digest_of(text: &str) -> Result<Digest, OciError> {
 }
 
 fn no_digest() -> OciError {
-    let text = "digest is missing: it says what the upload is";
+    let text = "the digest parameter is required to finish an upload";
     OciError::new(StatusCode::BAD_REQUEST, ErrorCode::DigestInvalid, text)
 }

@@ -5,16 +5,18 @@ use crate::{
     validate::{self, Checked},
 };
 
-/// Settings of the registry that clients may read and set.
+/// The names of the account settings that clients can read and set.
 pub mod setting {
     pub const BASIC_SCAN_TYPE_VERSION: &str = "BASIC_SCAN_TYPE_VERSION";
     pub const BLOB_MOUNTING: &str = "BLOB_MOUNTING";
     pub const REGISTRY_POLICY_SCOPE: &str = "REGISTRY_POLICY_SCOPE";
-    /// Of this registry, unknown to AWS: `DEFAULTS` or `TEMPLATE_REQUIRED`.
+    /// Flotilla extension: whether a pull may create a repository with `DEFAULTS`, or only from a template
+    /// (`TEMPLATE_REQUIRED`).
     pub const PULL_THROUGH_REPOSITORY_CREATION: &str = "PULL_THROUGH_REPOSITORY_CREATION";
-    /// Of this registry, unknown to AWS: `CALLER` or `RULE`.
+    /// Flotilla extension: whether the first pull of an image needs an import permission of the `CALLER`, or the `RULE`
+    /// is enough.
     pub const PULL_THROUGH_IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
-    /// Of this registry, unknown to AWS: while it is `ENABLED`, no cache rule asks its upstream.
+    /// Flotilla extension: while this is `ENABLED`, no cache rule contacts its upstream.
     pub const PULL_THROUGH_OFFLINE: &str = "PULL_THROUGH_OFFLINE";
 }
 

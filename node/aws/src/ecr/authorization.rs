@@ -12,7 +12,7 @@ operation!(Ecr::GetAuthorizationToken(GetAuthorizationTokenInput) -> GetAuthoriz
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GetAuthorizationTokenInput {
-    /// Deprecated by AWS, still answered: one token per id.
+    /// Deprecated by AWS but still supported. The response has one token per registry id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_ids: Option<Vec<String>>,
 }
@@ -26,14 +26,14 @@ pub struct GetAuthorizationTokenOutput {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AuthorizationData {
-    /// Standard base64 of `AWS:<password>`; no colon in the password.
+    /// The standard base64 encoding of `AWS:<password>`. The password contains no colon.
     pub authorization_token: String,
     pub expires_at: f64,
-    /// Scheme and host, no path.
+    /// The registry's URL, with scheme and host but no path.
     pub proxy_endpoint: String,
 }
 
-// The token is a credential: it must not reach a log by way of a derived format.
+// `Debug` omits the token, which is a credential and must not reach a log.
 impl fmt::Debug for AuthorizationData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AuthorizationData")

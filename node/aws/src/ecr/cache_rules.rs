@@ -21,7 +21,7 @@ pub struct PullThroughCacheRule {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Only when it was sent: an echoed default makes infrastructure tools replace the rule.
+    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -38,7 +38,7 @@ pub struct CreatePullThroughCacheRuleInput {
     pub upstream_registry_url: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_id: Option<String>,
-    /// Inferred from the URL when absent.
+    /// The kind of upstream registry. If absent, it is inferred from the URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_registry: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,7 +62,7 @@ pub struct CreatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Only when it was sent: an echoed default makes infrastructure tools replace the rule.
+    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -77,7 +77,7 @@ operation!(
 pub struct DescribePullThroughCacheRulesInput {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_id: Option<String>,
-    /// All rules when absent.
+    /// The prefixes of the rules to describe. If absent, all rules are described.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ecr_repository_prefixes: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -99,7 +99,7 @@ operation!(
     check = check_update
 );
 
-/// Neither ARN given changes nothing and succeeds.
+/// Input for updating a rule's ARNs. If neither ARN is given, the call succeeds and changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UpdatePullThroughCacheRuleInput {
@@ -122,7 +122,7 @@ pub struct UpdatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Only when it was sent: an echoed default makes infrastructure tools replace the rule.
+    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -151,13 +151,13 @@ pub struct DeletePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Only when it was sent: an echoed default makes infrastructure tools replace the rule.
+    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
 
 operation!(
-    /// Contacts the upstream; a bad outcome is a success with `is_valid` false.
+    /// Contacts the rule's upstream. If that fails, the call still succeeds, with `is_valid` set to false.
     Ecr::ValidatePullThroughCacheRule(ValidatePullThroughCacheRuleInput) -> ValidatePullThroughCacheRuleOutput,
     check = |input| check_named(input.registry_id.as_ref(), &input.ecr_repository_prefix)
 );
@@ -180,11 +180,11 @@ pub struct ValidatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Only when it was sent: an echoed default makes infrastructure tools replace the rule.
+    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
     pub is_valid: bool,
-    /// Why, when not valid.
+    /// The reason why the rule is not valid.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }

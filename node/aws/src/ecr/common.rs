@@ -19,7 +19,7 @@ pub struct ImageIdentifier {
     pub image_tag: Option<String>,
 }
 
-/// The one shape of this API whose members start with a capital.
+/// A resource tag. This is the only ECR shape whose member names start with a capital letter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Tag {
@@ -30,7 +30,7 @@ pub struct Tag {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct EncryptionConfiguration {
-    /// `AES256`, `KMS` or `KMS_DSSE`; empty reads as `AES256`.
+    /// `AES256`, `KMS` or `KMS_DSSE`. An empty value means `AES256`.
     pub encryption_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kms_key: Option<String>,
@@ -45,20 +45,20 @@ pub struct ImageScanningConfiguration {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ImageTagMutabilityExclusionFilter {
-    /// `WILDCARD`.
+    /// Always `WILDCARD`.
     pub filter_type: String,
-    /// `*` stands for any run of characters, everything else for itself; matches whole tags.
+    /// A pattern that must match the entire tag. `*` matches any run of characters.
     pub filter: String,
 }
 
-/// Which images a listing shows.
+/// A filter that selects the images of a listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ImagesFilter {
     /// `TAGGED`, `UNTAGGED` or `ANY`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tag_status: Option<String>,
-    /// `ACTIVE` (when absent), `ARCHIVED`, `ACTIVATING` or `ANY`.
+    /// `ACTIVE` (the default), `ARCHIVED`, `ACTIVATING` or `ANY`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_status: Option<String>,
 }
@@ -72,7 +72,7 @@ pub(super) fn check_repository(registry_id: Option<&String>, repository_name: &s
     validate::repository_name("repositoryName", repository_name)
 }
 
-/// Of an image that must be named.
+/// Checks an input that must identify one image, by tag or digest.
 pub(super) fn check_one_image(
     registry_id: Option<&String>,
     repository_name: &str,
@@ -114,7 +114,8 @@ pub(super) fn check_images_filter(filter: Option<&ImagesFilter>) -> Checked {
     Ok(())
 }
 
-/// Exclusion filters come with the `_WITH_EXCLUSION` modes, and only with them.
+/// Checks a tag mutability mode. Exclusion filters are required for the `_WITH_EXCLUSION` modes and forbidden for the
+/// others.
 pub(super) fn check_mutability(
     mutability: Option<&str>,
     filters: Option<&[ImageTagMutabilityExclusionFilter]>,
@@ -131,7 +132,7 @@ pub(super) fn check_mutability(
             Ok(())
         };
     };
-    // Clients that describe and put back what they saw send an empty list for a plain mode.
+    // Accept an empty list with any other mode, because clients that write back a described repository send one.
     if filters.is_empty() && !excludes {
         return Ok(());
     }
@@ -150,7 +151,8 @@ pub(super) fn check_mutability(
     ))
 }
 
-/// `kms_key_min` is what the direct calls (1) and the templates (0) differ in.
+/// Checks an encryption configuration. `kms_key_min` is the minimum length of the key: 1 for repositories and 0 for
+/// creation templates.
 pub(super) fn check_encryption(configuration: Option<&EncryptionConfiguration>, kms_key_min: usize) -> Checked {
     let Some(configuration) = configuration else { return Ok(()) };
     if !configuration.encryption_type.is_empty() {

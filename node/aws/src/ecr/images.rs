@@ -9,7 +9,7 @@ use crate::{
 };
 
 operation!(
-    /// One entry per tag; an untagged image has one entry without a tag.
+    /// Lists the images of a repository with one entry per tag. An untagged image has one entry without a tag.
     Ecr::ListImages(ListImagesInput) -> ListImagesOutput, check = check_list
 );
 
@@ -36,7 +36,7 @@ pub struct ListImagesOutput {
 }
 
 operation!(
-    /// One entry per digest.
+    /// Describes the images of a repository with one entry per digest.
     Ecr::DescribeImages(DescribeImagesInput) -> DescribeImagesOutput, check = check_describe
 );
 
@@ -70,10 +70,10 @@ pub struct ImageDetail {
     pub registry_id: String,
     pub repository_name: String,
     pub image_digest: String,
-    /// Absent when untagged.
+    /// The image's tags; absent if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_tags: Option<Vec<String>>,
-    /// Compressed layers and configuration; of an index, the largest over its manifests.
+    /// The size of the compressed layers and the configuration. For an index, this is the size of its largest image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_size_in_bytes: Option<u64>,
     pub image_pushed_at: f64,
@@ -87,7 +87,7 @@ pub struct ImageDetail {
     pub artifact_media_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_recorded_pull_time: Option<f64>,
-    /// Of referrers only.
+    /// The digest of the image that this one refers to; present only for referrers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject_manifest_digest: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -114,13 +114,14 @@ pub struct ImageScanFindingsSummary {
     pub image_scan_completed_at: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vulnerability_source_updated_at: Option<f64>,
-    /// Only the severities that occur.
+    /// The number of findings per severity. Severities without findings are omitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finding_severity_counts: Option<BTreeMap<String, u64>>,
 }
 
 operation!(
-    /// On a repository that a cache rule covers this is a pull. What is wrong with one image is one of `failures`.
+    /// Returns image manifests. In a repository that a cache rule covers, this counts as a pull. An error for a single
+    /// image is reported in `failures`.
     Ecr::BatchGetImage(BatchGetImageInput) -> BatchGetImageOutput, check = check_get
 );
 
@@ -147,9 +148,9 @@ pub struct BatchGetImageOutput {
 pub struct Image {
     pub registry_id: String,
     pub repository_name: String,
-    /// With the tag that was asked for.
+    /// The image's digest, with the tag that the request named.
     pub image_id: ImageIdentifier,
-    /// The stored bytes, as they are.
+    /// The manifest, byte for byte as it is stored.
     pub image_manifest: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_manifest_media_type: Option<String>,
@@ -159,12 +160,12 @@ pub struct Image {
 #[serde(rename_all = "camelCase", default)]
 pub struct ImageFailure {
     pub image_id: ImageIdentifier,
-    /// See [`failure`].
+    /// One of the codes in [`failure`].
     pub failure_code: String,
     pub failure_reason: String,
 }
 
-/// Values of `failure_code`, with AWS's reasons where they are known.
+/// The values of `failure_code`, and AWS's `failure_reason` texts where they are known.
 pub mod failure {
     pub const IMAGE_INACCESSIBLE: &str = "ImageInaccessible";
     pub const IMAGE_NOT_FOUND: &str = "ImageNotFound";
@@ -184,7 +185,8 @@ pub mod failure {
 }
 
 operation!(
-    /// By tag: the tag goes, and with its last tag the image. By digest: the image with all its tags.
+    /// Deletes images. Deleting by tag removes that tag, and the image too if it was its last tag. Deleting by digest
+    /// removes the image with all its tags.
     Ecr::BatchDeleteImage(BatchDeleteImageInput) -> BatchDeleteImageOutput, check = check_delete
 );
 
@@ -220,7 +222,7 @@ fn check_describe(input: &DescribeImagesInput) -> Checked {
     check_images_filter(input.filter.as_ref())
 }
 
-// Tags and digests of one id are judged one by one: a bad one is a failure of that id, not of the call.
+// The syntax of tags and digests is not checked here, because an invalid one fails only its own image id, not the call.
 fn check_get(input: &BatchGetImageInput) -> Checked {
     check_repository(input.registry_id.as_ref(), &input.repository_name)?;
     check_image_ids(&input.image_ids)?;

@@ -1,4 +1,4 @@
-//! Images that come layer by layer, and the layers themselves.
+//! Operations that upload and download layers, push manifests, and list referrers.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub struct InitiateLayerUploadInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct InitiateLayerUploadOutput {
     pub upload_id: String,
-    /// In bytes; what clients are asked to send at once.
+    /// The size in bytes of the parts that the client should upload.
     pub part_size: u64,
 }
 
@@ -40,9 +40,9 @@ pub struct UploadLayerPartInput {
     pub repository_name: String,
     pub upload_id: String,
     pub part_first_byte: i64,
-    /// It belongs to the part.
+    /// The offset of the part's last byte, inclusive.
     pub part_last_byte: i64,
-    /// Base64.
+    /// The part's content in Base64.
     pub layer_part_blob: String,
 }
 
@@ -77,7 +77,7 @@ pub struct CompleteLayerUploadOutput {
 }
 
 operation!(
-    /// Of this repository: a layer that only others have is not available.
+    /// Checks which layers the repository has. A layer that only other repositories have is reported as unavailable.
     Ecr::BatchCheckLayerAvailability(BatchCheckLayerAvailabilityInput) -> BatchCheckLayerAvailabilityOutput,
     check = |input| {
         check_repository(input.registry_id.as_ref(), &input.repository_name)?;
@@ -139,7 +139,7 @@ pub struct GetDownloadUrlForLayerInput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GetDownloadUrlForLayerOutput {
-    /// Needs no credential, and ends soon.
+    /// A short-lived URL that needs no credentials.
     pub download_url: String,
     pub layer_digest: String,
 }
@@ -168,7 +168,7 @@ pub struct PutImageOutput {
 }
 
 operation!(
-    /// What refers to an image: the same as the distribution API lists.
+    /// Lists the referrers of an image, like the referrers endpoint of the OCI distribution API.
     Ecr::ListImageReferrers(ListImageReferrersInput) -> ListImageReferrersOutput, check = check_referrers
 );
 
@@ -224,7 +224,7 @@ pub struct ImageReferrer {
     pub artifact_status: Option<String>,
 }
 
-/// The most bytes in one part of a layer.
+/// Maximum size of one uploaded part of a layer.
 const PART_MAX_BYTES: usize = 20 << 20;
 
 fn check_part(input: &UploadLayerPartInput) -> Checked {
@@ -235,8 +235,7 @@ fn check_part(input: &UploadLayerPartInput) -> Checked {
             return Err(InvalidParameter::new(member, "must not be negative"));
         }
     }
-    // 20 MiB in Base64.
-    // Four characters of Base64 hold three bytes.
+    // Compute the decoded size: four Base64 characters encode three bytes.
     if input.layer_part_blob.trim_end_matches('=').len() * 3 / 4 > PART_MAX_BYTES {
         let why = format!("must have length less than or equal to {PART_MAX_BYTES}");
         return Err(InvalidParameter::new("layerPartBlob", why));

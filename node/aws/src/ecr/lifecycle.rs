@@ -9,18 +9,18 @@ operation!(Ecr::PutLifecyclePolicy(PutLifecyclePolicyInput) -> PutLifecyclePolic
 operation!(Ecr::GetLifecyclePolicy(RepositoryInput) -> LifecyclePolicyOutput, check = check_named);
 operation!(Ecr::DeleteLifecyclePolicy(RepositoryInput) -> LifecyclePolicyOutput, check = check_named);
 operation!(
-    /// Of the stored policy when no other is given. Nothing is done to images.
+    /// Starts a preview of the given lifecycle policy, or else of the stored one. No image is changed.
     Ecr::StartLifecyclePolicyPreview(StartLifecyclePolicyPreviewInput) -> StartLifecyclePolicyPreviewOutput,
     check = check_start
 );
 operation!(
-    /// Only images that something would be done to.
+    /// Returns the result of a preview, which lists only the images that the policy would expire or archive.
     Ecr::GetLifecyclePolicyPreview(GetLifecyclePolicyPreviewInput) -> GetLifecyclePolicyPreviewOutput,
     check = check_preview
 );
 
 shapes! {
-    /// What names a repository, and nothing else.
+    /// The input of operations that take only a repository.
     RepositoryInput {
         repository_name: String,
         + registry_id: String,
@@ -42,7 +42,7 @@ shapes! {
         registry_id: String,
         repository_name: String,
         lifecycle_policy_text: String,
-        /// 0 until the first time.
+        /// When the policy was last evaluated, or 0 if it never was.
         last_evaluated_at: f64,
     }
 
@@ -78,7 +78,7 @@ shapes! {
         lifecycle_policy_text: String,
         status: String,
         preview_results: Vec<LifecyclePolicyPreviewResult>,
-        /// Of all results, not of the page.
+        /// Totals over all results, not only this page.
         summary: LifecyclePolicyPreviewSummary,
         + next_token: String,
     }
@@ -89,7 +89,7 @@ shapes! {
         image_pushed_at: f64,
         action: LifecyclePolicyRuleAction,
         applied_rule_priority: u32,
-        /// What the image is in now: `STANDARD` or `ARCHIVE`.
+        /// The image's current storage class: `STANDARD` or `ARCHIVE`.
         storage_class: String,
     }
 
@@ -110,7 +110,7 @@ shapes! {
     }
 }
 
-/// What AWS calls its bounds; what is in between is for the server to judge.
+/// Checks only AWS's length limits for a lifecycle policy. The server validates the content.
 fn check_text(text: &str) -> Checked {
     validate::length("lifecyclePolicyText", text, 100, 30_720)
 }

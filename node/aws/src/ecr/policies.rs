@@ -7,11 +7,12 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// Longest text of either.
+/// Maximum length of a repository policy or registry policy.
 const TEXT_MAX: usize = 10_240;
 
 operation!(
-    /// `force` sets one that keeps the caller from setting another.
+    /// Sets a repository's policy. `force` is required if the new policy would prevent the caller from changing it
+    /// again.
     Ecr::SetRepositoryPolicy(SetRepositoryPolicyInput) -> SetRepositoryPolicyOutput,
     check = |input| {
         check_repository(&input.registry_id, &input.repository_name)?;
@@ -25,7 +26,7 @@ pub struct SetRepositoryPolicyInput {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_id: Option<String>,
     pub repository_name: String,
-    /// Required.
+    /// The policy document. Required.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy_text: Option<String>,
     pub force: bool,
@@ -78,7 +79,7 @@ pub struct DeleteRepositoryPolicyInput {
 pub struct DeleteRepositoryPolicyOutput {
     pub registry_id: String,
     pub repository_name: String,
-    /// The one that was there.
+    /// The policy that was deleted.
     pub policy_text: String,
 }
 
@@ -90,7 +91,7 @@ operation!(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PutRegistryPolicyInput {
-    /// Required.
+    /// The policy document. Required.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy_text: Option<String>,
 }

@@ -8,7 +8,7 @@ use crate::{
 };
 
 operation!(
-    /// All of it; without rules it is switched off.
+    /// Replaces the entire replication configuration. A configuration without rules turns replication off.
     Ecr::PutReplicationConfiguration(PutReplicationConfigurationInput) -> PutReplicationConfigurationOutput,
     check = check_put
 );
@@ -52,7 +52,7 @@ shapes! {
 
     RepositoryFilter {
         filter: String,
-        /// `PREFIX_MATCH`.
+        /// Always `PREFIX_MATCH`.
         filter_type: String,
     }
 
@@ -73,7 +73,7 @@ shapes! {
         replication_configuration: ReplicationConfiguration,
     }
 
-    /// What names one image of a repository.
+    /// The input of operations that take one image of a repository.
     ImageInput {
         repository_name: String,
         + image_id: ImageIdentifier,
@@ -171,7 +171,7 @@ shapes! {
     }
 }
 
-/// Of all rules together.
+/// Maximum number of distinct destinations across all rules.
 const DESTINATIONS_MAX: usize = 25;
 
 fn check_put(input: &PutReplicationConfigurationInput) -> Checked {

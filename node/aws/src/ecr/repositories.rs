@@ -15,7 +15,7 @@ pub struct Repository {
     pub repository_arn: String,
     pub registry_id: String,
     pub repository_name: String,
-    /// Host, port if any, and name; no scheme.
+    /// The repository's address as `host[:port]/name`, without a scheme.
     pub repository_uri: String,
     pub created_at: f64,
     pub image_tag_mutability: String,
@@ -52,7 +52,7 @@ pub struct CreateRepositoryOutput {
 }
 
 operation!(
-    /// One unknown name fails the whole call.
+    /// Describes repositories. The entire call fails if one of the given names is unknown.
     Ecr::DescribeRepositories(DescribeRepositoriesInput) -> DescribeRepositoriesOutput, check = check_describe
 );
 
@@ -88,7 +88,7 @@ pub struct DeleteRepositoryInput {
     pub repository_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_id: Option<String>,
-    /// Also with images in it.
+    /// Whether to delete the repository even if it contains images.
     pub force: bool,
 }
 
@@ -134,7 +134,7 @@ pub struct PutImageScanningConfigurationInput {
     pub repository_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_id: Option<String>,
-    /// Required.
+    /// The new scanning configuration. Required.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_scanning_configuration: Option<ImageScanningConfiguration>,
 }

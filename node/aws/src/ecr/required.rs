@@ -1,11 +1,12 @@
-//! Required members that decode to a valid default (zero, `false`, an empty list or text) when they are missing. Only the
-//! JSON shows that they are missing: without this check, a request that forgets `rules` would delete all rules.
+//! Checks the raw JSON for required members that would decode to a valid default (zero, `false`, an empty list or
+//! string) if they were missing. Without this check, a request that omits `rules` would delete all rules.
 
 use serde_json::Value;
 
 use crate::validate::{Checked, InvalidParameter};
 
-/// Returns paths whose last member is required wherever its parent is present. A list stands for each of its items.
+/// Returns the dotted paths of an operation's required members. A member is required only where its parent is present.
+/// A path through a list applies to each item.
 fn paths(operation: &str) -> &'static [&'static str] {
     match operation {
         "CreateRepository" => &["tags.Value", "encryptionConfiguration.encryptionType"],

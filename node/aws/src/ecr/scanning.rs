@@ -18,7 +18,7 @@ operation!(
 );
 operation!(Ecr::GetRegistryScanningConfiguration(NoInput) -> GetRegistryScanningConfigurationOutput);
 operation!(
-    /// An unknown repository is one of `failures`.
+    /// Returns the scanning configuration of each repository. An unknown repository is reported in `failures`.
     Ecr::BatchGetRepositoryScanningConfiguration(BatchGetRepositoryScanningConfigurationInput)
         -> BatchGetRepositoryScanningConfigurationOutput,
     check = check_batch
@@ -43,9 +43,10 @@ shapes! {
     }
 
     ScanningRepositoryFilter {
-        /// Without `*`: a part of the name; with it: the whole name.
+        /// A pattern for repository names. Without `*` it matches any part of a name; with `*` it must match the entire
+        /// name.
         filter: String,
-        /// `WILDCARD`.
+        /// Always `WILDCARD`.
         filter_type: String,
     }
 

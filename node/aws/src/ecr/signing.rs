@@ -27,7 +27,7 @@ shapes! {
 
     SigningRepositoryFilter {
         filter: String,
-        /// `WILDCARD_MATCH`.
+        /// Always `WILDCARD_MATCH`.
         filter_type: String,
     }
 

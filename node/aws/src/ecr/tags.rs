@@ -14,9 +14,9 @@ operation!(Ecr::TagResource(TagResourceInput) -> TagResourceOutput, check = chec
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TagResourceInput {
-    /// Of a repository.
+    /// The ARN of a repository.
     pub resource_arn: String,
-    /// Required.
+    /// The tags to add or overwrite. Required.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tags: Option<Vec<Tag>>,
 }
@@ -26,7 +26,7 @@ pub struct TagResourceInput {
 pub struct TagResourceOutput {}
 
 operation!(
-    /// A key that is not there is no error.
+    /// Removes tags from a repository. Keys that the repository does not have are ignored.
     Ecr::UntagResource(UntagResourceInput) -> UntagResourceOutput, check = check_untag
 );
 
@@ -34,7 +34,7 @@ operation!(
 #[serde(rename_all = "camelCase", default)]
 pub struct UntagResourceInput {
     pub resource_arn: String,
-    /// Required.
+    /// The keys of the tags to remove. Required.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tag_keys: Option<Vec<String>>,
 }
@@ -93,15 +93,15 @@ impl TagsRefused {
     }
 }
 
-/// Tags on one repository: AWS's limit for all resources.
+/// Maximum number of tags on one repository. AWS has this limit for all resources.
 pub const MAX_TAGS: usize = 50;
 
-/// Holds the tags of one request against the rules for tags. That a repository ends with at most [`MAX_TAGS`] is for
-/// who knows the others.
+/// Validates the tags of one request. The caller must check that the repository's total, including its existing tags,
+/// stays within [`MAX_TAGS`].
 ///
 /// # Errors
-/// Keys that are empty, longer than 128 characters, given twice or start with `aws:`; values longer than 256
-/// characters; more than [`MAX_TAGS`].
+/// Fails for more than [`MAX_TAGS`] tags, for values longer than 256 characters, and for keys that are empty, longer
+/// than 128 characters, duplicated or start with `aws:`.
 pub fn check_tags(tags: &[Tag]) -> Result<(), TagsRefused> {
     if tags.len() > MAX_TAGS {
         return Err(TagsRefused::TooMany);

@@ -25,7 +25,7 @@ pub struct RepositoryCreationTemplate {
     pub repository_policy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle_policy: Option<String>,
-    /// Of `PULL_THROUGH_CACHE`, `REPLICATION`, `CREATE_ON_PUSH`.
+    /// The scenarios in which the template applies: any of `PULL_THROUGH_CACHE`, `REPLICATION` and `CREATE_ON_PUSH`.
     pub applied_for: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
@@ -57,7 +57,7 @@ pub struct CreateRepositoryCreationTemplateInput {
     pub repository_policy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle_policy: Option<String>,
-    /// Required; an empty list is a template that applies to nothing.
+    /// The scenarios in which the template applies. Required; with an empty list, the template never applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied_for: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,7 +72,8 @@ pub struct CreateRepositoryCreationTemplateOutput {
 }
 
 operation!(
-    /// Unknown prefixes are missing from the answer: AWS models no error for them.
+    /// Describes creation templates. Unknown prefixes are omitted from the response, because AWS defines no error for
+    /// them.
     Ecr::DescribeRepositoryCreationTemplates(DescribeRepositoryCreationTemplatesInput)
         -> DescribeRepositoryCreationTemplatesOutput,
     check = check_describe
@@ -99,7 +100,8 @@ pub struct DescribeRepositoryCreationTemplatesOutput {
 }
 
 operation!(
-    /// Absent members stay as they are; an empty text clears description, repository policy and lifecycle policy.
+    /// Updates a creation template. Absent members are left unchanged. An empty string clears the description, the
+    /// repository policy or the lifecycle policy.
     Ecr::UpdateRepositoryCreationTemplate(UpdateRepositoryCreationTemplateInput)
         -> UpdateRepositoryCreationTemplateOutput,
     check = check_update
@@ -123,7 +125,7 @@ pub struct UpdateRepositoryCreationTemplateInput {
     pub repository_policy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle_policy: Option<String>,
-    /// Replaces.
+    /// If present, replaces the template's list of scenarios.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied_for: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,7 +151,7 @@ pub struct DeleteRepositoryCreationTemplateInput {
     pub prefix: String,
 }
 
-/// Carries the template that was deleted.
+/// The output of a deletion, which contains the deleted template.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeleteRepositoryCreationTemplateOutput {
@@ -178,7 +180,8 @@ fn check_update(input: &UpdateRepositoryCreationTemplateInput) -> Checked {
         validate::length("description", description, 0, 256)?;
     }
     check_encryption(input.encryption_configuration.as_ref(), 0)?;
-    // Filters alone change those of the stored mode, which only the state knows.
+    // Filters without a mode apply to the stored mode, which is not known here. Validate them as if that mode allowed
+    // filters.
     let mode = input.image_tag_mutability.as_deref().or(Some("MUTABLE_WITH_EXCLUSION"));
     match &input.image_tag_mutability_exclusion_filters {
         None if input.image_tag_mutability.is_none() => {}
@@ -201,7 +204,7 @@ fn check_policies(repository_policy: Option<&str>, lifecycle_policy: Option<&str
     validate::length("lifecyclePolicy", lifecycle_policy.unwrap_or_default(), 0, 30_720)
 }
 
-/// Accepts an empty text for "no role", which is how a client removes the role of a template.
+/// Checks the role ARN. An empty string is allowed, because that is how a client removes the role of a template.
 fn check_role(arn: Option<&str>) -> Checked {
     validate::custom_role_arn("customRoleArn", arn.filter(|arn| !arn.is_empty()))
 }

@@ -1,4 +1,4 @@
-//! What is known of the use of images, and what follows from it: whose pulls count, and the archive.
+//! Operations related to image usage: excluding principals from the recorded pull times, and archiving images.
 
 use super::common::{ImageIdentifier, check_one_image};
 use crate::{

@@ -1,4 +1,4 @@
-//! Who changed what, and who was refused.
+//! The operation that lists the audit log of changes and denied requests.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,30 +10,30 @@ use crate::{
 const PAGE_MAX: i64 = 1000;
 
 operation!(
-    /// The newest first, of all nodes or of one.
+    /// Lists the audit records of all nodes or of one node, newest first.
     Flotilla::ListAuditRecords(ListAuditRecordsInput) -> ListAuditRecordsOutput, check = check_list
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListAuditRecordsInput {
-    /// A part of it is enough; so with the next two.
+    /// Only records whose principal contains this text. `action` and `resource` also match substrings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub action: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
-    /// Seconds since the Unix epoch.
+    /// Only records from this time on, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<f64>,
-    /// Before this one.
+    /// Only records before this time, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<f64>,
-    /// Only refusals and wrong keys.
+    /// Whether to list only denied requests and failed authentications.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub denied_only: Option<bool>,
-    /// Name or id of the one node to ask.
+    /// The name or id of the only node to query.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,7 +46,7 @@ pub struct ListAuditRecordsInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ListAuditRecordsOutput {
     pub audit_records: Vec<AuditRecord>,
-    /// Names of the nodes that did not answer: their lines are missing.
+    /// The names of the nodes that did not answer. Their records are missing.
     pub nodes_not_heard: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_token: Option<String>,
@@ -57,9 +57,9 @@ pub struct ListAuditRecordsOutput {
 pub struct AuditRecord {
     pub time: f64,
     pub node_name: String,
-    /// Ascends without gaps on each node.
+    /// The record's sequence number on its node. Numbers have no gaps.
     pub number: u64,
-    /// `DONE`, `UNKNOWN`, `DENIED`, `WRONG_KEY`, `LOST`.
+    /// One of `DONE`, `UNKNOWN`, `DENIED`, `WRONG_KEY` and `LOST`.
     pub outcome: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
@@ -73,7 +73,7 @@ pub struct AuditRecord {
     pub source_ip: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// It stands for so many that have no line of their own.
+    /// If present, this record summarizes that many events that have no record of their own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
 }

@@ -1,5 +1,5 @@
-//! What a backup is made of. It is read in parts, by calls like any other: each is permitted anew, and made again when the
-//! line breaks.
+//! Operations that create and read a backup. A backup is read in parts with ordinary API calls, so each part is
+//! authorized separately and can be retried.
 
 use std::fmt;
 
@@ -12,29 +12,30 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// Whoever has the backup may try passphrases for ever.
+/// Minimum passphrase length. An attacker who has the backup can try passphrases offline without limit.
 const PASSPHRASE_LEAST: usize = 12;
 const PASSPHRASE_MOST: usize = 1024;
 
 operation!(
-    /// Takes the whole state as it is now, to be read within minutes. With a passphrase the keys come along under it that
-    /// open what is sealed in the state: whoever has both may do everything.
+    /// Takes a snapshot of the entire state, which must be read within minutes. With a passphrase, the output also
+    /// contains the cluster's keys, encrypted under that passphrase. The backup and its passphrase together give full
+    /// access.
     Flotilla::CreateBackup(CreateBackupInput) -> CreateBackupOutput, check = |input| match &input.passphrase {
         Some(passphrase) => validate::length("passphrase", &passphrase.0, PASSPHRASE_LEAST, PASSPHRASE_MOST),
         None => Ok(()),
     }
 );
 operation!(
-    /// The next bytes of the state.
+    /// Reads a part of the state snapshot, starting at `first_byte`.
     Flotilla::ReadBackup(ReadBackupInput) -> ReadBackupOutput,
     check = |input| validate::required("backupId", &input.backup_id)
 );
 operation!(
-    /// The next bytes of a blob, whatever repository it is in. No upstream is asked.
+    /// Reads a part of a blob from any repository, starting at `first_byte`. No upstream is contacted.
     Flotilla::ReadBackupBlob(ReadBackupBlobInput) -> ReadBackupBlobOutput, check = check_blob
 );
 
-/// Bytes as JSON carries them: in Base64.
+/// Binary backup data, which is serialized as Base64.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct BackupPart(pub Vec<u8>);
 
@@ -67,16 +68,16 @@ pub struct CreateBackupInput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateBackupOutput {
-    /// Known to the node that answered, and to no other.
+    /// The id for `ReadBackup`. It is valid only on the node that created the backup.
     pub backup_id: String,
     pub size_in_bytes: u64,
-    /// The last entry of the log that the state has.
+    /// The index of the last log entry that the snapshot includes.
     pub log_index: u64,
-    /// The time of that state, in seconds since the Unix epoch.
+    /// The time of the snapshot, in seconds since the Unix epoch.
     pub taken_at: f64,
     pub cluster_id: String,
     pub account_id: String,
-    /// The cluster's keys, when there was a passphrase.
+    /// The cluster's keys, encrypted under the passphrase; absent without a passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<BackupPart>,
 }
@@ -91,7 +92,7 @@ pub struct ReadBackupInput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReadBackupOutput {
-    /// Empty behind the end.
+    /// The requested bytes; empty once the end is reached.
     pub part: BackupPart,
 }
 
@@ -106,10 +107,10 @@ pub struct ReadBackupBlobInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ReadBackupBlobOutput {
     pub status: BackupBlobStatus,
-    /// With `ABSENT`: the blob was there, and no copy of it could be read.
+    /// Whether the status is `ABSENT` because copies of the blob exist but none could be read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unreadable: bool,
-    /// Of the whole blob.
+    /// The size of the entire blob.
     pub size_in_bytes: u64,
     pub part: BackupPart,
 }
@@ -119,9 +120,9 @@ pub struct ReadBackupBlobOutput {
 pub enum BackupBlobStatus {
     #[default]
     Held,
-    /// No node that answers has it.
+    /// No reachable node has the blob.
     Absent,
-    /// No repository has it any more.
+    /// No repository contains the blob any more.
     Gone,
 }
 

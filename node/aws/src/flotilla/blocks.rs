@@ -1,4 +1,4 @@
-//! Images that nobody may pull, whatever policies say.
+//! Operations that block images. A blocked image cannot be pulled, regardless of policies.
 
 use crate::{
     operation::operation,
@@ -9,7 +9,8 @@ use crate::{
 const REASON_MAX: usize = 512;
 
 operation!(
-    /// Denies an image to everybody, on every node from the moment that the call returns; or changes the reason.
+    /// Blocks an image, or changes the reason of an existing block. The block applies on every node by the time the
+    /// call returns.
     Flotilla::BlockImage(BlockImageInput) -> BlockImageOutput, check = check_block
 );
 operation!(
@@ -23,16 +24,16 @@ operation!(
 );
 
 shapes! {
-    /// Without tag and digest: all images of the repository.
+    /// The image to block. Without a tag and a digest, all images of the repository are blocked.
     BlockImageInput {
         repository_name: String,
-        /// Whoever pulls it is told.
+        /// The reason, which is shown to clients that try to pull the image.
         reason: String,
         +
-        /// The image that it names is blocked with it.
+        /// The tag to block. The image that it points to is blocked too.
         image_tag: String,
         +
-        /// Blocked in all repositories: the same image has many names.
+        /// The digest to block. It is blocked in all repositories, because an image can have many names.
         image_digest: String,
     }
 
@@ -41,15 +42,15 @@ shapes! {
     }
 
     BlockedImage {
-        /// `repository`, `repository:tag` or `repository@digest`.
+        /// The blocked name: `repository`, `repository:tag` or `repository@digest`.
         image: String,
         reason: String,
-        /// ARN of who blocked it.
+        /// The ARN of the principal that created the block.
         blocked_by: String,
         blocked_at: f64,
     }
 
-    /// Names what was blocked, as it was blocked.
+    /// The block to lift, identified by the same name that was blocked.
     UnblockImageInput {
         repository_name: String,
         + image_tag: String,

@@ -1,4 +1,4 @@
-//! What the nodes hold of images, and its eviction on demand.
+//! Operations that report the nodes' disk usage and evict cached blobs.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,17 +11,17 @@ use crate::{
 const NODE_LENGTH_MAX: usize = 64;
 
 operation!(
-    /// What each node's disk holds. They count anew for each call, which takes seconds for a million blobs.
+    /// Reports the blobs on each node's disk. The nodes recount for each call, which takes seconds for a million blobs.
     Flotilla::DescribeCache(DescribeCacheInput) -> DescribeCacheOutput
 );
 operation!(
-    /// Evicts cached blobs of one node, for some seconds: what others keep too first, then what was not used longest. What
-    /// was pushed stays; the next pull fetches the rest again.
+    /// Evicts cached blobs on one node, working for a few seconds per call. Copies that other nodes also keep are
+    /// evicted first, then the least recently used blobs. Pushed blobs are never evicted.
     Flotilla::EvictCache(EvictCacheInput) -> EvictCacheOutput, check = check_evict
 );
 operation!(
-    /// Sets what the cached blobs of a rule may take on each node. Above it they go within a minute or so, those not used
-    /// longest first.
+    /// Sets how much space the cached blobs of a rule may use on each node. Above that, the least recently used ones
+    /// are evicted within about a minute.
     Flotilla::PutCacheBudget(PutCacheBudgetInput) -> PutCacheBudgetOutput, check = check_budget
 );
 
@@ -31,9 +31,9 @@ operation!(
 pub enum EvictionEnd {
     #[default]
     Reached,
-    /// What is left is pushed, in use, young, or could not be fetched again.
+    /// The target was not reached, but the remaining blobs are pushed, in use, too recent, or cannot be fetched again.
     NothingLeft,
-    /// The same call goes on.
+    /// The call's time ran out. Calling again continues the eviction.
     Unfinished,
 }
 
@@ -44,47 +44,47 @@ shapes! {
     }
 
     DescribeCacheInput {
-        /// Also what the cached blobs of each rule take.
+        /// Whether to also report the usage of each cache rule.
         by_rule: bool,
     }
 
     DescribeCacheOutput {
-        /// In the order of their names.
+        /// One entry per node, sorted by name.
         nodes: Vec<NodeCache>,
     }
 
     NodeCache {
         node_id: String,
         node_name: String,
-        /// Everything, with what is on its way.
+        /// The space used by all blobs, including partial ones.
         used_bytes: u64,
         max_bytes: u64,
-        /// Pushed, or promised to be kept: never evicted.
+        /// Pushed and other durable blobs, which are never evicted.
         pushed: BlobAmount,
         /// Cached blobs that this node owns.
         replicas: BlobAmount,
         /// Cached blobs that other nodes own.
         edge_copies: BlobAmount,
-        /// In the order of their prefixes; empty when they were not asked for.
+        /// The usage of each rule, sorted by prefix; empty unless `by_rule` was set.
         rules: Vec<RuleCache>,
         +
-        /// Why nothing is known of it.
+        /// The reason why the node did not report.
         failure: String,
     }
 
     RuleCache {
         ecr_repository_prefix: String,
-        /// Cached blobs of its repositories; one that several rules have counts for each.
+        /// The cached blobs of the rule's repositories. A blob shared by several rules counts for each of them.
         held: BlobAmount,
         +
-        /// Most that they may take on each node; absent: as much as there is room for.
+        /// The rule's budget on each node; absent if it has none.
         max_bytes: u64,
     }
 
     PutCacheBudgetInput {
         ecr_repository_prefix: String,
         +
-        /// Absent: no budget.
+        /// The budget on each node. If absent, the budget is removed.
         max_bytes: u64,
     }
 
@@ -94,19 +94,19 @@ shapes! {
     }
 
     EvictCacheInput {
-        /// Name or id.
+        /// The node's name or id.
         node: String,
-        /// Nothing goes; the answer is what would.
+        /// Whether to only report what would be evicted.
         dry_run: bool,
         +
-        /// Until blobs take no more than this part of what they may. Without it and `bytes`: the node's low watermark, or all
-        /// of the rule that is named.
+        /// Evict until blobs use at most this percentage of their space. Without this and `bytes`, the node evicts down
+        /// to its low watermark, or all blobs of the given rule.
         to_percent: u8,
         +
-        /// Until this much is free that was not.
+        /// Evict until this many bytes have been freed.
         bytes: u64,
         +
-        /// Only blobs of repositories that this rule covers; others may have them too.
+        /// Evict only blobs of the repositories that this rule covers, even if other repositories share them.
         ecr_repository_prefix: String,
     }
 

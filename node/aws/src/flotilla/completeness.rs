@@ -1,12 +1,12 @@
-//! Whether images can be pulled without their upstream.
+//! The operation that checks whether images can be pulled without their upstream.
 
 use crate::{operation::operation, shape::shapes, validate};
 
-/// Most images in one call of [`CheckImages`].
+/// Maximum number of images in one call of [`CheckImages`].
 pub const MAX_CHECKED_IMAGES: usize = 100;
 
 operation!(
-    /// Tells which images have all their layers in the cluster. It needs the permission `ecr:DescribeImages`.
+    /// Reports which images have all their layers in the cluster. Requires the permission `ecr:DescribeImages`.
     Flotilla::CheckImages(CheckImagesInput) -> CheckImagesOutput, check = |input| {
         validate::repository_name("repositoryName", &input.repository_name)?;
         validate::count("imageDigests", &input.image_digests, 1, MAX_CHECKED_IMAGES)
@@ -20,7 +20,7 @@ shapes! {
     }
 
     CheckImagesOutput {
-        /// One answer for each digest, in their order.
+        /// Whether each image is complete, in the order of the requested digests.
         complete: Vec<bool>,
     }
 }

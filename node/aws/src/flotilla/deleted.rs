@@ -1,4 +1,4 @@
-//! Images that were deleted and can be restored.
+//! Operations that list and restore deleted images.
 
 use crate::{
     operation::operation,
@@ -7,11 +7,11 @@ use crate::{
 };
 
 operation!(
-    /// Brings a deleted image back, with what it names that was deleted, too. Who may push it may do that.
+    /// Restores a deleted image together with its deleted child manifests. Requires permission to push the image.
     Flotilla::RestoreImage(RestoreImageInput) -> RestoreImageOutput, check = check_restore
 );
 operation!(
-    /// In the order of their digests.
+    /// Lists the restorable images of a repository, sorted by digest.
     Flotilla::ListDeletedImages(ListDeletedImagesInput) -> ListDeletedImagesOutput, check = |input| {
         validate::repository_name("repositoryName", &input.repository_name)?;
         validate::max_results(input.max_results, 1000)
@@ -23,14 +23,15 @@ shapes! {
         repository_name: String,
         image_digest: String,
         +
-        /// Instead of the tags that it had. It may name another image until then, unless it is immutable.
+        /// A tag to give the image instead of its former tags. If the tag points to another image it is moved, unless
+        /// it is immutable.
         image_tag: String,
     }
 
     RestoreImageOutput {
-        /// Those that name it now.
+        /// The tags that point to the restored image.
         image_tags: Vec<String>,
-        /// The image first, then what came back with it.
+        /// The digest of the image, followed by those of the manifests restored with it.
         restored_digests: Vec<String>,
     }
 
@@ -47,7 +48,7 @@ shapes! {
 
     DeletedImage {
         image_digest: String,
-        /// It gets back those that name nothing by then.
+        /// The image's former tags. A restore brings back the ones that are unused at that time.
         image_tags: Vec<String>,
         image_size_in_bytes: u64,
         deleted_at: f64,

@@ -1,4 +1,4 @@
-//! What happened to images, and who is told of it.
+//! Operations that list image events and manage the webhooks that receive them.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -13,7 +13,7 @@ const RULE_NAME_PATTERN: &str = "[A-Za-z0-9._-]{1,64}";
 const FILTERS_MAX: usize = 100;
 const PAGE_MAX: i64 = 1000;
 
-/// Those of the contract, and our own. Of images that are scanned nothing is told yet.
+/// The valid event types: those of ECR and Flotilla's own. Scan events are never emitted yet.
 const DETAIL_TYPES: &[&str] = &[
     "ECR Image Action",
     "ECR Referrer Action",
@@ -28,7 +28,7 @@ const DETAIL_TYPES: &[&str] = &[
 const SEVERITIES: &[&str] = &["CRITICAL", "HIGH", "MEDIUM", "LOW", "INFORMATIONAL", "UNDEFINED"];
 
 operation!(
-    /// Tells a receiver of events from now on, or changes what it is told.
+    /// Creates or updates an event rule, which sends matching new events to a webhook.
     Flotilla::PutEventRule(PutEventRuleInput) -> PutEventRuleOutput, check = check_put
 );
 operation!(
@@ -37,11 +37,11 @@ operation!(
 );
 operation!(Flotilla::ListEventRules(ListEventRulesInput) -> ListEventRulesOutput);
 operation!(
-    /// Sends a made-up event to a rule's receiver, once.
+    /// Sends one test event to a rule's webhook.
     Flotilla::TestEventRule(TestEventRuleInput) -> TestEventRuleOutput, check = |input| rule_name(&input.rule_name)
 );
 operation!(
-    /// What happened, in its order. Numbers are good on every node.
+    /// Lists events in order. An event has the same number on every node.
     Flotilla::ListEvents(ListEventsInput) -> ListEventsOutput, check = check_list
 );
 
@@ -50,18 +50,20 @@ operation!(
 pub struct PutEventRuleInput {
     pub rule_name: String,
     pub url: String,
-    /// None means all of them; so with the other two.
+    /// The event types to send. An empty list matches all events, as it does for `repository_prefixes` and
+    /// `severities`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub detail_types: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repository_prefixes: Vec<String>,
-    /// Of findings of a scan.
+    /// The severities of scan findings to send.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub severities: Vec<String>,
-    /// What deliveries are signed with. Absent: as it is, or a new one.
+    /// The secret with which deliveries are signed. If absent, an existing rule keeps its secret and a new rule gets a
+    /// generated one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signing_secret: Option<Sensitive>,
-    /// Absent: yes.
+    /// Whether events are sent; true by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enabled: Option<bool>,
 }
@@ -70,7 +72,7 @@ pub struct PutEventRuleInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct PutEventRuleOutput {
     pub event_rule: EventRule,
-    /// Only when the node made it: it is not told again.
+    /// The signing secret, present only if the node generated it. It is never returned again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signing_secret: Option<Sensitive>,
 }
@@ -85,7 +87,7 @@ pub struct EventRule {
     pub severities: Vec<String>,
     pub enabled: bool,
     pub created_at: f64,
-    /// Events that were not looked at for this receiver yet, or that it does not have.
+    /// The number of events that have not yet been filtered for this rule or delivered to its webhook.
     pub waiting: u64,
 }
 
@@ -118,7 +120,7 @@ pub struct TestEventRuleInput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TestEventRuleOutput {
-    /// The receiver took it.
+    /// Whether the webhook accepted the test event.
     pub delivered: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
@@ -127,7 +129,7 @@ pub struct TestEventRuleOutput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListEventsInput {
-    /// Number of the first event that is wanted. Absent: the latest ones.
+    /// The number of the first event to return. If absent, the latest events are returned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_number: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -138,9 +140,9 @@ pub struct ListEventsInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ListEventsOutput {
     pub events: Vec<NumberedEvent>,
-    /// What to ask for next: there may be nothing yet.
+    /// The `from_number` for the next call. That event may not exist yet.
     pub next_number: u64,
-    /// Events that were asked for and are forgotten.
+    /// The number of requested events that have already been discarded.
     pub missed: u64,
 }
 
@@ -148,7 +150,7 @@ pub struct ListEventsOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct NumberedEvent {
     pub number: u64,
-    /// As a receiver gets it, in EventBridge's form.
+    /// The event as a webhook receives it, in EventBridge's format.
     pub event: Value,
 }
 

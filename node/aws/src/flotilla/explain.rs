@@ -1,4 +1,4 @@
-//! A pull, step by step, without doing it.
+//! The operation that explains a pull step by step without performing it.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,42 +8,43 @@ use crate::{
 };
 
 operation!(
-    /// Walks a pull of one image step by step and says where it would end. Changes nothing; only `live` asks an upstream.
+    /// Simulates the pull of one image and reports the step at which it would fail. Changes nothing, and contacts the
+    /// upstream only with `live`.
     Flotilla::ExplainImage(ExplainImageInput) -> ExplainImageOutput, check = check_explain
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ExplainImageInput {
-    /// Reference as a client pulls it: name, tag or digest, with or without this node's host. Without tag and digest it
-    /// means `latest`, as for docker.
+    /// The image reference as a client would pull it, with or without this node's host. Without a tag or digest,
+    /// `latest` is assumed.
     pub image: String,
-    /// Who pulls: an ARN, a robot's name, `root` or `anonymous`. The caller when absent.
+    /// The principal that pulls: an ARN, a robot's name, `root` or `anonymous`. Defaults to the caller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
-    /// Address that the request would come from; what anonymous callers may depends on it. This machine when absent.
+    /// The client's IP address, on which anonymous access depends. Defaults to the node's own machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_ip: Option<String>,
-    /// The registry that a mirror's client names, as `docker.io`; containerd's `?ns=`.
+    /// The original registry that a mirror's client asks for, such as `docker.io` (containerd's `?ns=`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Through the mirror's own listener or Host.
+    /// Whether the pull arrives through the mirror's own listener or host name.
     pub mirror: bool,
-    /// Ask the upstream, too: for the manifest's head, with the rule's credential.
+    /// Whether to also send a HEAD request for the manifest to the upstream, with the rule's credential.
     pub live: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ExplainImageOutput {
-    /// Absent when the name maps to nothing.
+    /// The repository that the name maps to, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository_name: Option<String>,
     /// The tag or digest.
     pub reference: String,
-    /// In the order in which a pull takes them; the ones after a failed step that depend on it are skipped.
+    /// The steps in the order of a pull. Steps that depend on a failed step are skipped.
     pub steps: Vec<ExplainedStep>,
-    /// The blobs and children that the held manifest names.
+    /// The blobs and child manifests that the stored manifest refers to.
     pub blobs: Vec<ExplainedBlob>,
     /// Whether the stored image could be pulled without its upstream; absent when no manifest is stored.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,7 +60,7 @@ pub struct ExplainedStep {
     pub step: PullStep,
     pub outcome: StepOutcome,
     pub text: String,
-    /// What to do about it.
+    /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -77,11 +78,11 @@ pub struct ExplainedBlob {
 pub enum BlobState {
     #[default]
     Held,
-    /// Being fetched now.
+    /// The blob is being fetched.
     Growing,
-    /// Not here; the rule can fetch it.
+    /// The blob is not stored, but the rule can fetch it.
     Fetchable,
-    /// Not here, and nothing can fetch it.
+    /// The blob is not stored and cannot be fetched.
     Missing,
 }
 
@@ -89,22 +90,22 @@ pub enum BlobState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum PullStep {
-    /// Which door the request comes to.
+    /// Determine which listener receives the request.
     #[default]
     Listener,
-    /// Which repository the name means.
+    /// Map the name to a repository.
     Mapping,
-    /// Which rule and upstream name cover it.
+    /// Find the cache rule and the name at its upstream.
     Rule,
-    /// What a new repository would be made from.
+    /// Find the template from which a new repository would be created.
     Template,
-    /// Whether the principal may.
+    /// Check that the principal is allowed to pull.
     Decision,
-    /// What is held for the tag or digest, and whether it is fresh.
+    /// Look up the stored manifest for the tag or digest, and check whether it is fresh.
     Tag,
-    /// What the upstream says.
+    /// Ask the upstream for the manifest.
     Upstream,
-    /// Which blobs of the image are here.
+    /// Check which blobs of the image are stored.
     Blobs,
 }
 
@@ -114,12 +115,12 @@ pub enum StepOutcome {
     #[default]
     Ok,
     Failed,
-    /// Not looked at: an earlier step decides, or nobody asked for it.
+    /// The step was not checked, because an earlier step decides the result or the caller did not request it.
     Skipped,
 }
 
 fn check_explain(input: &ExplainImageInput) -> Checked {
-    // Room for a host, a name of 256 characters, a tag and a digest.
+    // The limit leaves room for a host, a name of 256 characters, a tag and a digest.
     validate::length("image", &input.image, 1, 1024)?;
     for (member, value) in [("principal", &input.principal), ("namespace", &input.namespace)] {
         if let Some(value) = value {

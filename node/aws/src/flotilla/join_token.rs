@@ -1,7 +1,7 @@
-//! A join token as text: what an operator carries from a node of the cluster to a new one.
+//! The text form of a join token, which an operator copies from the cluster to a new node.
 //!
-//! It names the authority that the new node must meet, so that nobody can stand in for the cluster, and carries the
-//! secret that lets the node in. A checksum tells a mistyped token from a wrong one.
+//! A token contains the fingerprint of the cluster's certificate authority, so that the new node can detect an
+//! impostor, and the secret that admits the node. A checksum distinguishes a mistyped token from a wrong one.
 
 use std::{fmt, str::FromStr};
 
@@ -9,17 +9,17 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use flotilla_base::Secret;
 
-/// Says that it is one, and in which form.
+/// The prefix that identifies a join token and the version of its format.
 const MARK: &str = "flt1-";
 const AUTHORITY_BYTES: usize = 32;
 const SECRET_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
 const BYTES: usize = AUTHORITY_BYTES + SECRET_BYTES + CHECKSUM_BYTES;
 
-/// Its `Debug` shows no secret; it is told by [`JoinTokenText::tell`] alone.
+/// A parsed join token. `Debug` and `Display` omit the secret; only [`JoinTokenText::encode`] includes it in text.
 #[derive(Clone, Debug)]
 pub struct JoinTokenText {
-    /// SHA-256 of the certificate (DER) of the authority that the cluster's nodes are certified by.
+    /// The SHA-256 of the DER certificate of the authority that issues the nodes' certificates.
     pub authority: [u8; AUTHORITY_BYTES],
     secret: Secret,
 }
@@ -28,7 +28,7 @@ pub struct JoinTokenText {
 pub enum InvalidJoinToken {
     #[error("a join token begins with {MARK}")]
     NoMark,
-    #[error("the join token is cut, or has more than a token's letters")]
+    #[error("the join token is truncated or has extra characters")]
     Length,
     #[error("the join token is mistyped")]
     Checksum,
@@ -39,24 +39,24 @@ impl JoinTokenText {
         Self { authority, secret: Secret::new(secret) }
     }
 
-    /// What a new node shows to be let in.
+    /// Returns the secret that a new node presents in order to join.
     pub fn secret(&self) -> &Secret {
         &self.secret
     }
 
-    /// What the cluster knows the token by.
+    /// Returns the SHA-256 of the secret, under which the cluster stores the token.
     pub fn hash(&self) -> [u8; 32] {
         Self::hash_of(self.secret.expose())
     }
 
-    /// As [`JoinTokenText::hash`], of a secret that was shown.
+    /// Computes [`JoinTokenText::hash`] for a secret that a joining node has presented.
     pub fn hash_of(secret: &[u8]) -> [u8; 32] {
         let mut hash = [0; 32];
         hash.copy_from_slice(digest(&SHA256, secret).as_ref());
         hash
     }
 
-    /// The whole token, for the one time that it is told.
+    /// Encodes the complete token, including the secret. It is shown only once, when the token is created.
     pub fn tell(&self) -> String {
         let body = [self.authority.as_slice(), self.secret.expose()].concat();
         let bytes = [body.as_slice(), &checksum(&body)].concat();
@@ -83,7 +83,7 @@ impl FromStr for JoinTokenText {
 }
 
 impl fmt::Display for JoinTokenText {
-    /// Which authority it is for; no secret.
+    /// Shows the start of the authority's fingerprint, but not the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "join token for the cluster of authority {}", hex::encode(&self.authority[..8]))
     }

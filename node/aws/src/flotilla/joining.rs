@@ -1,4 +1,4 @@
-//! How nodes get into the cluster. A token is in the reply of the call that made it, and in no other.
+//! Operations on join tokens and join requests. A token's secret is returned only by the call that creates it.
 
 use std::fmt;
 
@@ -10,37 +10,37 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// Unless the call says otherwise: half an hour is enough to type it.
+/// The default lifetime of a join token. Half an hour is enough to copy it to the new node.
 pub const JOIN_TOKEN_SECONDS: u64 = 30 * 60;
-/// What lets nodes in for longer than a week is forgotten somewhere.
+/// Maximum lifetime of a join token. A token that is valid for more than a week is likely to be forgotten.
 const JOIN_TOKEN_SECONDS_MAX: u64 = 7 * 24 * 60 * 60;
 const JOIN_TOKEN_USES_MAX: u32 = 64;
 const TOKEN_ID_MAX: usize = 64;
 
 operation!(
-    /// Makes a token that lets a new node in.
+    /// Creates a token that admits a new node.
     Flotilla::CreateJoinToken(CreateJoinTokenInput) -> CreateJoinTokenOutput, check = check_create
 );
 operation!(
-    /// The tokens that may still be used, and those that were a short while ago.
+    /// Lists the tokens that are valid or were valid recently.
     Flotilla::ListJoinTokens(ListJoinTokensInput) -> ListJoinTokensOutput
 );
 operation!(
-    /// Nodes that are in stay in.
+    /// Revokes a token. Nodes that have already joined with it remain members.
     Flotilla::RevokeJoinToken(RevokeJoinTokenInput) -> RevokeJoinTokenOutput,
     check = |input| validate::length("tokenId", &input.token_id, 1, TOKEN_ID_MAX)
 );
 operation!(
-    /// The nodes that wait for an operator.
+    /// Lists the nodes that are waiting for an operator's approval.
     Flotilla::ListJoinRequests(ListJoinRequestsInput) -> ListJoinRequestsOutput
 );
 operation!(
-    /// Lets a waiting node in.
+    /// Admits a waiting node.
     Flotilla::ApproveJoinRequest(ApproveJoinRequestInput) -> ApproveJoinRequestOutput,
     check = |input| check_fingerprint(&input.fingerprint)
 );
 operation!(
-    /// Sends a waiting node away; its token stays used.
+    /// Rejects a waiting node. The use of its token is not given back.
     Flotilla::RefuseJoinRequest(RefuseJoinRequestInput) -> RefuseJoinRequestOutput,
     check = |input| check_fingerprint(&input.fingerprint)
 );
@@ -48,30 +48,30 @@ operation!(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateJoinTokenInput {
-    /// Only a node of this name.
+    /// If set, the token admits only a node with this name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
-    /// Only from this network, as `10.0.0.0/8`.
+    /// If set, the token is accepted only from this network, such as `10.0.0.0/8`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Half an hour when absent, a week at most.
+    /// The token's lifetime: half an hour by default, and at most a week.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_seconds: Option<u64>,
-    /// How many nodes; one when absent.
+    /// The number of nodes that can join with the token; one by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
-    /// A node with it only asks: an operator lets it in with `ApproveJoinRequest`.
+    /// Whether a node with this token must wait until an operator calls `ApproveJoinRequest`.
     pub approve: bool,
 }
 
-/// The token is not to be printed by accident.
+/// A new join token. `Debug` omits `token`, so that it is not logged by accident.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateJoinTokenOutput {
-    /// The whole token, for this one time.
+    /// The complete token, which is never returned again.
     pub token: String,
     pub join_token: JoinToken,
-    /// Of nodes of the cluster, as `host:port`: what a new node is told to join.
+    /// The `host:port` addresses of existing nodes, through which the new node can join.
     pub peer_addresses: Vec<String>,
 }
 
@@ -88,7 +88,7 @@ impl fmt::Debug for CreateJoinTokenOutput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct JoinToken {
-    /// Names it; no secret.
+    /// The token's id, which is not secret.
     pub token_id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
@@ -96,7 +96,7 @@ pub struct JoinToken {
     pub network: Option<String>,
     pub approve: bool,
     pub uses_left: u32,
-    /// Seconds since the Unix epoch.
+    /// The creation time, in seconds since the Unix epoch.
     pub created_at: f64,
     pub expires_at: f64,
     pub expired: bool,
@@ -132,27 +132,27 @@ pub struct ListJoinRequestsOutput {
     pub join_requests: Vec<JoinRequest>,
 }
 
-/// A node that waits for an operator.
+/// A node that is waiting for an operator's approval.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct JoinRequest {
-    /// SHA-256 of its public key, in hexadecimal digits; the waiting node prints the same.
+    /// The SHA-256 of the node's public key in hex. The waiting node prints the same value.
     pub fingerprint: String,
     pub node_name: String,
     pub region: String,
     pub zone: String,
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
-    /// Where it asked from.
+    /// The address from which the request came.
     pub source: String,
-    /// Seconds since the Unix epoch.
+    /// The time of the request, in seconds since the Unix epoch.
     pub requested_at: f64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ApproveJoinRequestInput {
-    /// Of the request; eight digits and more are enough where they name one.
+    /// The request's fingerprint, or a unique prefix of at least eight digits.
     pub fingerprint: String,
 }
 
@@ -166,7 +166,7 @@ pub struct ApproveJoinRequestOutput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RefuseJoinRequestInput {
-    /// As for [`ApproveJoinRequestInput`].
+    /// The request's fingerprint, or a unique prefix of at least eight digits.
     pub fingerprint: String,
 }
 

@@ -1,4 +1,5 @@
-//! Robots and access keys. A secret is in the reply of the call that made it, and in no other.
+//! Operations on robots (pull-only principals) and access keys. A key's secret is returned only by the call that
+//! creates it.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ const ACCESS_KEY_ID_PATTERN: &str = "[A-Z0-9]{12,128}";
 const PAGE_MAX: i64 = 1000;
 
 operation!(
-    /// Makes a principal that may pull and do nothing else, with its first key.
+    /// Creates a robot, which may only pull, and its first access key.
     Flotilla::CreateRobot(CreateRobotInput) -> CreateRobotOutput, check = check_create_robot
 );
 operation!(
@@ -22,11 +23,11 @@ operation!(
     check = |input| check_page(input.next_token.as_deref(), input.max_results)
 );
 operation!(
-    /// With its keys, whose tokens end at once.
+    /// Deletes a robot and its keys. Tokens issued for those keys become invalid immediately.
     Flotilla::DeleteRobot(DeleteRobotInput) -> DeleteRobotOutput, check = |input| robot_name(&input.robot_name)
 );
 operation!(
-    /// Another key of a robot, or of root.
+    /// Creates another access key for a robot or for root.
     Flotilla::CreateAccessKey(CreateAccessKeyInput) -> CreateAccessKeyOutput, check = check_create_key
 );
 operation!(
@@ -34,7 +35,7 @@ operation!(
     check = |input| check_page(input.next_token.as_deref(), input.max_results)
 );
 operation!(
-    /// Enables or disables a key; tokens of before end with either.
+    /// Enables or disables a key. Either change invalidates the tokens issued for the key so far.
     Flotilla::UpdateAccessKey(UpdateAccessKeyInput) -> UpdateAccessKeyOutput, check = check_update_key
 );
 operation!(
@@ -46,15 +47,15 @@ operation!(
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateRobotInput {
     pub robot_name: String,
-    /// Repositories that it may pull, `*` in them being any text; none means all.
+    /// Globs of the repositories that the robot may pull from, where `*` matches any text. An empty list allows all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repositories: Vec<String>,
-    /// Seconds since the Unix epoch.
+    /// When the robot expires, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<f64>,
 }
 
-/// Its secret is not to be printed by accident.
+/// A new access key with its secret. `Debug` omits the secret, so that it is not logged by accident.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NewAccessKey {
@@ -122,7 +123,7 @@ pub struct DeleteRobotOutput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateAccessKeyInput {
-    /// Absent: root's.
+    /// The robot that gets the key. If absent, the key is for root.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub robot_name: Option<String>,
 }
@@ -155,15 +156,15 @@ pub struct ListAccessKeysOutput {
 pub struct AccessKey {
     pub access_key_id: String,
     pub principal_arn: String,
-    /// Of a robot's key.
+    /// The robot that owns the key, if it is a robot's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub robot_name: Option<String>,
-    /// Of a user's key. Neither: root's.
+    /// The user that owns the key, if it is a user's. A key with neither a robot nor a user belongs to root.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_name: Option<String>,
     pub enabled: bool,
     pub created_at: f64,
-    /// To the minute; absent: never, as far as was recorded.
+    /// When the key was last used, to the minute; absent if no use was recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_used_at: Option<f64>,
 }
@@ -201,7 +202,7 @@ fn check_create_robot(input: &CreateRobotInput) -> Checked {
         matches(&member, glob, 1..=256, is_letter, REPOSITORY_PATTERN)?;
     }
     match input.expires_at {
-        // What no clock of ours can be: it would not be the end that was meant.
+        // Reject implausible times, such as milliseconds passed as seconds.
         Some(at) if !(at.is_finite() && at > 0.0 && at < 1e11) => {
             Err(InvalidParameter::new("expiresAt", "must be seconds since 1970"))
         }

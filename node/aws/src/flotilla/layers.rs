@@ -1,4 +1,5 @@
-//! Layers that nodes have and no repository, as pushes leave them that are void since a promotion.
+//! Operations on layers that are on a node's disk but in no repository. Such layers remain from pushes that a promotion
+//! has made void.
 
 use crate::{
     operation::operation,
@@ -6,19 +7,20 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// What one call asks all nodes about.
+/// Maximum number of layers in one `FindLayers` call, which queries all nodes.
 const LAYERS_MOST: usize = 1_000;
 
 operation!(
-    /// Which layers could be adopted. Only by the node's own socket.
+    /// Checks which layers are on some node's disk and could be adopted. Available only through the node's admin
+    /// socket.
     Flotilla::FindLayers(FindLayersInput) -> FindLayersOutput, check = |input| {
         validate::count("layerDigests", &input.layer_digests, 1, LAYERS_MOST)?;
         input.layer_digests.iter().try_for_each(|digest| check_digest("layerDigests", digest))
     }
 );
 operation!(
-    /// Puts a layer into a repository that any node has, without its bytes. Once it is there, a manifest can name it. Only by the
-    /// node's own socket.
+    /// Links a layer that is on any node's disk into a repository without uploading it, so that a manifest can refer to
+    /// it. Available only through the node's admin socket.
     Flotilla::AdoptLayer(AdoptLayerInput) -> AdoptLayerOutput, check = |input| {
         validate::repository_name("repositoryName", &input.repository_name)?;
         check_digest("layerDigest", &input.layer_digest)
@@ -31,7 +33,7 @@ shapes! {
     }
 
     FindLayersOutput {
-        /// No node has them which answers.
+        /// The requested layers that no reachable node has.
         missing_layers: Vec<String>,
     }
 
@@ -41,7 +43,7 @@ shapes! {
     }
 
     AdoptLayerOutput {
-        /// False: no node has it which answers.
+        /// Whether the layer was adopted; false if no reachable node has it.
         adopted: bool,
     }
 }

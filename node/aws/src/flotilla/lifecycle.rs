@@ -1,4 +1,4 @@
-//! Lifecycle policies obeyed on demand, and quotas.
+//! Operations that run a lifecycle policy on demand, and that read and set quotas.
 
 use crate::{
     operation::operation,
@@ -7,7 +7,7 @@ use crate::{
 };
 
 operation!(
-    /// Does now what the repository's lifecycle policy says, instead of within the next hour.
+    /// Applies the repository's lifecycle policy immediately, instead of within the next hour.
     Flotilla::RunLifecycle(RunLifecycleInput) -> RunLifecycleOutput,
     check = |input| validate::repository_name("repositoryName", &input.repository_name)
 );

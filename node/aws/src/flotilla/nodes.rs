@@ -1,4 +1,4 @@
-//! The nodes of the cluster, and what an operator does to one of them. A node is named by its name or by its id.
+//! Operations that list and administer the nodes of the cluster. A node is identified by its name or its id.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,43 +9,44 @@ use crate::{
 };
 
 const NODE_NAME_PATTERN: &str = "[A-Za-z0-9._-]{1,64}";
-/// A day: what is away for longer is repaired.
+/// Maximum maintenance period, one day. The blobs of a node that is away for longer are repaired elsewhere.
 const MAINTENANCE_SECONDS_MAX: u64 = 24 * 60 * 60;
 const WEIGHT_MAX: u32 = 16;
 
 operation!(
-    /// The nodes with what the cluster records of them, and what the answering node hears from them now.
+    /// Lists the nodes with their records and with their current health as the answering node sees it.
     Flotilla::ListNodes(ListNodesInput) -> ListNodesOutput
 );
 operation!(
-    /// A node may be away until then: nothing that it holds is repaired, its vote is kept, the others skip it at once.
+    /// Starts or ends a node's maintenance period. During it, the node's blobs are not repaired elsewhere, the node
+    /// keeps its vote, and other nodes skip it without waiting.
     Flotilla::SetMaintenance(SetMaintenanceInput) -> SetMaintenanceOutput, check = check_maintenance
 );
 operation!(
-    /// Begins to move everything off a node, which then can be removed. There is no way back: a drained node leaves, and
-    /// comes again by joining.
+    /// Starts moving everything off a node so that it can be removed. This cannot be undone: a drained node has to
+    /// leave and join again.
     Flotilla::DrainNode(DrainNodeInput) -> DrainNodeOutput, check = |input| check_node(&input.node)
 );
 operation!(
-    /// Takes a node out of the cluster for good: its certificate is worth nothing from now on.
+    /// Removes a node from the cluster permanently. Its certificate is no longer accepted.
     Flotilla::RemoveNode(RemoveNodeInput) -> RemoveNodeOutput, check = |input| check_node(&input.node)
 );
 operation!(
-    /// Changes how much of its region's blobs a node owns, against the weight of the others.
+    /// Changes a node's weight, which determines its share of its region's blobs.
     Flotilla::ReweightNode(ReweightNodeInput) -> ReweightNodeOutput, check = check_reweight
 );
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum NodeState {
-    /// It fetches what it needs before it owns anything.
+    /// The node is catching up and does not own any blobs yet.
     #[default]
     Joining,
     Active,
-    /// It gives away what it owns, and serves meanwhile.
+    /// The node is handing its blobs over to other nodes, and still serves requests.
     Draining,
     Removed,
-    /// Away for so long that it is counted on no more.
+    /// The node has been unreachable for so long that the cluster no longer counts on it.
     Lost,
 }
 
@@ -54,9 +55,9 @@ pub enum NodeState {
 pub enum NodeRole {
     Leader,
     Voter,
-    /// It holds the state and has no vote.
+    /// The node replicates the state but does not vote.
     Learner,
-    /// It does not hold the state yet, or no more.
+    /// The node does not replicate the state yet, or no longer does.
     #[default]
     None,
 }
@@ -70,44 +71,44 @@ pub struct ClusterNode {
     pub zone: String,
     pub state: NodeState,
     pub role: NodeRole,
-    /// `host:port`, for other nodes.
+    /// The `host:port` addresses at which other nodes reach this node.
     pub peer_addresses: Vec<String>,
-    /// URLs, for clients.
+    /// The URLs at which clients reach this node.
     pub http_addresses: Vec<String>,
-    /// The highest level of the state's format that its program speaks.
+    /// The highest level of the state's format that the node's binary supports.
     pub speaks: u64,
-    /// Of its region's blobs, from 0 to 1.
+    /// The fraction of its region's blobs that the node owns, from 0 to 1.
     pub ring_share: f64,
     pub weight: u32,
-    /// The newest ring of which it holds everything that it owns.
+    /// The newest ring epoch for which the node has all blobs that it owns.
     pub placed_epoch: u64,
-    /// Seconds since the Unix epoch, here and below.
+    /// When the node joined. This and the following times are in seconds since the Unix epoch.
     pub joined_at: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires_at: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maintenance_until: Option<f64>,
-    /// Everything that it owned has other owners, and it votes no more: it may be removed and nothing has to be repaired.
+    /// Whether the node's blobs have other owners and it no longer votes, so that removing it requires no repair.
     pub drained: bool,
-    /// The answering node does not hear it.
+    /// Whether the node has stopped responding to the answering node.
     pub suspect: bool,
-    /// From the answering node.
+    /// The round-trip time from the answering node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rtt_milliseconds: Option<f64>,
-    /// Entries of the log that the answering node has applied and this one has not, as of its last ping.
+    /// The number of log entries by which this node is behind the answering node, as of its last ping.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied_lag: Option<u64>,
-    /// Its clock before the answering node's, as of its last ping; negative: behind.
+    /// How far this node's clock is ahead of the answering node's, as of its last ping; negative if it is behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_milliseconds: Option<f64>,
-    /// It takes no fills.
+    /// Whether the node's disk is full, so that it accepts no fills.
     pub disk_full: bool,
-    /// It is about to stop.
+    /// Whether the node is shutting down.
     pub stopping: bool,
-    /// What it said of itself when it was asked for this answer.
+    /// The status that the node reported when it was queried for this call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report: Option<NodeReport>,
-    /// Why it said nothing.
+    /// The reason why `report` is absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report_failure: Option<String>,
 }
@@ -126,14 +127,14 @@ pub struct NodeReport {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListNodesInput {
-    /// Also those that were removed or lost.
+    /// Whether to include removed and lost nodes.
     pub include_gone: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListNodesOutput {
-    /// In the order of their names.
+    /// The nodes, sorted by name.
     pub nodes: Vec<ClusterNode>,
 }
 
@@ -141,7 +142,7 @@ pub struct ListNodesOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct SetMaintenanceInput {
     pub node: String,
-    /// From now on, a day at most. Absent: the maintenance ends now.
+    /// The length of the maintenance period from now, at most a day. If absent, the maintenance ends immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub for_seconds: Option<u64>,
 }
@@ -162,7 +163,7 @@ pub struct DrainNodeInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainNodeOutput {
     pub node: ClusterNode,
-    /// What an operator should know, a sentence each.
+    /// Warnings for the operator, one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -170,8 +171,8 @@ pub struct DrainNodeOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct RemoveNodeInput {
     pub node: String,
-    /// Somebody else may have what is on it: the keys of the cluster, its authority and the users' tokens are renewed, and
-    /// the answer names the upstream secrets to replace.
+    /// Whether an attacker may have the node's data. If so, the cluster's keys and authority are replaced, user tokens
+    /// are revoked, and the output lists the upstream secrets to replace.
     pub compromised: bool,
 }
 
@@ -180,10 +181,11 @@ pub struct RemoveNodeInput {
 pub struct RemoveNodeOutput {
     pub node: ClusterNode,
     pub warnings: Vec<String>,
-    /// Names of the secrets whose values the node could open: replace them at their upstreams. Only after `compromised`.
+    /// The names of the secrets that the node could decrypt, which must be replaced at their upstreams. Only set with
+    /// `compromised`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets_to_replace: Vec<String>,
-    /// Ids of the access keys whose secrets the node could open. Only after `compromised`.
+    /// The ids of the access keys whose secrets the node could decrypt. Only set with `compromised`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub access_keys_to_replace: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! What is left when most of the cluster is lost, and going on with it.
+//! Disaster recovery operations: report what each region would have if the others were lost, and promote a surviving
+//! node. See `docs/protocols.md#losing-the-majority`.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,21 +10,23 @@ use crate::{
 };
 
 operation!(
-    /// What each region would have if all others were lost now. Asks the nodes for their blobs: seconds with many.
+    /// Reports what each region would have if all other regions were lost now. The nodes are asked for their blobs,
+    /// which can take seconds.
     Flotilla::GetRecoveryStatus(GetRecoveryStatusInput) -> GetRecoveryStatusOutput
 );
 operation!(
-    /// The answering node goes on without the nodes that are lost: it begins anew at once, with all that it has, as the only
-    /// member of the cluster. The others join it as new nodes. Only by the node's own socket.
+    /// Promotes the answering node: it restarts immediately with its current state as the only member of the cluster.
+    /// The other nodes then join it as new nodes. Available only through the node's admin socket.
     Flotilla::PromoteNode(PromoteNodeInput) -> PromoteNodeOutput, check = check_promotion
 );
 operation!(
-    /// Takes back the answering node's word that it, or another one, may go on alone. Only by the node's own socket.
+    /// Withdraws the answering node's promise to support a promotion, whether its own or another node's. Available only
+    /// through the node's admin socket.
     Flotilla::AbortPromotion(AbortPromotionInput) -> AbortPromotionOutput
 );
 
 operation!(
-    /// What every node waits for before it acknowledges a change. Members that are absent stay as they are.
+    /// Sets what every node waits for before it acknowledges a change. Absent members are left unchanged.
     Flotilla::PutRecoverySettings(PutRecoverySettingsInput) -> PutRecoverySettingsOutput, check = check_settings
 );
 
@@ -35,35 +38,37 @@ pub struct GetRecoveryStatusInput {}
 #[serde(rename_all = "camelCase", default)]
 pub struct GetRecoveryStatusOutput {
     pub node_name: String,
-    /// Rises with each promotion.
+    /// The cluster's epoch, which increases with each promotion.
     pub cluster_epoch: u64,
-    /// A majority agrees: nothing has to be promoted.
+    /// Whether there is a leader with a majority, in which case no promotion is needed.
     pub has_leader: bool,
-    /// Since the answering node heard a leader.
+    /// The time since the answering node last heard from a leader.
     pub leader_heard_seconds_ago: u64,
     /// Log index that the answering node has applied.
     pub last_applied: u64,
-    /// Changes that a node which is not heard any more had, and the answering one lacks. Others may have been made since.
+    /// The number of changes that a now unreachable node is known to have and the answering node lacks. More may have
+    /// been made since.
     pub missing_changes: u64,
-    /// Pushed or promised blobs that were looked for.
+    /// The number of durable blobs that were checked.
     pub blobs: u64,
-    /// Of them, those that no node has which answers.
+    /// The number of checked blobs that no reachable node has.
     pub missing_blobs: u64,
-    /// Some of the repositories that those belong to.
+    /// Some of the repositories that contain the missing blobs.
     pub missing_in: Vec<String>,
-    /// False: there are more blobs than were looked for.
+    /// Whether all durable blobs were checked.
     pub complete: bool,
-    /// In the order of their names.
+    /// One entry per region, sorted by name.
     pub regions: Vec<RegionRecovery>,
-    /// The node that has the word of the answering one to go on alone; the answering one takes no part meanwhile.
+    /// The node whose promotion the answering node has promised to support. The answering node stays out of Raft while
+    /// the promise holds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promised_to: Option<String>,
-    /// How this epoch began; absent in the first one.
+    /// The promotion that started this epoch; absent in the first epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promotion: Option<PromotionRecord>,
     pub settings: RecoverySettings,
-    /// For how long the answering node acknowledges changes without hearing the regions for disaster recovery, with a lease; 0: it
-    /// does not.
+    /// With the `LEASE` fence, how much longer the answering node may acknowledge changes without hearing from the
+    /// disaster recovery regions. At 0 it acknowledges none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_left_seconds: Option<u64>,
 }
@@ -72,21 +77,23 @@ pub struct GetRecoveryStatusOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct RecoverySettings {
     pub fence: RecoveryFence,
-    /// With `LEASE`.
+    /// The lease duration; present if `fence` is `LEASE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
-    /// A change is acknowledged when every region for disaster recovery has it, with all that it names.
+    /// Whether a change is acknowledged only once every disaster recovery region has it and the blobs that it refers
+    /// to.
     pub sync: bool,
 }
 
-/// Why nodes that are lost acknowledge nothing any more when others go on without them.
+/// The mechanism that keeps lost nodes from acknowledging changes after a promotion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RecoveryFence {
-    /// Somebody says that they are off.
+    /// An operator confirms that the lost nodes are off.
     #[default]
     Operator,
-    /// Nodes that do not hear the regions for disaster recovery acknowledge nothing after a while.
+    /// A node stops acknowledging changes when it has not heard from the disaster recovery regions for the lease
+    /// duration.
     Lease,
 }
 
@@ -95,12 +102,13 @@ pub enum RecoveryFence {
 pub struct PutRecoverySettingsInput {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<RecoveryFence>,
-    /// With `LEASE`, and only then: 10 to 600.
+    /// The lease duration, from 10 to 600. Required with the `LEASE` fence and forbidden otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<bool>,
-    /// Also when too few nodes for disaster recovery answer: they are off, or nobody promotes one of them.
+    /// Whether to apply the settings even if too few disaster recovery nodes answer. This is safe only if those nodes
+    /// are off or will not be promoted.
     pub force: bool,
 }
 
@@ -110,34 +118,35 @@ pub struct PutRecoverySettingsOutput {
     pub settings: RecoverySettings,
 }
 
-/// What would be left of the cluster in one region.
+/// What one region would have if all other regions were lost.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RegionRecovery {
     pub region: String,
-    /// For disaster recovery.
+    /// Whether this is a disaster recovery region.
     pub dr: bool,
     pub nodes: u64,
-    /// Those that answer.
+    /// The number of the region's nodes that answered.
     pub answering: u64,
-    /// Changes that fewer than two of its nodes have; absent when too few answer.
+    /// The number of changes that fewer than two of the region's nodes have; absent if too few nodes answered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes_behind: Option<u64>,
-    /// Pushed or promised blobs of which it has fewer than two copies.
+    /// The number of durable blobs of which the region has fewer than two copies.
     pub blobs_behind: u64,
-    /// Their lengths.
+    /// The total size of the blobs counted in `blobs_behind`.
     pub bytes_behind: u64,
-    /// Since when the oldest image waits that is on its way there, in seconds since the Unix epoch; absent when none is.
+    /// Since when the oldest pending image has been waiting for replication to this region, in seconds since the Unix
+    /// epoch; absent if none is pending.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_at: Option<f64>,
-    /// Seconds since the Unix epoch; absent for the answering node's own region.
+    /// When the answering node last heard from this region, in seconds since the Unix epoch; absent for its own region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_heard_at: Option<f64>,
-    /// Every copy on its answering nodes has been read or written since then, in seconds since the Unix epoch; absent if one of
-    /// them has not finished a scrub.
+    /// The time since which every copy on the region's reachable nodes has been verified or written, in seconds since
+    /// the Unix epoch; absent if one of the nodes has not finished a scrub.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<f64>,
-    /// Nothing that was acknowledged would be lost with all other regions.
+    /// Whether the region has everything that was acknowledged, so that losing all other regions would lose nothing.
     pub safe: bool,
 }
 
@@ -146,24 +155,27 @@ pub struct RegionRecovery {
 pub struct PromotionRecord {
     pub cluster_epoch: u64,
     pub node_id: String,
-    /// The last change of the epoch before that counts.
+    /// The index of the last log entry of the previous epoch that remains valid.
     pub last_index: u64,
-    /// Seconds since the Unix epoch.
+    /// The time of the promotion, in seconds since the Unix epoch.
     pub promoted_at: f64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PromoteNodeInput {
-    /// Names or ids of the nodes that are left, the answering one among them: more than half must agree.
+    /// The names or ids of the remaining nodes, including the answering one. More than half of them must agree.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// All nodes of a region instead. Without both: of the answering node's.
+    /// A region whose nodes are the remaining ones, instead of `nodes`. Without both, the answering node's region is
+    /// used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Fewer may agree, and a word that another node has does not count: two that go on make two clusters.
+    /// Whether to promote even if too few nodes agree, or if they have promised to support another node. Promoting two
+    /// nodes creates two clusters.
     pub force: bool,
-    /// Nobody says that the lost nodes are off: their lease has to end first, which may take more than a minute.
+    /// Whether to wait for the lost nodes' lease to expire instead of relying on an operator's confirmation that they
+    /// are off. This may take more than a minute.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub by_lease: bool,
 }
@@ -183,7 +195,7 @@ pub struct AbortPromotionInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AbortPromotionOutput {
-    /// The node that had the word.
+    /// The name of the node to which the promise had been given.
     pub node_name: String,
 }
 
@@ -195,7 +207,7 @@ fn check_settings(input: &PutRecoverySettingsInput) -> Checked {
     match (input.fence, input.lease_seconds) {
         (Some(RecoveryFence::Lease), None) => Err(InvalidParameter::new("leaseSeconds", "must be given with LEASE")),
         (None | Some(RecoveryFence::Operator), Some(_)) => {
-            Err(InvalidParameter::new("leaseSeconds", "is for the fence LEASE"))
+            Err(InvalidParameter::new("leaseSeconds", "must only be given with the fence LEASE"))
         }
         _ => Ok(()),
     }

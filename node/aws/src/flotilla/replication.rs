@@ -1,9 +1,9 @@
-//! Images on their way to other regions, at a glance.
+//! The operation that summarizes pending replication to other regions.
 
 use crate::{operation::operation, shape::shapes};
 
 operation!(
-    /// What waits for each region that images are brought to, as the answering node knows it.
+    /// Reports the pending images of each destination region, as far as the answering node knows them.
     Flotilla::DescribeReplication(DescribeReplicationInput) -> DescribeReplicationOutput
 );
 
@@ -16,19 +16,19 @@ shapes! {
 
     ReplicatedRegion {
         region: String,
-        /// With those that failed and are tried again.
+        /// The number of pending images, including failed ones that will be retried.
         waiting_images: u64,
         waiting_bytes: u64,
         failures: Vec<ReplicationFailures>,
-        /// There are more, which were not counted.
+        /// Whether there are more pending images than were counted.
         has_more: bool,
         +
-        /// Since when the oldest one waits, in seconds since 1970.
+        /// Since when the oldest pending image has been waiting, in seconds since the Unix epoch.
         oldest_at: f64,
     }
 
     ReplicationFailures {
-        /// As `DescribeImageReplicationStatus` has it.
+        /// The failure code, as in `DescribeImageReplicationStatus`.
         failure_code: String,
         failure_reason: String,
         images: u64,

@@ -7,7 +7,8 @@ use crate::{
 };
 
 operation!(
-    /// Repositories with all that is set on them, for which AWS needs three more calls each.
+    /// Lists repositories with their tags and policies. With ECR's operations, this would take three more calls per
+    /// repository.
     Flotilla::DescribeRepositorySettings(DescribeRepositorySettingsInput) -> DescribeRepositorySettingsOutput,
     check = |input| validate::max_results(input.max_results, 1000)
 );

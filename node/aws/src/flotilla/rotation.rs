@@ -1,21 +1,22 @@
-//! The cluster's own keys, renewed while it runs, and what clients know it by.
+//! Operations that rotate the cluster's own keys while it runs, and that export the certificate authority for clients.
 
 use serde::{Deserialize, Serialize};
 
 use crate::operation::operation;
 
 operation!(
-    /// Begins to certify nodes with a new authority. The old one stays trusted until all nodes have new certificates; a
-    /// call after that retires it.
+    /// Starts issuing node certificates from a new authority. The old authority stays trusted until all nodes have new
+    /// certificates; calling this again after that retires it.
     Flotilla::RotateAuthority(RotateAuthorityInput) -> RotateAuthorityOutput
 );
 operation!(
-    /// Makes a new key that seals the secrets in the state, gives it to all nodes and seals what is there again. Tokens of
-    /// users end with it.
+    /// Creates a new key for encrypting the secrets in the state, distributes it to all nodes and re-encrypts the
+    /// existing secrets. All user tokens become invalid.
     Flotilla::RotateClusterKey(RotateClusterKeyInput) -> RotateClusterKeyOutput
 );
 operation!(
-    /// Shows the authority that clients have to trust where `http.tls` is "internal". Makes it when there is none yet.
+    /// Returns the certificate authority that clients must trust if `http.tls` is "internal". Creates the authority if
+    /// it does not exist yet.
     Flotilla::ExportHttpAuthority(ExportHttpAuthorityInput) -> ExportHttpAuthorityOutput
 );
 
@@ -26,9 +27,9 @@ pub struct RotateAuthorityInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RotateAuthorityOutput {
-    /// SHA-256 of the new authority's certificate; join tokens of before name the old one.
+    /// The SHA-256 of the new authority's certificate. Earlier join tokens contain the old fingerprint.
     pub fingerprint: String,
-    /// Names of the nodes whose certificates are of an older authority.
+    /// The names of the nodes whose certificates were issued by an older authority.
     pub nodes_to_renew: Vec<String>,
     /// How many authorities were retired by this call.
     pub retired: u64,
@@ -42,9 +43,9 @@ pub struct RotateClusterKeyInput {}
 #[serde(rename_all = "camelCase", default)]
 pub struct RotateClusterKeyOutput {
     pub key_id: u64,
-    /// Sealed values that are under the new key now.
+    /// The number of values that were re-encrypted with the new key.
     pub resealed: u64,
-    /// Names of the nodes that did not take the key; they get it when they ask for it.
+    /// The names of the nodes that did not receive the key. They fetch it later.
     pub nodes_without: Vec<String>,
 }
 
@@ -55,6 +56,6 @@ pub struct ExportHttpAuthorityInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ExportHttpAuthorityOutput {
-    /// PEM.
+    /// The authority's certificate in PEM format.
     pub certificate: String,
 }

@@ -1,4 +1,4 @@
-//! Pull through cache rules, with what AWS has no member for.
+//! Operations on the Flotilla-specific options of pull through cache rules, which AWS's API has no members for.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use crate::{
 };
 
 operation!(
-    /// Sets what AWS has no member for on a pull through cache rule. Members that are absent stay as they are.
+    /// Sets the Flotilla-specific options of a cache rule. Absent members are left unchanged.
     Flotilla::PutCacheRuleOptions(PutCacheRuleOptionsInput) -> PutCacheRuleOptionsOutput, check = check_options
 );
 
@@ -22,50 +22,52 @@ pub struct PutCacheRuleOptionsInput {
     pub options: OptionsToSet,
 }
 
-/// What is absent stays as it is; of a new rule, as it is by default.
+/// The options to set on a cache rule. An absent option keeps its current value, or its default for a new rule.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OptionsToSet {
     /// Age at which a tag is validated against the upstream again, in seconds; at least 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revalidate_after_seconds: Option<u64>,
-    /// Stands in for its upstream host: `?ns=`, and the mirror's listener.
+    /// Whether the rule mirrors its upstream host, and so serves requests with `?ns=` and requests on the mirror
+    /// listener.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirror: Option<bool>,
-    /// Anonymous callers may use it although it has a credential.
+    /// Whether anonymous callers may use the rule even though it has a credential.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub anonymous_allowed: Option<bool>,
-    /// Globs over whole names at the upstream; `*` is any text. An empty list admits all.
+    /// Globs of the upstream names that may be fetched. A glob must match the entire name, and `*` matches any text. An
+    /// empty list allows all names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow: Option<Vec<String>>,
-    /// The same for names that are never fetched; it wins over `allow`.
+    /// Globs of the upstream names that are never fetched. They take precedence over `allow`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deny: Option<Vec<String>>,
-    /// Images may be pushed beside the cached ones; their tags are not validated upstream.
+    /// Whether images may be pushed to the rule's repositories. Pushed tags are not validated upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow_push: Option<bool>,
-    /// What is held is served, and the upstream is not asked.
+    /// Whether the rule serves only cached images and never contacts the upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offline: Option<bool>,
-    /// What a held tag is when the upstream does not have it any more: `SERVE` or `HIDE`.
+    /// What to do with a cached tag that the upstream no longer has: `SERVE` or `HIDE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_upstream_missing: Option<String>,
     /// The platforms of an index that are fetched in the background: `PULLED`, `ALL`, or `NONE` for no prefetch at all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefetch: Option<String>,
-    /// Most that its cached blobs may take on each node; `PutCacheBudget` takes it away.
+    /// Maximum space that the rule's cached blobs may use on each node. Use `PutCacheBudget` to remove the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
 }
 
-/// A rule's options, with what a mirror's client has to know of the rule.
+/// A rule's current options, with the upstream host and prefix that are needed to configure a mirror's client.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CacheRuleOptions {
     pub ecr_repository_prefix: String,
-    /// The canonical host: `registry-1.docker.io` for Docker Hub.
+    /// The upstream's canonical host, such as `registry-1.docker.io` for Docker Hub.
     pub upstream_host: String,
-    /// What stands before every name at the upstream, wherever it was given.
+    /// The prefix of all names at the upstream, whether it was given in the URL or as `upstreamRepositoryPrefix`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_prefix: Option<String>,
     pub mirror: bool,
@@ -78,19 +80,19 @@ pub struct CacheRuleOptions {
     pub on_upstream_missing: String,
     /// `PULLED`, `ALL` or `NONE`.
     pub prefetch: String,
-    /// Absent: the node's default.
+    /// The age at which a tag is revalidated; absent if the node's default applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revalidate_after_seconds: Option<u64>,
-    /// Most that its cached blobs may take on each node; absent: as much as there is room for.
+    /// Maximum space that the rule's cached blobs may use on each node; absent if there is no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
 }
 
-/// As they are now.
+/// The rule's options after the change.
 pub type PutCacheRuleOptionsOutput = CacheRuleOptions;
 
 operation!(
-    /// As AWS's `CreatePullThroughCacheRule`, with options that hold from the first moment on.
+    /// Creates a cache rule like AWS's `CreatePullThroughCacheRule`, and sets its options in the same step.
     Flotilla::CreateCacheRule(CreateCacheRuleInput) -> CreatePullThroughCacheRuleOutput, check = check_create
 );
 
@@ -104,7 +106,7 @@ pub struct CreateCacheRuleInput {
 }
 
 operation!(
-    /// Shows what AWS has no member for on pull through cache rules.
+    /// Returns the Flotilla-specific options of cache rules.
     Flotilla::DescribeCacheRuleOptions(DescribeCacheRuleOptionsInput) -> DescribeCacheRuleOptionsOutput,
     check = check_describe_options
 );
@@ -112,7 +114,7 @@ operation!(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DescribeCacheRuleOptionsInput {
-    /// All rules when absent.
+    /// The prefixes of the rules to describe. If absent, all rules are described.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ecr_repository_prefixes: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -129,9 +131,9 @@ pub struct DescribeCacheRuleOptionsOutput {
     pub next_token: Option<String>,
 }
 
-/// Of each list; every pull of the rule may look at all of them.
+/// Maximum number of globs in `allow` and in `deny`. Every pull through the rule may have to check all of them.
 const MAX_GLOBS: usize = 100;
-/// A repository's name is not longer.
+/// Maximum length of a glob, which equals that of a repository name.
 const MAX_GLOB_LEN: usize = 256;
 
 fn check_options(input: &PutCacheRuleOptionsInput) -> Checked {
@@ -149,7 +151,7 @@ fn check_create(input: &CreateCacheRuleInput) -> Checked {
 
 fn check_set(options: &OptionsToSet) -> Checked {
     match options.revalidate_after_seconds {
-        // A year and more is as good as never, and never is what digests are for.
+        // The limit is one year. Clients that never want revalidation should pull by digest.
         None | Some(1..=31_536_000) => {}
         _ => return Err(validate::InvalidParameter::new("revalidateAfterSeconds", "must be between 1 and 31536000")),
     }
@@ -172,7 +174,7 @@ fn globs(member: &str, globs: Option<&[String]>) -> Checked {
     for (index, glob) in globs.iter().enumerate() {
         let member = format!("{member}.{}.member", index + 1);
         validate::length(&member, glob, 1, MAX_GLOB_LEN)?;
-        // What no name has: such a glob is a mistake, and one in `deny` a dangerous one.
+        // A glob with other characters can never match a name. That is a mistake, and a dangerous one in `deny`.
         if !glob.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || b"._-/*".contains(&c)) {
             return Err(validate::InvalidParameter::new(
                 member,

@@ -1,10 +1,10 @@
-//! Verifying the blobs that the nodes hold, and the damage that was found.
+//! The operation that starts a scrub, which verifies all stored blobs, and the reports of the damage found.
 
 use crate::{operation::operation, shape::shapes};
 
 operation!(
-    /// Has every node that answers read all its blobs and repair the damaged ones. A node continues a scrub that was asked for
-    /// before. `GetStatus` shows the progress.
+    /// Makes every reachable node read all its blobs and repair the damaged ones. A node that is already running a
+    /// requested scrub continues it. `GetStatus` shows the progress.
     Flotilla::StartScrub(StartScrubInput) -> StartScrubOutput
 );
 
@@ -12,7 +12,7 @@ shapes! {
     StartScrubInput {}
 
     StartScrubOutput {
-        /// In the order of their names.
+        /// One report per node, sorted by name.
         nodes: Vec<NodeIntegrity>,
     }
 
@@ -25,16 +25,16 @@ shapes! {
         repaired_blobs: u64,
         /// Damaged or missing copies that are still to be replaced.
         unrepaired_blobs: u64,
-        /// Blobs that must be kept, and of which no node has a good copy.
+        /// The number of durable blobs of which no node has a good copy.
         unrecoverable_blobs: u64,
-        /// Blobs that the last scrub could not open, for another reason than damage.
+        /// The number of blobs that the last scrub could not open for a reason other than damage.
         skipped_blobs: u64,
-        /// The first attempts at a repair are still under way.
+        /// Whether the first repair attempts are still running.
         repairing: bool,
         /// Up to 20 of the damaged blobs, the unrecoverable ones first.
         blobs: Vec<DamagedBlob>,
         +
-        /// Present while a scrub runs.
+        /// The progress of the running scrub, if there is one.
         scrub: ScrubProgress,
         +
         /// When the last complete scrub began, in seconds since the Unix epoch.
@@ -45,7 +45,7 @@ shapes! {
     }
 
     ScrubProgress {
-        /// An operator asked for it. A scheduled one reads more slowly.
+        /// Whether an operator requested the scrub. A scheduled scrub reads more slowly.
         requested: bool,
         bytes_read: u64,
         bytes_total: u64,
@@ -55,7 +55,7 @@ shapes! {
         digest: String,
         /// `DAMAGED`, `REPAIRED`, `UNRECOVERABLE` or `DISCARDED`.
         state: String,
-        /// Up to five images that contain it.
+        /// Up to five images that contain the blob.
         images: Vec<String>,
     }
 }

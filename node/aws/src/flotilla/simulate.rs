@@ -1,4 +1,4 @@
-//! What the policies make of a request that nobody sends.
+//! The operation that evaluates the policies for a hypothetical request.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,22 +8,23 @@ use crate::{
 };
 
 operation!(
-    /// Decides as if the principal asked, and says which statement of which policy did. Changes nothing.
+    /// Evaluates a request as if the principal had sent it, and reports which statement of which policy decided.
+    /// Changes nothing.
     Flotilla::SimulatePolicy(SimulatePolicyInput) -> SimulatePolicyOutput, check = check_simulate
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SimulatePolicyInput {
-    /// An ARN, the name of a user or robot, `root` or `anonymous`. The caller when absent.
+    /// The principal to simulate: an ARN, the name of a user or robot, `root` or `anonymous`. Defaults to the caller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
-    /// `ecr:BatchGetImage`
+    /// The action to simulate, such as `ecr:BatchGetImage`.
     pub action: String,
-    /// The ARN or name of a repository, the ARN of a secret, or `*`, which is also meant when it is absent.
+    /// The ARN or name of a repository, the ARN of a secret, or `*` (the default).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
-    /// Address that the request would come from. This machine when absent.
+    /// The client's IP address. Defaults to the node's own machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_ip: Option<String>,
 }
@@ -35,13 +36,13 @@ pub struct SimulatePolicyOutput {
     pub principal_arn: String,
     pub action: String,
     pub resource: String,
-    /// Absent when no statement decided.
+    /// The policy that contains the deciding statement; absent if no statement decided.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deciding_policy: Option<String>,
-    /// Its Sid, or its place as `#1`.
+    /// The `Sid` of the deciding statement, or its position, such as `#1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deciding_statement: Option<String>,
-    /// For people.
+    /// A human-readable explanation of the decision.
     pub reason: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
@@ -51,9 +52,9 @@ pub struct SimulatePolicyOutput {
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum PolicyDecision {
     Allowed,
-    /// A statement denies it.
+    /// A statement denies the request.
     ExplicitDeny,
-    /// Nothing allows it.
+    /// No statement allows the request.
     #[default]
     ImplicitDeny,
 }

@@ -1,4 +1,4 @@
-//! What `flotilla apply` made, remembered for its next run.
+//! Operations on stack records, in which `flotilla apply` stores the resources that it manages for its next run.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,21 +7,21 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// As CloudFormation's.
+/// Maximum length of a stack name, as in CloudFormation.
 pub const STACK_NAME_MAX: usize = 128;
-/// CloudFormation takes 500 in one template.
+/// Maximum number of resources in a stack. CloudFormation allows 500 per template.
 const RESOURCES_MAX: usize = 5_000;
 
 operation!(
-    /// Of a stack that nobody applied there is nothing: version 0, and no resources.
+    /// Returns a stack's record. An unknown stack has version 0 and no resources.
     Flotilla::GetStack(GetStackInput) -> GetStackOutput, check = |input| check_name(&input.stack_name)
 );
 operation!(
-    /// Replaces what is remembered, unless it is no more what the caller has read.
+    /// Replaces a stack's record. Fails if its version has changed since the caller read it.
     Flotilla::PutStack(PutStackInput) -> PutStackOutput, check = check_put
 );
 operation!(
-    /// Forgets the stack; its resources stay.
+    /// Deletes a stack's record, but not its resources.
     Flotilla::DeleteStack(DeleteStackInput) -> DeleteStackOutput, check = |input| check_name(&input.stack_name)
 );
 operation!(Flotilla::ListStacks(ListStacksInput) -> ListStacksOutput);
@@ -35,7 +35,7 @@ pub struct GetStackInput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GetStackOutput {
-    /// Another one after each change.
+    /// The record's version, which changes with every update.
     pub version: u64,
     pub resources: Vec<StackResource>,
 }
@@ -43,17 +43,17 @@ pub struct GetStackOutput {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StackResource {
-    /// Its name in the template.
+    /// The resource's name in the template.
     pub logical_id: String,
-    /// `AWS::ECR::Repository`, …
+    /// The CloudFormation type, such as `AWS::ECR::Repository`.
     pub resource_type: String,
-    /// Its name here.
+    /// The resource's name in the cluster.
     pub physical_id: String,
-    /// Stays when the template names it no more.
+    /// Whether the resource is kept when the template drops it.
     pub retain: bool,
-    /// Was there before the stack: never taken away with it.
+    /// Whether the resource existed before the stack took it over. An adopted resource is never pruned.
     pub adopted: bool,
-    /// Goes with what is in it.
+    /// Whether deleting the resource also deletes its contents.
     pub force: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct StackResource {
 #[serde(rename_all = "camelCase", default)]
 pub struct PutStackInput {
     pub stack_name: String,
-    /// As it was read.
+    /// The version that the caller has read.
     pub version: u64,
     pub resources: Vec<StackResource>,
 }
@@ -76,7 +76,7 @@ pub struct PutStackOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct DeleteStackInput {
     pub stack_name: String,
-    /// As it was read.
+    /// The version that the caller has read.
     pub version: u64,
 }
 
@@ -91,7 +91,7 @@ pub struct ListStacksInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListStacksOutput {
-    /// In the order of their names.
+    /// The stacks, sorted by name.
     pub stacks: Vec<StackSummary>,
 }
 

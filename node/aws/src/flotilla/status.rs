@@ -1,4 +1,4 @@
-//! The node and the cluster at a glance.
+//! The operation that summarizes the status of a node and its cluster.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,15 +6,15 @@ use super::{ClusterNode, NodeIntegrity};
 use crate::operation::operation;
 
 operation!(
-    /// What the answering node sees of itself and the cluster. It asks the other nodes, with a short deadline; the ones that
-    /// do not answer are shown as such.
+    /// Returns the status of the answering node and the cluster. The other nodes are queried with a short deadline, and
+    /// are marked if they do not answer.
     Flotilla::GetStatus(GetStatusInput) -> GetStatusOutput
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GetStatusInput {
-    /// Also what has the most content, which takes a second or two with a million layers.
+    /// Whether to also report the largest repositories and rules. This takes a second or two with a million layers.
     pub largest: bool,
 }
 
@@ -26,31 +26,31 @@ pub struct GetStatusOutput {
     pub node_name: String,
     pub cluster_id: String,
     pub region: String,
-    /// As clients reach this node.
+    /// The URL at which clients reach this node.
     pub endpoint: String,
     pub uptime_seconds: u64,
     pub ready: bool,
     pub raft: RaftStatus,
     pub storage: StorageStatus,
     pub counts: Counts,
-    /// Those that were contacted since the start.
+    /// The upstreams that this node has contacted since it started.
     pub upstreams: Vec<UpstreamStatus>,
-    /// On this node.
+    /// The number of fills running on this node.
     pub fills_in_flight: u64,
     pub cluster: ClusterStatus,
-    /// All that take part, this one among them, in the order of their names.
+    /// All current members, including this node, sorted by name.
     pub nodes: Vec<ClusterNode>,
-    /// The scrub of each of them, and the damage that it has found.
+    /// The scrub progress and the detected damage of each node.
     pub integrity: Vec<NodeIntegrity>,
-    /// What an operator should look at, a sentence each.
+    /// Warnings for the operator, one sentence each.
     pub warnings: Vec<String>,
-    /// Those with the most content, largest first; empty when they were not asked for.
+    /// The repositories with the most content, largest first; empty unless `largest` was set.
     pub largest_repositories: Vec<ContentSize>,
-    /// The same of cache rules, by their prefixes.
+    /// The cache rules with the most content, named by prefix; empty unless `largest` was set.
     pub largest_rules: Vec<ContentSize>,
 }
 
-/// What layers come to together. One that several have counts for each.
+/// The total size of the layers of a repository or rule. A shared layer counts for each of them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ContentSize {
@@ -58,28 +58,28 @@ pub struct ContentSize {
     pub bytes: u64,
 }
 
-/// What concerns all nodes.
+/// The status of the cluster as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterStatus {
-    /// Node ids.
+    /// The ids of the nodes that vote in Raft.
     pub voters: Vec<String>,
-    /// Node ids: they hold the state and have no vote.
+    /// The ids of the nodes that replicate the state but do not vote.
     pub learners: Vec<String>,
-    /// The answering node has not heard from a leader for so long that what it shows may be old.
+    /// Whether the answering node has not heard from a leader for so long that this status may be stale.
     pub isolated: bool,
-    /// Rises with each take-over by another region.
+    /// The cluster's epoch, which increases with each promotion.
     pub cluster_epoch: u64,
-    /// Of the state's format, which all nodes speak.
+    /// The level of the state's format, which all nodes support.
     pub level: u64,
     pub ring_epoch: u64,
-    /// Rings whose owners have not fetched everything yet, newest first.
+    /// The ring epochs whose owners have not fetched all their blobs yet, newest first.
     pub unsettled_epochs: Vec<u64>,
     /// Why the newest ring is not settled, one sentence per node.
     pub ring_waits_for: Vec<String>,
-    /// Over all nodes that answered.
+    /// The number of fills running on all nodes that answered.
     pub fills_in_flight: u64,
-    /// Blobs with fewer copies than they should have; absent while nobody has counted.
+    /// The number of blobs with too few replicas; absent until they have been counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub under_replicated_blobs: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,14 +88,14 @@ pub struct ClusterStatus {
     pub rebalance: Option<MoveProgress>,
 }
 
-/// Blobs on their way between nodes.
+/// The progress of moving blobs between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MoveProgress {
     pub blobs_left: u64,
     pub bytes_left: u64,
     pub bytes_moved: u64,
-    /// At the speed of the last minutes; absent while there is none.
+    /// The remaining time at the rate of the last few minutes; absent if no rate is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<u64>,
 }
@@ -103,26 +103,26 @@ pub struct MoveProgress {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RaftStatus {
-    /// Node id; absent while there is none.
+    /// The leader's node id; absent if there is no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
     pub term: u64,
-    /// Log index.
+    /// The index of the last applied log entry.
     pub last_applied: u64,
-    /// Absent until something was applied since the node's start.
+    /// The latest state hash; absent until the node has applied an entry since it started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state_hash: Option<StateHash>,
     /// `Leader`, `Follower`, `Candidate` or `Learner`.
     pub state: String,
 }
 
-/// What the replicated state came to: the same on every node at the same index.
+/// A hash of the replicated state. It is equal on all nodes at the same log index.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StateHash {
-    /// Log index.
+    /// The log index at which the hash was taken.
     pub index: u64,
-    /// Hexadecimal.
+    /// The hash in hexadecimal.
     pub hash: String,
 }
 
@@ -130,12 +130,12 @@ pub struct StateHash {
 #[serde(rename_all = "camelCase", default)]
 pub struct StorageStatus {
     pub used_bytes: u64,
-    /// What blobs may take.
+    /// The space that blobs may use.
     pub max_bytes: u64,
-    /// Of the file system.
+    /// The free space on the file system.
     pub free_bytes: u64,
     pub blobs: u64,
-    /// Blobs with a bad piece, kept apart.
+    /// The number of corrupt blobs that have been moved to quarantine.
     pub quarantined: u64,
 }
 
@@ -151,14 +151,14 @@ pub struct Counts {
 #[serde(rename_all = "camelCase", default)]
 pub struct UpstreamStatus {
     pub host: String,
-    /// True while requests to it are held back after failures.
+    /// Whether the circuit breaker is pausing requests to this upstream after failures.
     pub circuit_open: bool,
     pub last_request: UpstreamContact,
-    /// Why its credential is of no use: the secret is not there or unreadable, or the upstream refuses it. What is held
-    /// goes on serving.
+    /// Why the upstream's credential cannot be used: the secret is missing or unreadable, or the upstream rejects it.
+    /// Cached images are still served.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credential_failure: Option<String>,
-    /// What the upstream last said is left, in pulls.
+    /// The number of pulls left in the upstream's rate limit, as it last reported.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit_remaining: Option<u64>,
 }
@@ -167,12 +167,12 @@ pub struct UpstreamStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum UpstreamContact {
-    /// The node has sent none since it started.
+    /// The node has sent no request to this upstream since it started.
     None,
     Answered,
     /// There was no response, or a 5xx one.
     Failed,
-    /// The node runs a release that does not tell.
+    /// The node runs a release that does not report this.
     #[default]
     #[serde(other)]
     Unknown,

@@ -1,16 +1,16 @@
-//! From one level of the state's format to the next, with all nodes.
+//! Operations that show and raise the cluster's level, which is the version of the replicated state's format.
 
 use serde::{Deserialize, Serialize};
 
 use crate::operation::operation;
 
 operation!(
-    /// Which level the cluster is at, and who is in the way of the next one.
+    /// Returns the cluster's level and the level that each node supports.
     Flotilla::GetUpgradeStatus(GetUpgradeStatusInput) -> GetUpgradeStatusOutput
 );
 operation!(
-    /// Raises the cluster to the highest level that all its nodes speak. There is no way back: no older program can be
-    /// started on a node after it.
+    /// Raises the cluster to the highest level that all its nodes support. This cannot be undone: older binaries no
+    /// longer start afterwards.
     Flotilla::FinalizeUpgrade(FinalizeUpgradeInput) -> FinalizeUpgradeOutput
 );
 
@@ -21,13 +21,13 @@ pub struct GetUpgradeStatusInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GetUpgradeStatusOutput {
-    /// What the cluster is at.
+    /// The cluster's current level.
     pub level: u64,
-    /// What all nodes that take part speak: `FinalizeUpgrade` raises the cluster to it.
+    /// The highest level that all members support. `FinalizeUpgrade` raises the cluster to it.
     pub possible: u64,
-    /// The highest that a node speaks.
+    /// The highest level that any node supports.
     pub highest: u64,
-    /// In the order of their names.
+    /// One entry per node, sorted by name.
     pub nodes: Vec<NodeLevel>,
 }
 
@@ -36,9 +36,9 @@ pub struct GetUpgradeStatusOutput {
 pub struct NodeLevel {
     pub node_id: String,
     pub node_name: String,
-    /// As recorded at its last start.
+    /// The highest level that the node supports, as recorded when it last started.
     pub speaks: u64,
-    /// The answering node does not hear it: what it speaks may have changed.
+    /// Whether the node is unreachable from the answering node, so that `speaks` may be out of date.
     pub suspect: bool,
 }
 

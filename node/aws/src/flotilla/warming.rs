@@ -1,4 +1,5 @@
-//! Images that are fetched before anybody pulls them: while the caller waits, or as a job of the cluster.
+//! Operations that fetch images before they are pulled, either while the caller waits or as a background job of the
+//! cluster.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,61 +10,62 @@ use crate::{
 };
 
 const PLATFORMS_MAX: usize = 16;
-/// OS, architecture and variant, of 32 characters each.
+/// Maximum length of a platform: OS, architecture and variant with 32 characters each, and two slashes.
 const PLATFORM_LENGTH_MAX: usize = 98;
-/// As for `CheckImageReference`.
+/// Maximum length of an image reference, as in `CheckImageReference`.
 const IMAGE_LENGTH_MAX: usize = 1024;
-/// Of one job: whatever they are called, it crosses the log as one entry.
+/// Maximum number of images in one job, so that the job fits in one log entry even with the longest names.
 pub const WARMING_IMAGES_MAX: usize = 100;
 const ID_LENGTH_MAX: usize = 64;
 
 operation!(
-    /// Fetches an image before anybody pulls it, for some seconds, and tells how far it is; the same call goes on. What it
-    /// began goes on meanwhile.
+    /// Fetches an image for a few seconds and reports the progress. Call it again until `done` is set. Fills that have
+    /// started continue between calls.
     Flotilla::WarmImage(WarmImageInput) -> WarmImageOutput, check = check_warm
 );
 operation!(
-    /// Makes a job of it, which the cluster does by itself: it survives the caller and every node.
+    /// Starts a background job that fetches images. The job survives the caller's exit and the failure of any node.
     Flotilla::StartWarming(StartWarmingInput) -> StartWarmingOutput, check = check_start
 );
 operation!(
-    /// Jobs that are under way, and those that ended within a week.
+    /// Lists the running jobs and the jobs that ended within the last week.
     Flotilla::DescribeWarmings(DescribeWarmingsInput) -> DescribeWarmingsOutput, check = check_describe
 );
 operation!(
-    /// Ends a job. What is held stays; one that has ended stays as it is.
+    /// Cancels a job. Blobs that were already fetched are kept. A job that has already ended is left unchanged.
     Flotilla::CancelWarming(CancelWarmingInput) -> CancelWarmingOutput, check = |input| check_id(&input.warming_id)
 );
 
-/// How a job stands.
+/// The state of a warming job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum WarmingStatus {
     #[default]
     InProgress,
-    /// Each image is held or has failed.
+    /// Every image has been fetched or has failed.
     Complete,
     Cancelled,
 }
 
 shapes! {
     WarmImageInput {
-        /// As a client pulls it; host left out or not.
+        /// The image reference as a client would pull it, with or without a host.
         image: String,
-        /// `os/architecture`, maybe with a variant; of an index, all it names when there are none.
+        /// The platforms to fetch from an index, as `os/architecture[/variant]`. An empty list means all platforms.
         platforms: Vec<String>,
-        /// Onto every node, not only those that own its blobs and the one that is asked.
+        /// Whether to copy the image to every node, rather than only to the owners of its blobs and the answering node.
         all_nodes: bool,
     }
 
     WarmImageOutput {
-        /// Blobs that are known to be of the image, and their bytes. On each node, this is to be held.
+        /// The number of the image's blobs that are known so far. `bytes` is their total size, which each node has to
+        /// store.
         blobs: u64,
         bytes: u64,
-        /// The answering node first.
+        /// The progress on each node, starting with the answering node.
         nodes: Vec<WarmedNode>,
         done: bool,
-        /// It has to wait for the caller's limits, or for a busy node.
+        /// Whether the fetch is delayed by the caller's rate limits or by a busy node.
         held_up: bool,
         + image_digest: String,
     }
@@ -75,9 +77,9 @@ shapes! {
     }
 
     StartWarmingInput {
-        /// As clients pull them; hosts left out or not.
+        /// The image references as clients would pull them, with or without a host.
         images: Vec<String>,
-        /// As for `WarmImage`.
+        /// The platforms to fetch from an index. An empty list means all platforms.
         platforms: Vec<String>,
         all_nodes: bool,
     }
@@ -88,12 +90,12 @@ shapes! {
 
     DescribeWarmingsInput {
         +
-        /// All jobs when absent.
+        /// The job to describe. If absent, all jobs are described.
         warming_id: String,
     }
 
     DescribeWarmingsOutput {
-        /// The latest first.
+        /// The jobs, newest first.
         warmings: Vec<Warming>,
     }
 
@@ -108,16 +110,16 @@ shapes! {
     Warming {
         warming_id: String,
         status: WarmingStatus,
-        /// ARN of who asked for it.
+        /// The ARN of the principal that started the job.
         started_by: String,
         created_at: f64,
-        /// Of its progress, or of its end.
+        /// When the job last made progress or ended.
         updated_at: f64,
         image_count: u64,
         held_image_count: u64,
-        /// On all nodes together, also of images that are under way.
+        /// The bytes stored on all nodes together, including those of unfinished images.
         held_bytes: u64,
-        /// Given up after several attempts.
+        /// The images that were given up after several attempts.
         failed_images: Vec<FailedWarming>,
     }
 

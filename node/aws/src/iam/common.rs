@@ -6,7 +6,7 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// What a call answers that only does something.
+/// The empty output of operations that return nothing. It is also the item type of lists that are always empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Done {}
@@ -18,7 +18,7 @@ pub struct Tags {
     pub is_truncated: bool,
 }
 
-/// A managed policy of a user or a role.
+/// A managed policy that is attached to a user or a role.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AttachedPolicy {
@@ -26,7 +26,7 @@ pub struct AttachedPolicy {
     pub policy_arn: String,
 }
 
-/// Of users, roles and policies: `\w` and `+=,.@-`.
+/// Checks the name of a user, role or policy, which may contain `\w` and `+=,.@-`.
 pub(super) fn check_name(member: &str, name: &str, max: usize) -> Checked {
     validate::required(member, name)?;
     validate::length(member, name, 1, max)?;
@@ -36,7 +36,8 @@ pub(super) fn check_name(member: &str, name: &str, max: usize) -> Checked {
     Err(InvalidParameter::new(member, "must satisfy regular expression '[\\w+=,.@-]+'"))
 }
 
-/// `/`, or `/teams/a/`. AWS takes any visible letter; a wildcard in an ARN would mean others too.
+/// Checks a path such as `/` or `/teams/a/`. AWS allows any visible character, but this is stricter, because a wildcard
+/// in an ARN would also match other principals.
 pub(super) fn check_path(path: Option<&str>) -> Checked {
     let Some(path) = path else { return Ok(()) };
     validate::length("Path", path, 1, 512)?;
@@ -52,7 +53,7 @@ pub(super) fn check_document(member: &str, text: &str) -> Checked {
     validate::length(member, text, 1, 131_072)
 }
 
-/// What nothing here would obey.
+/// Rejects a permissions boundary, because Flotilla would not enforce it.
 pub(super) fn check_boundary(boundary: Option<&str>) -> Checked {
     match boundary {
         Some(_) => Err(InvalidParameter::new("PermissionsBoundary", "permissions boundaries are not served here")),
@@ -80,7 +81,7 @@ pub(super) fn check_page(marker: Option<&str>, max_items: Option<i64>) -> Checke
     }
 }
 
-/// Of a managed policy, ours or AWS's own.
+/// Checks the ARN of a managed policy, which may belong to this account or to AWS.
 pub(super) fn check_policy_arn(arn: &str) -> Checked {
     validate::required("PolicyArn", arn)?;
     validate::length("PolicyArn", arn, 20, 2048)?;

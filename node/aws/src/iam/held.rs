@@ -1,4 +1,5 @@
-//! Policies and tags of users and of roles: the same calls for both, but for the member that says whose they are.
+//! The operations on the policies and tags of users and of roles. A macro generates both sets, which differ only in
+//! their names and in the member that identifies the user or role.
 
 macro_rules! held {
     (
@@ -19,7 +20,7 @@ macro_rules! held {
         };
 
         operation!(
-            /// Also replaces.
+            /// Adds an inline policy, or replaces the one with the same name.
             Iam::$put(PolicyToPut) -> Done, check = check_put
         );
         operation!(Iam::$get(PolicyNamed) -> InlinePolicy, check = check_named);
@@ -58,7 +59,7 @@ macro_rules! held {
             pub policy_document: PolicyText,
         }
 
-        /// All are answered at once: there are no more than fit into one reply.
+        /// The input of the listing operations. The response is never paginated, because all items always fit in one.
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
         #[serde(rename_all = "PascalCase", default)]
         pub struct Listing {

@@ -12,7 +12,8 @@ use crate::{
 };
 
 operation!(
-    /// The one time that the secret is told. Without a name: a key of the one who asks.
+    /// Creates an access key for the named user, or else for the caller. This is the only time that the secret is
+    /// returned.
     Iam::CreateAccessKey(CreateAccessKeyInput) -> CreateAccessKeyOutput, check = |input| check_user(&input.user_name)
 );
 operation!(Iam::ListAccessKeys(ListAccessKeysInput) -> ListAccessKeysOutput, check = check_list);
@@ -110,10 +111,10 @@ pub struct GetAccessKeyLastUsedOutput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AccessKeyLastUsed {
-    /// Absent: never, as far as was recorded.
+    /// When the key was last used; absent if no use was recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_used_date: Option<Time>,
-    /// `N/A` for a key that was never used, as the region.
+    /// The service that the key was last used with. This and `region` are `N/A` for an unused key.
     pub service_name: String,
     pub region: String,
 }

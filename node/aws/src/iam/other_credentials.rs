@@ -1,6 +1,6 @@
-//! Credentials that an IAM user can have at AWS but not here: console passwords, MFA devices, SSH keys, signing
-//! certificates and service-specific credentials. Tools list and delete them before they delete a user, so the lists exist
-//! and are always empty.
+//! Operations on credentials that AWS supports but Flotilla does not: console passwords, MFA devices, SSH keys, signing
+//! certificates and service-specific credentials. Tools list and delete these before they delete a user, so the lists
+//! exist and are always empty.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ operation!(Iam::ListServiceSpecificCredentials(OptionalUser) -> ServiceSpecificC
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct OptionalUser {
-    /// Defaults to the caller.
+    /// The user to query. Defaults to the caller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_name: Option<String>,
 }

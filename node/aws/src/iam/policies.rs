@@ -13,7 +13,7 @@ use crate::{
 operation!(Iam::CreatePolicy(CreatePolicyInput) -> PolicyOutput, check = check_create);
 operation!(Iam::GetPolicy(PolicyInput) -> PolicyOutput, check = check_policy);
 operation!(
-    /// Those of this account; AWS's own are not listed.
+    /// Lists the managed policies of this account. AWS's built-in policies are not listed.
     Iam::ListPolicies(ListPoliciesInput) -> ListPoliciesOutput, check = check_list
 );
 operation!(Iam::DeletePolicy(PolicyInput) -> Done, check = check_policy);
@@ -59,16 +59,16 @@ pub struct Policy {
     pub policy_id: String,
     pub arn: String,
     pub path: String,
-    /// `v1`, …
+    /// The id of the version in effect, such as `v1`.
     pub default_version_id: String,
-    /// How many users and roles it is attached to.
+    /// The number of users and roles that the policy is attached to.
     pub attachment_count: u32,
     pub is_attachable: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
     pub create_date: Time,
     pub update_date: Time,
-    /// Left out of lists.
+    /// The policy's tags; omitted in listings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<Tag>,
 }
@@ -123,7 +123,7 @@ pub struct PolicyVersionOutput {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicyVersion {
-    /// Left out of lists.
+    /// The policy document; omitted in listings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub document: Option<PolicyText>,
     pub version_id: String,
@@ -204,7 +204,7 @@ pub struct UntagPolicyInput {
     pub tag_keys: Vec<String>,
 }
 
-/// The number of a version that is written `v1`.
+/// Parses the number from a version id such as `v1`.
 pub fn version_number(id: &str) -> Option<u32> {
     let digits = id.strip_prefix('v').filter(|digits| !digits.starts_with(['0', '+']))?;
     digits.parse().ok()

@@ -19,7 +19,7 @@ operation!(Iam::UpdateRoleDescription(UpdateRoleDescriptionInput) -> RoleOutput,
 operation!(Iam::UpdateAssumeRolePolicy(UpdateAssumeRolePolicyInput) -> Done, check = check_trust);
 operation!(Iam::DeleteRole(RoleInput) -> Done, check = check_role);
 operation!(
-    /// There are none: nothing here runs on EC2.
+    /// Returns an empty list, because instance profiles exist only for EC2.
     Iam::ListInstanceProfilesForRole(Listing) -> InstanceProfiles, check = |input| check_owner(&input.owner)
 );
 
@@ -29,11 +29,11 @@ pub struct CreateRoleInput {
     pub role_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Who may take the role.
+    /// The trust policy, which says which principals may assume the role.
     pub assume_role_policy_document: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
-    /// Seconds.
+    /// The maximum session duration in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_session_duration: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,7 +66,7 @@ pub struct Role {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
     pub max_session_duration: i64,
-    /// Left out of lists.
+    /// The role's tags; omitted in listings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<Tag>,
 }
@@ -91,7 +91,7 @@ pub struct ListRolesOutput {
     pub marker: Option<String>,
 }
 
-/// What is absent stays as it is.
+/// The input of `UpdateRole`. Absent members are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateRoleInput {
@@ -106,7 +106,7 @@ pub struct UpdateRoleInput {
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateRoleDescriptionInput {
     pub role_name: String,
-    /// Required; an empty text removes the description.
+    /// The new description. Required; an empty string removes the description.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
 }

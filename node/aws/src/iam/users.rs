@@ -8,14 +8,14 @@ use crate::{ecr::Tag, operation::operation, query::Time, validate::Checked};
 
 operation!(Iam::CreateUser(CreateUserInput) -> UserOutput, check = check_create);
 operation!(
-    /// Without a name: the user who asks.
+    /// Returns the named user, or else the caller.
     Iam::GetUser(GetUserInput) -> UserOutput, check = |input| input.user_name.as_deref().map_or(Ok(()), check_owner)
 );
 operation!(Iam::ListUsers(ListUsersInput) -> ListUsersOutput, check = check_list);
 operation!(Iam::UpdateUser(UpdateUserInput) -> Done, check = |input| check_owner(&input.user_name));
 operation!(Iam::DeleteUser(DeleteUserInput) -> Done, check = |input| check_owner(&input.user_name));
 operation!(
-    /// There are no groups.
+    /// Returns an empty list, because Flotilla has no groups.
     Iam::ListGroupsForUser(Listing) -> Groups, check = |input| check_owner(&input.owner)
 );
 
@@ -52,7 +52,7 @@ pub struct User {
     pub user_id: String,
     pub arn: String,
     pub create_date: Time,
-    /// Left out of lists.
+    /// The user's tags; omitted in listings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<Tag>,
 }

@@ -3,9 +3,9 @@ use serde_json::{Map, Value};
 
 use super::member::Member;
 
-/// Deeper names than any operation has.
+/// Maximum number of parts in a dotted member name, more than any operation needs.
 const MAX_DEPTH: usize = 16;
-/// More members than any operation takes.
+/// Maximum number of members in a form, more than any operation needs.
 const MAX_MEMBERS: usize = 1000;
 
 /// A call in the Query protocol.
@@ -26,10 +26,10 @@ pub enum MalformedForm {
     Type(serde_json::Error),
 }
 
-/// Reads a body of type `application/x-www-form-urlencoded`.
+/// Parses a body of type `application/x-www-form-urlencoded`.
 ///
 /// # Errors
-/// [`MalformedForm`] when it is no call.
+/// Returns [`MalformedForm`] if the form has no `Action` or is too large.
 pub fn parse(body: &[u8]) -> Result<Request, MalformedForm> {
     let (mut action, mut version) = (None, String::new());
     let mut members = Map::new();
@@ -49,17 +49,17 @@ pub fn parse(body: &[u8]) -> Result<Request, MalformedForm> {
 }
 
 impl Request {
-    /// The members as an operation's input.
+    /// Deserializes the members into an operation's input.
     ///
     /// # Errors
-    /// [`MalformedForm::Type`] when a member has another type than the input's.
+    /// Returns [`MalformedForm::Type`] if a member has the wrong type.
     pub fn decode<T: DeserializeOwned>(self) -> Result<T, MalformedForm> {
         T::deserialize(Member(self.members)).map_err(MalformedForm::Type)
     }
 }
 
-/// `Tags.member.1.Key` is the path to a value in nested objects. A name that is both a value and a parent keeps what
-/// came last: no client writes such a form.
+/// Inserts a value into nested objects along a dotted name such as `Tags.member.1.Key`. If a name is used both as a
+/// value and as a parent, which no client does, the last use wins.
 fn insert(members: &mut Map<String, Value>, name: &str, value: String) {
     match name.split_once('.') {
         None => {
@@ -77,7 +77,7 @@ fn insert(members: &mut Map<String, Value>, name: &str, value: String) {
     }
 }
 
-/// `{"member": {"1": a, "2": b}}` becomes `[a, b]`, by ascending number.
+/// Converts each `{"member": {"1": a, "2": b}}` into the list `[a, b]`, ordered by number.
 fn fold_lists(value: Value) -> Value {
     let Value::Object(members) = value else { return value };
     let is_list = members.len() == 1

@@ -5,7 +5,8 @@ use serde::{
 };
 use serde_json::{Error, Value};
 
-/// A member of a form. Every scalar arrives as text, and is read as what the operation's input has there.
+/// A deserializer for one member of a form. Every scalar arrives as text and is parsed into the type that the
+/// operation's input expects.
 pub(super) struct Member(pub(super) Value);
 
 macro_rules! from_text {
@@ -46,7 +47,7 @@ impl<'de> Deserializer<'de> for Member {
         visitor.visit_newtype_struct(self)
     }
 
-    /// boto3 writes an empty list as an empty text.
+    /// Accepts an empty string as an empty list, because boto3 encodes it that way.
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
             Value::String(text) if text.is_empty() => Self(Value::Array(Vec::new())).deserialize_any(visitor),

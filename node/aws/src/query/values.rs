@@ -1,4 +1,4 @@
-//! Values that the Query protocol's services write in a form of their own.
+//! Value types that have their own encoding in the Query protocol.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::{percent, sigv4::time};
 
-/// An instant, to the second: `2026-12-19T18:22:37Z`.
+/// A timestamp with a precision of one second, written as `2026-12-19T18:22:37Z`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub Timestamp);
 
@@ -21,11 +21,11 @@ impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<str>::deserialize(deserializer)?;
         let basic: String = text.chars().filter(|c| !matches!(c, '-' | ':')).collect();
-        time::parse(&basic).map(Self).ok_or_else(|| de::Error::custom("not an instant as 2026-12-19T18:22:37Z"))
+        time::parse(&basic).map(Self).ok_or_else(|| de::Error::custom("expected a timestamp such as 2026-12-19T18:22:37Z"))
     }
 }
 
-/// A policy document in a reply, where IAM has it percent-encoded.
+/// A policy document in a response. IAM percent-encodes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyText(pub String);
 

@@ -6,7 +6,8 @@ use crate::{ErrorCode, Operation, Service};
 /// Media type of every reply.
 pub const CONTENT_TYPE: &str = "text/xml";
 
-/// The reply to a call that succeeded. Absent members are not written; lists hold `<member>` elements.
+/// Formats the XML response of a successful call. Absent members are omitted, and list items become `<member>`
+/// elements.
 pub fn reply<O: Operation>(output: &O::Output, request_id: &str) -> String {
     let result = serde_json::to_value(output).expect("shapes have string keys only and their Serialize does not fail");
     let mut xml = String::with_capacity(512);
@@ -18,7 +19,8 @@ pub fn reply<O: Operation>(output: &O::Output, request_id: &str) -> String {
     xml
 }
 
-/// The reply to a call that failed. `Sender` or `Receiver` says whose fault it is.
+/// Formats the XML response of a failed call. Its type is `Sender` for a client error and `Receiver` for a server
+/// error.
 pub fn error(service: Service, code: ErrorCode, message: &str, request_id: &str) -> String {
     let fault = if code.status().is_server_error() { "Receiver" } else { "Sender" };
     let mut xml = format!("<ErrorResponse xmlns=\"{}\"><Error>", namespace(service));
@@ -41,7 +43,8 @@ fn element(xml: &mut String, name: &str, text: &str) {
     xml.push('>');
 }
 
-/// Names come from our shapes, never from input; texts may hold anything.
+/// Writes a value as XML. Strings are escaped. Element names are not, because they come from this crate's shapes and
+/// never from input.
 fn write_value(xml: &mut String, value: &Value) {
     match value {
         Value::Null => {}
@@ -76,7 +79,7 @@ fn escape(xml: &mut String, text: &str) {
             // A parser would fold a bare carriage return into a newline.
             '\r' => xml.push_str("&#xD;"),
             '\n' | '\t' => xml.push(c),
-            // XML 1.0 has no form for the other control characters, not even escaped.
+            // XML 1.0 cannot represent the other control characters, even as escapes.
             c if c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}') => xml.push('\u{fffd}'),
             c => xml.push(c),
         }

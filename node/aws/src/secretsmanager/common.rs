@@ -7,10 +7,11 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// What every name begins with: AWS's own rule for the secrets of pull through cache rules, and here there are no others.
+/// The required prefix of every secret name. AWS requires it for the secrets of cache rules, and Flotilla stores no
+/// other secrets.
 pub const NAME_PREFIX: &str = "ecr-pullthroughcache/";
 
-/// Text that is never printed: what a client sends or reads as a secret's value.
+/// A secret string. `Debug` hides it, and its bytes are zeroed on drop.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sensitive(pub String);
@@ -25,7 +26,7 @@ impl Drop for Sensitive {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0).into_bytes();
         bytes.fill(0);
-        // Keeps the compiler from dropping the stores above as dead.
+        // This keeps the compiler from optimizing the zeroing away.
         std::hint::black_box(&bytes);
     }
 }
@@ -53,7 +54,7 @@ pub(super) fn check_id(id: &str) -> Checked {
     validate::length("SecretId", id, 1, 2048)
 }
 
-/// Which version a value becomes; a repeated call has the same token.
+/// Checks a `ClientRequestToken`. It becomes the id of the new version, so that a retried call is idempotent.
 pub(super) fn check_token(token: Option<&str>) -> Checked {
     match token {
         Some(token) => validate::length("ClientRequestToken", token, 32, 64),
@@ -66,7 +67,7 @@ pub(super) fn check_value(text: Option<&Sensitive>, binary: Option<&Sensitive>) 
         validate::length("SecretString", text, 1, 65_536)?;
     }
     if let Some(Sensitive(binary)) = binary {
-        // In Base64.
+        // The limit is 64 KiB, converted to its length in Base64.
         validate::length("SecretBinary", binary, 1, 65_536 / 3 * 4 + 4)?;
     }
     if text.is_some() && binary.is_some() {

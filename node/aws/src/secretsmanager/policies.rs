@@ -18,12 +18,12 @@ operation!(
     check = |input| check_id(&input.secret_id)
 );
 operation!(
-    /// Whether a text is a policy; nothing is kept.
+    /// Checks whether a text is a valid policy, without storing it.
     SecretsManager::ValidateResourcePolicy(ValidateResourcePolicyInput) -> ValidateResourcePolicyOutput,
     check = check_validate
 );
 
-/// What names a secret, and nothing else.
+/// The input of operations that take only a secret id.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SecretInput {
@@ -51,7 +51,8 @@ pub struct GetResourcePolicyOutput {
     #[serde(rename = "ARN")]
     pub arn: String,
     pub name: String,
-    /// Infrastructure tools read from its absence that there is none.
+    /// The secret's policy. It must be absent rather than empty if there is none, because infrastructure tools rely on
+    /// that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_policy: Option<String>,
 }

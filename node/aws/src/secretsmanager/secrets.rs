@@ -12,7 +12,8 @@ use crate::{
 };
 
 operation!(
-    /// With a value, or without one: infrastructure tools make the secret first.
+    /// Creates a secret. The value is optional, because infrastructure tools create the secret first and set its value
+    /// later.
     SecretsManager::CreateSecret(CreateSecretInput) -> CreateSecretOutput, check = check_create
 );
 
@@ -24,17 +25,17 @@ pub struct CreateSecretInput {
     pub client_request_token: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
-    /// Stored and returned; values are sealed under the cluster's own key.
+    /// Stored and returned, but not used: values are encrypted with the cluster's own key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kms_key_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_string: Option<Sensitive>,
-    /// Base64.
+    /// A binary value in Base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_binary: Option<Sensitive>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tags: Option<Vec<Tag>>,
-    /// Refused: every node has every secret.
+    /// Rejected unless empty, because every node already has every secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub add_replica_regions: Option<Vec<ReplicaRegion>>,
 }
@@ -53,7 +54,7 @@ pub struct CreateSecretOutput {
     #[serde(rename = "ARN")]
     pub arn: String,
     pub name: String,
-    /// Only with a value.
+    /// The id of the first version; absent if the secret was created without a value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_id: Option<String>,
 }
@@ -62,7 +63,7 @@ operation!(
     SecretsManager::UpdateSecret(UpdateSecretInput) -> UpdateSecretOutput, check = check_update
 );
 
-/// What is absent stays as it is.
+/// The input of `UpdateSecret`. Absent members are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateSecretInput {
@@ -90,7 +91,7 @@ pub struct UpdateSecretOutput {
 }
 
 operation!(
-    /// All but the value.
+    /// Returns a secret's metadata, without its value.
     SecretsManager::DescribeSecret(DescribeSecretInput) -> DescribeSecretOutput,
     check = |input| check_id(&input.secret_id)
 );
@@ -113,7 +114,7 @@ pub struct DescribeSecretOutput {
     pub kms_key_id: Option<String>,
     pub rotation_enabled: bool,
     pub last_changed_date: f64,
-    /// While it is scheduled for deletion: since when.
+    /// When the deletion was requested; present only while the secret is scheduled for deletion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deleted_date: Option<f64>,
     pub tags: Vec<Tag>,
@@ -128,22 +129,23 @@ operation!(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ListSecretsInput {
-    /// Also those that are scheduled for deletion.
+    /// Whether to include secrets that are scheduled for deletion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub include_planned_deletion: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_results: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_token: Option<String>,
-    /// A secret is shown when it meets all of them.
+    /// The filters, all of which a secret must match to be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filters: Option<Vec<Filter>>,
-    /// By name: `asc` (when absent) or `desc`.
+    /// The order by name: `asc` (the default) or `desc`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sort_order: Option<String>,
 }
 
-/// Met by one value at least; a value that begins with `!` is met by what does not begin with the rest.
+/// A listing filter, which matches if any of its values matches. Values are prefixes, and a leading `!` negates a
+/// value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Filter {
@@ -179,7 +181,7 @@ pub struct SecretListEntry {
 }
 
 operation!(
-    /// Schedules the deletion, or deletes at once.
+    /// Schedules a secret for deletion, or deletes it immediately.
     SecretsManager::DeleteSecret(DeleteSecretInput) -> DeleteSecretOutput, check = check_delete
 );
 
@@ -187,7 +189,7 @@ operation!(
 #[serde(rename_all = "PascalCase", default)]
 pub struct DeleteSecretInput {
     pub secret_id: String,
-    /// 7 to 30; 30 when absent.
+    /// The days until the secret is deleted, from 7 to 30; 30 by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_window_in_days: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -200,7 +202,7 @@ pub struct DeleteSecretOutput {
     #[serde(rename = "ARN")]
     pub arn: String,
     pub name: String,
-    /// When it goes for good.
+    /// When the secret is deleted permanently.
     pub deletion_date: f64,
 }
 
@@ -223,7 +225,7 @@ pub struct RestoreSecretOutput {
     pub name: String,
 }
 
-/// What a listing may be filtered by.
+/// The valid keys of a [`Filter`].
 pub const FILTER_KEYS: &[&str] =
     &["description", "name", "tag-key", "tag-value", "primary-region", "owning-service", "all"];
 

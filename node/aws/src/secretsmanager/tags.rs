@@ -18,7 +18,7 @@ pub struct TagResourceInput {
     pub tags: Option<Vec<Tag>>,
 }
 
-/// The operation has no output.
+/// The empty output of `TagResource`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TagResourceOutput {}
@@ -34,7 +34,7 @@ pub struct UntagResourceInput {
     pub tag_keys: Option<Vec<String>>,
 }
 
-/// The operation has no output.
+/// The empty output of `UntagResource`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UntagResourceOutput {}

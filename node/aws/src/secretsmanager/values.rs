@@ -7,7 +7,7 @@ use crate::{
 };
 
 operation!(
-    /// A new version; in use from the answer on when it becomes `AWSCURRENT`.
+    /// Adds a version to a secret. If the version becomes `AWSCURRENT`, it is in use by the time the call returns.
     SecretsManager::PutSecretValue(PutSecretValueInput) -> PutSecretValueOutput, check = check_put
 );
 
@@ -19,10 +19,10 @@ pub struct PutSecretValueInput {
     pub client_request_token: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_string: Option<Sensitive>,
-    /// Base64.
+    /// A binary value in Base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_binary: Option<Sensitive>,
-    /// `AWSCURRENT` when absent.
+    /// The stages of the new version; `AWSCURRENT` by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_stages: Option<Vec<String>>,
 }
@@ -38,7 +38,7 @@ pub struct PutSecretValueOutput {
 }
 
 operation!(
-    /// The only answer that holds a value.
+    /// Returns a secret's value. No other operation reveals it.
     SecretsManager::GetSecretValue(GetSecretValueInput) -> GetSecretValueOutput, check = check_get
 );
 
@@ -48,7 +48,7 @@ pub struct GetSecretValueInput {
     pub secret_id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_id: Option<String>,
-    /// `AWSCURRENT` when neither is given.
+    /// The stage to read. If neither this nor `version_id` is given, `AWSCURRENT` is read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_stage: Option<String>,
 }
@@ -84,7 +84,7 @@ pub struct ListSecretVersionIdsInput {
     pub max_results: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_token: Option<String>,
-    /// Also versions without a stage.
+    /// Whether to include versions that have no stage.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub include_deprecated: Option<bool>,
 }

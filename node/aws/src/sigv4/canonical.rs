@@ -1,11 +1,11 @@
-//! The canonical request: the bytes both sides hash.
+//! Builds the canonical request, which both the signer and the verifier hash.
 
 use aws_lc_rs::digest;
 use http::{header, request};
 
 use crate::percent;
 
-/// Hex SHA-256 of the canonical request. `None` when a signed header is not in the request.
+/// Returns the SHA-256 of the canonical request in hex, or `None` if a signed header is missing from the request.
 pub(super) fn hash<'a>(
     head: &request::Parts,
     body: &[u8],
@@ -40,11 +40,11 @@ pub(super) fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
-/// All values of a header joined by commas, each trimmed and with runs of spaces made one.
+/// Appends all values of a header, separated by commas. Each value is trimmed, and runs of spaces are collapsed.
 fn header_value(text: &mut Vec<u8>, head: &request::Parts, name: &str) -> Option<()> {
     let mut values = head.headers.get_all(name).iter().peekable();
     if values.peek().is_none() {
-        // HTTP/2 has no Host header; its authority is what the client signed as one.
+        // HTTP/2 has no `Host` header, so use the authority, which the client signed as `host`.
         let authority = head.uri.authority().filter(|_| name == header::HOST.as_str())?;
         text.extend_from_slice(authority.as_str().as_bytes());
         return Some(());
@@ -64,8 +64,8 @@ fn header_value(text: &mut Vec<u8>, head: &request::Parts, name: &str) -> Option
     Some(())
 }
 
-/// Dot segments and double slashes removed, then each byte encoded once more than it arrived: the rule for all services
-/// but S3.
+/// Canonicalizes a path: removes dot segments and double slashes, then percent-encodes the already encoded path again.
+/// AWS does this for all services except S3.
 fn path(raw: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in raw.split('/') {
@@ -89,7 +89,7 @@ fn path(raw: &str) -> String {
     out
 }
 
-/// Parameters sorted by name, then value, in one encoding whatever encoding they came in.
+/// Canonicalizes a query string: re-encodes each parameter uniformly, and sorts by name and then by value.
 fn query(raw: &str) -> String {
     let mut parameters: Vec<(String, String)> = raw
         .split('&')

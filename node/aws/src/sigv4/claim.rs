@@ -5,18 +5,19 @@ use http::{HeaderMap, header, request};
 use super::{ALGORITHM, MAX_SKEW, SignatureError, canonical, signing_key, time};
 use crate::arn::is_region;
 
-/// More signed headers than any SDK sends.
+/// Maximum number of signed headers, more than any SDK sends.
 const MAX_SIGNED_HEADERS: usize = 64;
-/// Longer than any key id or service name.
+/// Maximum length of an access key id or service name.
 const MAX_NAME_BYTES: usize = 128;
 const CONTENT_HASH: &str = "x-amz-content-sha256";
 
-/// What a request says about itself; to be believed only after [`Claim::verify`].
+/// The parsed signature headers of a request. They can be trusted only after [`Claim::verify`] has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub access_key_id: String,
     pub session_token: Option<String>,
-    /// The caller must compare `scope.service` with the service of the operation it dispatches to.
+    /// The signature's scope. The caller must compare `scope.service` with the service of the operation that it
+    /// dispatches to.
     pub scope: Scope,
     pub signed_at: Timestamp,
     amz_date: String,
@@ -24,12 +25,12 @@ pub struct Claim {
     signature: [u8; 32],
 }
 
-/// What a signing key is good for.
+/// The day, region and service for which a signing key is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope {
-    /// `YYYYMMDD`.
+    /// The day, as `YYYYMMDD`.
     pub date: String,
-    /// As the client was configured: a label, possibly empty.
+    /// The region that the client is configured with. It is only a label, and may be empty.
     pub region: String,
     pub service: String,
 }
@@ -41,10 +42,10 @@ impl Scope {
     }
 }
 
-/// Reads the signature of a request, without judging it.
+/// Parses the signature headers of a request without verifying the signature.
 ///
 /// # Errors
-/// Every request that is not signed as this contract demands, before a key is looked up.
+/// Fails if the signature is missing or malformed, or if a header that must be signed is not.
 pub fn claim(head: &request::Parts) -> Result<Claim, SignatureError> {
     let Some(authorization) = only(&head.headers, header::AUTHORIZATION.as_str())? else {
         return Err(if in_query(head.uri.query().unwrap_or_default()) {
@@ -97,12 +98,12 @@ pub fn claim(head: &request::Parts) -> Result<Claim, SignatureError> {
 }
 
 impl Claim {
-    /// Holds the claim against the request it was read from, the key and the time. The comparison takes the same time
-    /// wherever a wrong signature differs.
+    /// Verifies the claim against its request, the secret key and the current time. The signature is compared in
+    /// constant time.
     ///
     /// # Errors
-    /// [`SignatureError::Skew`], [`SignatureError::ContentHash`] or [`SignatureError::Mismatch`];
-    /// [`SignatureError::Incomplete`] when a signed header is not in the request.
+    /// Returns [`SignatureError::Skew`], [`SignatureError::ContentHash`] or [`SignatureError::Mismatch`], or
+    /// [`SignatureError::Incomplete`] if a signed header is missing from the request.
     pub fn verify(
         &self,
         head: &request::Parts,
@@ -127,7 +128,8 @@ impl Claim {
     }
 }
 
-/// A header that decides something must be there once: of two, signer and reader could mean different ones.
+/// Returns the value of a header that may occur at most once. With duplicates, the signer and the server could use
+/// different values.
 fn only<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, SignatureError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
@@ -178,7 +180,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Names in lower case, ascending, each once: the only order in which both sides build the same bytes.
+/// Parses `SignedHeaders`. The names must be lower-case, sorted and unique, so that both sides build the same canonical
+/// request.
 fn signed_headers(text: &str) -> Result<Vec<String>, SignatureError> {
     let names: Vec<String> = text.split(';').take(MAX_SIGNED_HEADERS + 1).map(str::to_owned).collect();
     let well_formed = names
@@ -192,7 +195,7 @@ fn signed_headers(text: &str) -> Result<Vec<String>, SignatureError> {
 }
 
 fn credential(text: &str) -> Result<(String, Scope), SignatureError> {
-    // From the right: the scope's parts hold no slash, while nothing forbids one in a key id.
+    // Split from the right, because a key id may contain a slash but the parts of the scope cannot.
     let mut parts = text.rsplitn(5, '/');
     let (Some("aws4_request"), Some(service), Some(region), Some(date), Some(key)) =
         (parts.next(), parts.next(), parts.next(), parts.next(), parts.next())

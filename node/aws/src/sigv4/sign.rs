@@ -4,7 +4,7 @@ use http::{HeaderValue, header, request};
 
 use super::{ALGORITHM, Scope, canonical, signing_key, time};
 
-/// Who signs.
+/// The access key, and optionally the session token, with which a client signs.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     pub access_key_id: String,
@@ -12,17 +12,18 @@ pub struct Credentials {
     pub session_token: Option<Secret>,
 }
 
-/// A credential that no HTTP header can carry.
+/// The error for credentials that contain characters not allowed in an HTTP header.
 #[derive(Debug, thiserror::Error)]
 #[error("the access key id or session token holds characters that an HTTP header cannot carry")]
 pub struct Unsignable;
 
-/// Signs a request that is otherwise complete, `Host` included: adds `x-amz-date`, `x-amz-security-token` with a
-/// session token, and `Authorization`. Signs host, content-type and every `x-amz-` header; what proxies may add or
-/// change stays out.
+/// Signs a request that is otherwise complete, including its `Host`. Adds `x-amz-date`, `Authorization` and, with a
+/// session token, `x-amz-security-token`.
+///
+/// Only `host`, `content-type` and the `x-amz-` headers are signed, because proxies may add or change others.
 ///
 /// # Errors
-/// [`Unsignable`]; the request is then not to be sent.
+/// Returns [`Unsignable`], in which case the request must not be sent.
 pub fn sign(
     head: &mut request::Parts,
     body: &[u8],

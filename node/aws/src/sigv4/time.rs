@@ -5,7 +5,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The start of 9999-12-31.
 const LAST_DAY_MS: u64 = 253_402_214_400_000;
 
-/// Reads `YYYYMMDDTHHMMSSZ`, the only form of `x-amz-date`. `None` for other forms, days that do not exist, and years
+/// Parses `YYYYMMDDTHHMMSSZ`, the format of `x-amz-date`. Returns `None` for other formats, invalid dates and years
 /// before 1970.
 pub(crate) fn parse(text: &str) -> Option<Timestamp> {
     // `[year]` would also accept a sign.
@@ -16,7 +16,7 @@ pub(crate) fn parse(text: &str) -> Option<Timestamp> {
     u64::try_from(at.unix_timestamp() * 1000).ok().map(Timestamp)
 }
 
-/// Writes `YYYYMMDDTHHMMSSZ`. Years end at 9999.
+/// Formats a time as `YYYYMMDDTHHMMSSZ`. The year is capped at 9999.
 pub(crate) fn format(time: Timestamp) -> String {
     clamp(time).to_rfc3339().replace(['-', ':'], "")
 }

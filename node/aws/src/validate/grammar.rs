@@ -1,5 +1,5 @@
-/// `a`, `a.b`, `a_b`, `a__b`, `a--b`: runs of lower-case letters and digits, joined by one dot, one or two underscores,
-/// or any number of dashes.
+/// Returns whether `text` is one component of a repository name, such as `a`, `a.b`, `a__b` or `a--b`. Runs of
+/// lower-case letters and digits are joined by one dot, one or two underscores, or any number of dashes.
 fn is_component(text: &str) -> bool {
     let bytes = text.as_bytes();
     let word = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
@@ -16,7 +16,7 @@ fn is_path(text: &str) -> bool {
     text.split('/').all(is_component)
 }
 
-/// A repository's name; AWS's bounds of length included.
+/// Returns whether `text` is a valid repository name within AWS's length limits.
 pub fn is_repository_name(text: &str) -> bool {
     (2..=256).contains(&text.len()) && is_path(text)
 }
@@ -25,22 +25,23 @@ fn is_prefix(text: &str) -> bool {
     text == "ROOT" || is_path(text.strip_suffix('/').unwrap_or(text))
 }
 
-/// A prefix of a cache rule, here or upstream: a path, perhaps with one slash at its end, or `ROOT`.
+/// Returns whether `text` is a valid local or upstream prefix of a pull through cache rule: `ROOT`, or a path with an
+/// optional trailing slash.
 pub fn is_ptc_prefix(text: &str) -> bool {
     (2..=30).contains(&text.len()) && is_prefix(text)
 }
 
-/// A prefix of a template: a path, perhaps with one slash at its end, or `ROOT`.
+/// Returns whether `text` is a valid prefix of a creation template: `ROOT`, or a path with an optional trailing slash.
 pub fn is_template_prefix(text: &str) -> bool {
     (1..=256).contains(&text.len()) && is_prefix(text)
 }
 
-/// A pattern over tags: letters, digits, `.`, `_`, `-` and the wildcard `*`.
+/// Returns whether `text` is a valid tag pattern, made of letters, digits, `.`, `_`, `-` and the wildcard `*`.
 pub fn is_exclusion_filter(text: &str) -> bool {
     (1..=128).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._*-".contains(&b))
 }
 
-/// Some beginning of a repository's name: it may end in the middle of a part, or behind a slash.
+/// Returns whether `text` is a valid prefix of a repository name. It may end within a component or after a slash.
 pub(super) fn is_replication_filter(text: &str) -> bool {
     let begins = |part: &str| part.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
     let whole_parts = text.rsplit_once('/').map_or("", |(whole, _)| whole);
@@ -48,7 +49,8 @@ pub(super) fn is_replication_filter(text: &str) -> bool {
         && (!text.contains('/') || whole_parts.split('/').all(begins))
 }
 
-/// Letters, digits and `*`, joined by single dots, underscores, dashes and slashes.
+/// Returns whether `text` consists of runs of lower-case letters, digits and `*`, joined by single dots, underscores,
+/// dashes or slashes.
 pub(super) fn is_repository_glob(text: &str) -> bool {
     let is_word = |part: &str| {
         !part.is_empty() && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'*')
@@ -56,7 +58,7 @@ pub(super) fn is_repository_glob(text: &str) -> bool {
     text.split(['.', '_', '-', '/']).all(is_word)
 }
 
-/// `algorithm:hex`, as ECR writes its own pattern: `[a-zA-Z0-9-_+.]+:[a-fA-F0-9]+`.
+/// Returns whether `text` matches ECR's digest pattern, `[a-zA-Z0-9-_+.]+:[a-fA-F0-9]+`.
 pub fn is_digest(text: &str) -> bool {
     let Some((algorithm, hex)) = text.split_once(':') else { return false };
     !algorithm.is_empty()

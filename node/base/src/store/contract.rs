@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use super::{Batch, PAGE_BYTES, PAGE_ROWS, Row, Rows, Store, StoreError, Table};
 
-/// The contract of [`Store`] as a test: panics when `store`, which must be empty, breaks it.
+/// Tests that `store`, which must be empty, satisfies the contract of [`Store`]. Panics if it does not.
 ///
 /// # Errors
-/// Whatever the store itself fails with.
+/// Returns any error of the store.
 pub fn check_contract(store: &dyn Store) -> Result<(), StoreError> {
     const T: Table = Table(7);
     let mut batch = Batch::default();
@@ -18,7 +18,7 @@ pub fn check_contract(store: &dyn Store) -> Result<(), StoreError> {
     batch.put(Table(8), *b"a", "above");
     store.write(batch)?;
     store.durable()?;
-    assert_eq!(store.get(T, &[99])?.map(|v| v.len()), Some(99 * 700), "a large value comes back whole");
+    assert_eq!(store.get(T, &[99])?.map(|v| v.len()), Some(99 * 700), "a large value is returned completely");
     assert_eq!(store.get(T, &[0])?, Some(Bytes::new()), "an empty value is not an absent one");
     assert_eq!(store.get(T, &[100])?, None);
 
@@ -46,7 +46,7 @@ pub fn check_contract(store: &dyn Store) -> Result<(), StoreError> {
         batch.put(LONG, [n], vec![n; if n == 10 { 2 * PAGE_BYTES } else { PAGE_BYTES / 4 }]);
     }
     store.write(batch.clone())?;
-    assert_eq!(store.page(LONG, &[10], PAGE_ROWS)?.len(), 1, "a long row comes, and comes alone");
+    assert_eq!(store.page(LONG, &[10], PAGE_ROWS)?.len(), 1, "an oversized row is returned in a page of its own");
     assert_eq!(check_walk(store, LONG)?.len(), 20);
     let frozen = store.freeze()?;
     store.write(batch)?;
@@ -58,11 +58,11 @@ pub fn check_contract(store: &dyn Store) -> Result<(), StoreError> {
         batch.remove(LONG, [n]);
     }
     store.write(batch)?;
-    assert!(store.page(T, &[], 10)?.is_empty(), "rows of large values go whole");
+    assert!(store.page(T, &[], 10)?.is_empty(), "rows with large values are removed completely");
     Ok(())
 }
 
-/// All rows of `table`, page by page; panics when a page is longer than it may be.
+/// Reads all rows of `table` page by page. Panics if a page exceeds its size limit.
 fn check_walk(rows: &dyn Rows, table: Table) -> Result<Vec<Row>, StoreError> {
     let mut all = Vec::new();
     let mut from = Vec::new();
@@ -70,7 +70,7 @@ fn check_walk(rows: &dyn Rows, table: Table) -> Result<Vec<Row>, StoreError> {
         let page = rows.page(table, &from, PAGE_ROWS)?;
         let Some(((last, _), others)) = page.split_last() else { return Ok(all) };
         let bytes: usize = others.iter().map(|(key, value)| key.len() + value.len()).sum();
-        assert!(bytes < PAGE_BYTES, "a page of {bytes} bytes goes on");
+        assert!(bytes < PAGE_BYTES, "a page continues after {bytes} bytes");
         from = [last, [0].as_slice()].concat();
         all.extend(page);
     }

@@ -9,14 +9,14 @@ use bytes::Bytes;
 
 use super::{Batch, Page, Row, Rows, Store, StoreError, Table};
 
-/// Rows in memory; clones share them.
+/// An in-memory [`Store`]. Clones share the same rows.
 #[derive(Clone, Debug, Default)]
 pub struct Memory(Arc<RwLock<Map>>);
 
 type Map = BTreeMap<(Table, Vec<u8>), Bytes>;
 
 impl Memory {
-    // A panic while the lock was held cannot leave the map torn: each write is one call of `insert` or `remove`.
+    // Ignoring poisoning is safe, because each change of the map is a single `insert` or `remove`.
     fn read(&self) -> RwLockReadGuard<'_, Map> {
         self.0.read().unwrap_or_else(std::sync::PoisonError::into_inner)
     }

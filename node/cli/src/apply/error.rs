@@ -9,25 +9,25 @@ use crate::yaml::YamlError;
 pub enum TemplateError {
     #[error("{place}")]
     In { place: String, source: Box<Self> },
-    #[error("it is neither JSON nor YAML that can be read")]
+    #[error("not valid JSON or YAML")]
     Yaml(#[source] YamlError),
-    #[error("it is no CloudFormation template")]
+    #[error("not a CloudFormation template")]
     Shape(#[source] serde_json::Error),
-    #[error("line {0}: CloudFormation has no aliases of lists and maps")]
+    #[error("line {0}: CloudFormation does not support aliases of lists and maps")]
     Alias(usize),
-    #[error("line {0}: a key must be text, and be there once")]
+    #[error("line {0}: keys must be unique strings")]
     Key(usize),
-    #[error("it holds {0} YAML documents; a template is one")]
+    #[error("found {0} YAML documents, but a template must be a single document")]
     Documents(usize),
-    #[error("the transform {0} is done by AWS, and not here")]
+    #[error("the transform {0} is only available on AWS")]
     Transform(String),
-    #[error("{} holds no cdk.out: `cdk synth` writes one", .0.display())]
+    #[error("{} is not a cdk.out folder: `cdk synth` writes one", .0.display())]
     NoAssembly(PathBuf),
     #[error("no stack is named '{name}': there are {}", known.join(", "))]
     NoStack { name: String, known: Vec<String> },
     #[error("two stacks are named '{0}': apply them one by one, each with its --stack")]
     StackTwice(String),
-    #[error("'{0}' is no name of a stack: letters, digits and hyphens; --stack gives another one")]
+    #[error("'{0}' is not a valid stack name: use letters, digits and hyphens; --stack sets another name")]
     StackName(String),
     #[error("{0} is not supported")]
     Function(String),
@@ -41,9 +41,9 @@ pub enum TemplateError {
     TooDeep(usize),
     #[error("{function} takes {takes}")]
     Arguments { function: &'static str, takes: &'static str },
-    #[error("'{0}' is no parameter and no resource of the template")]
+    #[error("'{0}' is neither a parameter nor a resource of the template")]
     Unknown(String),
-    #[error("'{0}' is not made, by its condition or by --ignore-unknown")]
+    #[error("'{0}' is not created, because of its condition or --ignore-unknown")]
     LeftOut(String),
     #[error("'{resource}' has no attribute {attribute}")]
     Attribute { resource: String, attribute: String },
@@ -53,7 +53,7 @@ pub enum TemplateError {
     ConditionCircle(String),
     #[error("there is nothing at {0} in the mappings")]
     Mapping(String),
-    #[error("no stack of this command exports '{0}': give the one that does, too")]
+    #[error("none of the given stacks exports '{0}': also pass the stack that exports it")]
     Export(String),
     #[error("the parameter '{0}' has no value: give it with --parameter {0}=VALUE")]
     NoValue(String),
@@ -63,24 +63,24 @@ pub enum TemplateError {
     Parameter { name: String, must: String },
     #[error("no template has a parameter '{0}'")]
     NoParameter(String),
-    #[error("dynamic references such as '{{{{resolve:…}}}}' are AWS's: give the value with a parameter")]
+    #[error("dynamic references such as '{{{{resolve:…}}}}' are only available on AWS: pass the value as a parameter")]
     Dynamic,
-    #[error("these depend on each other: {}", .0.join(", "))]
+    #[error("these resources depend on each other: {}", .0.join(", "))]
     Circle(Vec<String>),
-    /// A line each.
-    #[error("this cannot be applied:\n{}", .0.join("\n"))]
+    /// The problems that were found, printed one per line.
+    #[error("the templates cannot be applied:\n{}", .0.join("\n"))]
     Unsupported(Vec<String>),
-    #[error("'{0}' must be given, and not depend on what is yet to be made")]
+    #[error("'{0}' must be set, and must not depend on a resource that does not exist yet")]
     Name(&'static str),
-    #[error("'{0}' and '{1}' are the same")]
+    #[error("'{0}' and '{1}' describe the same resource")]
     Same(String, String),
-    /// After all that it depends on was made.
-    #[error("it depends on something that is not known")]
+    /// A value is still unknown although all of its dependencies have been created.
+    #[error("a property depends on a value that is still unknown")]
     StillUnknown,
 }
 
 impl TemplateError {
-    /// Says where it is.
+    /// Wraps the error with its location, such as a file, stack or resource name.
     pub(super) fn within(self, place: impl Into<String>) -> Self {
         Self::In { place: place.into(), source: Box::new(self) }
     }

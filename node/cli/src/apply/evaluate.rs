@@ -1,5 +1,7 @@
-//! What the expressions of a template come to. What depends on a resource that is yet to be made comes to a mark, which
-//! goes through all functions like the text that it stands for, and is gone when it is evaluated again after that.
+//! Evaluates the expressions of a template.
+//!
+//! An attribute of a resource that does not exist yet evaluates to a placeholder, which functions treat like any other
+//! string. The expression is evaluated again once the resource exists.
 
 mod condition;
 mod function;
@@ -21,41 +23,43 @@ use super::{
     template::{Output, Template},
 };
 
-/// Unicode reserves this code point for a program's internal use, so templates do not contain it.
+/// Delimits a placeholder for a value that is not known yet. Unicode reserves this code point for a program's internal
+/// use, so templates do not contain it.
 const MARK: char = '\u{fdd0}';
-/// The most that the functions of one stack may produce together. Nested functions can double a string at each level.
+/// Maximum total size of the function results of one stack. Nested functions can double a string at each level.
 const RESULTS_LIMIT: ByteLen = ByteLen::mib(32);
-/// The bytes that each value counts in addition to its text.
+/// Bytes that each value counts towards [`RESULTS_LIMIT`] in addition to its text.
 const NODE_BYTES: usize = size_of::<Value>();
-/// The deepest nesting of values, functions and the conditions that they name. Evaluation is recursive.
+/// Maximum nesting depth of values, functions and the conditions that they name. Evaluation is recursive.
 const DEPTH_MAX: usize = 200;
 
-/// `Ref`, `Arn`, …, as far as they are known.
+/// The known attribute values of a resource, by name (`Ref`, `Arn`, …).
 pub(super) type Attributes = BTreeMap<String, String>;
 
-/// What a resource answers to `Ref` and `Fn::GetAtt`.
+/// The values that `Ref` and `Fn::GetAtt` return for one resource.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answers {
     pub(super) known: Attributes,
     pub(super) all: &'static [&'static str],
 }
 
-/// Where the template is applied.
+/// The account, region and parameters with which the templates are applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct World {
     pub(super) account: String,
     pub(super) region: String,
-    /// What was given with `--parameter`.
+    /// The values of `--parameter`, by name.
     pub(super) parameters: BTreeMap<String, String>,
 }
 
+/// Everything that the expressions of one stack can refer to.
 pub(super) struct Scope<'a> {
     pub(super) world: &'a World,
     pub(super) stack: &'a str,
     pub(super) template: &'a Template,
-    /// Those that have been evaluated.
+    /// The attributes of the resources that have been evaluated so far, by logical id.
     pub(super) resources: BTreeMap<String, Answers>,
-    /// What the stacks before this one export.
+    /// The values that earlier stacks export, by export name.
     pub(super) imports: &'a BTreeMap<String, Value>,
     pub(super) work: Work,
 }
@@ -70,9 +74,10 @@ pub(super) struct Work {
     open_conditions: RefCell<BTreeSet<String>>,
 }
 
-/// `None` for `AWS::NoValue`.
+/// The result of evaluating an expression. `None` stands for `AWS::NoValue`.
 type Evaluated = Result<Option<Value>, TemplateError>;
 
+/// Returns whether the value contains no placeholder.
 pub(super) fn is_known(value: &Value) -> bool {
     match value {
         Value::String(text) => !text.contains(MARK),
@@ -82,15 +87,17 @@ pub(super) fn is_known(value: &Value) -> bool {
     }
 }
 
-/// For people.
+/// Replaces each placeholder with "(known after apply)" for display.
 pub(super) fn without_marks(text: &str) -> String {
     let pieces = text.split(MARK).enumerate();
     pieces.map(|(at, piece)| if at % 2 == 1 { "(known after apply)" } else { piece }).collect()
 }
 
 impl Scope<'_> {
+    /// Evaluates an expression.
+    ///
     /// # Errors
-    /// For functions that are not known or wrongly used, and names of nothing.
+    /// Fails for unknown or misused functions, and for references to names that do not exist.
     pub(super) fn value(&self, value: &Value) -> Evaluated {
         self.nested(|| match value {
             Value::Object(members) => match members.iter().find(|(name, _)| *name == "Ref" || name.starts_with("Fn::"))
@@ -122,10 +129,10 @@ impl Scope<'_> {
         Ok(evaluated)
     }
 
-    /// What other stacks may import.
+    /// Evaluates the values that this stack exports to other stacks.
     ///
     /// # Errors
-    /// As [`Scope::value`].
+    /// Fails like [`Scope::value`], and for an export name that is duplicated or not known yet.
     pub(super) fn exports(&self) -> Result<BTreeMap<String, Value>, TemplateError> {
         let mut exports = BTreeMap::new();
         for (name, value) in self.outputs()? {
@@ -142,10 +149,10 @@ impl Scope<'_> {
         Ok(exports)
     }
 
-    /// What the template tells whoever applies it.
+    /// Evaluates the `Outputs` section of the template.
     ///
     /// # Errors
-    /// As [`Scope::value`].
+    /// Fails like [`Scope::value`].
     pub(super) fn outputs(&self) -> Result<BTreeMap<String, String>, TemplateError> {
         let mut outputs = BTreeMap::new();
         for (name, output) in &self.template.outputs {
@@ -184,7 +191,8 @@ impl Scope<'_> {
         if total as u64 > RESULTS_LIMIT.0 { Err(TemplateError::TooLarge(RESULTS_LIMIT)) } else { Ok(()) }
     }
 
-    /// CloudFormation resolves dynamic references after functions, so any function can produce one.
+    /// Counts a function's result towards [`RESULTS_LIMIT`] and rejects dynamic references in it. CloudFormation
+    /// resolves dynamic references after functions, so any function can produce one.
     fn check_result(&self, result: &Value) -> Result<(), TemplateError> {
         let text = result.as_str().unwrap_or_default();
         self.charge(NODE_BYTES + text.len())?;
@@ -263,7 +271,7 @@ fn refuse_dynamic_reference(text: &str) -> Result<(), TemplateError> {
     if text.contains("{{resolve:") { Err(TemplateError::Dynamic) } else { Ok(()) }
 }
 
-/// Names that an expression refers to, whether they are resources or not.
+/// Adds to `found` every name that an expression refers to, whether or not it names a resource.
 pub(super) fn references<'a>(value: &'a Value, found: &mut BTreeSet<&'a str>) {
     match value {
         Value::Object(members) => {
@@ -292,7 +300,7 @@ pub(super) fn references<'a>(value: &'a Value, found: &mut BTreeSet<&'a str>) {
     }
 }
 
-/// As it stands in a text.
+/// Formats a value as a string without quotes. List items are joined with commas.
 pub(super) fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -1,5 +1,7 @@
-//! Does what a plan says, a group of resources after the other, and within a group many at once. It stops at the first
-//! error; what was begun by then is waited for, so that nobody has to guess.
+//! Executes a plan one group of resources at a time, with concurrent calls within a group.
+//!
+//! Execution stops at the first error. Calls that have already started are awaited, so that the report shows exactly
+//! what was changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,16 +27,16 @@ use crate::{
     session::Session,
 };
 
-/// What became of a stack.
+/// The result of applying one stack.
 #[derive(Default)]
 pub(super) struct Done {
-    /// What is as the template says now.
+    /// The resources that were created, updated or replaced.
     pub(super) changed: BTreeSet<Id>,
-    /// What may have been changed.
+    /// The resources whose call failed and that may be partly changed.
     begun: BTreeSet<Id>,
     deleted: Vec<StackResource>,
     pub(super) outputs: BTreeMap<String, String>,
-    /// Where it ended, if not at its end.
+    /// The error that stopped the stack, if any.
     pub(super) failure: Option<CliError>,
 }
 
@@ -50,12 +52,12 @@ pub(super) struct Executor<'a> {
     pub(super) progress: Progress,
     pub(super) done: u64,
     pub(super) all: u64,
-    /// What the stacks before export.
+    /// The values that earlier stacks export, by export name.
     pub(super) imports: BTreeMap<String, Value>,
 }
 
 impl Executor<'_> {
-    /// What was made is remembered whatever happens.
+    /// Applies one stack. The resources that were created are recorded in the stack even if a later step fails.
     pub(super) async fn stack(&mut self, plan: &mut StackPlan) -> Done {
         let mut done = Done::default();
         if let Err(error) = self.try_stack(plan, &mut done).await {
@@ -65,7 +67,8 @@ impl Executor<'_> {
     }
 
     async fn try_stack(&mut self, plan: &mut StackPlan, done: &mut Done) -> Result<(), CliError> {
-        // Before anything is made: what a crash leaves is still known as this stack's.
+        // Record the resources before creating them, so that after a crash they are still known to belong to this
+        // stack.
         let intended = merged(&plan.known, plan.groups.iter().flatten().map(|step| &step.resource));
         self.remember(plan, &intended).await?;
         let mut failure = None;
@@ -134,7 +137,7 @@ impl Executor<'_> {
                     done.changed.insert(id(&step.resource));
                 }
                 Some(Err(error)) => {
-                    // Whatever else went wrong, some of it may be there now.
+                    // After any error other than "already exists", the resource may have been partly created.
                     if !error.is_already_there() {
                         done.begun.insert(id(&step.resource));
                     }
@@ -146,7 +149,8 @@ impl Executor<'_> {
         failure
     }
 
-    /// Last made, first gone.
+    /// Deletes the orphaned resources that the plan marks for deletion, in the reverse of the order in which their
+    /// kinds are created.
     async fn delete(&mut self, gone: &[Gone], done: &mut Done) -> Option<CliError> {
         let session = self.session;
         let mut by_kind: BTreeMap<usize, Vec<(&'static Kind, &StackResource)>> = BTreeMap::new();
@@ -177,7 +181,8 @@ impl Executor<'_> {
         None
     }
 
-    /// In the order of the jobs; `None` for those that were not begun, since another had failed.
+    /// Runs the jobs concurrently and returns their results in the order of `jobs`. A job that was skipped because
+    /// another had failed yields `None`.
     async fn run<T>(&mut self, jobs: Vec<Job<'_, T>>) -> Vec<Option<Result<T, CliError>>> {
         let has_failed = AtomicBool::new(false);
         let mut results: Vec<Option<Result<T, CliError>>> = jobs.iter().map(|_| None).collect();
@@ -213,11 +218,11 @@ impl Executor<'_> {
     }
 }
 
-/// One change.
+/// A pending change to one resource.
 struct Job<'a, T> {
-    /// Of what is changed.
+    /// The physical id of the resource, for the progress display.
     name: String,
-    /// Jobs with the same one are done one after the other.
+    /// The record that the job changes. Jobs for the same record run one after the other.
     record: String,
     work: Pending<'a, T>,
 }
@@ -234,14 +239,15 @@ fn scope<'a>(plan: &'a StackPlan, world: &'a World, imports: &'a BTreeMap<String
     Scope { world, stack: name, template, resources: plan.answers.clone(), imports, work: Work::default() }
 }
 
-/// What was not known before, by its place in the group.
+/// Evaluates again the steps of group `at` that still contain placeholders. Returns each step's index in the group with
+/// its new properties.
 fn evaluated(plan: &StackPlan, at: usize, scope: &Scope<'_>) -> Result<Vec<(usize, Properties)>, TemplateError> {
     let steps = plan.groups[at].iter().enumerate();
     let waiting = steps.filter(|(_, step)| step.action != Action::Keep && !step.wanted.values().all(is_known));
     waiting.map(|(at, step)| Ok((at, evaluate(plan, step, scope)?))).collect()
 }
 
-/// With what is known now.
+/// Evaluates the properties of a step with the attributes that are known by now.
 fn evaluate(plan: &StackPlan, step: &Step, scope: &Scope<'_>) -> Result<Properties, TemplateError> {
     let stack = &plan.stack;
     let within = |error: TemplateError| error.within(format!("{} of stack {}", step.resource.logical_id, stack.name));
@@ -257,7 +263,7 @@ fn evaluate(plan: &StackPlan, step: &Step, scope: &Scope<'_>) -> Result<Properti
     }
 }
 
-/// New answers to `Ref` and `Fn::GetAtt`, if there are any.
+/// Creates, updates or replaces the step's resource. Returns its new attributes for `Ref` and `Fn::GetAtt`, if any.
 fn change<'a>(session: &'a Session, step: &'a Step, changed: &'a [&'static str]) -> Pending<'a, Attributes> {
     let (api, id) = (step.kind.api, step.resource.physical_id.as_str());
     Box::pin(async move {
@@ -278,14 +284,14 @@ fn stopped(resource: &StackResource, error: &CliError) -> CliError {
     CliError::Outcome(format!("stopped at {logical_id} ({resource_type} {physical_id}): {}", error.chain()))
 }
 
-/// It was to be created, and nobody has tried.
+/// Returns whether the plan was to create the resource, but this run cannot have created it.
 fn is_not_made(plan: &StackPlan, done: &Done, resource: &StackResource) -> bool {
     let mut created = plan.groups.iter().flatten().filter(|step| step.action == Action::Create);
     let id = id(resource);
     created.any(|step| step.resource == *resource) && !done.changed.contains(&id) && !done.begun.contains(&id)
 }
 
-/// What was known, with `now` in the place of what is the same.
+/// Merges `current` into `known`. An entry of `current` replaces a known entry with the same id.
 fn merged<'a>(known: &[StackResource], now: impl Iterator<Item = &'a StackResource>) -> Vec<StackResource> {
     let mut all: BTreeMap<Id, StackResource> = known.iter().map(|known| (id(known), known.clone())).collect();
     all.extend(now.map(|now| (id(now), now.clone())));

@@ -1,4 +1,5 @@
-//! The types of resources that can be applied: a table of what each has, and a file for how it is read and changed.
+//! The resource types that `flotilla apply` supports. Each submodule declares the properties of a type and implements
+//! the API calls that read and change it.
 
 mod cache_rule;
 mod creation_template;
@@ -26,31 +27,33 @@ use super::{
 };
 use crate::{error::CliError, session::Session};
 
+/// A supported CloudFormation resource type.
 pub(super) struct Kind {
-    /// As templates name it.
+    /// The CloudFormation type name, such as `AWS::ECR::Repository`.
     pub(super) name: &'static str,
     pub(super) properties: &'static [Property],
     pub(super) identity: Identity,
-    /// What `Ref` and `Fn::GetAtt` may ask for.
+    /// The attribute names that `Ref` and `Fn::GetAtt` may ask for.
     pub(super) attributes: &'static [&'static str],
     pub(super) api: &'static dyn Api,
 }
 
-/// What a template wants, under the name that it has here. Most resources are one thing; a user or a role is himself, and
-/// each of his policies.
+/// A resource as the template describes it, with its physical id in the cluster. Most template resources yield one of
+/// these. A user or role yields one for itself and one for each of its policies.
 pub(super) struct Thing {
     pub(super) kind: &'static Kind,
     pub(super) id: String,
     pub(super) wanted: Properties,
 }
 
-/// What tells one resource of a kind from the others.
+/// How the physical id of a resource is determined.
 pub(super) enum Identity {
-    /// A property that has to be there.
+    /// The id is the value of this required property.
     Named(&'static str),
-    /// A property; without it a name is made, which begins like this.
+    /// The id is the value of this property (first field). If the property is absent, an id with this prefix (second
+    /// field) is generated.
     Generated(&'static str, &'static str),
-    /// There is one in a registry, and it has the registry's id.
+    /// A registry has only one such resource, and its id is the registry's id.
     Registry,
 }
 
@@ -63,7 +66,8 @@ impl Identity {
     }
 }
 
-/// In the order in which they are made where nothing else orders them; they go in the opposite one.
+/// All supported kinds, in creation order for resources that do not depend on each other. Deletion uses the reverse
+/// order.
 pub(super) static KINDS: &[&Kind] = &[
     &managed_policy::KIND,
     &principal::USER,
@@ -77,73 +81,75 @@ pub(super) static KINDS: &[&Kind] = &[
     &registry::SCANNING,
     &registry::SIGNING,
     &exclusion::KIND,
-    // Last: it may take away what the others need.
+    // The registry policy comes last, because it may revoke permissions that are needed to create the other kinds.
     &registry::POLICY,
 ];
 
-/// What `cdk synth` adds for itself.
+/// Resource types that `cdk synth` adds for its own use. They are ignored.
 pub(super) const OF_CDK: &[&str] = &["AWS::CDK::Metadata"];
 
-/// A resource of the cluster.
+/// A resource as it currently exists in the cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Held {
-    /// By the names that templates have for them.
+    /// The current property values, under the names that templates use.
     pub(super) properties: Properties,
     pub(super) attributes: Attributes,
 }
 
 pub(super) type Pending<'a, T> = BoxFuture<'a, Result<T, CliError>>;
 
-/// How resources of a kind are read and changed.
+/// The API calls that read and change the resources of one kind.
 pub(super) trait Api: Sync {
-    /// All that there are, by their names, in as few calls as pages allow.
+    /// Lists all existing resources of this kind by physical id, using the largest page size.
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>>;
 
-    /// Reads what the listing does not tell of a resource, as far as the template asks for it.
+    /// Fetches the properties that the listing omits, as far as the template needs them.
     fn complete<'a>(&'a self, _: &'a Session, _: &'a Properties, _: &'a mut Held) -> Pending<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
-    /// It is there for ever, and nobody has set it.
+    /// Returns whether the resource is a setting that always exists and still has its default value.
     fn is_unset(&self, _: &Held) -> bool {
         false
     }
 
-    /// What is known of its answers before it is made.
+    /// Returns the attributes that can be predicted before the resource is created.
     fn foretell(&self, _: &World, itself: &Thing) -> Attributes {
         only_ref(&itself.id)
     }
 
-    /// What a resource of a template comes to here.
+    /// Expands a template resource into the cluster resources that it stands for, such as a role and its policies.
     ///
     /// # Errors
-    /// For parts of nothing.
+    /// Fails if the owner or name of a child resource is missing or not known yet.
     fn things(&self, _: &World, itself: Thing) -> Result<Vec<Thing>, TemplateError> {
         Ok(vec![itself])
     }
 
-    /// The kind of those of its things that are made after all others, and go as soon as the template does not say them.
+    /// Returns the kind of the child resources that `expand` yields, if any. Children are created after the other
+    /// resources of their group, and are deleted as soon as the template drops them.
     fn parts(&self) -> Option<&'static Kind> {
         None
     }
 
-    /// Whose record a change of `id` is made to. One record is changed by one call at a time: of many at once all but one
-    /// would be refused, and have to be tried again.
+    /// Returns the key of the stored record that a change of `id` modifies. Calls for the same record run one at a
+    /// time, because the node would reject all but one of several concurrent calls.
     fn record<'a>(&self, id: &'a str) -> &'a str {
         id
     }
 
-    /// What the contract forbids is refused before anything is changed.
+    /// Checks the properties against the API's constraints, so that invalid ones are rejected before anything is
+    /// changed.
     fn check(&self, _id: &str, _wanted: &Properties) -> Checked {
         Ok(())
     }
 
-    /// What it answers to `Ref` and `Fn::GetAtt` from then on.
+    /// Creates the resource and returns its attributes for `Ref` and `Fn::GetAtt`.
     fn create<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes>;
 
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()>;
 
-    /// Made anew, under the same name.
+    /// Deletes the resource and creates it again under the same name.
     fn replace<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             self.delete(session, id, false).await?;
@@ -151,7 +157,7 @@ pub(super) trait Api: Sync {
         })
     }
 
-    /// With what is in it, if `force`.
+    /// Deletes the resource. With `force`, its contents are deleted too.
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, force: bool) -> Pending<'a, ()>;
 }
 
@@ -184,12 +190,13 @@ impl Kind {
     }
 }
 
-/// A member of the API from a property of the template: their names differ in the case of their first letters.
+/// Converts a template property to an API member. API names start with a lower-case letter, template names with an
+/// upper-case one.
 fn member<T: DeserializeOwned>(properties: &Properties, name: &str) -> Option<T> {
     serde_json::from_value(renamed(properties.get(name)?, char::to_ascii_lowercase)).ok()
 }
 
-/// As it is in the template.
+/// Deserializes a template property without renaming its members.
 fn verbatim<T: DeserializeOwned>(properties: &Properties, name: &str) -> Option<T> {
     serde_json::from_value(properties.get(name)?.clone()).ok()
 }
@@ -198,12 +205,12 @@ fn text(properties: &Properties, name: &str) -> Option<String> {
     properties.get(name).and_then(Value::as_str).map(str::to_owned)
 }
 
-/// A document as the API takes it.
+/// Returns a JSON document property as the string that the API expects.
 fn document(properties: &Properties, name: &str) -> Option<String> {
     properties.get(name).filter(|value| !value.is_null()).map(Value::to_string)
 }
 
-/// The opposite of [`member`], for all members of a reply.
+/// Converts all members of an API reply to template properties. This is the inverse of [`member`].
 fn properties(reply: &impl Serialize) -> Properties {
     let reply = serde_json::to_value(reply).unwrap_or_default();
     match renamed(&reply, char::to_ascii_uppercase) {
@@ -226,7 +233,7 @@ fn renamed(value: &Value, case: fn(&char) -> char) -> Value {
     }
 }
 
-/// Where they are one thing to both sides: the name, and nothing else.
+/// Returns the attributes of a resource that has only `Ref`, whose value is `id`.
 fn only_ref(id: &str) -> Attributes {
     [("Ref".to_owned(), id.to_owned())].into()
 }

@@ -1,4 +1,4 @@
-//! What has to be there before what.
+//! Orders the resources of a template by their dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::{TemplateError, evaluate::references, template::Template};
 
-/// The `made` resources in groups: each needs only those of the groups before it.
+/// Splits the `enabled` resources into groups. A resource depends only on resources in earlier groups.
 ///
 /// # Errors
-/// When some need each other.
+/// Fails if the dependencies form a cycle.
 pub(super) fn groups<'a>(template: &'a Template, made: &BTreeSet<&'a str>) -> Result<Vec<Vec<&'a str>>, TemplateError> {
     let needs = |name: &&'a str| {
         let mut needs = BTreeSet::new();

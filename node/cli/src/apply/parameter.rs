@@ -7,7 +7,7 @@ use super::{TemplateError, evaluate::plain, pattern, template::Parameter};
 /// The prefix of the types whose value AWS looks up in its parameter store.
 const STORED: &str = "AWS::SSM::Parameter::Value<";
 
-/// Returns the answer to `Ref`: a string, or a list of strings. [`check`] checks the constraints.
+/// Returns the value of `Ref` for a parameter: a string, or a list of strings. [`check`] checks the constraints.
 ///
 /// # Errors
 /// Fails if the parameter has no value.
@@ -25,6 +25,8 @@ pub(super) fn value(name: &str, parameter: &Parameter, given: Option<&str>) -> R
     Ok(if is_list { text.split(',').map(str::trim).collect() } else { text.into() })
 }
 
+/// Checks a parameter's declaration and value.
+///
 /// # Errors
 /// Fails if the declaration is not valid, or if the value is missing or breaks a constraint. No error shows the value.
 pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> Result<(), TemplateError> {
@@ -38,7 +40,7 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
         return Err(must("have strings as its Default and AllowedValues, not lists or functions".to_owned()));
     }
     let value = value(name, parameter, given)?;
-    // The constraints of a stored parameter are about its name in the store, which is not used here.
+    // The constraints of a parameter-store parameter apply to its name in the store, which is not used here.
     if kind.starts_with(STORED) {
         return Ok(());
     }
@@ -51,7 +53,8 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
     })
 }
 
-/// The error says what the value must be.
+/// Checks one value against the type, allowed values and limits. The error text completes the sentence "the parameter
+/// must …".
 fn check_item(parameter: &Parameter, text: &str) -> Result<(), String> {
     let parse = |text: &str| text.parse::<f64>().ok().filter(|number| number.is_finite());
     let limit = |limit: &Option<Value>| {

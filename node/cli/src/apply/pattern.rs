@@ -11,7 +11,7 @@ const POSIX_CLASSES: [&str; 13] = [
 /// Compiles a pattern that must match the whole value. The library limits backtracking, so a match always ends.
 pub(super) fn compile(pattern: &str) -> Result<Regex, Box<fancy_regex::Error>> {
     let pattern = from_java(pattern);
-    // Parsed alone first, because `a)(b` would be valid inside a group.
+    // Parse the pattern on its own first, because `a)(b` would become valid inside the group below.
     fancy_regex::Expr::parse_tree(&pattern)?;
     Ok(Regex::new(&format!(r"\A(?:{pattern})\z"))?)
 }

@@ -1,4 +1,4 @@
-//! What has to be done so that the cluster is as the templates say. Nothing is changed here.
+//! Compares the templates with the cluster and plans the changes. Nothing in this module modifies the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,29 +21,29 @@ use crate::{error::CliError, session::Session};
 
 pub(super) struct Plan {
     pub(super) stacks: Vec<StackPlan>,
-    /// Names of types that are passed over.
+    /// The unsupported resource types that `--ignore-unknown` skipped.
     pub(super) ignored: BTreeSet<String>,
 }
 
 pub(super) struct StackPlan {
     pub(super) stack: Stack,
-    /// Of what is remembered of the stack.
+    /// The version of the stack's record in the cluster.
     pub(super) version: u64,
     pub(super) known: Vec<StackResource>,
-    /// Each after what it needs, in groups of which none needs another.
+    /// The steps in dependency order. Steps in the same group do not depend on each other.
     pub(super) groups: Vec<Vec<Step>>,
     pub(super) gone: Vec<Gone>,
     pub(super) answers: BTreeMap<String, Answers>,
 }
 
-/// One thing that the template wants.
+/// The planned action for one resource of the template.
 pub(super) struct Step {
     pub(super) kind: &'static Kind,
-    /// As it is to be remembered.
+    /// The entry to store in the stack's record.
     pub(super) resource: StackResource,
     pub(super) wanted: Properties,
     pub(super) held: Option<Held>,
-    /// It is there, and not by this stack.
+    /// Whether the resource already exists without belonging to this stack, so that the stack adopts it.
     pub(super) adopts: bool,
     pub(super) action: Action,
     pub(super) differences: Vec<Difference>,
@@ -57,7 +57,7 @@ pub(super) enum Action {
     Replace,
 }
 
-/// A resource that an earlier apply made, and the template names no more.
+/// A resource that an earlier apply recorded and that the template no longer contains.
 pub(super) struct Gone {
     pub(super) resource: StackResource,
     pub(super) fate: Fate,
@@ -65,19 +65,20 @@ pub(super) struct Gone {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// With `--prune`.
+    /// Delete the resource, because of `--prune` or because it is a policy that its parent resource has dropped.
     Delete,
-    /// It is not of this stack any more, and stays: the template said so, or it was there before.
+    /// Remove the resource from the stack but keep it, because it is retained, was adopted, or belongs to another
+    /// stack.
     Release,
-    /// Until somebody says `--prune`.
+    /// Keep the resource in the stack until an apply with `--prune`.
     Wait,
 }
 
-/// What of the cluster the templates may speak of.
+/// The existing resources of the kinds that the templates use, by type name and physical id.
 type Cluster = BTreeMap<&'static str, BTreeMap<String, Held>>;
 
 impl Plan {
-    /// Leaves what was applied before, as it is to be.
+    /// Restricts the plan to resources that were applied before and are still in the template, for `--drift`.
     pub(super) fn keep_only_known(&mut self) {
         for StackPlan { groups, known, gone, .. } in &mut self.stacks {
             gone.clear();
@@ -87,7 +88,7 @@ impl Plan {
         }
     }
 
-    /// How many resources are to be changed.
+    /// Returns the number of resources to create, update, replace or delete.
     pub(super) fn changes(&self) -> u64 {
         let steps = self.stacks.iter().flat_map(|plan| plan.groups.iter().flatten());
         let gone = self.stacks.iter().flat_map(|plan| &plan.gone);
@@ -96,8 +97,10 @@ impl Plan {
     }
 }
 
+/// Builds the plan for all stacks.
+///
 /// # Errors
-/// For everything in the templates that cannot be done, named at once; and when the node cannot be asked.
+/// Fails with a list of everything in the templates that cannot be applied, or if a call to the node fails.
 pub(super) async fn plan(
     stacks: Vec<Stack>,
     world: &World,
@@ -164,7 +167,7 @@ async fn read_cluster(made: &[BTreeMap<String, &'static Kind>], session: &Sessio
     Ok(cluster)
 }
 
-/// A resource that moved to another stack is that one's.
+/// Releases instead of deletes each orphaned resource that has moved to another stack.
 async fn spare_others(plans: &mut [StackPlan], session: &Session) -> Result<(), CliError> {
     if plans.iter().flat_map(|plan| &plan.gone).all(|gone| gone.fate != Fate::Delete) {
         return Ok(());
@@ -188,7 +191,7 @@ async fn spare_others(plans: &mut [StackPlan], session: &Session) -> Result<(), 
 struct Planner<'a> {
     world: &'a World,
     options: &'a ApplyOptions,
-    /// What the stacks before export.
+    /// The values that earlier stacks export, by export name.
     imports: BTreeMap<String, Value>,
     problems: Vec<String>,
     ignored: BTreeSet<String>,
@@ -200,7 +203,7 @@ impl Planner<'_> {
         if problems.is_empty() { Ok(()) } else { Err(TemplateError::Unsupported(problems)) }
     }
 
-    /// The resources that the conditions of a template let be, by their names in it.
+    /// Validates the template and returns the kinds of the resources whose conditions hold, by logical id.
     fn made(&mut self, stack: &Stack) -> Result<BTreeMap<String, &'static Kind>, TemplateError> {
         let scope = Scope {
             world: self.world,
@@ -225,7 +228,7 @@ impl Planner<'_> {
                     self.ignored.insert(kind.to_owned());
                 }
                 None => self.problems.push(format!(
-                    "{name} of stack {}: {kind} is nothing that is kept here; --ignore-unknown passes it over",
+                    "{name} of stack {}: the type {kind} is not supported; --ignore-unknown skips it",
                     stack.name
                 )),
             }
@@ -262,7 +265,7 @@ impl Planner<'_> {
                         for step in steps {
                             let is_part = kind.has_parts(step.kind.name);
                             match taken.insert(id(&step.resource), name) {
-                                // Both may say that a policy is attached.
+                                // Both the policy and its user or role may declare the same attachment.
                                 Some(_) if is_part && step.wanted.is_empty() => {}
                                 Some(other) => {
                                     return Err(TemplateError::Same(other.to_owned(), name.to_owned()).within(place));
@@ -273,7 +276,7 @@ impl Planner<'_> {
                         }
                         attributes
                     }
-                    // What refers to it is looked at all the same.
+                    // Record the problems and continue, so that resources that refer to this one are checked too.
                     Err(TemplateError::Unsupported(problems)) => {
                         let problem = |problem| format!("{place} ({}): {problem}", kind.name);
                         self.problems.extend(problems.into_iter().map(problem));
@@ -286,7 +289,7 @@ impl Planner<'_> {
             groups.push(whole);
             groups.push(parts);
         }
-        // With problems, what the outputs speak of may be missing.
+        // After a problem, resources that the outputs refer to may be missing.
         let exports = if self.problems.is_empty() { scope.exports()? } else { BTreeMap::new() };
         let answers = scope.resources;
         self.imports.extend(exports);
@@ -306,11 +309,11 @@ impl Planner<'_> {
         }
         let held = step.held.as_ref().map(|held| &held.properties);
         step.differences = differences(step.kind.properties, &step.wanted, held.unwrap_or(&Properties::new()));
-        // It was found by that one, however it is written.
+        // The resource was found by its identity property, so a difference there is only one of spelling.
         step.differences.retain(|difference| Some(difference.property) != step.kind.identity.property());
         if held.is_none() {
             step.action = Action::Create;
-            // What is so by default needs no mention.
+            // For a new resource, show only the properties that the template sets.
             step.differences.retain(|difference| step.wanted.contains_key(difference.property));
             return;
         }
@@ -324,7 +327,8 @@ impl Planner<'_> {
                 Some(Change::Replaces) => step.action = Action::Replace,
                 Some(Change::OnlySet) if difference.to.is_null() => step.action = Action::Replace,
                 Some(Change::Never) => problem(&format!(
-                    "{} of '{}' is {} and can only change with a new one, which would not have what is in it",
+                    "{} of '{}' is {} and can only be changed by replacing the resource, which would lose \
+                     its contents",
                     difference.property, step.resource.physical_id, difference.from
                 )),
                 _ => {}
@@ -333,10 +337,11 @@ impl Planner<'_> {
     }
 }
 
-/// What a resource of the template wants, beside what there is; and what it answers, as far as that is known.
+/// Builds the steps for one template resource, each paired with the existing resource if there is one. Also returns the
+/// attributes that are known so far.
 ///
 /// # Errors
-/// `Unsupported` for what the kind does not have.
+/// Returns `Unsupported` for properties that the kind does not have.
 fn steps(
     scope: &Scope<'_>,
     name: &str,
@@ -367,6 +372,7 @@ fn steps(
     Ok((steps, attributes))
 }
 
+/// Returns the recorded resources that the template no longer contains, each with the action to take.
 fn gone(
     known: &[StackResource],
     groups: &[Vec<Step>],
@@ -377,7 +383,8 @@ fn gone(
     let is_part =
         |known: &StackResource| made.get(&known.logical_id).is_some_and(|kind| kind.has_parts(&known.resource_type));
     let fate = |known: &StackResource| match (prune, known.retain || known.adopted) {
-        // As any property of a resource that the template does not give any more.
+        // A dropped child resource is deleted even without `--prune`, like any property that the template no longer
+        // sets.
         _ if is_part(known) => Fate::Delete,
         (false, _) => Fate::Wait,
         (true, true) => Fate::Release,
@@ -387,12 +394,12 @@ fn gone(
     gone.map(|known| Gone { resource: known.clone(), fate: fate(known) }).collect()
 }
 
-/// Whatever their templates call it.
+/// Returns whether two entries are the same cluster resource, regardless of their logical ids.
 fn is_same(one: &StackResource, other: &StackResource) -> bool {
     (&one.resource_type, &one.physical_id) == (&other.resource_type, &other.physical_id)
 }
 
-/// What tells a resource from all others: its type, and its name here.
+/// The unique key of a resource: its type and its physical id.
 pub(super) type Id = (String, String);
 
 pub(super) fn id(resource: &StackResource) -> Id {

@@ -1,4 +1,4 @@
-//! Properties of resources: what each holds, what a change of it means, and what differs between a template and the
+//! Declares the properties of resources, normalizes their values, and finds the differences between a template and the
 //! cluster.
 
 use serde::Serialize;
@@ -15,7 +15,7 @@ pub(super) struct Property {
     pub(super) name: &'static str,
     pub(super) shape: Shape,
     pub(super) change: Change,
-    /// What holds when the template does not name it.
+    /// The value that applies if the template omits the property.
     pub(super) default: Default,
 }
 
@@ -35,25 +35,26 @@ pub(super) enum Shape {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     InPlace,
-    /// The API can set it, and not take it away.
+    /// The API can set the property but cannot unset it, so unsetting it replaces the resource.
     OnlySet,
-    /// The resource is made anew, which loses nothing.
+    /// A change deletes and recreates the resource, which loses no data.
     Replaces,
-    /// Only a new resource can have another one, and that would lose what is in it.
+    /// A change is rejected, because it would need a new resource and lose the contents of the old one.
     Never,
-    /// Says how to work with the resource, or is a thing of its own; no property in the cluster.
+    /// The property is not compared with the cluster. It controls how the resource is handled, or describes separate
+    /// resources.
     Unseen,
 }
 
 pub(super) enum Default {
     Nothing,
-    /// JSON.
+    /// The default is this JSON value.
     Means(&'static str),
-    /// Whatever there is.
+    /// Any existing value is accepted.
     Anything,
 }
 
-/// `Key` and `Value`, by their keys.
+/// A set of `Key` and `Value` pairs.
 pub(super) const TAGS: Shape = Shape::Set(&Shape::Record(&[("Key", Shape::Text), ("Value", Shape::Text)]));
 
 pub(super) const NAMES: Shape = Shape::Set(&Shape::Text);
@@ -69,11 +70,11 @@ impl Property {
     }
 }
 
-/// One property that is not as the template says.
+/// A property whose value in the cluster differs from the template.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Difference {
     pub(super) property: &'static str,
-    /// `null`: it is not set.
+    /// The value in the cluster; `null` if the property is not set.
     pub(super) from: Value,
     pub(super) to: Value,
 }
@@ -98,11 +99,11 @@ fn contains(value: &Value, text: &str) -> bool {
     }
 }
 
-/// The properties of a template in one form: texts are texts, whatever YAML took them for, sets are sorted, documents are
-/// read.
+/// Normalizes the properties of a template: scalars get their declared type, sets are sorted and JSON documents are
+/// parsed.
 ///
 /// # Errors
-/// All that the resource does not have, or that is of another kind.
+/// Returns a message for each property that is not declared or has the wrong type.
 pub(super) fn read(declared: &[Property], given: &Properties) -> Result<Properties, Vec<String>> {
     let mut problems = Vec::new();
     let mut properties = Map::new();
@@ -119,7 +120,7 @@ pub(super) fn read(declared: &[Property], given: &Properties) -> Result<Properti
     if problems.is_empty() { Ok(properties) } else { Err(problems) }
 }
 
-/// What of `held` is not as `wanted`.
+/// Returns the properties whose value in `live` differs from `wanted`.
 pub(super) fn differences(declared: &[Property], wanted: &Properties, held: &Properties) -> Vec<Difference> {
     let mut differences = Vec::new();
     for property in declared.iter().filter(|property| property.change != Change::Unseen) {
@@ -129,7 +130,7 @@ pub(super) fn differences(declared: &[Property], wanted: &Properties, held: &Pro
             (None, Default::Means(json)) => serde_json::from_str(json).unwrap_or_default(),
             (None, Default::Anything) => continue,
         };
-        // What the API answers in another order, or as text, is the same.
+        // Normalize the live value too, because the API may return lists in another order and documents as strings.
         let held = held.get(property.name).and_then(|held| property.shape.read(held, "", &mut Vec::new()));
         let from = held.unwrap_or_default();
         if is_as_wanted(&property.shape, &to, &from) {
@@ -141,7 +142,7 @@ pub(super) fn differences(declared: &[Property], wanted: &Properties, held: &Pro
     differences
 }
 
-/// Empty is absent; and what a record of the template leaves open is whatever it is.
+/// Compares two values. An empty value equals an absent one, and record fields that the template omits match anything.
 fn is_as_wanted(shape: &Shape, wanted: &Value, held: &Value) -> bool {
     match (shape, wanted, held) {
         (Shape::Record(fields), Value::Object(wanted), Value::Object(held)) => fields.iter().all(|(name, shape)| {
@@ -171,7 +172,7 @@ impl Shape {
             (_, Value::Null) => None,
             (Self::Text | Self::Sensitive, Value::String(_)) => Some(value.clone()),
             (Self::Text | Self::Sensitive, Value::Number(_) | Value::Bool(_)) => Some(value.to_string().into()),
-            (Self::Text | Self::Sensitive, _) => problem("a text"),
+            (Self::Text | Self::Sensitive, _) => problem("a string"),
             (Self::Flag, _) => match evaluate::plain(value).as_str() {
                 "true" => Some(true.into()),
                 "false" => Some(false.into()),
@@ -221,7 +222,7 @@ impl Shape {
     }
 }
 
-/// As the API answers it, and wants it: an item of a list has no empty lists.
+/// Removes the empty lists from a list item, because the API neither returns nor accepts them.
 fn without_empty_lists(mut item: Value) -> Value {
     if let Value::Object(members) = &mut item {
         members.retain(|_, member| member.as_array().is_none_or(|items| !items.is_empty()));

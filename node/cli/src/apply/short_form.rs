@@ -1,12 +1,15 @@
-//! From YAML's `!GetAtt a.b` to JSON's `{"Fn::GetAtt": ["a", "b"]}`, which is what everything else here reads.
+//! Converts YAML short forms such as `!GetAtt a.b` to their JSON form, `{"Fn::GetAtt": ["a", "b"]}`. The rest of
+//! `apply` reads only the JSON form.
 
 use serde_json::{Map, Value, json};
 
 use super::TemplateError;
 use crate::yaml::{Content, Node, Scalar};
 
+/// Converts a YAML node to JSON, expanding short forms.
+///
 /// # Errors
-/// For aliases of collections, and for keys that are no text or there twice.
+/// Fails for aliases of collections, and for keys that are duplicated or not strings.
 pub(super) fn expand(node: &Node) -> Result<Value, TemplateError> {
     let value = match &node.content {
         Content::Scalar(scalar) if node.tag.is_some() => Value::String(scalar.text.to_string()),
@@ -39,8 +42,8 @@ pub(super) fn expand(node: &Node) -> Result<Value, TemplateError> {
     })
 }
 
-/// What CloudFormation reads as a number where it asks for one stays a text when a number would lose something of it: an
-/// account id that begins with 0, a version such as 1.10.
+/// Converts an untagged scalar. It stays a string if converting it to a number would lose information, as for an
+/// account id with a leading 0 or the version 1.10.
 fn plain(scalar: &Scalar) -> Value {
     let text = &*scalar.text;
     if !scalar.is_plain {

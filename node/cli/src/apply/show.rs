@@ -1,4 +1,4 @@
-//! A plan, and what became of it, for people and for programs.
+//! Formats a plan or its result as text or JSON.
 
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -21,9 +21,9 @@ pub(super) struct Shown {
 #[serde(rename_all = "camelCase")]
 pub(super) struct ShownStack {
     pub(super) stack_name: String,
-    /// Everything that is not as the template says.
+    /// The resources that differ from the template.
     pub(super) changes: Vec<ShownChange>,
-    /// How many resources are.
+    /// The number of resources that already match the template.
     unchanged: usize,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     outputs: BTreeMap<String, String>,
@@ -36,10 +36,10 @@ pub(super) struct ShownChange {
     logical_id: String,
     resource_type: String,
     physical_id: String,
-    /// It was there before, and is the stack's from now on; it stays when the stack goes.
+    /// Whether the resource existed before the stack took it over. Pruning does not delete an adopted resource.
     adopted: bool,
     differences: Vec<Difference>,
-    /// Whether it was done; absent when nothing was to be done.
+    /// Whether the change was made; absent if the plan was only shown or the entry needs no call.
     #[serde(skip_serializing_if = "Option::is_none")]
     done: Option<bool>,
 }
@@ -51,9 +51,9 @@ enum Verb {
     Update,
     Replace,
     Delete,
-    /// No more named, and left alone.
+    /// The resource is no longer in the template. It leaves the stack but is not deleted.
     Release,
-    /// No more named; `--prune` deletes it.
+    /// The resource is no longer in the template, and `--prune` would delete it.
     Prunable,
 }
 
@@ -69,7 +69,7 @@ impl Verb {
     }
 }
 
-/// With `done`, what became of it.
+/// Builds the report of one stack. If `done` is given, each change also says whether it was made.
 pub(super) fn stack(plan: &StackPlan, done: Option<&Done>) -> ShownStack {
     let steps = plan.groups.iter().flatten();
     let changes = steps.clone().filter_map(|step| {
@@ -111,7 +111,7 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&Done>) -> ShownStack {
 }
 
 impl Shown {
-    /// Whether something is to be done, or was.
+    /// Returns whether any resource is created, updated, replaced or deleted.
     pub(super) fn has_changes(&self) -> bool {
         let changes = self.stacks.iter().flat_map(|stack| &stack.changes);
         changes.into_iter().any(|change| !matches!(change.action, Verb::Release | Verb::Prunable))
@@ -126,7 +126,7 @@ impl ShownStack {
     fn text(&self) -> String {
         let mut text = format!("stack {}\n", plain(&self.stack_name));
         for change in &self.changes {
-            // What was not reached is told by the error.
+            // Changes that were not made are omitted; the error says where execution stopped.
             if change.done != Some(false) {
                 change.write(&mut text);
             }
@@ -142,13 +142,13 @@ impl ShownStack {
             (count(Verb::Update), word("changed", "to change")),
             (count(Verb::Replace), word("replaced", "to replace")),
             (count(Verb::Delete), word("deleted", "to delete")),
-            (count(Verb::Release), word("let go", "to let go")),
+            (count(Verb::Release), word("released", "to release")),
             (count(Verb::Prunable), "no longer in the template (--prune deletes what the stack created)"),
-            (self.unchanged, "as they are"),
+            (self.unchanged, "unchanged"),
         ];
         let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
         let counts: Vec<String> = counts.collect();
-        let _ = writeln!(text, "{}", if counts.is_empty() { "nothing in it".to_owned() } else { counts.join(", ") });
+        let _ = writeln!(text, "{}", if counts.is_empty() { "no resources".to_owned() } else { counts.join(", ") });
         if !self.outputs.is_empty() {
             let outputs = self.outputs.iter().map(|(name, value)| (name.as_str(), Some(value.clone())));
             let _ = write!(text, "outputs:\n{}", indented(&facts(outputs)));
@@ -160,7 +160,7 @@ impl ShownStack {
 impl ShownChange {
     fn write(&self, text: &mut String) {
         let Self { action, logical_id, resource_type, physical_id, .. } = self;
-        let adopted = if self.adopted { "  (was there before; stays when the stack goes)" } else { "" };
+        let adopted = if self.adopted { "  (already existed; --prune will not delete it)" } else { "" };
         let sign = action.sign();
         let _ = writeln!(text, "{sign} {} {resource_type} {}{adopted}", plain(logical_id), plain(physical_id));
         if self.done.is_some() {

@@ -1,4 +1,4 @@
-//! Where templates come from: files, standard input, and what `cdk synth` writes, a folder of stacks in their order.
+//! Reads templates from files, from standard input, and from the `cdk.out` folders that `cdk synth` writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +11,9 @@ use serde::Deserialize;
 use super::{TemplateError, template::Template};
 use crate::{error::CliError, input, settings::Environment};
 
-/// CloudFormation takes 1 MB.
+/// Maximum size of a template file. CloudFormation itself accepts only 1 MB.
 const TEMPLATE_LIMIT: ByteLen = ByteLen::mib(8);
-/// Stages may hold stages.
+/// Maximum nesting depth of cloud assemblies, since a CDK stage may contain further stages.
 const DEPTH_MAX: usize = 8;
 
 #[derive(Clone, Debug)]
@@ -47,10 +47,10 @@ struct ArtifactProperties {
     directory_name: Option<String>,
 }
 
-/// The stacks of all `files`, each after those that it depends on.
+/// Reads the stacks of all `files`. The stacks of a `cdk.out` folder come after the stacks that they depend on.
 ///
 /// # Errors
-/// For files that cannot be read, and what is no template.
+/// Fails if a file cannot be read or is not a template.
 pub(super) fn read(files: &[PathBuf], name: Option<&str>, environment: &Environment) -> Result<Vec<Stack>, CliError> {
     let mut stacks = Vec::new();
     let mut is_one = files.len() == 1;
@@ -68,7 +68,7 @@ pub(super) fn read(files: &[PathBuf], name: Option<&str>, environment: &Environm
         }
     }
     match name {
-        // Of the one template, whatever its file is called.
+        // With a single template, `--stack` overrides the name derived from the file name.
         Some(name) if is_one => stacks.iter_mut().for_each(|stack| name.clone_into(&mut stack.name)),
         Some(name) => {
             let known = stacks.iter().map(|stack| stack.name.clone()).collect();
@@ -105,7 +105,8 @@ fn assembly(folder: &Path, depth: usize, stacks: &mut Vec<Stack>) -> Result<(), 
     Ok(())
 }
 
-/// After what it depends on. Each id is looked at once, so that circles end.
+/// Adds the stacks of an artifact after those of its dependencies. Each id is visited once, so dependency cycles
+/// terminate.
 fn artifact<'a>(
     id: &'a str,
     folder: &Path,

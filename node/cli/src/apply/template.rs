@@ -11,7 +11,8 @@ use serde_json::{Map, Value};
 use super::{TemplateError, short_form};
 use crate::yaml;
 
-/// What makes functions that are evaluated here; all others rewrite the template on AWS's side.
+/// The only supported transform. It enables functions that are evaluated locally, whereas all other transforms rewrite
+/// the template at AWS.
 const LANGUAGE_EXTENSIONS: &str = "AWS::LanguageExtensions";
 
 #[derive(Clone, Debug, Deserialize)]
@@ -130,12 +131,12 @@ impl OneOrMore {
 }
 
 impl Template {
-    /// From JSON, or from YAML with the short forms of the functions.
+    /// Parses a template from JSON, or from YAML with short forms of functions.
     ///
     /// # Errors
-    /// For what is no template, and for transforms that only AWS can do.
+    /// Fails if the text is not a template, or uses a transform that is only available on AWS.
     pub(super) fn parse(text: &str) -> Result<Self, TemplateError> {
-        // JSON is YAML, but a parser of its own reads it faster, and takes tabs.
+        // JSON is valid YAML, but the JSON parser is faster and accepts tabs, so try it first.
         let value = match serde_json::from_str(text) {
             Ok(value) => value,
             Err(_) => match yaml::parse(text).map_err(TemplateError::Yaml)?.as_slice() {
@@ -191,7 +192,7 @@ fn find_macro(value: &Value) -> Option<&str> {
     }
 }
 
-/// Tells whether `value` has `levels` levels of maps, and no map or function below them.
+/// Returns whether `value` has `levels` levels of maps, and no map or function below them.
 fn is_mapping(value: &Value, levels: usize) -> bool {
     match value {
         Value::Object(members) => levels > 0 && members.values().all(|value| is_mapping(value, levels - 1)),
@@ -205,7 +206,8 @@ impl Resource {
         self.depends_on.as_ref().map(OneOrMore::names).unwrap_or_default()
     }
 
-    /// Stays when its template names it no more. `RetainExceptOnCreate` differs only for a stack that is rolled back.
+    /// Returns whether the resource is kept when the template drops it. `RetainExceptOnCreate` differs from `Retain`
+    /// only when a stack is rolled back.
     pub(super) fn is_retained(&self) -> bool {
         self.deletion_policy.is_some_and(|policy| policy != DeletionPolicy::Delete)
     }

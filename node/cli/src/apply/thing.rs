@@ -1,4 +1,4 @@
-//! A resource of a template with what it says evaluated, and the name that it has here.
+//! Evaluates a template resource and determines its physical id in the cluster.
 
 use std::fmt::Write;
 
@@ -11,8 +11,10 @@ use super::{
     property::{Properties, read},
 };
 
+/// Evaluates the properties and the physical id of the resource with the logical id `name`.
+///
 /// # Errors
-/// `Unsupported` for what the kind does not have; as [`Scope::value`].
+/// Returns `Unsupported` for properties that the kind does not have, and otherwise fails like [`Scope::value`].
 pub(super) fn thing(scope: &Scope<'_>, name: &str, kind: &'static Kind) -> Result<Thing, TemplateError> {
     let Some(resource) = scope.template.resources.get(name) else {
         return Err(TemplateError::Unknown(name.to_owned()));
@@ -23,7 +25,7 @@ pub(super) fn thing(scope: &Scope<'_>, name: &str, kind: &'static Kind) -> Resul
     Ok(Thing { kind, id, wanted })
 }
 
-/// The name of a resource here.
+/// Returns the physical id of a resource: the value of its identity property, a generated name, or the registry's id.
 fn identify(kind: &Kind, wanted: &Properties, scope: &Scope<'_>, logical_id: &str) -> Result<String, TemplateError> {
     let Some(property) = kind.identity.property() else { return Ok(scope.world.account.clone()) };
     let made = match kind.identity {
@@ -38,9 +40,9 @@ fn identify(kind: &Kind, wanted: &Properties, scope: &Scope<'_>, logical_id: &st
     }
 }
 
-/// The same for each apply, and another one for each resource of each stack.
+/// Generates a name that is the same for every apply and different for each resource of each stack.
 fn made_name(stack: &str, logical_id: &str) -> String {
-    // FNV-1a: it has to be the same for ever, and nobody gains from two that are equal.
+    // FNV-1a is used because the hash must never change. It need not resist deliberate collisions.
     let hash = format!("{stack}/{logical_id}")
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
@@ -51,7 +53,7 @@ fn made_name(stack: &str, logical_id: &str) -> String {
             let _ = write!(name, "{part}-");
         }
     }
-    // The shortest that any kind may have is 64.
+    // The strictest length limit of any kind is 64 characters.
     name.truncate(name.floor_char_boundary(50));
     format!("{}-{:08x}", name.trim_end_matches('-'), hash >> 32)
 }

@@ -29,8 +29,8 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// A value from AWS's parameter store is required only where a resource or an output uses it. Every template of the CDK has
-/// such a parameter, with a rule that checks it.
+/// Ignores the error for a missing value from AWS's parameter store. Such a value is required only where a resource or
+/// an output uses it. Every CDK template has such a parameter, with a rule that checks it.
 fn unless_stored(result: Result<(), TemplateError>) -> Result<(), TemplateError> {
     if matches!(result, Err(TemplateError::Stored(_))) { Ok(()) } else { result }
 }

@@ -1,4 +1,4 @@
-//! Images that the cluster fetches by itself: begun, looked at, cancelled.
+//! Starts, shows and cancels the background jobs in which the cluster fetches images.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{
     session::{Report, Session},
 };
 
-/// In a row. A restart of the node that is asked takes less.
+/// Maximum consecutive failed polls before `--watch` gives up. This is enough to outlast a restart of the node.
 const FAILURES_MAX: u32 = 30;
 
 #[derive(Args, Clone, Debug)]
@@ -28,12 +28,12 @@ pub struct JobsOptions {
     /// Wait until the jobs have ended; exit with 1 if an image failed
     #[arg(long)]
     watch: bool,
-    /// Milliseconds between two looks of --watch
+    /// Milliseconds between polls of --watch
     #[arg(long, value_name = "N", default_value_t = 2000, hide = true)]
     every_ms: u64,
 }
 
-/// As many jobs as the list needs.
+/// Starts background jobs for the images, splitting the list if it is too long for one job.
 pub(super) async fn start(input: &StartWarmingInput, session: &Session) -> Result<Report, CliError> {
     let (mut warmings, mut outcome) = (Vec::new(), Ok(()));
     for images in input.images.chunks(WARMING_IMAGES_MAX) {
@@ -41,7 +41,7 @@ pub(super) async fn start(input: &StartWarmingInput, session: &Session) -> Resul
         match session.call::<StartWarming>(&input).await {
             Ok(started) => warmings.push(started.warming),
             Err(error) if warmings.is_empty() => return Err(error),
-            // Those that were begun go on: whoever reads this needs their ids.
+            // The jobs that were already started keep running, so their ids must still be reported.
             Err(error) => {
                 outcome = Err(error);
                 break;
@@ -51,7 +51,7 @@ pub(super) async fn start(input: &StartWarmingInput, session: &Session) -> Resul
     let started = DescribeWarmingsOutput { warmings };
     let line = |warming: &Warming| {
         let id = plain(&warming.warming_id);
-        format!("job {id} fetches {} images: `flotilla cache jobs {id}` shows how far it is\n", warming.image_count)
+        format!("job {id} is fetching {} images: `flotilla cache jobs {id}` shows its progress\n", warming.image_count)
     };
     let report = session.report(&started, || started.warmings.iter().map(line).collect());
     Ok(Report { outcome, ..report })
@@ -80,7 +80,7 @@ pub(super) async fn cancel(id: String, session: &Session) -> Result<Report, CliE
     Ok(session.report(&cancelled, || jobs_table(std::slice::from_ref(&cancelled.warming), session)))
 }
 
-/// Until none of them is under way.
+/// Polls the jobs and shows their progress until none of them is running.
 async fn watch(
     input: &DescribeWarmingsInput,
     every: Duration,
@@ -103,7 +103,7 @@ async fn watch(
     outcome
 }
 
-/// How far those are that have not ended; `None`: all have.
+/// Returns the combined progress of the running jobs, or `None` if all have ended.
 fn step(warmings: &[Warming]) -> Option<Step> {
     let running = || warmings.iter().filter(|warming| warming.status == WarmingStatus::InProgress);
     running().next()?;
@@ -135,7 +135,7 @@ fn jobs_table(warmings: &[Warming], session: &Session) -> String {
     )
 }
 
-/// Nothing where there are none.
+/// Formats a table of the failed images, or returns an empty string if there are none.
 fn failures(warmings: &[Warming]) -> String {
     let failed = warmings.iter().flat_map(|warming| &warming.failed_images);
     let rows: Vec<_> = failed.map(|failed| [failed.image.clone(), failed.reason.clone()]).collect();

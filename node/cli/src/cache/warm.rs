@@ -1,4 +1,4 @@
-//! Images that are fetched before a rollout pulls them.
+//! `flotilla cache warm`: fetches images into the cache before a rollout pulls them.
 
 use std::{
     path::PathBuf,
@@ -22,11 +22,12 @@ use crate::{
     session::{Report, Session},
 };
 
-/// Of each a few blobs come at once: more would only wait for the same upstream.
+/// Number of images fetched concurrently. Each fetches several blobs at once, so more would only queue for the same
+/// upstream.
 const IMAGES_AT_ONCE: usize = 3;
-/// A list of every image of a large cluster is shorter.
+/// Maximum size of the `--file` image list. This is more than all images of a large cluster need.
 const LIST_LIMIT: ByteLen = ByteLen::mib(1);
-/// One image on the bar.
+/// The progress units that one complete image contributes to the bar.
 const WHOLE: u64 = 1_000;
 
 #[derive(Args, Clone, Debug)]
@@ -50,13 +51,13 @@ pub struct WarmOptions {
     /// Copy them to every node, not only to this one and those that own the blobs
     #[arg(long)]
     all_nodes: bool,
-    /// Let the cluster do it, even if this command or a node ends
+    /// Run as a job in the cluster, which continues even if this command or a node stops
     #[arg(long, conflicts_with = "patience")]
     background: bool,
-    /// Give up on an image if nothing of it has arrived for this long
+    /// Give up on an image after this long without progress
     #[arg(long, value_name = "TIME", default_value = "3m")]
     patience: String,
-    /// Milliseconds between two looks
+    /// Milliseconds between polls
     #[arg(long, value_name = "N", default_value_t = 500, hide = true)]
     every_ms: u64,
 }
@@ -65,7 +66,7 @@ pub struct WarmOptions {
 #[serde(rename_all = "camelCase")]
 struct Warmed {
     image: String,
-    /// As far as it came.
+    /// The last progress that the node reported for the image.
     #[serde(flatten)]
     output: WarmImageOutput,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,10 +78,10 @@ struct WarmedImages {
     images: Vec<Warmed>,
 }
 
-/// How far all of them are, on one line.
+/// A single progress bar for all images.
 struct Bar {
     progress: Progress,
-    /// Of each image: its part of [`WHOLE`], and the bytes that are held.
+    /// For each image, its progress out of [`UNITS_PER_IMAGE`] and the bytes stored so far.
     images: Vec<(u64, u64)>,
 }
 
@@ -114,7 +115,7 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
         images.extend(listed(&input::read(file, LIST_LIMIT)?));
     }
     if images.is_empty() {
-        return Err(CliError::Usage("the list names no image".into()));
+        return Err(CliError::Usage("the list contains no images".into()));
     }
     if options.background {
         let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
@@ -137,7 +138,7 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
     Ok(report)
 }
 
-/// Call by call, until all of it is held or nothing comes any more.
+/// Calls `WarmImage` repeatedly until the image is completely stored or makes no progress for `timeout`.
 async fn warm(
     at: usize,
     image: String,
@@ -177,8 +178,8 @@ fn why_not_done(output: &WarmImageOutput) -> String {
         output.nodes.iter().filter_map(|node| Some(format!("{}: {}", node.node_name, node.failure.as_ref()?)));
     let failures: Vec<String> = failures.collect();
     match failures.as_slice() {
-        [] if output.held_up => "the limits of your key, or a busy node, hold it up".to_owned(),
-        [] => "nothing more came".to_owned(),
+        [] if output.held_up => "delayed by the rate limits of your key or by a busy node".to_owned(),
+        [] => "no more data arrived".to_owned(),
         failures => failures.join("; "),
     }
 }

@@ -1,4 +1,4 @@
-//! This machine, without any node.
+//! Checks of this machine that need no running node.
 
 use std::{
     fs::OpenOptions,
@@ -13,28 +13,30 @@ use flotilla_base::{ByteLen, Timestamp};
 use super::{Check, DoctorOptions, Verdict};
 use crate::client;
 
-/// A connection, a blob that is read and a partial that is written take one each; below the first a busy node fails.
+/// Minimum open-file limit, below which a busy node fails. Each connection and each blob that is being read or written
+/// needs a file descriptor.
 const OPEN_FILES_LEAST: u64 = 4_096;
 const OPEN_FILES_GOOD: u64 = 65_536;
 
-/// What a peer connection asks the kernel for: less, and packets of a fast link are dropped.
+/// The socket buffer size that peer connections request. With less, the kernel drops packets on fast links.
 const SOCKET_BUFFER: ByteLen = ByteLen::mib(4);
 
-/// The program was not written before: a clock that says so is wrong (2026-11-01).
+/// A date before this program was released (2026-11-01). A clock that shows an earlier time is wrong.
 const WRITTEN_AT: Timestamp = Timestamp(1_793_491_200_000);
 
-/// An acknowledged write waits for one on a majority of the nodes.
+/// Median fsync time above which the check warns. Every write waits for an fsync on a majority of the nodes.
 const FSYNC_GOOD: Duration = Duration::from_millis(20);
-/// The heartbeat of the `lan` profile: a voter that is slower than this is taken for dead.
+/// Median fsync time above which the check fails. It equals the heartbeat interval of the `lan` profile; a slower voter
+/// is considered dead.
 const FSYNC_MOST: Duration = Duration::from_millis(200);
 const FSYNC_ROUNDS: usize = 16;
-/// For all rounds: a disk that is so slow has said enough.
+/// Time limit for all fsync rounds together. On a disk that slow, a few rounds are conclusive.
 const FSYNC_TIME: Duration = Duration::from_secs(5);
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Looks at what a node takes from its machine. Writes a small file in the data folder and removes it again. Blocks, for
-/// a few seconds at most.
+/// Checks the machine's limits, clock, disk and network. Writes a small file in the data folder and removes it again.
+/// Blocks for at most a few seconds.
 pub async fn examine(options: &DoctorOptions) -> Vec<Check> {
     let proc = Path::new("/proc");
     let mut checks = vec![open_files(proc)];
@@ -54,7 +56,7 @@ fn open_files(proc: &Path) -> Check {
     const NAME: &str = "open files";
     let limits = std::fs::read_to_string(proc.join("self/limits")).unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    // The second is the hard one, to which a node raises its own.
+    // The second column is the hard limit. A node raises its soft limit to that value.
     let hard = line.and_then(|line| line.split_whitespace().nth(1));
     let limit = match hard {
         Some("unlimited") => u64::MAX,
@@ -88,8 +90,9 @@ fn socket_buffer(proc: &Path, name: &'static str) -> Check {
 fn clock(now: Timestamp) -> Check {
     const NAME: &str = "clock";
     if now < WRITTEN_AT {
-        return Check::new(NAME, Verdict::Failed, "it is years behind")
-            .fix("set it, and keep it with chrony or systemd-timesyncd: signatures and certificates depend on it");
+        return Check::new(NAME, Verdict::Failed, "the clock is years behind")
+            .fix("set the clock, and synchronize it with chrony or systemd-timesyncd: signatures and \
+                 certificates depend on it");
     }
     Check::ok(NAME, "plausible; the nodes' clocks are compared below if a node answers")
 }
@@ -107,14 +110,14 @@ fn fsync(data: &Path) -> Check {
     }
 }
 
-/// Sorted.
+/// Measures the duration of several fsyncs in the folder `data`, and returns the durations in ascending order.
 fn fsync_times(data: &Path) -> io::Result<Vec<Duration>> {
-    /// Removes the file, however the measurement ends.
+    /// Removes the test file on drop, however the measurement ends.
     struct Trial(PathBuf);
 
     impl Drop for Trial {
         fn drop(&mut self) {
-            // One small file that stays is no harm, and there is nobody to tell.
+            // Ignore errors: a small leftover file is harmless, and `drop` cannot report them.
             let _ = std::fs::remove_file(&self.0);
         }
     }
@@ -134,7 +137,7 @@ fn fsync_times(data: &Path) -> io::Result<Vec<Duration>> {
     Ok(times)
 }
 
-/// `times` is sorted.
+/// Rates the median of `times`, which must be sorted.
 fn judge_fsync(times: &[Duration]) -> Check {
     const NAME: &str = "fsync";
     let (Some(middle), Some(worst)) = (times.get(times.len() / 2), times.last()) else {
@@ -150,7 +153,7 @@ fn judge_fsync(times: &[Duration]) -> Check {
     }
 }
 
-/// Binds, and sends a packet to itself where that is on this machine for sure.
+/// Checks that the UDP peer port can be bound. For a loopback address, also checks that a packet sent to it arrives.
 fn udp(listen: Option<SocketAddr>) -> Check {
     const NAME: &str = "peer port";
     let address = listen.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into());
@@ -167,7 +170,7 @@ fn udp(listen: Option<SocketAddr>) -> Check {
     };
     match loops_back(&socket) {
         Ok(()) => Check::ok(NAME, format!("UDP {address} can be bound")),
-        Err(error) => Check::new(NAME, Verdict::Failed, format!("UDP does not come back on this machine: {error}"))
+        Err(error) => Check::new(NAME, Verdict::Failed, format!("a UDP packet sent to this machine did not arrive: {error}"))
             .fix("a packet filter drops UDP; nodes need it between all of them"),
     }
 }
@@ -184,7 +187,7 @@ fn loops_back(socket: &UdpSocket) -> io::Result<()> {
 
 async fn resolves(seed: &str) -> Check {
     let name = format!("seed {seed}");
-    let fix = "nodes find each other by this name at each dial: write HOST:PORT, and make sure that DNS knows the host";
+    let fix = "nodes resolve this name for every connection: write HOST:PORT, and make sure that DNS knows the host";
     match tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(seed)).await {
         Ok(Ok(found)) => {
             let addresses: Vec<String> = found.map(|address| address.ip().to_string()).collect();

@@ -1,21 +1,23 @@
-//! What a node says of itself and its cluster.
+//! Checks based on the status that a node reports for itself and its cluster.
 
 use flotilla_aws::flotilla::{ClusterNode, GetStatus, GetStatusInput, GetStatusOutput};
 
 use super::{Check, Verdict};
 use crate::{error::CliError, output::duration, session::Session};
 
-/// Nodes renew a third of their time before the end, which is a month; what is closer did not work.
+/// Remaining certificate lifetime, in seconds, below which the check warns. Nodes renew about a month before expiry, so
+/// less than this means that renewal has failed.
 const CERTIFICATE_GOOD_S: f64 = 14.0 * 86_400.0;
 
-/// A leader that is further off than the second does not stamp time any more.
+/// Clock offset above which the check warns. Above [`MAX_CLOCK_OFFSET_MS`] it fails, because a leader that far off
+/// stops advancing the cluster's time.
 const CLOCK_GOOD_MS: f64 = 1_000.0;
 const CLOCK_MOST_MS: f64 = 5_000.0;
 
 pub(super) async fn examine(session: &Session) -> Vec<Check> {
     let status = match session.call::<GetStatus>(&GetStatusInput::default()).await {
         Ok(status) => status,
-        // A machine is examined before its node runs, too.
+        // An unreachable node is not a failure, because a machine may be checked before its node runs.
         Err(error) if error.code() == 3 => return vec![Check::new("node", Verdict::Skipped, error.chain())],
         Err(error) => return vec![refused(&error)],
     };
@@ -29,7 +31,7 @@ pub(super) async fn examine(session: &Session) -> Vec<Check> {
 }
 
 fn refused(error: &CliError) -> Check {
-    Check::new("node", Verdict::Failed, error.chain()).fix("its keys are needed: `eval \"$(flotilla env)\"`")
+    Check::new("node", Verdict::Failed, error.chain()).fix("the node's access keys are needed: `eval \"$(flotilla env)\"`")
 }
 
 fn readiness(status: &GetStatusOutput) -> Check {
@@ -43,10 +45,11 @@ fn readiness(status: &GetStatusOutput) -> Check {
 fn certificate(node: &ClusterNode, now_s: f64) -> Option<Check> {
     let left_s = node.certificate_expires_at? - now_s;
     let name = format!("certificate of {}", node.node_name);
-    let ends = format!("ends in {}", duration(left_s.max(0.0) as u64));
+    let ends = format!("expires in {}", duration(left_s.max(0.0) as u64));
     Some(match left_s {
-        left if left <= 0.0 => Check::new(name, Verdict::Failed, "has ended")
-            .fix("start the node where it can reach another one: it renews by itself, up to 90 days late"),
+        left if left <= 0.0 => Check::new(name, Verdict::Failed, "has expired")
+            .fix("start the node where it can reach another one: it renews its certificate up to 90 days \
+                 after expiry"),
         left if left < CERTIFICATE_GOOD_S => Check::new(name, Verdict::Warning, ends)
             .fix("it should have been renewed: the node's log says why it was not"),
         _ => Check::ok(name, ends),
@@ -60,7 +63,7 @@ fn clock(node: &ClusterNode) -> Option<Check> {
         offset if offset < 50.0 => "same as on the node that was asked".to_owned(),
         _ => format!("{:+.1} s from the node that was asked", offset_ms / 1000.0),
     };
-    let fix = "keep the clocks of all nodes with chrony or systemd-timesyncd";
+    let fix = "synchronize the clocks of all nodes with chrony or systemd-timesyncd";
     Some(match offset_ms.abs() {
         offset if offset > CLOCK_MOST_MS => Check::new(name, Verdict::Failed, found).fix(fix),
         offset if offset > CLOCK_GOOD_MS => Check::new(name, Verdict::Warning, found).fix(fix),

@@ -1,4 +1,4 @@
-//! What the cluster waits for of its regions for disaster recovery.
+//! `flotilla dr configure`: sets whether changes wait for the disaster recovery regions.
 
 use clap::Args;
 use flotilla_aws::flotilla::{PutRecoverySettings, PutRecoverySettingsInput, RecoveryFence, RecoverySettings};
@@ -12,15 +12,15 @@ use crate::{
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigureOptions {
-    /// What keeps lost nodes from acknowledging changes after a promotion: the `operator`, who makes sure that they are
-    /// off, or a time from 10s to 10m, after which they stop by themselves if they do not hear the regions for disaster
-    /// recovery
+    /// How lost nodes are kept from acknowledging changes after a promotion: `operator` (you make sure that they are
+    /// off), or a lease time from 10s to 10m (they stop after that long without contact to the disaster recovery
+    /// regions)
     #[arg(long, value_name = "operator|TIME")]
     pub fence: Option<String>,
     /// Acknowledge a change only when the regions for disaster recovery have it, with all its layers
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sync: Option<bool>,
-    /// Do it even if too few nodes there answer: they are off, or nobody will promote them
+    /// Apply the setting even if too few nodes there answer; use only if they are off or will not be promoted
     #[arg(long)]
     pub force: bool,
 }

@@ -13,9 +13,9 @@ use crate::{
     session::{Report, Session},
 };
 
-/// Between two questions of `--follow`.
+/// Poll interval of `--follow`.
 const EVERY: Duration = Duration::from_secs(1);
-/// Events that are asked for at once.
+/// Number of events requested per call.
 const PAGE: i64 = 1000;
 
 #[derive(Args, Clone, Debug)]
@@ -36,11 +36,11 @@ pub(crate) async fn latest(options: &TailOptions, session: &Session) -> Result<R
     Ok(Report::of(text(&listed, session.json)))
 }
 
-/// Writes events to `out` as they come, until nobody reads them any more. A node that does not answer is told to `notes`, and
-/// asked again.
+/// Writes new events to `out` until its reader closes the pipe. A transient error is reported once to `notes`, and the
+/// call is retried.
 ///
 /// # Errors
-/// When the command itself is wrong, or the caller may not see events.
+/// Fails if the command is invalid or the caller may not list events.
 pub(crate) async fn follow(
     options: &TailOptions,
     session: &Session,
@@ -49,7 +49,7 @@ pub(crate) async fn follow(
 ) -> Result<(), CliError> {
     let mut input = ListEventsInput { from_number: None, max_results: Some(options.lines) };
     let mut is_away = false;
-    // Nobody may read the notes; that is no failure of the command.
+    // A failure to write a note must not fail the command.
     let mut note = |text: &str| {
         let _ = writeln!(notes, "note: {}", plain(text));
     };
@@ -59,7 +59,7 @@ pub(crate) async fn follow(
             Err(error) if !error.may_pass() => return Err(error),
             Err(error) => {
                 if !is_away {
-                    note(&format!("{}; asking again", error.chain()));
+                    note(&format!("{}; retrying", error.chain()));
                 }
                 is_away = true;
                 tokio::time::sleep(EVERY).await;
@@ -68,7 +68,7 @@ pub(crate) async fn follow(
         };
         is_away = false;
         if listed.missed > 0 {
-            note(&format!("{} events were forgotten before they could be shown", listed.missed));
+            note(&format!("{} events were discarded before they could be shown", listed.missed));
         }
         match out.write_all(text(&listed, session.json).as_bytes()).and_then(|()| out.flush()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
@@ -87,7 +87,7 @@ fn text(listed: &ListEventsOutput, json: bool) -> String {
     listed.events.iter().map(|event| line(event) + "\n").collect()
 }
 
-/// `TIME  WHAT  REGION  IMAGE  DIGEST  WHY`
+/// Formats an event as one line: time, action, region, image, digest and reason. Empty parts are omitted.
 fn line(event: &Value) -> String {
     let detail = |key: &str| event["detail"][key].as_str().unwrap_or_default();
     let what = match event["detail-type"].as_str().unwrap_or_default() {

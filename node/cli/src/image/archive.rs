@@ -1,5 +1,5 @@
-//! An image layout that is read: a tar archive, or a folder. Files are found by the names that the spec gives them and by
-//! digests; what else an archive calls its files leads nowhere.
+//! Reads an OCI image layout from a tar archive or a folder. Files are looked up only by the names that the
+//! specification defines and by digest, so other file names in an archive are never used as paths.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use crate::error::CliError;
 pub(super) struct Layout {
     path: PathBuf,
     files: Files,
-    /// What an older docker saved has none of its own.
+    /// The generated index and manifests for a legacy `docker save` archive, which has none of its own.
     made: Option<Made>,
 }
 
@@ -62,19 +62,19 @@ impl Layout {
         Ok(Self { files: Files::Archive(file.clone(), files), path: path.clone(), made })
     }
 
-    /// What the layout has to offer.
+    /// Returns the descriptors in the layout's index.
     pub(super) fn index(&self) -> Result<Vec<Descriptor>, CliError> {
         if let Some(made) = &self.made {
             return Ok(made.index.clone());
         }
-        let index = self.find(INDEX_FILE)?.ok_or_else(|| self.wrong("has no images in it"))?;
+        let index = self.find(INDEX_FILE)?.ok_or_else(|| self.wrong("contains no images"))?;
         let bytes = index.whole()?;
         let index: Manifest =
             serde_json::from_slice(&bytes).map_err(|error| self.wrong(format!("has a broken index: {error}")))?;
         Ok(index.children().to_vec())
     }
 
-    /// `None` when the layout does not have it.
+    /// Reads a manifest and verifies its digest. Returns `None` if the layout does not contain it.
     pub(super) fn manifest(&self, digest: &Digest) -> Result<Option<Bytes>, CliError> {
         if let Some(bytes) = self.made.as_ref().and_then(|made| made.manifests.get(digest)) {
             return Ok(Some(bytes.clone()));
@@ -87,12 +87,12 @@ impl Layout {
         }
     }
 
-    /// `None` when the layout does not have it.
+    /// Opens a blob. Returns `None` if the layout does not contain it.
     pub(super) fn blob(&self, digest: &Digest) -> Result<Option<Part>, CliError> {
         self.find(&digest.path())
     }
 
-    /// Of all its blobs.
+    /// Returns the total size of the layout's blobs.
     pub(super) fn len_bytes(&self) -> u64 {
         let sum = |sum: u64, len: u64| sum.saturating_add(len);
         match &self.files {
@@ -112,7 +112,7 @@ impl Layout {
         CopyError::Archive { path: self.path.clone(), why: why.into() }
     }
 
-    /// `name` is one of the spec's, or made of a digest.
+    /// Opens a file of the layout. `name` must be defined by the specification or derived from a digest.
     fn find(&self, name: &str) -> Result<Option<Part>, CliError> {
         match &self.files {
             Files::Archive(file, files) => {
@@ -137,7 +137,7 @@ impl Part {
         self.place.len
     }
 
-    /// At most `most` bytes from `at` on, fewer only at the end.
+    /// Reads `limit` bytes starting at offset `at`, or fewer at the end of the file.
     pub(super) fn read(&self, at: u64, most: u64) -> Result<Bytes, CliError> {
         let len = self.place.len.saturating_sub(at).min(most);
         let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
@@ -146,7 +146,7 @@ impl Part {
         Ok(bytes.into())
     }
 
-    /// Of an index or a manifest.
+    /// Reads the complete file, which must be within the size limit for an index or manifest.
     fn whole(&self) -> Result<Bytes, CliError> {
         if self.place.len > MANIFEST_BYTES_MAX {
             let why = "has an index or a manifest of more than 4 MiB".to_owned();

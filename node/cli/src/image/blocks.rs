@@ -34,14 +34,15 @@ pub(super) async fn list(session: &Session) -> Result<Report, CliError> {
 
 type Parts = (String, Option<String>, Option<String>);
 
-/// Of two names of one image the digest is the surer one.
+/// Splits an image name into repository, tag and digest. If both a tag and a digest are given, only the digest is kept,
+/// because a tag can move.
 fn parts(image: &str, session: &Session) -> Result<Parts, CliError> {
     let ImageName { repository, tag, digest } = ImageName::parse(image, session.client.endpoint().authority())?;
     Ok((repository, tag.filter(|_| digest.is_none()), digest.map(|digest| digest.to_string())))
 }
 
 fn text(blocked: &[BlockedImage], now: Timestamp) -> String {
-    // A digest is shown whole: it is what `unblock` wants.
+    // Digests are shown in full, because `unblock` needs them.
     let row = |blocked: &BlockedImage| {
         let by = blocked.blocked_by.rsplit(':').next().unwrap_or_default().to_owned();
         [blocked.image.clone(), by, age(blocked.blocked_at, now), blocked.reason.clone()]

@@ -40,16 +40,16 @@ fn said(repository: &str, restored: &RestoreImageOutput) -> String {
     };
     let with_it = match restored.restored_digests.len() {
         0 | 1 => String::new(),
-        count => format!(", with {} of the images that it names", count - 1),
+        count => format!(", with {} of its child images", count - 1),
     };
-    format!("{repository} has it again, {tags}{with_it}\n")
+    format!("restored in {repository} {tags}{with_it}\n")
 }
 
 fn text(deleted: &[DeletedImage], now: Timestamp) -> String {
-    // A digest is shown whole: it is what `restore` wants.
+    // Digests are shown in full, because `restore` needs them.
     let row = |deleted: &DeletedImage| {
         let tags = if deleted.image_tags.is_empty() { "-".to_owned() } else { deleted.image_tags.join(",") };
-        // The cast saturates, at none left.
+        // The cast turns a negative remaining time into zero.
         let left = duration((deleted.restorable_until - now.seconds()) as u64);
         let size = ByteLen(deleted.image_size_in_bytes).to_string();
         [tags, deleted.image_digest.clone(), size, age(deleted.deleted_at, now), left]

@@ -2,11 +2,11 @@ use std::fmt;
 
 use aws_lc_rs::digest;
 
-/// `sha256:…` or `sha512:…`, as registries write them: nothing else becomes a part of a path or of a request.
+/// A validated `sha256:…` or `sha512:…` digest. Validation makes it safe to use in file paths and URLs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Digest(String);
 
-/// Hashes bytes as they pass.
+/// Hashes a stream of bytes incrementally.
 pub(super) struct Hasher(digest::Context);
 
 impl Digest {
@@ -21,7 +21,7 @@ impl Digest {
         (hex.len() == letters && is_hex).then(|| Self(text.to_owned()))
     }
 
-    /// Of bytes that are to be named.
+    /// Computes the SHA-256 digest of `bytes`.
     pub(super) fn of(bytes: &[u8]) -> Self {
         Self(format!("sha256:{}", hex(digest::digest(&digest::SHA256, bytes).as_ref())))
     }
@@ -30,7 +30,7 @@ impl Digest {
         &self.0
     }
 
-    /// Where a layout has it.
+    /// Returns the blob's path within an image layout.
     pub(super) fn path(&self) -> String {
         format!("blobs/{}", self.0.replacen(':', "/", 1))
     }
@@ -58,7 +58,7 @@ impl Hasher {
         self.0.update(bytes);
     }
 
-    /// Whether all that passed is what `digest` names.
+    /// Finishes the hash and returns whether it equals `digest`.
     pub(super) fn ends_as(self, digest: &Digest) -> bool {
         let hash = self.0.finish();
         digest.0.split_once(':').is_some_and(|(_, named)| named == hex(hash.as_ref()))

@@ -1,5 +1,6 @@
-//! What `docker save` of before version 25 writes: a configuration, unpacked layers, and a list of both in the place of
-//! manifests. These are made here. The layers' digests are in the configuration.
+//! Converts the archives that `docker save` writes before version 25. They contain a configuration, uncompressed layers
+//! and a list of both, but no OCI manifests, so this module generates those. The layer digests come from the
+//! configuration.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::error::CliError;
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// An index, and the manifests that it names.
+/// The generated index and the manifests that it refers to.
 pub(super) struct Made {
     pub(super) index: Vec<Descriptor>,
     pub(super) manifests: BTreeMap<Digest, Bytes>,
@@ -41,8 +42,8 @@ struct RootFs {
     diff_ids: Option<Vec<String>>,
 }
 
-/// Makes the manifests of all images in `saved`, and adds their blobs to `files` by the names that a layout gives them. The
-/// inner error says what is wrong with the archive.
+/// Generates manifests for all images in `saved`, the archive's `manifest.json`. Adds their blobs to `files` under
+/// their image layout paths. The inner error says what is wrong with the archive.
 pub(super) fn convert(
     saved: &[u8],
     files: &mut BTreeMap<String, Place>,
@@ -82,7 +83,8 @@ pub(super) fn convert(
     Ok(Ok(made))
 }
 
-/// The layers of an image with their digests, in their order.
+/// Returns the digest and the position in the archive of each layer of an image, in order. Returns `None` if one is
+/// missing.
 fn layers(config: &[u8], image: &Saved, files: &BTreeMap<String, Place>) -> Option<Vec<(Digest, Place)>> {
     let config: Config = serde_json::from_slice(config).ok()?;
     let digests = config.rootfs.diff_ids.unwrap_or_default();

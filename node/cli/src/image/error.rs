@@ -2,26 +2,26 @@ use std::path::PathBuf;
 
 use http::StatusCode;
 
-/// Why images were not copied.
+/// Why copying images failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The node's answer.
+    /// The node answered with an error status.
     #[error("{what}: {status}: {why} (request {request_id})")]
     Refused { what: String, status: StatusCode, why: String, request_id: String },
-    #[error("{what} does not have the digest that it is named by")]
+    #[error("{what} does not match its digest")]
     Mismatch { what: String },
-    #[error("{what} breaks off again and again")]
+    #[error("the transfer of {what} was interrupted repeatedly")]
     Cut { what: String },
-    #[error("{what} is no manifest")]
+    #[error("{what} is not a valid manifest")]
     Manifest {
         what: String,
         #[source]
         source: serde_json::Error,
     },
-    #[error("{image} has no platform '{wanted}', but {}", platforms.join(", "))]
+    #[error("{image} has no platform '{wanted}', only {}", platforms.join(", "))]
     NoPlatform { image: String, wanted: String, platforms: Vec<String> },
     #[error("{} {why}", path.display())]
     Archive { path: PathBuf, why: String },
-    #[error("the node sent an answer to an upload that leads nowhere")]
+    #[error("the node sent an invalid response to an upload")]
     Upload,
 }

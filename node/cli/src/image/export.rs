@@ -1,7 +1,8 @@
-//! Images of a node as one archive: an image layout in a tar, which skopeo, podman, containerd and docker read.
+//! `flotilla image export`: writes images as an OCI image layout in a tar archive, which skopeo, podman, containerd and
+//! docker read.
 //!
-//! Manifests are written while they are looked through, blobs after them, the index last: what is in memory is a list of
-//! digests. The file takes its name when it is whole.
+//! Manifests are written as they are traversed, then the blobs, then the index, so only a list of digests is kept in
+//! memory. The file is renamed to its final name once it is complete.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +34,7 @@ use crate::{
     whole_file,
 };
 
-/// How often a blob may break off without a byte more.
+/// Maximum consecutive retries of a blob download that yield no new bytes.
 const CUTS_MOST: u32 = 5;
 
 #[derive(Args, Clone, Debug)]
@@ -102,12 +103,12 @@ struct Export<'a> {
     registry: &'a Registry,
     authority: &'a str,
     archive: Archive,
-    /// Manifests that are in the archive.
+    /// The digests of the manifests that have been written to the archive.
     written: BTreeSet<Digest>,
-    /// What the index names.
+    /// The entries of the archive's index.
     tops: Vec<Descriptor>,
     docker: Vec<DockerImage>,
-    /// Blobs that are to come, with their lengths and where they are.
+    /// The blobs still to be copied, each with its size and repository.
     blobs: BTreeMap<Digest, (u64, String)>,
     notes: Vec<String>,
 }
@@ -138,7 +139,7 @@ impl<'a> Export<'a> {
         let mut annotations = BTreeMap::from([(IMAGE_NAME.to_owned(), format!("{}/{full}", self.authority))]);
         if name.tag.is_some() || name.digest.is_none() {
             annotations.insert(REF_NAME.to_owned(), full.clone());
-            // A list has no place there.
+            // Docker's `manifest.json` can list only single images, not indexes or artifacts.
             if let Some(image) = DockerImage::of(&top.manifest, &full) {
                 self.docker.push(image);
             }
@@ -147,7 +148,7 @@ impl<'a> Export<'a> {
         self.tree(&name.repository, top).await
     }
 
-    /// Writes a manifest and all that it names or that refers to it, one after the other, and notes their blobs.
+    /// Writes a manifest and, transitively, its children and referrers. Records their blobs for [`Self::copy_blobs`].
     async fn tree(&mut self, repository: &str, top: Found) -> Result<(), CliError> {
         let (mut next, mut open) = (Some(top), Vec::new());
         while let Some(found) = next.take() {
@@ -173,14 +174,14 @@ impl<'a> Export<'a> {
         Ok(())
     }
 
-    /// What refers to an image and is not in the archive yet.
+    /// Returns the referrers of an image that are not in the archive yet.
     async fn referrers(&mut self, repository: &str, digest: &Digest) -> Vec<Descriptor> {
         match self.registry.referrers(repository, digest).await {
             Ok(mut referrers) => {
                 referrers.retain(|referrer| referrer.digest().is_some_and(|digest| !self.written.contains(&digest)));
                 referrers
             }
-            // An upstream that does not answer keeps nobody from what is held.
+            // An unreachable upstream must not prevent the export of a stored image.
             Err(error) => {
                 if self.notes.is_empty() {
                     self.notes.push(format!("signatures may be missing: {}", error.chain()));
@@ -190,7 +191,7 @@ impl<'a> Export<'a> {
         }
     }
 
-    /// Copies all blobs; how long they are together.
+    /// Copies all blobs into the archive and returns their total size.
     async fn copy_blobs(&mut self, progress: &mut Progress) -> Result<u64, CliError> {
         let all = self.blobs.values().fold(0u64, |sum, (len, _)| sum.saturating_add(*len));
         let mut done = 0u64;
@@ -237,7 +238,7 @@ fn of_platform<'a>(name: &ImageName, list: &'a Found, wanted: &str) -> Result<&'
     })
 }
 
-/// An archive that is being written, under another name.
+/// An archive that is being written to a temporary file.
 struct Archive {
     path: PathBuf,
     new: PathBuf,
@@ -269,7 +270,7 @@ impl Archive {
         self.file(name, &bytes)
     }
 
-    /// Copies a blob, going on where the line broke, and holds it against its digest.
+    /// Downloads a blob into the archive and verifies its digest. Resumes the download if the connection breaks.
     async fn blob(
         &mut self,
         registry: &Registry,
@@ -299,7 +300,8 @@ impl Archive {
         self.write(&tar::padding(len))
     }
 
-    /// Whole, or not at all, also when the machine stops.
+    /// Finishes the archive, syncs it and renames it to its final name. A crash never leaves a partial file under that
+    /// name.
     fn end(mut self) -> Result<PathBuf, CliError> {
         self.write(&tar::end())?;
         let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
@@ -311,7 +313,7 @@ impl Archive {
 
 impl Drop for Archive {
     fn drop(&mut self) {
-        // There is none any more when it has its name.
+        // Remove the temporary file of an unfinished archive. After the rename it no longer exists.
         let _ = fs::remove_file(&self.new);
     }
 }

@@ -1,5 +1,5 @@
-//! An image layout into repositories of a node. What a repository has already is not sent, so that an import that was cut
-//! goes on when it is done again.
+//! `flotilla image import`: pushes the images of an image layout to a node. Blobs that a repository already has are not
+//! sent, so running an interrupted import again resumes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,9 +27,9 @@ use crate::{
     settings::Environment,
 };
 
-/// Of a blob, at once: all that is in memory of it.
+/// Size of one upload chunk, and so the most of a blob that is in memory at a time.
 const CHUNK_BYTES: u64 = 8 << 20;
-/// How often a chunk may be lost.
+/// Maximum consecutive retries of a chunk that make no progress.
 const CUTS_MOST: u32 = 5;
 
 #[derive(Args, Clone, Debug)]
@@ -54,7 +54,7 @@ pub struct ImportOptions {
 struct Imported {
     images: Vec<ImportedImage>,
     blobs_sent: u64,
-    /// They were there.
+    /// The number of blobs that the node already had.
     blobs_held: u64,
 }
 
@@ -92,13 +92,14 @@ impl Imported {
             format!("{}{tag}  {}\n", image.repository_name, image.image_digest)
         };
         let lines: String = self.images.iter().map(line).collect();
-        format!("{}{} blobs sent, {} were there\n", lines, self.blobs_sent, self.blobs_held)
+        format!("{}{} blobs sent, {} already present\n", lines, self.blobs_sent, self.blobs_held)
     }
 }
 
 type Named = Vec<(ImageName, Descriptor)>;
 
-/// Which images go where, and what has no name: signatures, mostly.
+/// Determines the target name of each image in the layout's index. Also returns the entries without a name, which are
+/// mostly signatures.
 fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descriptor>), CliError> {
     let index = layout.index()?;
     let is_alone = index.len() == 1;
@@ -120,19 +121,20 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
     }
     match to {
         Some(ImageName { tag: Some(tag), .. }) if named.len() > 1 => Err(CliError::Usage(format!(
-            "there are {} images in it, and '{tag}' can name one: --to REPOSITORY",
+            "the archive contains {} images, but the tag '{tag}' can name only one: use --to REPOSITORY",
             named.len()
         ))),
         _ if named.is_empty() => {
             let what =
-                if others.is_empty() { "has no images" } else { "does not say what its images are called: --to does" };
+                if others.is_empty() { "has no images" } else { "does not contain image names: give one with --to" };
             Err(layout.wrong(what).into())
         }
         _ => Ok((named, others)),
     }
 }
 
-/// As an archive calls an image, without the registry that it came from. A bare tag has no repository.
+/// Returns the image's name from its annotations, without the registry host. If the annotation is only a tag, the
+/// repository is empty.
 fn name_of(descriptor: &Descriptor) -> Option<ImageName> {
     let without_host = |name: &str| match name.split_once('/') {
         Some((host, rest)) if rewrite::is_host(host) => rest.to_owned(),
@@ -152,9 +154,9 @@ fn name_of(descriptor: &Descriptor) -> Option<ImageName> {
 struct Import<'a> {
     registry: &'a Registry,
     layout: &'a Layout,
-    /// Manifests that are in a repository now, by repository.
+    /// The manifests that have been pushed, as pairs of repository and digest.
     manifests: BTreeSet<(String, Digest)>,
-    /// Blobs, by one of the repositories that have them.
+    /// For each blob handled so far, one repository that has it. Other repositories can mount it from there.
     blobs: BTreeMap<Digest, String>,
     imported: Imported,
     progress: Progress,
@@ -180,7 +182,7 @@ impl<'a> Import<'a> {
         let first = named.first().map(|(name, _)| name.repository.clone()).unwrap_or_default();
         for (name, descriptor) in named {
             let ImageName { repository, tag, digest } = name;
-            // What was saved by its digest has no tag.
+            // An image without a tag gets `latest`, unless it was saved by digest.
             let tag = tag.or_else(|| digest.is_none().then(|| "latest".to_owned()));
             let digest = digest_of(&descriptor)?;
             self.content(&repository, &descriptor).await?;
@@ -209,9 +211,10 @@ impl<'a> Import<'a> {
         Ok(read(&digest, &bytes)?.subject.and_then(|subject| subject.digest()))
     }
 
-    /// Puts all that a manifest names into the repository.
+    /// Pushes the blobs and child manifests that `top` refers to, but not `top` itself.
     async fn content(&mut self, repository: &str, top: &Descriptor) -> Result<(), CliError> {
-        // What is waiting is read again when its turn comes: a list may name more than there is memory for.
+        // The stack keeps only descriptors, and manifests are read again when popped. An index may list more manifests
+        // than fit in memory.
         let mut open = vec![(top.clone(), false)];
         while let Some((descriptor, is_ready)) = open.pop() {
             let digest = digest_of(&descriptor)?;
@@ -222,7 +225,7 @@ impl<'a> Import<'a> {
                 if self.registry.has_manifest(repository, &digest).await? {
                     continue;
                 }
-                let why = format!("does not have {digest}, which it names: was it saved for one platform of several?");
+                let why = format!("refers to {digest} but does not contain it: was it saved for only one of several platforms?");
                 return Err(self.layout.wrong(why).into());
             };
             let manifest = read(&digest, &bytes)?;

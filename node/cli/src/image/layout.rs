@@ -1,5 +1,5 @@
-//! What an image layout has beside blobs (image spec 1.1, "Image Layout"). Manifests are copied as they are: of what they
-//! say only that is read which names other things.
+//! The metadata files of an OCI image layout (image spec 1.1, "Image Layout"). Manifests are copied verbatim; only the
+//! members that refer to other content are parsed.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -10,18 +10,18 @@ use super::digest::Digest;
 pub(super) const INDEX_FILE: &str = "index.json";
 pub(super) const LAYOUT_FILE: &str = "oci-layout";
 pub(super) const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
-/// What `docker load` of before version 25 looks for.
+/// The image list that `docker load` requires before version 25.
 pub(super) const DOCKER_FILE: &str = "manifest.json";
-/// Whose manifests are made here.
+/// The media type of the manifests generated for legacy `docker save` archives.
 pub(super) const IMAGE_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 pub(super) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
-/// The name that tools find an image by: a tag, or more.
+/// The annotation by which tools find an image. Its value is a tag or a full name.
 pub(super) const REF_NAME: &str = "org.opencontainers.image.ref.name";
-/// The whole name, as docker and containerd write it.
+/// The annotation in which docker and containerd store the full image name.
 pub(super) const IMAGE_NAME: &str = "io.containerd.image.name";
 const IMAGE_CONFIGS: [&str; 2] =
     ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
-/// Registries take no longer ones.
+/// Maximum manifest size that registries accept.
 pub(super) const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub(super) struct Descriptor {
     pub(super) artifact_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) platform: Option<Platform>,
-    /// Its bytes are somewhere else.
+    /// External locations of a foreign layer, which is not stored in the registry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) urls: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +68,7 @@ pub(super) struct Index<'a> {
     pub(super) manifests: &'a [Descriptor],
 }
 
-/// An image as `docker load` of before version 25 wants it.
+/// One entry of the `manifest.json` that `docker load` requires before version 25.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DockerImage {
@@ -88,7 +88,7 @@ impl Descriptor {
 }
 
 impl Manifest {
-    /// Images that a list names.
+    /// Returns the child manifests of an index or manifest list.
     pub(super) fn children(&self) -> &[Descriptor] {
         self.manifests.as_deref().unwrap_or_default()
     }
@@ -97,7 +97,7 @@ impl Manifest {
         self.manifests.is_some()
     }
 
-    /// Config and layers, without those that are somewhere else.
+    /// Returns the config and the layers, except foreign layers.
     pub(super) fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
         let is_here = |blob: &&Descriptor| blob.urls.as_ref().is_none_or(Vec::is_empty);
         self.config.iter().chain(self.layers.iter().flatten()).filter(is_here)
@@ -105,7 +105,8 @@ impl Manifest {
 }
 
 impl DockerImage {
-    /// `None` for what docker does not take there: lists, and artifacts that are no images.
+    /// Builds the entry for a manifest. Returns `None` for indexes and non-image artifacts, which `manifest.json`
+    /// cannot list.
     pub(super) fn of(manifest: &Manifest, name: &str) -> Option<Self> {
         let config = manifest.config.as_ref().filter(|config| IMAGE_CONFIGS.contains(&config.media_type.as_str()))?;
         let path = |blob: &Descriptor| blob.digest().map(|digest| digest.path());
@@ -122,7 +123,7 @@ impl fmt::Display for Platform {
 }
 
 impl Platform {
-    /// Whether it is `os/architecture` or `os/architecture/variant`.
+    /// Returns whether the platform matches `wanted`, written as `os/architecture` or `os/architecture/variant`.
     pub(super) fn is(&self, wanted: &str) -> bool {
         let mut parts = wanted.split('/');
         parts.next() == Some(&self.os)

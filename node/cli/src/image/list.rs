@@ -25,7 +25,7 @@ struct Listing {
 struct ListedImage {
     #[serde(flatten)]
     detail: ImageDetail,
-    /// Absent if the node could not tell.
+    /// Whether all blobs of the image are stored; absent if the node could not check.
     #[serde(skip_serializing_if = "Option::is_none")]
     complete: Option<bool>,
 }
@@ -37,7 +37,7 @@ pub(super) async fn run(repository: String, session: &Session) -> Result<Report,
     for page in details.chunks(MAX_CHECKED_IMAGES) {
         let image_digests = page.iter().map(|image| image.image_digest.clone()).collect();
         let input = CheckImagesInput { repository_name: repository.clone(), image_digests };
-        // A node of an earlier release does not know this call, and its images are still listed.
+        // Ignore errors: a node of an earlier release does not know this call, but its images are still listed.
         let Ok(checked) = session.call::<CheckImages>(&input).await else { break };
         complete.extend(checked.complete);
     }

@@ -2,7 +2,7 @@ use crate::error::CliError;
 
 use super::digest::Digest;
 
-/// Images of a node's repository: one by its tag or its digest, or all.
+/// A repository name with an optional tag and an optional digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ImageName {
     pub(super) repository: String,
@@ -11,13 +11,13 @@ pub(super) struct ImageName {
 }
 
 impl ImageName {
-    /// Takes what `docker pull` takes: the node's own address may stand in front.
+    /// Parses a name as `docker pull` accepts it. A leading `authority`, the node's own address, is removed.
     pub(super) fn parse(text: &str, authority: &str) -> Result<Self, CliError> {
         let name = text.strip_prefix(authority).and_then(|rest| rest.strip_prefix('/')).unwrap_or(text);
         Self::read(name).ok_or_else(|| CliError::Usage(format!("'{text}' is not an image: REPOSITORY[:TAG|@DIGEST]")))
     }
 
-    /// `None` for what is no name.
+    /// Parses a name without a host. Returns `None` if it is invalid.
     pub(super) fn read(name: &str) -> Option<Self> {
         let (name, digest) = match name.split_once('@') {
             Some((name, digest)) => (name, Some(Digest::parse(digest)?)),
@@ -27,7 +27,7 @@ impl ImageName {
             Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
             _ => (name, None),
         };
-        // They become parts of paths of requests.
+        // Validate the repository and tag, because they become part of request paths.
         let is_tag = |tag: &str| {
             let is_letter = |c: u8| c.is_ascii_alphanumeric() || b"_.-".contains(&c);
             (1..=128).contains(&tag.len()) && tag.bytes().all(is_letter)
@@ -36,13 +36,13 @@ impl ImageName {
         is_name.then(|| Self { repository: repository.to_owned(), tag: tag.map(str::to_owned), digest })
     }
 
-    /// What a request for it ends with.
+    /// Returns the reference for a manifest request: the digest, or else the tag, or else `latest`.
     pub(super) fn reference(&self) -> &str {
         let tag = self.tag.as_deref().unwrap_or("latest");
         self.digest.as_ref().map_or(tag, Digest::as_str)
     }
 
-    /// As archives name it, without the digest where there is a tag.
+    /// Formats the name for an archive: `repository:tag`, or `repository@digest` if there is only a digest.
     pub(super) fn full(&self) -> String {
         match (&self.tag, &self.digest) {
             (None, Some(digest)) => format!("{}@{digest}", self.repository),

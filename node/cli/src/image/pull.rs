@@ -1,4 +1,4 @@
-//! A pull that keeps nothing: whether a node serves an image.
+//! Checks that a node serves an image, by pulling it without storing anything.
 
 use std::net::SocketAddr;
 
@@ -12,27 +12,29 @@ use crate::{
     transport::{Endpoint, Transport},
 };
 
-/// Blobs of an image that are asked for together.
+/// Number of blobs of an image that are requested concurrently.
 const BLOBS_AT_ONCE: usize = 8;
 
-/// A client of a node on this machine, which knows every layer already.
+/// A registry client for test pulls from a node on this machine. The node is expected to have every layer already.
 pub struct Puller(Registry);
 
 impl Puller {
-    /// Signs in as `docker login` does with an access key: its id is the user, its secret the password.
+    /// Creates a client that signs in as `docker login` does, with the access key id as user name and its secret as
+    /// password.
     ///
     /// # Errors
-    /// When the client cannot be set up; no request is made.
+    /// Fails if the client cannot be set up. No request is sent.
     pub fn new(address: SocketAddr, access_key_id: &str, secret: &Secret) -> Result<Self, CliError> {
         let endpoint: Endpoint = format!("http://{address}").parse().expect("an address is an endpoint");
         let login = STANDARD.encode([access_key_id.as_bytes(), b":", secret.expose()].concat());
         Ok(Self(Registry::with_login(Transport::new(endpoint, None)?, &login)?))
     }
 
-    /// Gets the manifest, which is held against its digest, and the first byte of every blob.
+    /// Fetches the manifest and verifies its digest, then fetches the first byte of every blob.
     ///
     /// # Errors
-    /// [`CliError::Copy`] says what is not served, and why; all others, that the node does not answer.
+    /// Returns [`CliError::Copy`] if the node does not serve a part of the image. Any other error means that the node
+    /// did not answer.
     pub async fn pull(&self, repository: &str, digest: &str) -> Result<(), CliError> {
         let found = self.0.manifest(repository, digest).await?;
         let blobs: Vec<_> = found.manifest.blobs().collect();

@@ -1,4 +1,4 @@
-//! The distribution API of a node, as far as copying images needs it.
+//! A client for the parts of the OCI distribution API that copying images needs.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use super::{
 };
 use crate::{error::CliError, login, output::plain, session::Session, transport::Transport};
 
-/// The forms of a manifest that every client takes.
+/// The `Accept` header for manifest requests: the four media types that all clients accept.
 pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
-/// A first pull waits for the upstream; a chunk may take its time on a slow line.
+/// Timeout of one request. It is long because a first pull waits for the upstream, and a chunk may cross a slow link.
 const WITHIN: Duration = Duration::from_secs(300);
-/// Between two pieces of a body.
+/// Maximum time between two frames of a response body.
 const IDLE: Duration = Duration::from_secs(60);
-/// How often the node is asked again that says when to.
+/// Maximum attempts when the node answers 429 or 503 with `Retry-After`.
 const TRIES: u32 = 6;
 const WAIT_MOST: Duration = Duration::from_secs(30);
 
@@ -31,7 +31,7 @@ pub(super) struct Registry {
     authorization: HeaderValue,
 }
 
-/// A manifest with the digest that it has.
+/// A fetched manifest whose digest has been verified.
 #[derive(Clone, Debug)]
 pub(super) struct Found {
     pub(super) digest: Digest,
@@ -40,7 +40,7 @@ pub(super) struct Found {
     pub(super) manifest: Manifest,
 }
 
-/// Where an upload goes on.
+/// The location to which the next request of an upload is sent.
 #[derive(Clone, Debug)]
 pub(super) struct Upload(PathAndQuery);
 
@@ -52,7 +52,7 @@ impl Registry {
         Self::with_login(session.client.transport().clone(), token)
     }
 
-    /// `login` is `user:password` in base64.
+    /// Creates a client with Basic authentication. `login` is `user:password` in base64.
     pub(super) fn with_login(transport: Transport, login: &str) -> Result<Self, CliError> {
         let mut authorization = HeaderValue::from_str(&format!("Basic {login}")).map_err(|_| CliError::Token)?;
         authorization.set_sensitive(true);
@@ -72,20 +72,20 @@ impl Registry {
         Ok(Found { digest, media_type, bytes, manifest })
     }
 
-    /// A manifest that another one names.
+    /// Fetches the manifest that `descriptor` refers to.
     pub(super) async fn described(&self, repository: &str, descriptor: &Descriptor) -> Result<Found, CliError> {
         let digest = descriptor.digest().ok_or_else(|| CopyError::Mismatch { what: descriptor.digest.clone() })?;
         self.manifest(repository, digest.as_str()).await
     }
 
-    /// Whether the repository has, or can get, this manifest.
+    /// Returns whether the repository has the manifest or can fetch it from its upstream.
     pub(super) async fn has_manifest(&self, repository: &str, digest: &Digest) -> Result<bool, CliError> {
         let target = format!("/v2/{repository}/manifests/{digest}");
         let reply = self.ask(Method::HEAD, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
         Ok(reply.status() == StatusCode::OK)
     }
 
-    /// What refers to an image: signatures, attestations.
+    /// Lists the referrers of an image, such as signatures and attestations.
     pub(super) async fn referrers(&self, repository: &str, digest: &Digest) -> Result<Vec<Descriptor>, CliError> {
         let what = format!("referrers of {repository}@{digest}");
         let mut target: PathAndQuery = path(&format!("/v2/{repository}/referrers/{digest}"))?;
@@ -104,7 +104,8 @@ impl Registry {
         }
     }
 
-    /// Gives the bytes of a blob from `from` on to `each`; how many came. There may be more, when the line broke.
+    /// Streams a blob to `each`, starting at offset `from`, and returns the number of bytes received. If the connection
+    /// breaks, this returns `Ok` before the end of the blob.
     pub(super) async fn blob(
         &self,
         repository: &str,
@@ -132,7 +133,7 @@ impl Registry {
         Ok(came)
     }
 
-    /// Gets the first byte of a blob, or learns that it has none.
+    /// Checks that the node serves a blob by fetching its first byte. An empty blob is fetched without a range.
     pub(super) async fn first_byte(&self, repository: &str, blob: &Descriptor) -> Result<(), CliError> {
         let digest = blob.digest().ok_or_else(|| CopyError::Mismatch { what: blob.digest.clone() })?;
         let range = [(header::RANGE, "bytes=0-0")];
@@ -143,7 +144,8 @@ impl Registry {
         expect(&format!("blob {digest} of {repository}"), &[status], reply).map(drop)
     }
 
-    /// Begins the upload of a blob, unless the repository has it already, or may take it from `from`.
+    /// Starts a blob upload. Returns `None` if the repository already has the blob or has mounted it from the
+    /// repository `from`.
     pub(super) async fn begin(
         &self,
         repository: &str,
@@ -157,11 +159,12 @@ impl Registry {
         if reply.status() == StatusCode::CREATED { Ok(None) } else { location(reply.headers()).map(Some) }
     }
 
-    /// Sends bytes that begin at `at`; where it goes on, which is somewhere else when the node has more or less by now.
+    /// Sends a chunk that starts at offset `at`. Returns the offset at which the node expects the next chunk, which may
+    /// differ from the end of this one.
     pub(super) async fn append(&self, upload: &mut Upload, at: u64, bytes: Bytes) -> Result<u64, CliError> {
         let range = content_range(at, &bytes);
         let reply = match self.ask(Method::PATCH, upload.0.as_str(), &[(header::CONTENT_RANGE, &range)], bytes).await {
-            // The line broke: the node knows what arrived.
+            // The connection broke, so ask the node how much it has received.
             Err(CliError::Transport(_)) => self.ask(Method::GET, upload.0.as_str(), &[], Bytes::new()).await?,
             reply => reply?,
         };
@@ -169,18 +172,18 @@ impl Registry {
         let reply = expect("upload", &known, reply)?;
         *upload = location(reply.headers())?;
         let last = text(reply.headers(), "range").rsplit('-').next().and_then(|last| last.parse::<u64>().ok());
-        // Nothing at all is `0-0`, too; who sends whole chunks never has one byte.
+        // An empty upload is also reported as `0-0`. Since only full chunks are sent, `0-0` never means one byte.
         Ok(last.filter(|last| *last > 0).map_or(0, |last| last.saturating_add(1)))
     }
 
-    /// Sends the last bytes, and has the node hold all of them against the digest.
+    /// Sends the last chunk and completes the upload. The node then verifies the digest.
     pub(super) async fn finish(&self, upload: &Upload, digest: &Digest, at: u64, bytes: Bytes) -> Result<(), CliError> {
         let joint = if upload.0.query().is_some() { '&' } else { '?' };
         let target = format!("{}{joint}digest={digest}", upload.0);
         let range = content_range(at, &bytes);
         let range = [(header::CONTENT_RANGE, range.as_str())];
         let headers = if bytes.is_empty() { &range[..0] } else { &range[..] };
-        // Never twice: the upload is over whatever came of it.
+        // This request is never retried, because it ends the upload whatever its result.
         let request = self.request(Method::PUT, path(&target)?, headers, bytes)?;
         let reply = self.transport.exchange(request, WITHIN).await?;
         expect(&format!("blob {digest}"), &[StatusCode::CREATED], reply).map(drop)
@@ -198,7 +201,7 @@ impl Registry {
         expect(&format!("{repository} {reference}"), &[StatusCode::CREATED], reply).map(drop)
     }
 
-    /// A request whose answer is short. Sent again when the node says when.
+    /// Sends a request and reads the complete response. Retries if the node answers 429 or 503 with `Retry-After`.
     async fn ask(
         &self,
         method: Method,
@@ -234,7 +237,7 @@ impl Registry {
         for (name, value) in headers {
             request = request.header(name, *value);
         }
-        request.body(Full::new(body)).map_err(|_| CliError::Usage("that cannot be asked for".into()))
+        request.body(Full::new(body)).map_err(|_| CliError::Usage("failed to build the HTTP request".into()))
     }
 }
 
@@ -242,7 +245,7 @@ fn path(target: &str) -> Result<PathAndQuery, CliError> {
     target.parse().map_err(|_| CopyError::Upload.into())
 }
 
-/// When to ask again, as the node says.
+/// Returns the `Retry-After` delay of a 429 or 503 response, capped at [`MAX_RETRY_DELAY`].
 fn later(reply: &Response<Bytes>) -> Option<Duration> {
     let is_busy = matches!(reply.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
     let seconds = text(reply.headers(), "retry-after").parse().ok().filter(|_| is_busy)?;
@@ -253,7 +256,8 @@ fn content_range(at: u64, bytes: &Bytes) -> String {
     format!("{at}-{}", (at + bytes.len() as u64).saturating_sub(1))
 }
 
-/// Of the same node, whatever host it names.
+/// Extracts the upload's path from the `Location` header. The host is ignored, so that the upload stays with the same
+/// node.
 fn location(headers: &HeaderMap) -> Result<Upload, CliError> {
     let uri: Option<http::Uri> = text(headers, "location").parse().ok();
     Ok(Upload(uri.and_then(|uri| uri.path_and_query().cloned()).ok_or(CopyError::Upload)?))

@@ -15,22 +15,22 @@ use tar::{
 };
 
 const BLOCK: usize = 512;
-/// What eleven octal digits hold.
+/// The largest file size that fits in the header's eleven octal digits.
 const LEN_MAX: u64 = (1 << 33) - 1;
 const NAME_MAX: usize = 100;
-/// Of a name or of an extended header.
+/// Maximum size of a long name or an extended header.
 const META_MAX: u64 = 64 << 10;
-/// An archive of ten thousand images has fewer.
+/// Maximum number of files in an archive. This is more than ten thousand images need.
 const FILES_MAX: usize = 200_000;
 
-/// Where a file lies in an archive.
+/// The offset and length of a file's content within an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) at: u64,
     pub(super) len: u64,
 }
 
-/// What stands before the bytes of a file.
+/// Returns the header blocks that precede a file's content.
 pub(super) fn head(name: &str, len: u64) -> Vec<u8> {
     let mut records = String::new();
     if name.len() > NAME_MAX {
@@ -49,17 +49,17 @@ pub(super) fn head(name: &str, len: u64) -> Vec<u8> {
     head
 }
 
-/// What stands behind them.
+/// Returns the zeros that pad content of `len` bytes to a full block.
 pub(super) fn padding(len: u64) -> Vec<u8> {
     vec![0; (len.next_multiple_of(BLOCK as u64) - len) as usize]
 }
 
-/// What ends an archive.
+/// Returns the two zero blocks that end an archive.
 pub(super) fn end() -> Vec<u8> {
     vec![0; 2 * BLOCK]
 }
 
-/// `<length of the whole> <key>=<value>\n`
+/// Formats a pax record, `<length> <key>=<value>\n`. The length includes its own digits.
 fn record(key: &str, value: &str) -> String {
     let rest = key.len() + value.len() + 3;
     let mut len = rest + 1;
@@ -78,7 +78,7 @@ fn block(name: &str, kind: EntryType, len: u64) -> Header {
     header.set_uid(0);
     header.set_gid(0);
     header.set_size(len);
-    // No time: the same images are the same bytes.
+    // The modification time is zero, so that the same images always yield the same archive.
     header.set_mtime(0);
     header.set_entry_type(kind);
     header.set_cksum();
@@ -94,11 +94,11 @@ fn has_valid_checksum(header: &Header) -> bool {
     header.cksum().ok() == expected.cksum().ok()
 }
 
-/// The plain files of an archive whose names `wanted` takes, links to them among them. Of two with one name the last
-/// counts, as it does for tar.
+/// Lists the regular files, and symbolic links to them, whose names `wanted` accepts. If a name occurs twice, the last
+/// entry wins, as in tar.
 ///
 /// # Errors
-/// Also when it is no archive, or is cut.
+/// Fails if the file cannot be read, is not a tar archive, or is truncated.
 pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) -> io::Result<BTreeMap<String, Place>> {
     let bad = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
     let end = file.seek(SeekFrom::End(0))?;
@@ -113,7 +113,7 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
         }
         if !has_valid_checksum(&header) {
             return Err(bad(if at == 0 {
-                "it is no tar archive; one that is packed has to be unpacked first"
+                "it is not a tar archive; a compressed archive has to be decompressed first"
             } else {
                 "it is damaged"
             }));
@@ -121,14 +121,14 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
         let kind = header.entry_type();
         let is_file = matches!(kind, Regular | Continuous);
         let len = match kind {
-            // Links, devices and folders have nothing behind them, whatever they say.
+            // Links, devices and folders have no content, whatever their size field says.
             Link | Symlink | Char | Block | Directory | Fifo => 0,
             _ => size(&header).ok_or_else(|| bad("it is damaged"))?,
         };
         let len = if is_file { long_len.take().unwrap_or(len) } else { len };
         let begin = at + BLOCK as u64;
         let behind = len.checked_next_multiple_of(BLOCK as u64).and_then(|len| begin.checked_add(len));
-        at = behind.filter(|_| len <= end.saturating_sub(begin)).ok_or_else(|| bad("it is cut"))?;
+        at = behind.filter(|_| len <= end.saturating_sub(begin)).ok_or_else(|| bad("it is truncated"))?;
         if matches!(kind, XHeader | XGlobalHeader | GNULongLink | GNULongName) {
             if len > META_MAX {
                 return Err(bad("a name in it is too long"));
@@ -138,7 +138,7 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
             if kind == GNULongName {
                 long_name = Some(text(&meta));
             }
-            // Those of `g` are for all files, and say nothing that counts here.
+            // Global (`g`) headers contain nothing that is needed here, so only per-file (`x`) records are read.
             for (key, value) in records(&meta).into_iter().filter(|_| kind == XHeader) {
                 match key.as_str() {
                     "path" => long_name = Some(value),
@@ -168,7 +168,7 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
         }
     }
     for (name, to) in links {
-        // Whatever a link names, it leads to a file of the archive or nowhere.
+        // A link is resolved only among the archive's own files, so it cannot lead outside.
         if let Some(place) = files.get(&to).copied() {
             files.entry(name).or_insert(place);
         }
@@ -176,7 +176,7 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
     Ok(files)
 }
 
-/// What a link in an archive means, by the name that this has there.
+/// Resolves the target `to` of the link `name` to a path within the archive.
 fn linked(name: &str, to: &str) -> String {
     let mut parts: Vec<&str> = name.split('/').collect();
     parts.pop();
@@ -197,7 +197,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
-/// Octal digits, or GNU's binary form for what is longer.
+/// Parses a numeric header field: octal digits, or GNU's binary form for larger values.
 fn size(header: &Header) -> Option<u64> {
     match &header.as_old().size {
         field if text(field).trim_matches(' ').is_empty() => Some(0),

@@ -12,7 +12,7 @@ use crate::transport::TransportError;
 /// Checks that `file` holds a certificate in plain PEM, the only form that engines read.
 pub(super) fn check(file: &Path) -> Result<(), TransportError> {
     let unreadable = |source| TransportError::ReadCertificates { path: file.to_owned(), source };
-    // A device would be read without end.
+    // Reject anything but a regular file, because reading a device might never end.
     if file.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(TransportError::NoCertificate(file.to_owned()));
     }

@@ -1,4 +1,5 @@
-//! Whether pulls of this machine arrive at the nodes: what containerd reads, and what the nodes answer.
+//! `flotilla mirror check`: checks containerd's configuration on this machine, and tries a pull from each configured
+//! node.
 
 mod config;
 mod pull;
@@ -27,12 +28,12 @@ pub struct CheckOptions {
     /// Folder of containerd's hosts.toml files; without it the one that the configuration names
     #[arg(long, value_name = "DIR")]
     pub certs_dir: Option<PathBuf>,
-    /// Image whose pull is tried, as people write it
+    /// Image to use for the test pull
     #[arg(long, value_name = "NAME", default_value = "docker.io/library/busybox:latest")]
     pub image: String,
 }
 
-/// What was looked at, and what came of it.
+/// The status and message of each check performed so far.
 #[derive(Debug, Default)]
 pub(super) struct Verdicts(Vec<(Verdict, String)>);
 
@@ -80,7 +81,7 @@ pub(super) async fn run(
     if targets.is_empty() {
         targets = found;
     } else if !found.is_empty() {
-        // What the file says counts for the one who reads it.
+        // For each `--endpoint`, use the certificate and login from hosts.toml, as containerd would.
         for target in &mut targets {
             match found.iter().find(|found| found.endpoint == target.endpoint) {
                 Some(found) => {
@@ -111,7 +112,7 @@ pub(super) async fn run(
     Ok(Report { text, notes: Vec::new(), outcome })
 }
 
-/// The nodes that containerd would ask for `host`'s images.
+/// Checks containerd's configuration and returns the nodes that containerd would use for images of `host`.
 fn containerd(check: &CheckOptions, environment: &Environment, host: &str, verdicts: &mut Verdicts) -> Vec<Target> {
     let default = PathBuf::from(CONTAINERD_CONFIG);
     let file = match &check.containerd_config {
@@ -137,7 +138,7 @@ fn containerd(check: &CheckOptions, environment: &Environment, host: &str, verdi
         (None, Some(folders)) => std::env::split_paths(&folders).collect(),
         (None, None) => {
             if file.is_none() {
-                verdicts.say(Verdict::Skipped, format!("containerd: {CONTAINERD_CONFIG} is not there"));
+                verdicts.say(Verdict::Skipped, format!("containerd: {CONTAINERD_CONFIG} does not exist"));
             }
             return Vec::new();
         }

@@ -1,4 +1,5 @@
-//! containerd (and nerdctl, and Kubernetes on it): `certs.d/HOST/hosts.toml`, or one `_default` for every registry.
+//! Generates the configuration of containerd, which nerdctl and Kubernetes also use: `certs.d/HOST/hosts.toml`, or one
+//! `_default` file for all registries.
 
 use std::{fs, path::Path};
 
@@ -7,7 +8,7 @@ use crate::{error::CliError, input, session::WARNING, transport::Endpoint};
 
 pub(super) const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";
-/// No push: what is pushed belongs to the registry itself.
+/// The capabilities of a mirror. `push` is omitted so that pushes go to the upstream registry.
 const MIRROR: &str = r#"["pull", "resolve"]"#;
 const OWN: &str = r#"["pull", "resolve", "push"]"#;
 const EMPTY_HOSTS: &str =
@@ -19,7 +20,8 @@ pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
         registries => registries.iter().map(|registry| host(registry)).collect::<Result<_, _>>()?,
     };
     let mirrored = folders.into_iter().map(|folder| (folder, hosts(wish, folder, wish.fail_closed, MIRROR)));
-    // Their images are the nodes' own: the registry of that name has others.
+    // Images of the `--ecr-hosts` are stored only on the nodes, so these files allow pushes and never fall back to the
+    // real host.
     let own = wish.ecr_hosts.iter().map(|host| (host.as_str(), hosts(wish, host, true, OWN)));
     let files = mirrored
         .chain(own)
@@ -38,8 +40,9 @@ pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
     Ok(Plan { files, notes })
 }
 
-/// containerd 1.x cannot parse brackets in the name of a table, and then ignores the whole file. That is an error for a file
-/// that has to fail closed, and a warning for others, which work with containerd 2.
+/// Checks for IPv6 endpoints. containerd 1.x cannot parse brackets in the name of a table, and then ignores the whole
+/// file. That is an error for a file that has to fail closed, and a warning for other files, which work with containerd
+/// 2.
 fn check_ipv6(wish: &Wish) -> Result<Option<String>, CliError> {
     let problem = |closed| {
         let endpoint = split(wish, closed).0.iter().find(|endpoint| endpoint.authority().starts_with('['))?;
@@ -54,12 +57,12 @@ fn check_ipv6(wish: &Wish) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Names the registries that escape a closed `_default`, because they have a folder of their own below `folder`.
+/// Warns about registries that bypass a fail-closed `_default` because they have their own subfolder in `folder`.
 pub(super) fn open_registries_warning(wish: &Wish, folder: &Path) -> Option<String> {
     if !wish.fail_closed || !wish.registries.is_empty() {
         return None;
     }
-    // Only a closed file of ours has capabilities outside of a table.
+    // Only a fail-closed file written by this command has top-level capabilities.
     let is_closed =
         |text: String| text.starts_with(MARK) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());
@@ -120,7 +123,7 @@ fn header(wish: &Wish, table: &str, indent: &str) -> String {
     wish.authorization().map(line).unwrap_or_default()
 }
 
-/// Where Docker Hub's API is, and every other registry's own.
+/// Returns the URL of a registry's API. Only Docker Hub serves it on a different host.
 fn registry(host: &str) -> String {
     format!("https://{}", if host == "docker.io" { "registry-1.docker.io" } else { host })
 }

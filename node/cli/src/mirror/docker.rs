@@ -1,4 +1,5 @@
-//! docker: `registry-mirrors` in daemon.json. Docker Hub only, and never instead of it.
+//! Generates docker's `registry-mirrors` setting in daemon.json. Docker uses mirrors only for Docker Hub, and always
+//! falls back to Docker Hub itself.
 
 use serde_json::{Map, Value};
 
@@ -10,8 +11,8 @@ const KEY: &str = "registry-mirrors";
 
 pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
     if wish.fail_closed {
-        let text = "docker asks Docker Hub itself when its mirrors fail, whatever is configured: --fail-closed cannot be \
-                    kept (block registry-1.docker.io in the network, or use containerd)";
+        let text = "docker always falls back to Docker Hub when its mirrors fail, so --fail-closed is not possible \
+             (block registry-1.docker.io in the network, or use containerd)";
         return Err(CliError::Usage(text.into()));
     }
     if let Some(other) = wish.registries.iter().find(|registry| *registry != "docker.io") {
@@ -45,8 +46,8 @@ pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
     Ok(Plan { files: vec![file], notes })
 }
 
-/// `existing` with our mirrors first. `before` is what was there before we first wrote: its own mirrors stay behind ours,
-/// those that an earlier run of this command has put there do not.
+/// Returns the daemon.json `existing` with `mirrors` listed first. `before` is the file from before this command first
+/// changed it. Its mirrors are kept after the new ones, whereas mirrors added by an earlier run are dropped.
 pub(super) fn merge(
     existing: Option<&str>,
     before: Option<&str>,
@@ -63,7 +64,8 @@ pub(super) fn merge(
     Ok(render(merged, &all))
 }
 
-/// `existing` with the mirrors that were there before us; `None` when nothing is left that was not there before.
+/// Returns the daemon.json `existing` with the mirrors of the original file `before` restored. Returns `None` if the
+/// result would equal the original.
 pub(super) fn unmerge(existing: &str, before: &str) -> Result<Option<String>, serde_json::Error> {
     let (mut existing, mut original) = (parse(Some(existing))?, parse(Some(before))?);
     existing.remove(KEY);
@@ -88,7 +90,7 @@ fn pretty(daemon: Map<String, Value>) -> String {
 
 fn parse(text: Option<&str>) -> Result<Map<String, Value>, serde_json::Error> {
     match text.map(str::trim) {
-        // dockerd starts with an empty file, too.
+        // dockerd accepts an empty file, so treat it as an empty object.
         None | Some("") => Ok(Map::new()),
         Some(text) => serde_json::from_str(text),
     }

@@ -1,4 +1,4 @@
-//! The nodes of another region, for clients to go on to when none of their own answers.
+//! Finds the nodes of another region that clients can fall back to when no node of their own region answers.
 
 use std::net::IpAddr;
 
@@ -6,8 +6,8 @@ use flotilla_aws::flotilla::{ClusterNode, NodeState};
 
 use crate::{error::CliError, transport::Endpoint};
 
-/// An address of each node that serves in `region`, in the order of `nodes`. Those that only programs on the node's own
-/// machine reach count for clients `on_this_machine`.
+/// Returns one endpoint for each active node in `region`, in the order of `nodes`. Loopback addresses are used only if
+/// `on_this_machine` is set.
 pub(super) fn endpoints(nodes: &[ClusterNode], region: &str, on_this_machine: bool) -> Result<Vec<Endpoint>, CliError> {
     let serving = || nodes.iter().filter(|node| node.state == NodeState::Active);
     let there: Vec<&ClusterNode> = serving().filter(|node| node.region == region).collect();
@@ -28,7 +28,7 @@ pub(super) fn endpoints(nodes: &[ClusterNode], region: &str, on_this_machine: bo
     Ok(endpoints)
 }
 
-/// One is enough: a second one of the same node fails when the first one does.
+/// Returns the node's first usable address. One is enough, because a node's addresses fail together.
 fn address(node: &ClusterNode, on_this_machine: bool) -> Option<Endpoint> {
     let mut endpoints = node.http_addresses.iter().filter_map(|address| address.parse::<Endpoint>().ok());
     endpoints.find(|endpoint| on_this_machine || !is_loopback(endpoint))

@@ -1,10 +1,10 @@
-//! k3s and RKE2: `registries.yaml`, from which they write containerd's hosts.toml at their start.
+//! Generates `registries.yaml` for k3s and RKE2, which turn it into containerd's hosts.toml when they start.
 
 use super::plan::{Content, File, MARK, Plan, Wish, host};
 use crate::error::CliError;
 
 pub(super) const FILE: &str = "registries.yaml";
-/// Every registry.
+/// The wildcard that matches every registry.
 const ALL: &str = "*";
 
 pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
@@ -53,7 +53,7 @@ fn basic(header: &str) -> Option<&str> {
     scheme.eq_ignore_ascii_case("basic").then(|| value.trim())
 }
 
-/// A JSON string is a YAML string.
+/// Quotes a string for YAML. Every JSON string is also a valid YAML string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }

@@ -1,4 +1,4 @@
-//! What an engine shall be told, and the files that tell it.
+//! Types that all engines share: the requested mirror configuration and the files generated from it.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use flotilla_base::Secret;
 use super::docker;
 use crate::{error::CliError, input, settings::ini, transport::Endpoint};
 
-/// First line of every file of ours that may carry comments.
+/// The first line of every generated file whose format allows comments. It identifies files that this command wrote.
 pub(super) const MARK: &str =
     "# Written by `flotilla mirror`; the same command with --remove puts back what was here before.\n";
 
@@ -22,7 +22,7 @@ pub(super) enum Engine {
 }
 
 impl Engine {
-    /// Where it looks unless told otherwise; only ever printed.
+    /// Returns the engine's default configuration folder. The path is only printed, never written to.
     pub(super) const fn folder(self) -> &'static str {
         match self {
             Self::Docker => "/etc/docker",
@@ -33,24 +33,25 @@ impl Engine {
     }
 }
 
-/// What was asked for.
+/// The mirror configuration that the command's options request.
 pub(super) struct Wish {
-    /// At least one, in the order in which the engine shall try them.
+    /// The nodes, in the order in which the engine should try them. There is at least one.
     pub(super) endpoints: Vec<Endpoint>,
-    /// As given; none means all.
+    /// The values of `--registry`. If empty, all registries are mirrored.
     pub(super) registries: Vec<String>,
-    /// Names that the nodes go by themselves.
+    /// Amazon ECR host names that the nodes serve as their own.
     pub(super) ecr_hosts: Vec<String>,
     pub(super) fail_closed: bool,
     pub(super) ca: Option<PathBuf>,
-    /// Value of the header.
+    /// The value of the `Authorization` header to send to the nodes.
     pub(super) authorization: Option<Secret>,
-    /// The result goes to a terminal, not into a file.
+    /// Whether the files are printed rather than written.
     pub(super) prints: bool,
 }
 
 impl Wish {
-    /// The header's value where it may be seen: in a file.
+    /// Returns the `Authorization` value, or a placeholder if the files are printed, so that the secret never reaches
+    /// the terminal.
     pub(super) fn authorization(&self) -> Option<&str> {
         let value = self.authorization.as_ref()?.expose_str()?;
         Some(if self.prints { "<from the authorization file; --write puts it in>" } else { value })
@@ -64,28 +65,28 @@ impl Wish {
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) files: Vec<File>,
-    /// What the command cannot do itself.
+    /// Warnings and manual steps to show to the user.
     pub(super) notes: Vec<String>,
 }
 
 #[derive(Debug)]
 pub(super) struct File {
-    /// Below the engine's folder.
+    /// The path relative to the engine's configuration folder.
     pub(super) name: String,
     pub(super) content: Content,
-    /// Only its owner may read it.
+    /// Whether only the file's owner may read it.
     pub(super) private: bool,
 }
 
 #[derive(Debug)]
 pub(super) enum Content {
     Whole(String),
-    /// `registry-mirrors` of a daemon.json, whose other keys stay.
+    /// The `registry-mirrors` to merge into daemon.json. Its other keys are kept.
     DockerMirrors(Vec<String>),
 }
 
 impl Content {
-    /// As it is where nothing was before.
+    /// Returns the content of the file when there is no existing file to merge with.
     pub(super) fn alone(&self) -> String {
         match self {
             Self::Whole(text) => text.clone(),
@@ -94,7 +95,7 @@ impl Content {
     }
 }
 
-/// A host with an optional port. It becomes the name of a folder.
+/// Validates a host with an optional port, which is then safe to use as a folder name.
 pub(super) fn host(text: &str) -> Result<&str, CliError> {
     let plain = |c: u8| c.is_ascii_alphanumeric() || b".-:[]".contains(&c);
     let begins = text.bytes().next().is_some_and(|c| c.is_ascii_alphanumeric() || c == b'[');
@@ -105,7 +106,7 @@ pub(super) fn host(text: &str) -> Result<&str, CliError> {
     }
 }
 
-/// Returns the header that `file` holds, or makes one from its `USER:PASSWORD` or its access key.
+/// Reads the `Authorization` value from `file`, or builds it from the `USER:PASSWORD` or access key in that file.
 pub(super) fn authorization(file: &Path) -> Result<Secret, CliError> {
     let read = input::secret(file, input::DOCUMENT_LIMIT)?;
     let key = access_key(&read);

@@ -1,5 +1,5 @@
-//! podman, buildah, skopeo and CRI-O: `registries.conf.d`. They do not say which registry they mean, so that each mirror
-//! is a registry and the prefix of the rule that stands in for it.
+//! Generates a `registries.conf.d` file for podman, buildah, skopeo and CRI-O. These clients do not send a mirror the
+//! name of the original registry, so each entry maps a registry to the prefix of its cache rule.
 
 use flotilla_aws::flotilla::CacheRuleOptions;
 
@@ -9,19 +9,19 @@ use super::{
 };
 use crate::{error::CliError, session::WARNING};
 
-/// Late in the order of the folder, where later files win.
+/// The file name sorts late, because later files override earlier ones.
 pub(super) const FILE: &str = "90-flotilla-mirror.conf";
 
-/// Whose names lead through which rule.
+/// A mapping from an upstream registry to the prefix of the cache rule that mirrors it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
-    /// Host, and what stands before every name.
+    /// The upstream host, followed by the rule's upstream prefix if it has one.
     pub(super) registry: String,
-    /// Empty for `ROOT`.
+    /// The rule's prefix; empty for `ROOT`.
     pub(super) prefix: String,
 }
 
-/// Whether `--registry` says it all, so that no node has to be asked.
+/// Returns whether every `--registry` has the form `HOST=PREFIX`, so that no node has to be asked for its rules.
 pub(super) fn are_routes(registries: &[String]) -> bool {
     !registries.is_empty() && registries.iter().all(|registry| registry.contains('='))
 }
@@ -46,7 +46,8 @@ fn is_path(text: &str) -> bool {
     text.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || b"._-/".contains(&c))
 }
 
-/// The rules that stand in for a host: all, or those of the registries that are given by name.
+/// Builds the routes from the cache rules that have the `mirror` option. If `--registry` names hosts, only their rules
+/// are used.
 pub(super) fn of_rules(rules: &[CacheRuleOptions], wish: &Wish) -> Result<Vec<Route>, CliError> {
     let registries = wish.registries.as_slice();
     if let Some(mixed) = registries.iter().find(|registry| registry.contains('=')) {
@@ -55,7 +56,7 @@ pub(super) fn of_rules(rules: &[CacheRuleOptions], wish: &Wish) -> Result<Vec<Ro
     }
     let mut routes: Vec<Route> = Vec::new();
     for rule in rules.iter().filter(|rule| rule.mirror) {
-        // What people write, not where the API is.
+        // Image names use `docker.io`, not the host of Docker Hub's API.
         let named =
             if rule.upstream_host == "registry-1.docker.io" { "docker.io" } else { rule.upstream_host.as_str() };
         if !registries.is_empty() && !registries.iter().any(|registry| registry == named) {
@@ -93,13 +94,13 @@ pub(super) fn plan(wish: &Wish, engine: Engine, routes: &[Route]) -> Plan {
         text.push_str(&registry(wish, route, wish.fail_closed));
     }
     for host in &wish.ecr_hosts {
-        // Their images are the nodes' own: the registry of that name has others.
+        // Images of the `--ecr-hosts` are stored only on the nodes, so these entries never fall back to the real host.
         text.push_str(&registry(wish, &Route { registry: host.clone(), prefix: String::new() }, true));
     }
     let mut notes = Vec::new();
     if !wish.ecr_hosts.is_empty() {
         let hosts = wish.ecr_hosts.join(", ");
-        notes.push(format!("only pulls of {hosts} are led to the nodes: push by a node's own name"));
+        notes.push(format!("only pulls of {hosts} are redirected to the nodes: push to a node's own name"));
     }
     if let Some(endpoint) = wish.endpoints.iter().find(|endpoint| endpoint.authority().starts_with('[')) {
         notes.push(format!("{WARNING}every pull of podman 4.3 fails on the IPv6 address {endpoint}: use a host name"));
@@ -122,7 +123,8 @@ pub(super) fn plan(wish: &Wish, engine: Engine, routes: &[Route]) -> Plan {
     Plan { files: vec![File { name: FILE.to_owned(), content: Content::Whole(text), private: false }], notes }
 }
 
-/// Returns the endpoint as an image name begins with it. A name without a dot or a port would not count as a host.
+/// Returns the endpoint's host in the form that starts an image name. A port is added to a host without a dot or port,
+/// which would otherwise be read as part of the repository.
 fn registry_host(endpoint: &crate::Endpoint) -> String {
     match endpoint.authority() {
         host if host.contains(['.', ':']) || host == "localhost" => host.to_owned(),
@@ -131,7 +133,7 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
 }
 
 fn registry(wish: &Wish, route: &Route, closed: bool) -> String {
-    // `location` is whom the engine asks last.
+    // The engine tries `location` after all mirrors. To fail closed, the last node goes there instead of the upstream.
     let (mirrors, last) = match wish.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
         _ => (wish.endpoints.as_slice(), None),

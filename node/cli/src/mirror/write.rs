@@ -1,5 +1,5 @@
-//! Puts files where an engine reads them, and takes them away again. Each change is whole or not at all, and what was
-//! there before is kept beside it, as `NAME.before-flotilla`; an empty one says that there was nothing.
+//! Installs and removes the configuration files of an engine. Each file is replaced atomically. The previous content is
+//! kept in `NAME.before-flotilla`; an empty backup means that the file did not exist.
 
 use std::{
     fs, io,
@@ -21,14 +21,14 @@ const BACKUP: &str = ".before-flotilla";
 const PUBLIC: u32 = 0o644;
 const PRIVATE: u32 = 0o600;
 
-/// What became of a file.
+/// The action that was taken for one file.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) outcome: &'static str,
     pub(super) path: PathBuf,
 }
 
-/// Writes `file` below `folder`. Doing it again changes nothing.
+/// Writes `file` below `folder`. This is idempotent.
 pub(super) fn install(folder: &Path, file: &File) -> Result<Done, CliError> {
     let path = real(folder.join(&file.name));
     let backup = backup_of(&path);
@@ -46,7 +46,7 @@ pub(super) fn install(folder: &Path, file: &File) -> Result<Done, CliError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|source| CliError::WriteFile { path: parent.to_owned(), source })?;
     }
-    // A file that carries no mark of ours was put there since: then that is what was there before.
+    // A file without the header comment was written by another tool or by hand, so it replaces any earlier backup.
     let theirs =
         existing.as_deref().filter(|text| matches!(file.content, Content::Whole(_)) && !text.starts_with(MARK));
     if before.is_none() || theirs.is_some() {
@@ -58,7 +58,7 @@ pub(super) fn install(folder: &Path, file: &File) -> Result<Done, CliError> {
     Ok(Done { outcome: if existing.is_some() { "replaced" } else { "wrote" }, path })
 }
 
-/// Puts back what was below `folder` before.
+/// Restores the files below `folder` to their state before they were installed.
 pub(super) fn remove(engine: Engine, folder: &Path) -> Result<Vec<Done>, CliError> {
     let mut names = match engine {
         Engine::Docker => vec![docker::FILE.to_owned()],
@@ -99,7 +99,7 @@ fn restore(engine: Engine, path: PathBuf, backup: &Path, before: &str) -> Result
         }
     } else if existing.as_ref().is_some_and(|text| !text.starts_with(MARK)) {
         let text = format!(
-            "{} was changed by somebody else; what was there before is in {}",
+            "{} was changed outside this command; the original is in {}",
             path.display(),
             backup.display()
         );
@@ -112,7 +112,7 @@ fn restore(engine: Engine, path: PathBuf, backup: &Path, before: &str) -> Result
             }
             _ => fs::remove_file(backup).map_err(gone)?,
         }
-        // containerd's folder of one registry; one that holds something else stays.
+        // Remove containerd's folder for this registry. This fails harmlessly if the folder contains other files.
         if let (Engine::Containerd, Some(folder)) = (engine, path.parent()) {
             let _ = fs::remove_dir(folder);
         }

@@ -1,4 +1,4 @@
-//! Moving everything off a node, and waiting for it.
+//! `flotilla node drain`: moves all blobs and the vote off a node, and optionally waits for that.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub struct DrainOptions {
     /// How long to wait at most, such as 2h
     #[arg(long, value_name = "TIME", requires = "wait")]
     pub timeout: Option<String>,
-    /// Milliseconds between two looks of --wait
+    /// Milliseconds between polls of --wait
     #[arg(long, value_name = "N", default_value_t = 1000, hide = true)]
     pub every_ms: u64,
 }
@@ -49,14 +49,14 @@ pub(super) async fn run(options: &DrainOptions, session: &Session) -> Result<Rep
         done.node.drained = true;
     }
     let mut report = session.report(&done, || match options.wait {
-        true => format!("{name} is drained: `flotilla node remove {name}` takes it out\n"),
-        false => format!("{name} is draining: `flotilla node drain {name} --wait` shows how far it is\n"),
+        true => format!("{name} is drained: `flotilla node remove {name}` removes it\n"),
+        false => format!("{name} is draining: `flotilla node drain {name} --wait` shows the progress\n"),
     });
     report.notes.extend(done.warnings);
     Ok(report)
 }
 
-/// Ends when the node is drained, is gone, or nobody can be asked any more.
+/// Waits until the node is drained. Fails if the node leaves the cluster or the status cannot be fetched.
 async fn wait(id: &str, every: Duration, session: &Session, progress: &mut Progress) -> Result<(), CliError> {
     let mut watcher = Watcher::new(session, every);
     while let Some(step) = step(&watcher.next().await?, id)? {
@@ -65,7 +65,7 @@ async fn wait(id: &str, every: Duration, session: &Session, progress: &mut Progr
     Ok(())
 }
 
-/// How far it is; `None`: it is drained.
+/// Returns the progress of the drain, or `None` if the node is drained.
 fn step(status: &GetStatusOutput, id: &str) -> Result<Option<Step>, CliError> {
     let node = status.nodes.iter().find(|node| node.node_id == id);
     let Some(node) = node.filter(|node| !matches!(node.state, NodeState::Removed | NodeState::Lost)) else {
@@ -75,7 +75,8 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<Step>, CliError> {
         return Ok(None);
     }
     let name = &node.node_name;
-    // Where two nodes are left, what moves has one copy until it has come.
+    // Count repairs as well as rebalancing. If only two nodes remain, a moving blob has a single copy until it arrives,
+    // so its move is a repair.
     let moving = || status.cluster.repair.iter().chain(&status.cluster.rebalance);
     let sum = |of: fn(&MoveProgress) -> u64| moving().map(of).fold(0, u64::saturating_add);
     let (bytes_left, bytes_moved) = (sum(|moving| moving.bytes_left), sum(|moving| moving.bytes_moved));
@@ -90,9 +91,9 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<Step>, CliError> {
     } else if !waits_for.is_empty() {
         Step { text: format!("{name}: {}", status.cluster.ring_waits_for.join("; ")), ..Step::default() }
     } else if status.cluster.voters.iter().any(|voter| voter == id) {
-        Step { text: format!("{name}: its vote is on its way to another node"), ..Step::default() }
+        Step { text: format!("{name}: its vote is being moved to another node"), ..Step::default() }
     } else {
-        Step { text: format!("{name}: the others have not confirmed their copies yet"), ..Step::default() }
+        Step { text: format!("{name}: the other nodes have not confirmed their copies yet"), ..Step::default() }
     };
     Ok(Some(step))
 }

@@ -1,4 +1,4 @@
-//! Nodes that wait for an operator.
+//! Lists, approves and rejects the join requests that wait for an operator.
 
 use flotilla_aws::flotilla::{
     ApproveJoinRequest, ApproveJoinRequestInput, ListJoinRequests, ListJoinRequestsInput, RefuseJoinRequest,
@@ -35,7 +35,7 @@ pub(super) async fn approve(fingerprint: String, session: &Session) -> Result<Re
 
 pub(super) async fn refuse(fingerprint: String, session: &Session) -> Result<Report, CliError> {
     let done = session.call::<RefuseJoinRequest>(&RefuseJoinRequestInput { fingerprint }).await?;
-    Ok(session.report(&done, || format!("{} was sent away\n", plain(&done.node_name))))
+    Ok(session.report(&done, || format!("rejected the join request of {}\n", plain(&done.node_name))))
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! The difference of two texts whose lines correspond, as `patch` reads it.
+//! Produces a unified diff of two texts that have the same number of lines.
 
 use flotilla_base::text;
 
-/// Lines around a change.
+/// Number of unchanged lines shown before and after a change.
 const CONTEXT: usize = 3;
 
-/// Keeps the bytes of each line, so that the patch applies. UTF-16, which `patch` cannot read, is shown as UTF-8.
+/// Returns the diff with the original bytes of each line, so that the patch applies. UTF-16, which `patch` cannot read,
+/// is shown as UTF-8.
 pub(super) fn unified(name: &str, before: &[u8], after: &[u8]) -> Vec<u8> {
     if text::is_utf16(before)
         && let (Ok(before), Ok(after)) = (text::decode(before), text::decode(after))
@@ -16,7 +17,7 @@ pub(super) fn unified(name: &str, before: &[u8], after: &[u8]) -> Vec<u8> {
     let lines: Vec<_> = before.split_inclusive(is_line_end).zip(after.split_inclusive(is_line_end)).collect();
     let mut text = format!("--- {name}\n+++ {name}\n").into_bytes();
     let changed: Vec<usize> = (0..lines.len()).filter(|at| lines[*at].0 != lines[*at].1).collect();
-    // Changes whose surroundings touch are shown as one.
+    // Changes whose context lines would touch form one hunk.
     for hunk in changed.chunk_by(|one, next| next - one <= 2 * CONTEXT) {
         let (Some(first), Some(last)) = (hunk.first(), hunk.last()) else { continue };
         let (start, end) = (first.saturating_sub(CONTEXT), (last + CONTEXT + 1).min(lines.len()));

@@ -32,19 +32,19 @@ impl Dockerfile {
                 file.add_stage(&instruction)?;
                 continue;
             }
-            // A trigger runs in another Dockerfile, where a bare word may be the name of a stage.
+            // An `ONBUILD` instruction runs in another Dockerfile, where a bare word may be the name of a stage.
             let may_be_image =
                 |source: &Mention| !instruction.is_trigger || source.name.value.contains([':', '/', '@']);
             sources.extend(instruction.flags().filter_map(|flag| source(&instruction, flag)).filter(may_be_image));
         }
-        // Unlike `FROM`, these flags look a name up among all stages of the file.
+        // Unlike `FROM`, `--from` and `--mount` can name any stage of the file, including later ones.
         sources.retain(|source| !file.is_stage(&source.name.value));
         file.images.extend(sources);
         file.images.sort_by_key(|image| image.line);
         Ok(file)
     }
 
-    /// Tells whether `--from` would take `name` for a build stage instead of an image.
+    /// Returns whether `--from` would treat `name` as a build stage instead of an image.
     pub(super) fn is_stage(&self, name: &str) -> bool {
         name == "scratch"
             || name.bytes().all(|byte| byte.is_ascii_digit())
@@ -83,8 +83,8 @@ fn mention(instruction: &Instruction, word: Word<'_>) -> Mention {
     Mention { line, registry: None, name: Field { value: word.text.to_owned(), range, is_plain_yaml: false } }
 }
 
-/// Tells whether a text begins like a Dockerfile, whose first instruction must be `FROM` or `ARG`. A later `FROM` counts too:
-/// a damaged Dockerfile is often a valid YAML string, in which a check would find nothing.
+/// Returns whether a text begins like a Dockerfile, whose first instruction must be `FROM` or `ARG`. A later `FROM`
+/// line counts too, because a damaged Dockerfile often parses as a YAML string and would then pass `--check` unnoticed.
 pub(super) fn is_dockerfile(text: &str) -> bool {
     let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     let mut words = first.unwrap_or_default().split_whitespace();

@@ -1,4 +1,4 @@
-//! Changes the images of one text, and nothing else in it: not a byte.
+//! Rewrites the image references in one file's content and leaves every other byte unchanged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,36 +37,36 @@ pub(super) struct Edited {
     /// The new content of the file, in its own encoding.
     pub(super) bytes: Vec<u8>,
     pub(super) references: Vec<Rewritten>,
-    /// Registries that no rule leads to.
+    /// The registry hosts of references that no cache rule covers.
     pub(super) without_rule: BTreeSet<String>,
-    /// Names that a variable is part of, with their lines: nobody here knows where they lead.
+    /// The references whose name contains a variable, with their line numbers. These cannot be resolved.
     pub(super) variable: Vec<(usize, String)>,
 }
 
-/// Why a text stays as it is.
+/// Why a file is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LeftAlone {
     #[error("{0}")]
     Encoding(io::Error),
-    #[error("it is no YAML ({0})")]
+    #[error("it is not valid YAML ({0})")]
     Yaml(YamlError),
     #[error("it is not a valid Dockerfile ({0})")]
     Dockerfile(SyntaxError),
-    /// By an anchor: changing it for one would change it for the other.
+    /// Two references share their text through a YAML anchor, but need different replacements.
     #[error("line {0}: images of different registries share this text")]
     Shared(usize),
-    #[error("line {0}: an image that is written over several lines, or with escapes")]
+    #[error("line {0}: an image reference spans several lines or contains escapes")]
     Written(usize),
 }
 
-/// Bytes of the text, and what takes their place.
+/// The byte ranges to replace and their replacements, keyed by start offset.
 #[derive(Default)]
 struct Edits(BTreeMap<usize, (Range<usize>, String)>);
 
-/// Rewrites the content of a file. Without a `format`, the content decides.
+/// Rewrites the content of a file. Without a `format`, the format is detected from the content.
 ///
 /// # Errors
-/// Fails if the file cannot be read, or cannot be changed without harm.
+/// Fails if the content cannot be parsed or cannot be changed safely.
 pub(super) fn edit(
     bytes: &[u8],
     format: Option<Format>,
@@ -113,7 +113,7 @@ pub(super) fn edit(
         }
         edited.references.push(Rewritten { line, from: whole, to });
     }
-    // Anchors are found once for each of their aliases.
+    // A reference with a YAML anchor is found again for each of its aliases.
     edited.references.dedup();
     let changes: Vec<_> = edits.0.into_values().filter(|(range, to)| text[range.clone()] != *to).collect();
     edited.bytes = text::replace(bytes, &changes).map_err(LeftAlone::Encoding)?;
@@ -129,7 +129,7 @@ fn yaml_mentions(text: &str) -> Result<Vec<Mention>, YamlError> {
         .collect())
 }
 
-/// As people write it.
+/// Returns the host as it is written in image names, which is `docker.io` for Docker Hub.
 fn host(reference: &Reference) -> &str {
     if reference.host == super::reference::DOCKER_HUB { "docker.io" } else { &reference.host }
 }
@@ -137,7 +137,7 @@ fn host(reference: &Reference) -> &str {
 impl Edits {
     fn put(&mut self, field: &Field, to: &str, line: usize) -> Result<(), LeftAlone> {
         let range = field.range.clone().ok_or(LeftAlone::Written(line))?;
-        // An IPv6 address would begin a list.
+        // Unquoted, the `[` of an IPv6 address would start a YAML list.
         let needs_quotes = field.is_plain_yaml && to.starts_with('[');
         self.claim(range, if needs_quotes { format!("\"{to}\"") } else { to.to_owned() }, line)
     }

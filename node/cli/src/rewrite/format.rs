@@ -1,10 +1,11 @@
-//! Tells which format a file has, and whether it is a Helm template.
+//! Detects the format of a file, and whether it is a Helm template.
 
 use std::path::Path;
 
 use super::dockerfile::is_dockerfile;
 
-/// A file called `Dockerfile.md` or `dockerfile.go` is about a Dockerfile, and `Dockerfile.bak` is not in use.
+/// Extensions of files that are not Dockerfiles despite their name, such as `Dockerfile.md`, `dockerfile.go` or
+/// `Dockerfile.bak`.
 const OTHER_EXTENSIONS: &str = "dockerignore md rst html json go rs py rb js ts sh vim bak orig rej";
 /// Words that mark a `{{ … }}` as an action of a Helm template.
 const HELM_WORDS: [&str; 8] =
@@ -17,7 +18,8 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// Returns `None` for a name that says nothing. In folders, such files are skipped.
+    /// Detects the format from the file name. Returns `None` for an unrecognized name; such files are skipped when a
+    /// folder is searched.
     pub(super) fn of_name(path: &Path) -> Option<Self> {
         let name = path.file_name()?.to_string_lossy().to_ascii_lowercase();
         let extension = name.rsplit('.').next().unwrap_or_default();
@@ -37,7 +39,7 @@ impl Format {
     }
 }
 
-/// Tells whether a file that is not valid YAML is a Helm template. Braces alone do not prove that: alerting rules and
+/// Returns whether a file that is not valid YAML is a Helm template. Braces alone do not prove that: alerting rules and
 /// pipelines have them in their strings, and a mistake in such a file must not go unnoticed.
 pub(super) fn is_helm_template(path: &Path, text: &str) -> bool {
     let is_templates = |folder: &Path| folder.ends_with("templates") && folder.with_file_name("Chart.yaml").is_file();

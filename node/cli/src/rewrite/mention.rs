@@ -16,7 +16,7 @@ pub(super) struct Field {
     pub(super) value: String,
     /// The bytes to replace in the text, without quotes. `None` if they cannot be replaced safely.
     pub(super) range: Option<Range<usize>>,
-    /// True for a YAML scalar without quotes, which needs them for some values.
+    /// Whether the value is an unquoted YAML scalar. Some replacements then need quotes.
     pub(super) is_plain_yaml: bool,
 }
 

@@ -1,21 +1,21 @@
-//! Where a file names images. Kubernetes manifests of all kinds, custom ones too, and compose files have `image: NAME`;
-//! Helm values have that, or the parts of a name in a map of their own.
+//! Finds the image references in a YAML document. Kubernetes manifests, including custom resources, and compose files
+//! use `image: NAME`. Helm values may instead split a reference into a map with `registry`, `repository` and `tag`.
 
 use crate::yaml::{Content, Node, Scalar};
 
-/// One mention of an image.
+/// The YAML scalars that make up one image reference.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Place<'a> {
     pub(super) line: usize,
-    /// The host, where it stands alone.
+    /// The registry host, if it is in a separate field.
     pub(super) registry: Option<&'a Scalar>,
-    /// The whole reference, or what of it follows the host.
+    /// The complete reference, or the part after the host if `registry` is set.
     pub(super) name: &'a Scalar,
 }
 
-/// What below these looks like an image is something else.
+/// Keys whose values are not searched, because text that looks like an image there is not pulled.
 const PASSED_OVER: [&str; 7] = ["metadata", "labels", "annotations", "environment", "status", "data", "stringData"];
-/// What tells the parts of an image from those of something else that has a repository.
+/// Keys that identify a map with a `repository` as an image rather than, say, a Git or chart repository.
 const PARTS: [&str; 5] = ["tag", "registry", "digest", "pullPolicy", "imagePullPolicy"];
 
 pub(super) fn places(document: &Node) -> Vec<Place<'_>> {
@@ -52,18 +52,19 @@ impl<'a> Walk<'a> {
     fn entry(&mut self, map: &'a Node, key: &str, name: &str, value: &'a Node) {
         let Content::Scalar(scalar) = &value.content else { return };
         let is_image = match name {
-            // Custom resources also call a machine's image so. A word alone is one for containers, which have a name.
+            // Custom resources also use `image` for machine images. A bare word counts only next to a `name`, as in a
+            // container.
             "image" if self.is_kubernetes => scalar.text.contains([':', '/', '@']) || map.get("name").is_some(),
-            // What compose builds is called so, and not pulled.
+            // In a compose service with `build`, `image` names the result and is not pulled.
             "image" => map.get("build").is_none(),
-            // A volume that is an image.
+            // An image volume has its image in `image.reference`.
             "reference" => key == "image",
-            // Kustomize finds images by the names that they have in the files beside it, which change, too.
+            // Kustomize matches `images` entries against the names in its other files, which are rewritten too.
             "name" | "newName" => key == "images" && self.is_kubernetes,
             _ => false,
         };
         if is_image {
-            // Charts such as ingress-nginx have the host beside the rest of the name.
+            // Charts such as ingress-nginx put the host in a `registry` field next to `image`.
             let registry = registry(map).filter(|_| name == "image");
             self.places.push(Place { line: value.line, registry, name: scalar });
         }
@@ -76,7 +77,7 @@ fn parts<'a>(map: &'a Node, key: &str) -> Option<Place<'a>> {
     Some(Place { line: map.get("repository")?.line, registry: registry(map), name })
 }
 
-/// The host, where it has a place of its own. An empty one, or none, leaves it to the name.
+/// Returns the map's `registry` field. If it is missing, empty or null, any host is part of the name.
 fn registry(map: &Node) -> Option<&Scalar> {
     scalar(map, "registry").filter(|registry| !matches!(&*registry.text, "" | "~" | "null"))
 }

@@ -1,24 +1,25 @@
-//! Image references, read as docker reads them.
+//! Parses image references with docker's rules.
 
 use flotilla_aws::validate::is_repository_name;
 
-/// What rules call Docker Hub.
+/// The host name that cache rules use for Docker Hub.
 pub(super) const DOCKER_HUB: &str = "registry-1.docker.io";
 const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reference {
     pub(super) host: String,
-    /// With `library/` where docker adds it.
+    /// The repository name, including the `library/` that docker adds for official images.
     pub(super) name: String,
-    /// Tag and digest with their marks, as written.
+    /// The `:tag` and `@digest` suffixes, as written.
     pub(super) version: String,
 }
 
 impl Reference {
-    /// `None` for what is no reference, and for names that a variable is part of; one in the tag does no harm.
+    /// Parses a reference. Returns `None` if it is invalid or its name contains a variable. A variable in the tag is
+    /// allowed.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        // What a variable comes to may hold anything.
+        // A variable may expand to anything, so the name must end before the first `$`.
         let fixed = text.split('$').next().unwrap_or_default();
         let last = fixed.rfind('/').map_or(0, |slash| slash + 1);
         let end = fixed[last..].find([':', '@']).map(|at| last + at);
@@ -42,7 +43,7 @@ impl Reference {
         is_repository_name(&name).then(|| Self { host: host.to_owned(), name, version: version.to_owned() })
     }
 
-    /// As people write it.
+    /// Formats the reference in docker's short form, which omits Docker Hub's host and `library/`.
     pub(super) fn familiar(&self) -> String {
         let Self { host, name, version } = self;
         if host != DOCKER_HUB {
@@ -50,21 +51,22 @@ impl Reference {
         }
         let short = name.strip_prefix("library/").filter(|rest| !rest.contains('/')).unwrap_or(name);
         match short.split_once('/') {
-            // Docker would take it for a host.
+            // Keep `docker.io/`, or docker would read the first component as a host.
             Some((first, _)) if is_host(first) => format!("docker.io/{name}{version}"),
             _ => format!("{short}{version}"),
         }
     }
 }
 
-/// Docker's rule for what is a host, and no part of a name.
+/// Returns whether docker treats the first component of a reference as a host rather than as part of the repository
+/// name.
 pub(crate) fn is_host(text: &str) -> bool {
     let is_of_host = |c: char| c.is_ascii_alphanumeric() || ".-:[]".contains(c);
     let is_named = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[');
     is_named && (text.contains(['.', ':']) || text == "localhost") && text.chars().all(is_of_host)
 }
 
-/// Nothing, a tag, a digest, or both.
+/// Returns whether `text` is empty, a `:tag`, an `@digest`, or a tag followed by a digest.
 fn is_version(text: &str) -> bool {
     let is_tag = |tag: &str| {
         !tag.is_empty() && (tag.contains('$') || tag.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c)))

@@ -1,4 +1,4 @@
-//! From an upstream's names to the cache's, and back, by the rules of a cluster.
+//! Maps upstream image references to references in the cache, and back, using the cluster's cache rules.
 
 use flotilla_aws::{ecr::PullThroughCacheRule, flotilla::CacheRuleOptions, validate::is_repository_name};
 use flotilla_base::Glob;
@@ -6,28 +6,28 @@ use serde::Deserialize;
 
 use super::reference::{DOCKER_HUB, Reference};
 
-/// A repository's name is not longer.
+/// Maximum length of a repository name.
 const NAME_MAX: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(super) struct Rules {
-    /// Host of the cache, as references begin with it.
+    /// The cache's host, with which rewritten references begin.
     pub(super) registry: String,
     pub(super) rules: Vec<Rule>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Rule {
-    /// Here; empty for ROOT.
+    /// The repository prefix in the cache; empty for `ROOT`.
     prefix: String,
     host: String,
-    /// Upstream; empty when every name is covered.
+    /// The repository prefix at the upstream; empty if the rule covers every name.
     upstream_prefix: String,
     allow: Vec<Glob>,
     deny: Vec<Glob>,
 }
 
-/// What `flotilla rule list --json` prints, or `aws ecr describe-pull-through-cache-rules`.
+/// The output of `flotilla rule list --json` or `aws ecr describe-pull-through-cache-rules`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Listing {
@@ -73,7 +73,7 @@ impl Rule {
         }
     }
 
-    /// The name here; `None` when the rule does not lead to it.
+    /// Returns the reference's repository name in the cache, or `None` if this rule does not cover it.
     fn forward(&self, reference: &Reference) -> Option<String> {
         let admits = |globs: &[Glob]| globs.iter().any(|glob| glob.matches(&reference.name));
         let is_open = !admits(&self.deny) && (self.allow.is_empty() || admits(&self.allow));
@@ -84,19 +84,20 @@ impl Rule {
 }
 
 impl Rules {
-    /// The same image through the cache; `None` when no rule leads to it.
+    /// Returns the reference that pulls the same image through the cache, or `None` if no rule covers it.
     pub(super) fn forward(&self, reference: &Reference) -> Option<Reference> {
         let mut rules: Vec<&Rule> = self.rules.iter().collect();
-        // What says most about the name first.
+        // Try the rule with the longest upstream prefix first.
         rules.sort_by_key(|rule| (std::cmp::Reverse(rule.upstream_prefix.len()), &rule.prefix));
         let name = rules.into_iter().find_map(|rule| {
-            // Another rule may have taken that name for itself.
+            // Skip the name if a pull of it would use another rule with a longer prefix.
             rule.forward(reference).filter(|name| self.covering(name) == Some(rule))
         })?;
         Some(Reference { host: self.registry.clone(), name, version: reference.version.clone() })
     }
 
-    /// Where the cache has it from; `None` for an image that is its own, or another registry's.
+    /// Returns the upstream reference of an image in the cache. Returns `None` if no rule covers the image or it
+    /// belongs to another registry.
     pub(super) fn reverse(&self, reference: &Reference) -> Option<Reference> {
         let rule = self.covering(&reference.name).filter(|_| reference.host == self.registry)?;
         let name = joined(&rule.upstream_prefix, below(&rule.prefix, &reference.name)?);
@@ -104,14 +105,14 @@ impl Rules {
         Some(Reference { host: rule.host.clone(), name, version: reference.version.clone() })
     }
 
-    /// The rule that a pull of this name would use.
+    /// Returns the rule that a pull of this name would use.
     fn covering(&self, name: &str) -> Option<&Rule> {
         let covering = self.rules.iter().filter(|rule| below(&rule.prefix, name).is_some());
         covering.max_by_key(|rule| rule.prefix.len())
     }
 }
 
-/// `ROOT` is no prefix, and a slash at the end says nothing.
+/// Normalizes a prefix: `ROOT` becomes empty, and trailing slashes are removed.
 fn bare(prefix: &str) -> String {
     if prefix == "ROOT" { String::new() } else { prefix.trim_end_matches('/').to_owned() }
 }

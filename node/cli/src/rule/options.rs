@@ -1,4 +1,4 @@
-//! What AWS has no member for on a rule.
+//! The Flotilla-specific options of a cache rule, which the AWS API has no members for.
 
 use clap::Args;
 use flotilla_aws::{
@@ -53,7 +53,7 @@ pub struct RuleOptions {
 paged!(DescribeCacheRuleOptions, cache_rule_options);
 
 impl RuleOptions {
-    /// `None` when nothing shall change.
+    /// Converts the flags to the API's options. Returns `None` if no option is set.
     pub(super) fn to_set(&self, revalidate_after: Option<u64>) -> Option<OptionsToSet> {
         let globs = |given: &[String], none: bool| (none || !given.is_empty()).then(|| given.to_vec());
         let options = OptionsToSet {
@@ -66,14 +66,14 @@ impl RuleOptions {
             offline: self.offline,
             on_upstream_missing: self.on_upstream_missing.as_ref().map(|what| what.to_uppercase()),
             prefetch: self.prefetch.as_ref().map(|mode| mode.to_uppercase()),
-            // `flotilla cache budget` sets it.
+            // The budget is set with `flotilla cache budget` instead.
             max_bytes: None,
         };
         (options != OptionsToSet::default()).then_some(options)
     }
 }
 
-/// Those of one rule, or of all.
+/// Fetches the options of the rule with `prefix`, or of all rules.
 pub(crate) async fn describe(session: &Session, prefix: Option<String>) -> Result<Vec<CacheRuleOptions>, CliError> {
     let input = DescribeCacheRuleOptionsInput {
         ecr_repository_prefixes: prefix.map(|prefix| vec![prefix]),
@@ -82,7 +82,7 @@ pub(crate) async fn describe(session: &Session, prefix: Option<String>) -> Resul
     Ok(session.call_all::<DescribeCacheRuleOptions>(input).await?.cache_rule_options)
 }
 
-/// All rules with what the API says of them in two answers.
+/// All cache rules and their options, which come from two API calls.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Rules {
@@ -93,7 +93,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// The options of a rule in one cell.
+    /// Summarizes the options of a rule for one table cell.
     pub(super) fn words(&self, prefix: &str) -> String {
         let Some(options) = self.options.iter().find(|options| options.ecr_repository_prefix == prefix) else {
             return "-".to_owned();
@@ -111,7 +111,7 @@ impl Rules {
     }
 }
 
-/// One rule.
+/// One cache rule with its options, for `flotilla rule show`.
 #[derive(Serialize)]
 pub(super) struct RuleView {
     pub(super) rule: PullThroughCacheRule,
@@ -143,7 +143,7 @@ pub(super) fn text(options: &CacheRuleOptions) -> String {
         ("allow", Some(globs(&options.allow, "everything"))),
         ("deny", Some(globs(&options.deny, "nothing"))),
         ("pushes", options.allow_push.then(|| "allowed".to_owned())),
-        ("offline", options.offline.then(|| "yes: what is held is served, and nothing is fetched".to_owned())),
+        ("offline", options.offline.then(|| "yes: only stored images are served, and nothing is fetched".to_owned())),
         ("gone upstream", (options.on_upstream_missing == "HIDE").then(|| "hidden here, too".to_owned())),
         ("prefetch", Some(options.prefetch.to_lowercase()).filter(|mode| !mode.is_empty())),
         ("revalidates", options.revalidate_after_seconds.map(|after| format!("after {after} s"))),

@@ -9,7 +9,7 @@ use flotilla_base::Secret;
 use super::{DATA_FOLDER, Environment, ini};
 use crate::input;
 
-/// Keys, and where they came from: a node that does not know them is most often the wrong file's.
+/// Access keys and their source. Errors name the source, because rejected keys usually come from the wrong file.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub(crate) credentials: Credentials,
@@ -23,9 +23,9 @@ pub(crate) enum Source {
         path: PathBuf,
         profile: String,
     },
-    /// The development node's own file, which no AWS tool would look at.
+    /// The credentials file in the data folder of `flotilla dev`, which the AWS tools do not read by default.
     Data(PathBuf),
-    /// None: who may open a node's socket is root.
+    /// No keys are used: any process that can open a node's admin socket acts as root.
     Socket(PathBuf),
 }
 
@@ -57,7 +57,8 @@ pub enum CredentialsError {
     None,
 }
 
-/// Variables first, then the shared file, then `./flotilla-data/credentials`.
+/// Finds the access keys: first in environment variables, then in the AWS shared credentials file, then in
+/// `./flotilla-data/credentials`.
 pub(crate) fn find(environment: &Environment) -> Result<Found, CredentialsError> {
     const KEY: &str = "AWS_ACCESS_KEY_ID";
     const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
@@ -78,7 +79,7 @@ pub(crate) fn find(environment: &Environment) -> Result<Found, CredentialsError>
         let source = Source::File { path: path.clone(), profile: profile.to_owned() };
         match read(&path, profile) {
             Ok(Some(credentials)) => return Ok(Found { credentials, source }),
-            // What was asked for by name must be there; what is merely a default may be missing.
+            // A profile or file that was named explicitly must exist, whereas the defaults may be missing.
             Ok(None) if asked_profile.is_some() => {
                 return Err(CredentialsError::NoProfile { path, profile: profile.to_owned() });
             }
@@ -99,10 +100,10 @@ pub(crate) fn find(environment: &Environment) -> Result<Found, CredentialsError>
     }
 }
 
-/// The keys of a profile in a shared file; `None` when it has no such profile.
+/// Reads the keys of a profile from an AWS shared credentials file. Returns `None` if the file has no such profile.
 ///
 /// # Errors
-/// [`CredentialsError`].
+/// Fails if the file cannot be read or the profile lacks a key.
 pub fn read(path: &Path, profile: &str) -> Result<Option<Credentials>, CredentialsError> {
     let text = input::file(path, input::DOCUMENT_LIMIT)
         .map_err(|source| CredentialsError::Read { path: path.to_path_buf(), source })?;
@@ -126,7 +127,7 @@ fn credentials(key: &str, secret: &str, token: Option<&str>) -> Credentials {
     }
 }
 
-/// The AWS tools expand `~/` in this variable themselves: it often comes from a file that no shell reads.
+/// Expands a leading `~/`, as the AWS tools do. The value often comes from a file that no shell has processed.
 fn expand_home(environment: &Environment, file: &str) -> PathBuf {
     match (file.strip_prefix("~/"), environment.get("HOME")) {
         (Some(rest), Some(home)) => environment.path(home).join(rest),

@@ -9,7 +9,7 @@ use crate::{
     transport::{Endpoint, InvalidEndpoint},
 };
 
-/// Where `flotilla dev` answers unless told otherwise.
+/// The default endpoint of `flotilla dev`.
 const DEFAULT: &str = "http://127.0.0.1:5000";
 
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,8 @@ pub enum EndpointError {
     Read { path: PathBuf, source: io::Error },
 }
 
-/// The option, the variables from the most to the least specific, the file a development node writes, the default.
+/// Finds the endpoint. Tries `--endpoint`, the environment variables from most to least specific, the file that
+/// `flotilla dev` writes, and finally the default.
 pub(crate) fn find(option: Option<&str>, environment: &Environment) -> Result<Endpoint, EndpointError> {
     if let Some(text) = option {
         return parse_option(text);
@@ -40,7 +41,7 @@ pub(crate) fn parse_option(text: &str) -> Result<Endpoint, EndpointError> {
     parse(text, "--endpoint")
 }
 
-/// The endpoint a node wrote into its data folder; `None` when it has not (yet).
+/// Reads the endpoint that a node wrote into its data folder. Returns `None` if the file does not exist yet.
 pub(crate) fn read_file(data_folder: &Path) -> Result<Option<Endpoint>, EndpointError> {
     let path = data_folder.join("endpoint");
     match input::file(&path, input::DOCUMENT_LIMIT) {

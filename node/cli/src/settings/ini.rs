@@ -1,5 +1,5 @@
-/// The values of one section of an AWS shared file; `None` when it has no such section. Of a key given twice the last
-/// counts.
+/// Returns the key-value pairs of one section of an AWS shared file, including duplicate keys. Returns `None` if there
+/// is no such section.
 pub(crate) fn section<'a>(text: &'a str, name: &str) -> Option<Vec<(&'a str, &'a str)>> {
     let mut found: Option<Vec<(&str, &str)>> = None;
     let mut inside = false;
@@ -26,7 +26,7 @@ fn bare(value: &str) -> &str {
     ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value)
 }
 
-/// The last value of a key that is not empty. As in the AWS command line, the case of a key does not matter.
+/// Returns the last non-empty value of `key`. As in the AWS CLI, keys are case-insensitive.
 pub(crate) fn value<'a>(section: &[(&'a str, &'a str)], key: &str) -> Option<&'a str> {
     section
         .iter()

@@ -1,34 +1,36 @@
-//! The nodes for disaster recovery on whom it depends what is acknowledged (`lease`): most of them are heard by whoever acknowledges,
-//! and most of them promised to whoever goes on. Of two such majorities one node is in both, as long as they are of nearly the same
-//! nodes.
+//! Limits changes to the set of disaster recovery nodes, on which the lease depends (see `promotion::lease`). A node
+//! needs a majority of them to acknowledge changes, and a promotion needs promises from a majority of them. These two
+//! majorities only overlap if they are based on nearly the same set.
 //!
-//! So one of them comes or goes at a time, and not before most know of the last one that did. Whoever then asks for words by an older
-//! state is told that another has more of the log.
+//! Therefore only one such node is added or removed at a time, and only after a majority knows about the previous
+//! change. A candidate that asks for promises based on an older set then learns that another node has a longer log.
 
 use std::collections::BTreeMap;
 
 use flotilla_base::NodeId;
 
-/// What a leader knows of them.
+/// The leader's view of the set of disaster recovery nodes.
 #[derive(Default)]
 pub(crate) struct Counted {
-    /// Each with its region.
+    /// The disaster recovery nodes, each with its region.
     nodes: BTreeMap<NodeId, String>,
-    /// Entries that there were when the leader first saw that it is these.
+    /// The length of the log when the leader first saw this set.
     seen_at: u64,
 }
 
 impl Counted {
-    /// `nodes` are those that the state names. `entries` is how many the log has.
+    /// Updates the set. `nodes` are the disaster recovery nodes in the state, and `entries` is the length of the log.
     pub(crate) fn look(&mut self, nodes: BTreeMap<NodeId, String>, entries: u64) {
         if self.nodes != nodes {
             (self.nodes, self.seen_at) = (nodes, entries);
         }
     }
 
-    /// Whether another one may come or go now. With a `region` most of those there have to know as well: it has all that is
-    /// acknowledged, and goes on by their words alone. `applied` is how many entries are in the state, and `held_by` how many a
-    /// node has that answers.
+    /// Returns whether another node may be added or removed now. If `region` is given, a majority of that region must
+    /// also know the current set, because with `dr.sync` it can be promoted with only its own nodes' promises.
+    ///
+    /// `applied` is the number of entries applied to the state. `entries_on` returns the number of entries that a
+    /// reachable node has.
     pub(crate) fn may_change(&self, region: Option<&str>, applied: u64, held_by: impl Fn(NodeId) -> u64) -> bool {
         let most_know = |region: Option<&str>| {
             let (mut knowing, mut all) = (0, 0);
@@ -38,11 +40,11 @@ impl Counted {
             }
             all == 0 || knowing * 2 > all
         };
-        // What is in the log and not in the state yet may be another change.
+        // Entries that are in the log but not applied yet may contain another change.
         applied >= self.seen_at && most_know(None) && most_know(region)
     }
 
-    /// One of them is about to come or go.
+    /// Resets the tracking, because a node is about to be added or removed.
     pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }

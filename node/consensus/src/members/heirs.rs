@@ -1,5 +1,5 @@
-//! Who could lead instead of this node, and has been fit to for a while (`placement::better_leaders` says whether it should).
-//! Leadership that moves costs all writes a moment: it has to be worth that, and to last.
+//! Tracks the nodes that have been healthy for long enough to take over leadership. `placement::better_leaders` decides
+//! whether one of them should. Moving leadership briefly stalls all writes, so a move has to be worthwhile and lasting.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,22 +12,24 @@ use tokio::time::Instant;
 
 use crate::clocks::{SKEW, clock_of};
 
-/// For how long a node has to have been fit. Counted since this one leads, so that leadership moves no more often.
+/// How long a node must have been eligible. Counting starts when this node becomes leader, so leadership moves at most
+/// this often.
 const PROVEN_AFTER: Duration = Duration::from_secs(300);
-/// Over a shorter round trip it hardly matters who leads.
+/// The minimum round-trip time to a candidate. For nearer nodes it hardly matters which one leads.
 const FAR: Duration = Duration::from_millis(10);
 
-/// Since when each one is.
+/// The nodes that are eligible to lead, each with the time since which it has been eligible.
 #[derive(Default)]
 pub(crate) struct Heirs(BTreeMap<NodeId, Instant>);
 
 impl Heirs {
-    /// `alive`: whether the members answer this node. `clock` is what its own shows.
+    /// Updates the eligible nodes. `alive` says which members answer this node, and `clock` is this node's wall-clock
+    /// time.
     pub(crate) fn look(&mut self, alive: &BTreeMap<NodeId, bool>, health: &Health, clock: Timestamp, now: Instant) {
         let is_fit = |node: NodeId| {
             let peer = health.get(node).filter(|peer| !peer.suspect && !peer.sample.draining);
             let is_far = peer.and_then(|peer| peer.rtt).is_some_and(|rtt| rtt >= FAR);
-            // One with a wrong clock would give leadership away again.
+            // A node with a wrong clock would hand leadership over again.
             let theirs = clock_of(health, node, clock);
             is_far && theirs.is_some_and(|theirs| theirs.since(clock).max(clock.since(theirs)) <= SKEW)
         };
@@ -44,7 +46,7 @@ impl Heirs {
         self.0.iter().filter(|(_, since)| is_proven(since)).map(|(node, _)| *node).collect()
     }
 
-    /// All have to prove themselves again.
+    /// Restarts the waiting period for all nodes.
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }

@@ -1,12 +1,12 @@
-//! Whether the other nodes fit the profile of Raft's timers (`protocols.md` §2.1). Only an operator can mend that, so he is
-//! told, once for each node; nobody is left out for a slow minute.
+//! Checks that the other nodes match the Raft timer profile (`raft.profile`). Only an operator can fix a mismatch, so
+//! the leader logs one warning per node. A node is never excluded for being slow.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_peer::{Health, PeerHealth};
 
-/// What a leader has said of the nodes.
+/// The profile mismatches that the leader has already logged.
 pub(crate) struct Links {
     heartbeat: Duration,
     told: BTreeMap<NodeId, Misfit>,
@@ -14,9 +14,9 @@ pub(crate) struct Links {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Misfit {
-    /// A heartbeat leaves no room for two round trips.
+    /// Two round trips to the node take longer than a heartbeat interval.
     Far,
-    /// It runs other timers than this node.
+    /// The node uses a different profile than this node.
     OtherProfile,
 }
 
@@ -38,9 +38,9 @@ impl Links {
                     "a node is too far away for raft.profile: set \"wan\" on all nodes, or expect elections"
                 ),
                 Some(Misfit::OtherProfile) => {
-                    tracing::warn!(%node, "a node has another raft.profile than the leader: it must be the same on all");
+                    tracing::warn!(%node, "a node has a different raft.profile than the leader: it must be the same on all nodes");
                 }
-                None => tracing::info!(%node, "a node fits raft.profile again"),
+                None => tracing::info!(%node, "a node matches raft.profile again"),
             }
             match now {
                 Some(misfit) => self.told.insert(node, misfit),

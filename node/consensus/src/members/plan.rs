@@ -5,31 +5,32 @@ use flotilla_placement::{Fate, VOTER_LAG_MAX, VoterCandidate, better_leaders, ch
 use flotilla_registry::NodeState;
 use flotilla_state::DesiredVoters;
 
-/// Beyond five each further voter costs every write more than it adds to safety.
+/// Maximum number of voters. Beyond five, each extra voter slows every write more than it improves safety.
 const VOTERS_MAX: usize = 5;
 
-/// All that decides the next step.
+/// All the inputs for choosing the next membership step.
 #[derive(Clone, Debug)]
 pub(crate) struct Picture {
     pub own: NodeId,
-    /// The cluster's version.
+    /// The cluster version.
     pub level: u16,
-    /// One set; two while the voters change.
+    /// The voter sets: normally one, and two during a change of voters.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// Voters and learners.
+    /// All members of the Raft group, both voters and learners.
     pub group: BTreeSet<NodeId>,
-    /// This node did not try in vain a moment ago to be followed by another.
+    /// Whether this node may try a hand-over. False for a while after an attempt.
     pub may_give_way: bool,
-    /// Who could lead as well, and better from where they are.
+    /// The distant nodes that have been healthy for long enough to take over leadership.
     pub heirs: BTreeSet<NodeId>,
     pub recorded: Vec<Recorded>,
     pub desired: DesiredVoters,
-    /// Nobody may get a share of the ring before others have placed what they own.
+    /// Whether too many ring changes are unsettled for another node to get a share of the ring.
     pub is_ring_busy: bool,
-    /// The version that all speak and have spoken for long enough.
+    /// The version to raise the cluster to, if all nodes have supported it for long enough.
     pub raise: Option<u16>,
 }
 
+/// A node from the replicated state, with what the leader has observed about it.
 #[derive(Clone, Debug)]
 pub(crate) struct Recorded {
     pub node: NodeId,
@@ -38,44 +39,53 @@ pub(crate) struct Recorded {
     pub zone: String,
     pub is_home: bool,
     pub dr: bool,
-    /// It may not take part yet: too few of those that are counted on know who they are.
+    /// Whether this disaster recovery node must wait to be activated, because too few such nodes know about the last
+    /// change to their set.
     pub must_wait: bool,
     pub is_alive: bool,
-    /// Silent for so long that nobody counts on its return.
+    /// Whether the node has been silent for long enough to be declared lost.
     pub is_lost: bool,
-    /// In maintenance: it may be away.
+    /// Whether the node is in maintenance, and so is allowed to be down.
     pub is_excused: bool,
-    /// Entries behind the end of the log; `None`: unknown.
+    /// Number of log entries that the node lacks, or `None` if unknown.
     pub lag: Option<u64>,
 }
 
+/// One change towards the desired membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A change of the voters that somebody began.
+    /// Finish a change of voters that is already in progress.
     Finish(BTreeSet<NodeId>),
+    /// Add these nodes to the Raft group as learners.
     Learn(BTreeSet<NodeId>),
+    /// Mark a joining node as active.
     Activate(NodeId),
+    /// Declare a node lost.
     Lose(NodeId),
+    /// Record the desired voters in the state.
     Desire {
         set: BTreeSet<NodeId>,
         base_version: u64,
     },
-    /// This node is to vote no more: another should lead before.
+    /// Hand over leadership, because this node is about to lose its vote.
     GiveWay,
-    /// One of these is in a better place to lead.
+    /// Hand over leadership to one of these nodes, which are better placed to lead.
     Bequeath(BTreeSet<NodeId>),
+    /// Change the voters to this set.
     Vote(BTreeSet<NodeId>),
+    /// Remove these nodes from the Raft group.
     Forget(BTreeSet<NodeId>),
+    /// Raise the cluster version.
     Raise(u16),
 }
 
-/// Node states and desired voters are commands of this version.
+/// The cluster version that introduced the commands for node states and desired voters.
 const LEVEL: u16 = 3;
 
-/// The next step from what is to what should be, if any.
+/// Returns the next step from the actual membership towards the desired one, if any.
 pub(crate) fn plan(picture: &Picture) -> Option<Step> {
     let [voters] = picture.voters.as_slice() else {
-        // The newer set is the one to come.
+        // The last set is the target of the change in progress.
         return picture.voters.last().cloned().map(Step::Finish);
     };
     let present = || picture.recorded.iter().filter(|node| !node.state.is_gone());
@@ -97,7 +107,7 @@ pub(crate) fn plan(picture: &Picture) -> Option<Step> {
     let target = choose_voters(&candidates, voters, VOTERS_MAX);
     if target != *voters && !target.is_empty() {
         let is_gone = |id: &NodeId| picture.recorded.iter().any(|node| node.node == *id && node.state.is_gone());
-        // Whoever is gone is only kept until somebody takes its place; nobody desires it.
+        // A lost voter stays only until it is replaced, so a set that contains one is not recorded as desired.
         if target != picture.desired.set && !target.iter().any(is_gone) {
             return Some(Step::Desire { set: target, base_version: picture.desired.version });
         }
@@ -112,14 +122,14 @@ pub(crate) fn plan(picture: &Picture) -> Option<Step> {
     if !gone.is_empty() {
         return Some(Step::Forget(gone));
     }
-    // Last: it may be refused, and the steps above must not wait for it.
+    // Activation comes last because it may be refused, and must not block the steps above.
     let is_near = |node: &Recorded| node.lag.is_some_and(|lag| lag < VOTER_LAG_MAX);
     let is_ready = |node: &Recorded| node.is_alive && is_near(node) && !node.must_wait;
     let joins = |node: &&Recorded| node.state == NodeState::Joining && is_ready(node) && !picture.is_ring_busy;
     if let Some(node) = present().find(joins) {
         return Some(Step::Activate(node.node));
     }
-    // While members change it stays where it is.
+    // Do not move leadership while the membership is changing.
     if target != *voters || present().any(|node| node.state == NodeState::Joining) {
         return None;
     }
@@ -140,7 +150,7 @@ fn candidates(picture: &Picture, voters: &BTreeSet<NodeId>) -> Vec<VoterCandidat
         zone: node.zone.clone(),
         home: node.is_home,
         dr: node.dr,
-        // Who is away for a while is no newcomer, and keeps its vote.
+        // A voter in maintenance keeps its vote, but a node that is down does not gain one.
         alive: node.is_alive || (node.is_excused && voters.contains(&node.node)),
         lag: node.lag,
         fate: match node.state {
@@ -152,8 +162,8 @@ fn candidates(picture: &Picture, voters: &BTreeSet<NodeId>) -> Vec<VoterCandidat
     picture.recorded.iter().filter(takes_part).map(candidate).collect()
 }
 
-/// Both the old and the new set must reach a majority without those that do not answer now: a change that cannot be
-/// finished would stop every write.
+/// Returns whether both the old and the new voter set have a live majority. A change that cannot be finished would
+/// block every write.
 fn can_change(picture: &Picture, from: &BTreeSet<NodeId>, to: &BTreeSet<NodeId>) -> bool {
     let is_alive = |id: &&NodeId| picture.recorded.iter().any(|node| node.node == **id && node.is_alive);
     [from, to].into_iter().all(|set| set.iter().filter(is_alive).count() * 2 > set.len())

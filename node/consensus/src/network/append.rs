@@ -1,10 +1,12 @@
-//! Appends to one member, which may take longer than a heartbeat (`docs/design/009`).
+//! Sends appends to one member, allowing them to take longer than a heartbeat (see
+//! `docs/design/009-links-that-lose-packets.md`).
 //!
-//! openraft drops every append after one heartbeat interval and asks again. If each try began at the first byte, a member
-//! behind a slow link would never get its entries. So they stay in flight, and further tries only send a heartbeat.
+//! openraft cancels every append after one heartbeat interval and tries again. If each attempt started from the first
+//! byte, a member behind a slow link would never get its entries. So the entries stay in flight, and later attempts
+//! only send a heartbeat.
 //!
-//! Invariant: a success that openraft is told was answered to a request sent *during that try*. openraft takes the time of
-//! the try for the time at which the member still followed this leader.
+//! Invariant: a success reported to openraft always answers a request sent *during that attempt*. openraft takes the
+//! attempt's start time as proof that the member still followed this leader then.
 
 use std::time::Duration;
 
@@ -22,18 +24,19 @@ use crate::{
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<AppendEntriesResponse<NodeId>, PeerError>;
 
-/// Of one leader in one term, so that equal log ids mean equal entries.
+/// Sends appends for one leader in one term, so equal log ids always mean equal entries.
 pub(super) struct Appender {
     network: Network,
     target: NodeId,
     in_flight: Option<InFlight>,
 }
 
-/// The entries after `prev`, up to `last`. Dropping it cancels the exchange.
+/// A running append of the entries after `prev`, up to `last`. Dropping it cancels the request.
 struct InFlight {
     prev: Option<LogId>,
     last: LogId,
-    /// One task, so that it also moves between the tries; none once the member has taken the entries.
+    /// The task that sends the entries, so that they progress between attempts. The set is empty once the member has
+    /// accepted them.
     exchange: JoinSet<Outcome>,
 }
 
@@ -42,7 +45,8 @@ impl Appender {
         Self { network, target, in_flight: None }
     }
 
-    /// One try, which the caller drops after `allowed`. Its entries stay in flight then, for a try that begins with the same.
+    /// Makes one attempt, which openraft cancels after `allowed`. The entries then stay in flight for a later attempt
+    /// that starts at the same position.
     pub(super) async fn append(&mut self, request: Request, allowed: Duration) -> Outcome {
         let (network, target, prev) = (&self.network, self.target, request.prev_log_id);
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
@@ -66,7 +70,7 @@ impl Appender {
 }
 
 impl InFlight {
-    /// Cancel safe. May be asked again after a success.
+    /// Waits for the result of the append. It can be called again after a success. Cancel safe.
     async fn outcome(&mut self, target: NodeId) -> Outcome {
         match self.exchange.join_next().await {
             Some(Ok(outcome)) => outcome,
@@ -75,12 +79,13 @@ impl InFlight {
         }
     }
 
-    /// Has the member confirm how far it is, by a heartbeat in the place of `request`. Cancel safe.
+    /// Sends a heartbeat instead of `request`, to have the member confirm how far its log has got. Cancel safe.
     async fn follow_up(&mut self, network: &Network, target: NodeId, request: Request, allowed: Duration) -> Outcome {
         let arrived = match self.prev {
-            // Paces the heartbeats, and leaves them their round trip, which is half of an interval at most.
+            // Waiting a quarter of the interval paces the heartbeats and leaves time for their round trip, which takes
+            // at most half.
             Some(_) => timeout(allowed / 4, self.outcome(target)).await.ok(),
-            // openraft takes no success that matches nothing.
+            // Wait for the entries themselves, because openraft rejects a success that matches no log id.
             None => Some(self.outcome(target).await),
         };
         let matched = match arrived.transpose()? {
@@ -90,9 +95,9 @@ impl InFlight {
         };
         match send(network, target, Request { prev_log_id: matched, entries: Vec::new(), ..request }).await? {
             AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            // openraft would take it for a conflict at `prev`.
+            // Return an error, because openraft would read a conflict as being at `prev`.
             AppendEntriesResponse::Conflict if matched != self.prev => {
-                Err(PeerError::unreachable(target, "it has lost entries that it had taken"))
+                Err(PeerError::unreachable(target, "the member lost entries that it had accepted"))
             }
             refusal => Ok(refusal),
         }

@@ -19,18 +19,18 @@ use crate::{
 
 const SUFFIX: &str = "snapshot";
 const UNFINISHED: &str = "tmp";
-/// A copy is read and written in steps of this.
+/// The buffer size for copying a snapshot file.
 const COPY_BYTES: usize = 1 << 20;
 
-/// This node's snapshots: the newest, and what is being written. Blocks.
+/// The folder with this node's newest snapshot and any that are being written. All methods block.
 pub(crate) struct Folder {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Held while names appear and go, not while a file is written: an installed snapshot does not wait for one that is
-    /// built.
+    /// Held while files are renamed or removed, but not while one is written. Installing a snapshot therefore does not
+    /// wait for one that is being built.
     names: Mutex<()>,
     written: AtomicU64,
-    /// The end of the newest one that survives loss of power.
+    /// The last log id of the newest snapshot that is synced to disk.
     end: watch::Sender<Option<LogId>>,
 }
 
@@ -40,22 +40,22 @@ impl Folder {
             Self { disk, dir, names: Mutex::default(), written: AtomicU64::new(0), end: watch::Sender::default() };
         folder.disk.create_dir(&folder.dir).map_err(folder.io("create", &folder.dir))?;
         let files = folder.disk.list(&folder.dir).map_err(folder.io("list", &folder.dir))?;
-        // What a crash left half-written.
+        // Remove temporary files left by a crash.
         for path in files.iter().filter(|path| path.extension().is_some_and(|extension| extension == UNFINISHED)) {
             folder.disk.remove(path).map_err(folder.io("remove", path))?;
         }
-        // A name that was not durable when a process was killed is now.
+        // Sync the folder, in case the previous process was killed between a rename and its sync.
         folder.disk.sync_dir(&folder.dir).map_err(folder.io("sync", &folder.dir))?;
         folder.end.send_replace(folder.newest()?.and_then(|(meta, _)| meta.last_log_id));
         Ok(folder)
     }
 
-    /// What the log need not hold any more.
+    /// Watches the newest snapshot's last log id. Entries up to it may be purged.
     pub(crate) fn end(&self) -> watch::Receiver<Option<LogId>> {
         self.end.subscribe()
     }
 
-    /// The newest one whose head can be read.
+    /// Returns the newest snapshot whose header is readable.
     pub(crate) fn current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
         let _names = self.names();
         self.newest()
@@ -70,13 +70,14 @@ impl Folder {
                     newest = Some((meta, SnapshotFile(file)));
                 }
                 Ok(_) => {}
-                Err(error) => tracing::error!(path = %path.display(), %error, "a snapshot cannot be read"),
+                Err(error) => tracing::error!(path = %path.display(), %error, "failed to read a snapshot"),
             }
         }
         Ok(newest)
     }
 
-    /// Writes `rows`; older snapshots go. What is returned is a newer one if there is any by now.
+    /// Writes `rows` as a snapshot and deletes the older ones. If a newer snapshot has appeared meanwhile, returns that
+    /// one instead.
     pub(crate) fn write(
         &self,
         meta: &SnapshotMeta,
@@ -85,7 +86,7 @@ impl Folder {
         self.publish(meta, |temp| dump(&*self.disk, temp, meta, rows))
     }
 
-    /// Keeps a copy of what was received; older snapshots go.
+    /// Stores a copy of a received snapshot and deletes the older ones.
     pub(crate) fn keep(&self, meta: &SnapshotMeta, from: &dyn File) -> Result<(), SnapshotError> {
         self.publish(meta, |temp| {
             let io = |operation| self.io(operation, temp);
@@ -106,15 +107,16 @@ impl Folder {
         .map(drop)
     }
 
-    /// A file for what a leader sends. It has no name: it is this transfer's alone, and goes with it.
+    /// Creates a file for receiving a snapshot from the leader. The file is unlinked, so it is deleted when the
+    /// transfer drops it.
     pub(crate) fn receive(&self) -> Result<SnapshotFile, SnapshotError> {
         let path = self.unfinished();
         let file = self.disk.create(&path).map_err(self.io("create", &path))?;
-        self.disk.remove(&path).map_err(self.io("take the name of", &path))?;
+        self.disk.remove(&path).map_err(self.io("unlink", &path))?;
         Ok(SnapshotFile(file))
     }
 
-    /// `rows` as a file for somebody outside. It has no name, and goes with its last reader.
+    /// Writes `rows` to an unlinked file for an export. The file is deleted when its last reader drops it.
     pub(crate) fn lend(&self, meta: &SnapshotMeta, rows: &dyn Rows) -> Result<SnapshotFile, SnapshotError> {
         let path = self.unfinished();
         let written = dump(&*self.disk, &path, meta, rows);
@@ -122,7 +124,7 @@ impl Folder {
         written.map(SnapshotFile)
     }
 
-    /// A path that nothing else has used since the start.
+    /// Returns a temporary path that has not been used since the node started.
     fn unfinished(&self) -> PathBuf {
         self.dir.join(format!("{}.{UNFINISHED}", self.written.fetch_add(1, Ordering::Relaxed)))
     }
@@ -135,7 +137,8 @@ impl Folder {
         let temp = self.unfinished();
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
         let _names = self.names();
-        // Installed while this one was written: the log behind this one is gone.
+        // Keep a newer snapshot that was installed while this one was written. The log entries between the two are
+        // gone.
         if let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
             self.discard(&temp);
             return Ok(newer);
@@ -150,11 +153,11 @@ impl Folder {
         Ok((meta.clone(), SnapshotFile(file)))
     }
 
-    /// Failing costs space until the next start or snapshot.
+    /// Removes a file. A failure only wastes disk space until the next start or snapshot.
     fn discard(&self, path: &Path) {
         match self.disk.remove(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %path.display(), %error, "a snapshot of no use could not be removed");
+                tracing::warn!(path = %path.display(), %error, "failed to remove an obsolete snapshot file");
             }
             _ => {}
         }

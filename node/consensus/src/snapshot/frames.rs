@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 use crate::{SnapshotError, types::SnapshotMeta};
 
 const FORMAT: u8 = 1;
-/// Rows gathered for one frame: with one row above it, far below what the codec reads at once.
+/// The target size of the rows in one frame. Even when exceeded by one row, it is far below the codec's limit.
 const FRAME_BYTES: usize = 1 << 20;
 const FRAME_LIMIT: ByteLen = ByteLen::mib(8);
-/// Rows asked of the store at once. Their values are small but a few, so it is less than a page may hold.
+/// Number of rows requested from the store at once. Most values are small but a few are large, so this is below the
+/// store's page limit.
 const PAGE_ROWS: usize = 256;
 const HASH_BYTES: u64 = 32;
 
@@ -28,7 +29,7 @@ enum Frame {
     End { rows: u64 },
 }
 
-/// Writes all of `rows` to a new file at `path`, synced; its name is the caller's to make durable.
+/// Writes all of `rows` to a new file at `path` and syncs it. The caller must sync the folder.
 pub(super) fn dump(
     disk: &dyn Disk,
     path: &Path,
@@ -93,7 +94,7 @@ impl Out<'_> {
     }
 }
 
-/// Puts all rows of a snapshot into `store`, which is empty, and makes them durable. On an error the store is void.
+/// Loads all rows of a snapshot into the empty `store` and syncs it. After an error the store must be discarded.
 pub(crate) fn load(file: &dyn File, store: &dyn Store) -> Result<SnapshotMeta, SnapshotError> {
     let mut rows = StateRows::over(file)?;
     while let Some(page) = rows.page()? {
@@ -107,36 +108,38 @@ pub(crate) fn load(file: &dyn File, store: &dyn Store) -> Result<SnapshotMeta, S
     Ok(rows.meta)
 }
 
-/// A row with the table that it is of.
+/// A row of the state: table, key and value.
 pub type TableRow = (Table, Bytes, Bytes);
 
-/// The rows of a state that lies in a file, from the first to the last. Blocks; holds one frame.
+/// Reads the rows of a snapshot or exported state in order, with one frame in memory at a time. All methods block.
 pub struct StateRows<'a> {
-    /// `None` behind the last one.
+    /// The frame reader, or `None` after the last frame or an error.
     frames: Option<Frames<'a>>,
     meta: SnapshotMeta,
     count: u64,
 }
 
 impl<'a> StateRows<'a> {
+    /// Opens `file` and reads its header.
+    ///
     /// # Errors
-    /// When `file` does not begin like a state.
+    /// Fails if the file does not start with a valid snapshot header.
     pub fn over(file: &'a dyn File) -> Result<Self, SnapshotError> {
         let mut frames = Frames::over(file)?;
         let meta = frames.head()?;
         Ok(Self { frames: Some(frames), meta, count: 0 })
     }
 
-    /// The last entry of the log that the state has.
+    /// Returns the index of the last log entry that the state includes.
     pub fn applied(&self) -> LogIndex {
         LogIndex(self.meta.last_log_id.map_or(0, |id| id.index))
     }
 
-    /// The next rows, in the order of tables and keys; `None` at the end. Only there it is known that all of them are right:
-    /// whatever was made of them counts for nothing before.
+    /// Returns the next rows, ordered by table and key, or `None` at the end. The checksum is only verified at the end,
+    /// so do not rely on any row before then.
     ///
     /// # Errors
-    /// [`SnapshotError`]; then there is nothing more.
+    /// [`SnapshotError`]. No more rows are returned after an error.
     pub fn page(&mut self) -> Result<Option<Vec<TableRow>>, SnapshotError> {
         let Some(mut frames) = self.frames.take() else { return Ok(None) };
         match frames.next()? {
@@ -147,17 +150,17 @@ impl<'a> StateRows<'a> {
             }
             Frame::End { rows } if rows == self.count => frames.finish().map(|()| None),
             Frame::End { .. } => Err(SnapshotError::Damaged("rows are missing")),
-            Frame::Head(_) => Err(SnapshotError::Damaged("it has two heads")),
+            Frame::Head(_) => Err(SnapshotError::Damaged("it has two headers")),
         }
     }
 }
 
-/// What the head says; the rest is not looked at.
+/// Reads only the snapshot's header.
 pub(super) fn head(file: &dyn File) -> Result<SnapshotMeta, SnapshotError> {
     Frames::over(file)?.head()
 }
 
-/// Whether the bytes are those that were written; what they mean is not looked at. Blocks.
+/// Verifies the file's checksum without decoding its frames. Blocks.
 pub(crate) fn verify(file: &dyn File) -> Result<(), SnapshotError> {
     let mut frames = Frames::over(file)?;
     while frames.offset < frames.end {
@@ -171,7 +174,7 @@ pub(crate) fn verify(file: &dyn File) -> Result<(), SnapshotError> {
 struct Frames<'a> {
     file: &'a dyn File,
     offset: u64,
-    /// Where the hash begins.
+    /// The offset of the trailing hash.
     end: u64,
     hash: blake3::Hasher,
 }
@@ -191,7 +194,7 @@ impl<'a> Frames<'a> {
         let mut filled = 0;
         while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
             match self.file.read_at(self.offset + filled as u64, rest).map_err(read_error)? {
-                0 => return Err(SnapshotError::Damaged("it is cut short")),
+                0 => return Err(SnapshotError::Damaged("it is truncated")),
                 read => filled += read,
             }
         }
@@ -211,7 +214,7 @@ impl<'a> Frames<'a> {
     fn head(&mut self) -> Result<SnapshotMeta, SnapshotError> {
         match self.next()? {
             Frame::Head(meta) => Ok(meta),
-            _ => Err(SnapshotError::Damaged("it has no head")),
+            _ => Err(SnapshotError::Damaged("it has no header")),
         }
     }
 
@@ -219,7 +222,7 @@ impl<'a> Frames<'a> {
         let ends_here = self.offset == self.end;
         let found = self.bytes(HASH_BYTES, u64::MAX)?;
         if !ends_here || found != self.hash.finalize().as_bytes() {
-            return Err(SnapshotError::Damaged("its bytes are not those that were written"));
+            return Err(SnapshotError::Damaged("its checksum does not match"));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What the types of a configuration alone do not say.
+//! Validates the constraints of a configuration that its types do not express.
 
 use flotilla_base::ByteLen;
 use flotilla_registry::upstream;
@@ -7,24 +7,26 @@ use flotilla_state::BLOB_GRACE_MIN;
 
 use super::{Config, ConfigError, PeerSection, StorageConfig};
 
-/// Longest that what nobody refers to may be told to stay.
+/// Maximum value of `collection.grace_seconds`, the time for which unreferenced blobs are kept.
 const MONTH_SECONDS: u64 = 30 * 24 * 3600;
 
-/// Less of a log says nothing.
+/// Minimum value of `audit.max_bytes`. A smaller audit log would be useless.
 const LOG_LEAST: ByteLen = ByteLen::mib(1);
 
-/// With less a layer of some hundred MiB would be under way for hours.
+/// Minimum value of `replication.bandwidth`. At a lower rate, a layer of a few hundred MiB would take hours.
 const BANDWIDTH_LEAST: ByteLen = ByteLen::kib(64);
 
 impl Config {
+    /// Validates the settings for joining a cluster.
+    ///
     /// # Errors
-    /// Which address is none, or what a node that joins lacks.
+    /// Fails if a join address is malformed, or if `peer.listen` is missing.
     pub fn check_joining(&self) -> Result<(), String> {
         for address in &self.cluster.join {
             peer_address(address)?;
         }
         if !self.cluster.join.is_empty() && self.peer.listen.is_empty() {
-            return Err("needs an address of its own: peer.listen".to_owned());
+            return Err("joining requires peer.listen".to_owned());
         }
         Ok(())
     }
@@ -50,7 +52,7 @@ impl Config {
         if let Some(address) = listen.iter().find(|address| address.ip().is_unspecified())
             && advertise.is_empty()
         {
-            return Err(format!("listen: others cannot dial {address}: say in advertise how they reach this node"));
+            return Err(format!("listen: other nodes cannot dial {address}: set advertise to an address that reaches this node"));
         }
         self.peer.transport().validate()
     }
@@ -62,7 +64,7 @@ impl Config {
         }
         let StorageConfig { high_watermark, low_watermark, .. } = self.storage;
         if low_watermark == 0 || low_watermark > high_watermark || high_watermark > 100 {
-            return value("storage.low_watermark", "must be 1 to storage.high_watermark, and that 100 at most");
+            return value("storage.low_watermark", "must be between 1 and storage.high_watermark, which must be at most 100");
         }
         if self.repair.bytes_per_second.0 == 0 || self.repair.every_seconds == 0 {
             return value("repair", "bytes_per_second and every_seconds must be at least 1");
@@ -71,7 +73,7 @@ impl Config {
             return value("repair.concurrent", "must be 1 to 64");
         }
         if self.replication.bandwidth.is_some_and(|bandwidth| bandwidth < BANDWIDTH_LEAST) {
-            return value("replication.bandwidth", "must be at least 65536: without a limit it is absent");
+            return value("replication.bandwidth", "must be at least 65536; omit it for no limit");
         }
         if !(1..=64).contains(&self.replication.concurrent) {
             return value("replication.concurrent", "must be 1 to 64");
@@ -79,7 +81,7 @@ impl Config {
         if self.node.keyring_passphrase_file.is_some() && !self.node.keyring_passphrase_command.is_empty() {
             return value(
                 "node.keyring_passphrase_command",
-                "there is a node.keyring_passphrase_file too: say one of them",
+                "cannot be combined with node.keyring_passphrase_file: set only one of them",
             );
         }
         let grace = BLOB_GRACE_MIN.as_secs()..=MONTH_SECONDS;
@@ -96,7 +98,7 @@ impl Config {
             return value("audit.max_bytes", "must be at least 1048576");
         }
         if self.events.file_bytes.0 == 0 || self.events.all_files_bytes < self.events.file_bytes {
-            return value("events.all_files_bytes", "must be at least events.file_bytes, and neither of them 0");
+            return value("events.all_files_bytes", "must be at least events.file_bytes, and neither may be 0");
         }
         let account = &self.cluster.account_id;
         if account.len() != 12 || !account.bytes().all(|c| c.is_ascii_digit()) {
@@ -141,8 +143,10 @@ impl Config {
     }
 }
 
+/// Checks that `text` has the form `host:port`.
+///
 /// # Errors
-/// Why it is none.
+/// Returns a message for the operator if it does not.
 fn peer_address(text: &str) -> Result<(), String> {
     let fits = text.rsplit_once(':').is_some_and(|(host, port)| {
         let host_fits = match host.strip_prefix('[').map(|rest| rest.strip_suffix(']')) {

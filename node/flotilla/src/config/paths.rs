@@ -1,5 +1,5 @@
-//! Checks every path that a configuration names, for `flotilla config check`. Files are read by the code that reads them
-//! for a node, so the two cannot disagree. Nothing is created, and no program is run.
+//! Checks every path that a configuration names, for `flotilla config check`. Files are read with the same code that a
+//! node uses, so the results cannot differ. Nothing is created, and no program is run.
 
 use std::{env, error::Error, fs, io, path::Path};
 
@@ -24,7 +24,7 @@ impl Config {
         };
         let data_dir = &self.node.data_dir;
         note("node.data_dir", writable_folder(data_dir));
-        // Reading a pipe would take the passphrase away from the node.
+        // Skip a pipe: reading it would consume the passphrase that the node needs.
         let is_pipe = |file: &Path| fs::metadata(file).is_ok_and(|found| !found.is_file() && !found.is_dir());
         if self.node.keyring_passphrase_file.as_deref().is_some_and(|file| !is_pipe(file)) {
             let key = "node.keyring_passphrase_file";
@@ -34,7 +34,7 @@ impl Config {
         if let Some(program) = self.node.keyring_passphrase_command.first() {
             note("node.keyring_passphrase_command", executable(program));
         }
-        // Operators delete the token once the node has joined.
+        // Operators delete the token once the node has joined, so check it only before that.
         if self.cluster.join_token_file.is_some() && !data_folder::has_joined(data_dir) {
             note("cluster.join_token_file", reason(member::join_token(&host, self)));
         }
@@ -56,7 +56,7 @@ fn reason<T>(outcome: Result<T, impl Error + 'static>) -> Result<(), String> {
     outcome.map(drop).map_err(|error| causes(&error))
 }
 
-/// Accepts a folder that does not exist yet: the node or its service manager creates it.
+/// Checks that `folder` is writable. A missing folder is accepted, because the node or its service manager creates it.
 fn writable_folder(folder: &Path) -> Result<(), String> {
     match fs::metadata(folder) {
         Ok(found) if found.is_dir() => writable(folder),

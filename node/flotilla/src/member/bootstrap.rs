@@ -1,5 +1,6 @@
-//! `members`: how to reach the others, as it was told to a node that joined, and as its state says since. Used where there
-//! is no state to ask: before a new member has it, and by a node that has to be let in anew.
+//! The `members` file, which lists the other nodes' addresses and keys. It is written when the node joins, and kept up
+//! to date from the state. It is used when no state is available: before a new member has received it, and when a node
+//! has to rejoin.
 
 use std::path::Path;
 
@@ -11,24 +12,24 @@ use serde::{Deserialize, Serialize};
 use super::MemberError;
 
 const FORMAT: u8 = 1;
-/// A hundred nodes with a dozen addresses each.
+/// Maximum size of the file: enough for a hundred nodes with a dozen addresses each.
 const LIMIT: ByteLen = ByteLen::kib(256);
 const FILE: &str = "members";
 
-/// Another node, as an answer to a request to join tells of it.
+/// Another node's id, addresses and key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Told {
     pub node: NodeId,
-    /// `host:port`.
+    /// Peer addresses, as `host:port`.
     pub addresses: Vec<String>,
-    /// The pin.
+    /// The pin of the node's public key.
     pub spki: [u8; 32],
 }
 
-/// Nobody for a node that founded. Blocks.
+/// Reads the `members` file. Returns an empty list if it does not exist, as on a new founding node. Blocks.
 ///
 /// # Errors
-/// [`MemberError`].
+/// Fails if the file cannot be read or decoded.
 pub(super) fn read(host: &Host, folder: &Path) -> Result<Vec<Told>, MemberError> {
     let path = folder.join(FILE);
     let bytes = read_file(&*host.disk, &path, LIMIT.0).map_err(|source| MemberError::Io {
@@ -40,7 +41,7 @@ pub(super) fn read(host: &Host, folder: &Path) -> Result<Vec<Told>, MemberError>
     codec::decode_version(FORMAT, LIMIT, &bytes).map_err(|source| MemberError::Record { path, source })
 }
 
-/// Of the state: everybody but `node`.
+/// Returns all current members in `view` except `node`.
 pub(super) fn of(view: &View, node: NodeId) -> Vec<Told> {
     let others = view.cluster.present().filter(|other| other.id() != node);
     let told = others.filter_map(|other| {
@@ -50,10 +51,10 @@ pub(super) fn of(view: &View, node: NodeId) -> Vec<Told> {
     told.collect()
 }
 
-/// Durable on return. Blocks.
+/// Durably replaces the `members` file. Blocks.
 ///
 /// # Errors
-/// [`MemberError`].
+/// Fails if the file cannot be written.
 pub(super) fn write(host: &Host, folder: &Path, told: &Vec<Told>) -> Result<(), MemberError> {
     let path = folder.join(FILE);
     let bytes = codec::encode(FORMAT, told).map_err(|source| MemberError::Record { path: path.clone(), source })?;

@@ -9,8 +9,9 @@ use flotilla_state::View;
 
 use super::bootstrap::Told;
 
-/// Who is a member: by what a joining node was told until its state shows the node itself, and by the state from then on.
-/// Before, the state is of a time when this node was none of them: others may be missing in it, or elsewhere.
+/// Looks up members for the peer transport. It prefers the seed peers until this node's own record appears in the
+/// state, and uses the state from then on. An earlier state predates this node's joining, so it may lack members or
+/// have outdated addresses.
 pub(crate) struct Members {
     node: NodeId,
     view: Published<View>,
@@ -19,7 +20,7 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// `consensus` is set when there is one.
+    /// Creates the directory. `consensus` is filled in later, once consensus has started.
     pub(crate) fn new(
         node: NodeId,
         view: Published<View>,
@@ -44,7 +45,8 @@ impl Directory for Members {
             return Some(known);
         }
         let known = view.cluster.get(node)?;
-        // One that was founded alone and has told nothing of itself is not among others.
+        // A node that was founded standalone has no member record until it announces its addresses, and cannot be
+        // contacted.
         let member = known.member.as_ref()?;
         let gone = match known.record.state {
             NodeState::Lost => Some(Gone::Lost),
@@ -57,7 +59,7 @@ impl Directory for Members {
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(consensus) = self.consensus.get().and_then(Weak::upgrade) {
-                // Without a leader there is nobody to learn it from.
+                // Without a leader the state cannot be refreshed, so keep using the current one.
                 let _ = consensus.read_barrier().await;
             }
         })

@@ -1,4 +1,4 @@
-//! The first node with papers: the cluster's authority, and a certificate for itself.
+//! Creates the cluster's certificate authority, and the first node's certificate.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,15 +15,16 @@ use tokio::time::{Instant, sleep};
 
 use super::{Addresses, MemberError};
 
-/// As long as the first command of a cluster has: nobody else can take these either, and the disk may be busy with others.
+/// How long to retry, the same as for a cluster's first command. No other node can take over these proposals, and the
+/// disk may be busy.
 const CERTIFIED: Duration = Duration::from_secs(60);
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Makes the authority, when there is none yet, and a certificate by it; the node's record pins its key. What a crash left
-/// undone is done by a second call. A slow disk has a minute for it.
+/// Creates the certificate authority if there is none, and issues this node's certificate. The node's record pins its
+/// key. Retries for a minute on a slow disk, and can be called again after a crash.
 ///
 /// # Errors
-/// [`MemberError`].
+/// Any [`MemberError`].
 pub(super) async fn certify(
     host: &Host,
     folder: &DataFolder,
@@ -43,7 +44,7 @@ pub(super) async fn certify(
     }
 }
 
-/// Whether something was not agreed on in time.
+/// Returns whether `error` means that a proposal was not committed in time.
 fn is_late(error: &MemberError) -> bool {
     matches!(
         error,
@@ -71,14 +72,15 @@ async fn certify_now(
     let identity = certificate(authorities, node, key).await?;
     let (writer, saved, dir) = (host.clone(), identity.clone(), folder.join(IDENTITY_FOLDER));
     host.blocking.run(move || saved.save(&writer, &dir)).await?;
-    tracing::info!(cluster = %identity.cluster, "this node can be joined");
+    tracing::info!(cluster = %identity.cluster, "this node is ready for other nodes to join");
     Ok(identity)
 }
 
-/// A certificate by the newest authority for the node's own key: any node can issue. It counts when this returns.
+/// Issues a certificate for the node's own key from the newest authority, which any node can do. The certificate is
+/// usable on return.
 ///
 /// # Errors
-/// [`MemberError`].
+/// Any [`MemberError`].
 pub(super) async fn certificate(
     authorities: &Authorities,
     node: NodeId,

@@ -1,8 +1,8 @@
-//! The way into a cluster that is there (`protocols.md` §4.1): a token is shown at a seed's join port, and what comes back
-//! is kept so that a crash between any two lines costs nothing but a second question.
+//! Joins an existing cluster by presenting a token to a seed node (see `docs/protocols.md#joining`). The response is
+//! stored in an order that lets a crash at any point be fixed by repeating the request.
 //!
-//! Invariant: the certificate is written last. Before it the folder is of nobody, and asking again gives the same answer:
-//! the key is the same.
+//! Invariant: the certificate is written last. Until then the folder belongs to no cluster, and a repeated request gets
+//! the same response because it uses the same key.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -17,20 +17,21 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{MemberError, Papers, SAY_EVERY, Told, Wish, bootstrap};
 
-/// A node limits how often one address may ask.
+/// Maximum pause between join requests. Nodes rate-limit these requests per address.
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// After the first "wait for an operator", who may be sitting there; doubled from then on.
+/// The first pause while waiting for approval, which is short because the operator may approve at once. It doubles with
+/// each attempt.
 const APPROVED_MIN: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: ASK_EVERY };
-/// A founder does not wait long for those who are not there.
+/// How long a founding node waits for each seed when it checks for an existing cluster.
 const SEED_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
-/// A token is a line of less than a hundred letters.
+/// Maximum size of the token file. A token is one line of fewer than a hundred characters.
 const TOKEN_FILE_LIMIT: ByteLen = ByteLen::kib(4);
 
-/// Asks the seeds until one of them lets this node in.
+/// Sends join requests to the seeds until one of them admits this node.
 ///
 /// # Errors
-/// [`MemberError`] for what asking again does not change: a token that is used up, a name that is taken.
+/// A [`MemberError`] that retrying cannot fix, such as a used-up token or a name that is taken.
 pub(super) async fn join(
     host: &Host,
     folder: &mut DataFolder,
@@ -50,7 +51,8 @@ pub(super) async fn join(
                 EnrolAnswer::Waiting { fingerprint } => {
                     let fingerprint = hex::encode(&fingerprint[..8]);
                     said.again(&format!(
-                        "waiting for an operator: `flotilla node approve {fingerprint}` on a node of the cluster lets this one in"
+                        "waiting for an operator: run `flotilla node approve {fingerprint}` on a node of \
+                         the cluster to admit this node"
                     ));
                     pause = pause.max(APPROVED_MIN);
                 }
@@ -77,7 +79,7 @@ fn check_level(admitted: &Admitted, speaks: u16) -> Result<(), MemberError> {
     Ok(())
 }
 
-/// What is told again only after a while, unless it changes.
+/// Logs a message when it changes, and otherwise at most once per `LOG_INTERVAL`.
 struct Said {
     text: String,
     at: Instant,
@@ -123,8 +125,8 @@ fn request(folder: &DataFolder, wish: &Wish<'_>, key: &NodeKey, secret: &Secret)
     EnrolRequest::Join(Box::new(ask)).encode().map_err(MemberError::Answer)
 }
 
-/// Writes what the cluster gave, in the order that a crash may cut. Not its keys: a node that has some follows the others'
-/// when it is one of them.
+/// Stores the assigned node id, the seed peers and the certificate, in that crash-safe order. Does not import the
+/// cluster's keys: an existing keyring catches up from the other nodes once this node is connected.
 pub(super) async fn keep(
     host: &Host,
     folder: &mut DataFolder,
@@ -139,7 +141,7 @@ pub(super) async fn keep(
         .map(|member| Told { node: member.node, addresses: member.peer_addresses.clone(), spki: member.spki })
         .collect();
     let (writer, path, saved, kept) = (host.clone(), folder.path().to_owned(), identity.clone(), told.clone());
-    // A request that an operator approved was given an id.
+    // A request that an operator approved is assigned its own node id.
     folder.adopt(host, admitted.node).await?;
     let write = move || {
         bootstrap::write(&writer, &path, &kept)?;
@@ -151,7 +153,8 @@ pub(super) async fn keep(
     Ok(Papers { identity, told })
 }
 
-/// A keyring of a folder that is of no cluster opens nothing: one that a failed start left is put aside.
+/// Imports the cluster's keys. A conflicting keyring left by a failed start is renamed first. It protects nothing,
+/// because the folder belongs to no cluster yet.
 fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedKeys) -> Result<(), MemberError> {
     match Keyring::open_or_import(host, dir, passphrase, keys) {
         Err(KeyringError::OtherKey { .. }) => {
@@ -168,13 +171,14 @@ fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedK
     Ok(())
 }
 
-/// Founding beside a cluster that was to be joined would make two.
+/// Checks that none of the seeds is a running node, because founding would then create a second cluster.
 ///
 /// # Errors
-/// [`MemberError::SeedAnswers`] when one of the seeds speaks as a node does, of whichever cluster.
+/// [`MemberError::SeedInCluster`] if a seed responds as a node of any cluster.
 pub(super) async fn refuse_second_cluster(host: &Host, seeds: &[String], key: &NodeKey) -> Result<(), MemberError> {
     for seed in seeds {
-        // Nobody has an authority of this fingerprint: a node is told by that it cannot prove to have it.
+        // No authority has this fingerprint, so a live node reveals itself by failing the handshake instead of being
+        // unreachable.
         let asked = enrol::join(host, std::slice::from_ref(seed), [0; 32], key, Bytes::new());
         match timeout(SEED_ANSWERS_WITHIN, asked).await {
             Err(_) | Ok(Err(EnrolError::Unreachable { .. } | EnrolError::NoAddress | EnrolError::Socket(_))) => {}

@@ -1,5 +1,5 @@
-//! What a member does about its membership for as long as it runs: it says where it is, keeps its certificate good, and asks
-//! what became of it when it hears nobody.
+//! Background tasks that maintain a node's membership: they announce its addresses, renew its certificate, and check
+//! whether it is still a member when it is isolated.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -18,13 +18,13 @@ use tokio::{
 use super::{Addresses, MemberError, Told, bootstrap, founding, rejoining};
 use crate::PeerPort;
 
-/// Between attempts of what must be done some day.
+/// The first pause between attempts of an operation that is retried indefinitely.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
-/// Certificates are looked at this often, and whenever the cluster's authorities change.
+/// How often the certificate is checked. It is also checked whenever the cluster's authorities change.
 const LOOK_EVERY: Duration = Duration::from_secs(3600);
-/// A node that hears no leader looks this often whether it is the only one.
+/// How often the node checks whether it is isolated, that is, cannot hear a leader.
 const HEARS_NOBODY_EVERY: Duration = Duration::from_secs(10);
-/// Of a certificate's 90 days, the last third.
+/// How long before its expiry a certificate is renewed: the last third of its 90 days.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 pub(crate) struct Life {
@@ -34,7 +34,8 @@ pub(crate) struct Life {
 }
 
 impl Life {
-    /// Tells the cluster where this node is reached and what it speaks, if that is news; until it is taken.
+    /// Spawns a task that records this node's addresses and supported level in the state, if they have changed. It
+    /// retries until it succeeds.
     pub(crate) fn announce(&self, addresses: Addresses) {
         let Self { host, node, consensus } = self;
         let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());
@@ -51,7 +52,7 @@ impl Life {
                     };
                     match consensus.propose(&PrincipalArn::system(), None, op).await {
                         Ok(_) => return,
-                        Err(error) => tracing::debug!(%error, "the cluster does not know yet where this node is"),
+                        Err(error) => tracing::debug!(%error, "failed to announce this node's addresses; retrying"),
                     }
                     sleep(pause).await;
                     pause = RETRY.next(pause);
@@ -64,7 +65,8 @@ impl Life {
         });
     }
 
-    /// Has the certificate renewed in time, and trusts the authorities that the cluster trusts, without a restart.
+    /// Spawns a task that renews the certificate before it expires, and follows changes of the trusted authorities,
+    /// without a restart.
     pub(crate) fn keep_papers(&self, port: &PeerPort, authorities: Authorities, folder: PathBuf) {
         let Self { host, node, consensus } = self;
         let keeper = Keeper {
@@ -130,12 +132,12 @@ impl Keeper {
                 !Arc::ptr_eq(&view.cluster, &seen.cluster)
                     && (trusted(view).ne(trusted(&seen)) || bootstrap::of(view, self.node) != told)
             });
-            // Ends with the state that it waits for: then with the node.
+            // This also returns if the state's publisher is dropped, which happens only at shutdown.
             let _ = timeout(wait, changed).await;
         }
     }
 
-    /// Where the others are, for a start that has nobody else to ask.
+    /// Rewrites the `members` file if the members have changed, for a later start that cannot use the state.
     async fn keep_told(&self, kept: &mut Vec<Told>, view: &View) {
         let told = bootstrap::of(view, self.node);
         if view.cluster.get(self.node).is_none() || told == *kept {
@@ -144,14 +146,14 @@ impl Keeper {
         let (host, folder, written) = (self.host.clone(), self.folder.clone(), told.clone());
         match self.host.blocking.run(move || bootstrap::write(&host, &folder, &written)).await {
             Ok(()) => *kept = told,
-            Err(error) => tracing::warn!(%error, "where the other nodes are is not written down"),
+            Err(error) => tracing::warn!(%error, "failed to update the members file"),
         }
     }
 
     async fn look(&self, view: &View) -> Result<(), MemberError> {
         let identity = self.quic.identity();
         let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
-        // A node that is taking the state over knows better than what it has of it.
+        // A node that is still receiving the state has newer credentials than its state shows.
         if view.cluster.get(self.node).is_none() || authorities.is_empty() {
             return Ok(());
         }
@@ -179,12 +181,14 @@ impl Keeper {
         let (host, saved, folder) = (self.host.clone(), renewed.clone(), self.folder.join(IDENTITY_FOLDER));
         self.host.blocking.run(move || saved.save(&host, &folder)).await?;
         self.quic.set_identity(renewed)?;
-        tracing::info!("this node has a new certificate");
+        tracing::info!("installed a new certificate for this node");
         Ok(())
     }
 
-    /// A node that was away while the authority changed believes no certificate of the others, so that they cannot even tell
-    /// it that they count it as lost. At their join port pinned keys count, both ways.
+    /// Requests new credentials at the other nodes' join ports while this node is isolated.
+    ///
+    /// A node that missed a change of authority rejects the other nodes' certificates, so they cannot even tell it that
+    /// it was declared lost. The join port still works, because both sides authenticate there with pinned keys.
     async fn stay_known(&self) {
         let mut pause = HEARS_NOBODY_EVERY;
         loop {
@@ -211,7 +215,7 @@ impl Keeper {
                 Some(MemberError::Enrol(EnrolError::Refused { refusal: Refusal::Removed, .. })) => {
                     self.refusals.send_replace(Some(Refusal::Removed));
                 }
-                Some(error) => tracing::debug!(error = causes(&error), "no node answered what happened to this one"),
+                Some(error) => tracing::debug!(error = causes(&error), "failed to get this isolated node's membership status from any peer"),
             }
         }
     }

@@ -1,23 +1,24 @@
-//! What a node is called and where it is: what it joined with. Owners and voters are chosen by that, and its file changes nothing
-//! of it later.
+//! Detects a node whose configured name, region or zone differs from the values that it joined with. Owners and voters
+//! are chosen by the joined values, and later changes of the file have no effect.
 
 use flotilla_registry::NodeRecord;
 
 use crate::config::NodeConfig;
 
-/// Says so where a node's file says otherwise than the cluster.
+/// Logs a warning for each setting in which the configuration differs from the node's record.
 pub(crate) fn warn_if_moved(record: &NodeRecord, config: &NodeConfig) {
     for (key, file, cluster) in moved(record, config) {
         tracing::warn!(
             key,
             file,
             cluster,
-            "this node is what it joined with, and not what its file says now: to change that, drain it and let it join again"
+            "this setting differs from the value that the node joined with, and is ignored: to change it, \
+             drain the node and join it again"
         );
     }
 }
 
-/// Keys, with what the file and what the cluster says.
+/// Returns each differing key, with its value in the file and its value in the cluster.
 fn moved<'a>(record: &'a NodeRecord, config: &'a NodeConfig) -> Vec<(&'static str, &'a str, &'a str)> {
     let told = [
         ("node.name", config.name.as_str(), record.name.as_str()),

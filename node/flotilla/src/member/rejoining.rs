@@ -1,8 +1,10 @@
-//! A node whose disk was rolled back, or that the others count as lost, comes back as another one (`protocols.md` §2.5): its
-//! log is put aside, since its word was given for more than is in it, or nobody sends it the rest; name, place, key and blobs
-//! stay.
+//! Rejoins a node under a new id, after its disk was rolled back or the cluster declared it lost (see
+//! `docs/protocols.md#connections`). Its Raft log is set aside, because it lacks entries that the node acknowledged, or
+//! because the leader no longer replicates to it. Its name, region, zone, key and blobs are kept. This module also
+//! renews expired certificates.
 //!
-//! Invariant: a member believes the keys that it knows, and changes neither its cluster nor its keyring by what it is told.
+//! Invariant: a member trusts only the peer keys that it already knows, and a response never changes its cluster or its
+//! keyring.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -19,11 +21,11 @@ use super::{Addresses, MemberError, Papers, Told, bootstrap, joining};
 
 const ASK_EVERY: Duration = Duration::from_secs(10);
 const RENEWED_WITHIN: Duration = Duration::from_secs(60);
-/// What Raft remembers, and what was made of it. Snapshots are of the same past.
+/// The folders that are set aside together: the Raft log, and the state and snapshot derived from it.
 const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
-/// The others, as far as this node's own state knows. Who said that they went on without it comes first: many of them may
-/// be gone, and are waited for.
+/// Returns the other members according to this node's state. The node that reported a promotion comes first, because
+/// many of the rest may be gone, and each of those costs a timeout.
 pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<Told> {
     let mut others = bootstrap::of(&consensus.view().load(), node);
     if let Some(Turn::LeftBehind { by }) = consensus.turn() {
@@ -32,12 +34,13 @@ pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<Told> {
     others
 }
 
-/// New papers for a node whose certificate ran out while it was off: nobody talks to it before. Only one of the `others` is
-/// believed, also where `seeds` lead to. Gives up after a minute, as where all were off: what the node holds it serves all
-/// the same.
+/// Renews a certificate that expired while the node was down. Peers refuse the node until then.
+///
+/// Only the keys of `others` are trusted, even at the addresses in `seeds`. If no node responds within a minute, as
+/// when all were down, returns the expired identity so that the node can still serve its data.
 ///
 /// # Errors
-/// [`MemberError`] for an answer that cannot be used; `Refused(NodeGone)` for a node that is lost.
+/// A [`MemberError`] for an unusable response. `Refused(NodeGone)` means that the node was declared lost.
 pub(super) async fn renew(
     host: &Host,
     folder: &mut DataFolder,
@@ -50,7 +53,7 @@ pub(super) async fn renew(
         loop {
             match ask_for_papers(&identity, others, seeds).await {
                 Err(MemberError::Enrol(error)) => {
-                    tracing::info!(error = causes(&error), "the certificate is not renewed yet");
+                    tracing::info!(error = causes(&error), "failed to renew the expired certificate; retrying");
                 }
                 answered => return answered,
             }
@@ -58,16 +61,17 @@ pub(super) async fn renew(
         }
     };
     let Ok(admitted) = timeout(RENEWED_WITHIN, asking).await else {
-        tracing::warn!("this node's certificate has ended, and no node of the cluster renews it: it is on its own");
+        tracing::warn!("this node's certificate has expired, and no node of the cluster renewed it: continuing without peers");
         return Ok(identity);
     };
     Ok(joining::keep(host, folder, identity.key().clone(), admitted?, speaks).await?.identity)
 }
 
-/// Asks once for new papers for the key of before. `seeds` are further addresses of the `others`.
+/// Sends one request for a new certificate for the existing key. `seeds` are additional addresses at which to reach
+/// `others`.
 ///
 /// # Errors
-/// [`MemberError`]; `Enrol` when nobody gave an answer.
+/// Any [`MemberError`]. `Enrol` means that no node gave an answer.
 pub(super) async fn ask_for_papers(
     identity: &NodeIdentity,
     others: &[Told],
@@ -81,12 +85,15 @@ pub(super) async fn ask_for_papers(
     admitted(identity, &answer)
 }
 
-/// Asks to be let in under another id until one of the `others` answers, and makes the folder that node's. One that was told
-/// that it `is_lost` is let in only by those who count it as lost. `epoch` is the cluster's as this node knew it, if it did. The
-/// old id is dead when the cluster has answered: a crash between that and the return leaves a folder that must be emptied.
+/// Requests admission under a new id until one of `others` responds, then sets the log aside and stores the new
+/// identity.
+///
+/// With `is_lost`, only nodes that consider this node lost admit it. `epoch` is the cluster's epoch as this node last
+/// knew it, if known. The old id is invalid as soon as the cluster responds, so after a crash between then and the
+/// return, the folder must be emptied.
 ///
 /// # Errors
-/// [`MemberError`].
+/// Any [`MemberError`].
 pub(crate) async fn rejoin(
     host: &Host,
     folder: &mut DataFolder,
@@ -122,7 +129,8 @@ pub(crate) async fn rejoin(
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
-            // A program of before there were promotions: nobody was ever left behind where it runs.
+            // The peer runs a release without promotions, which does not know `Return`. Its cluster cannot have left a
+            // node behind, so a plain `Rejoin` is safe.
             Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != as_ever => {
                 request = as_ever.clone();
                 continue;
@@ -144,7 +152,7 @@ pub(crate) async fn rejoin(
     joining::keep(host, folder, identity.key().clone(), admitted, speaks).await
 }
 
-/// Their addresses, in their order, and pins, each once.
+/// Returns the distinct addresses of `others`, in order, and their distinct key pins.
 fn known(others: &[Told]) -> (Vec<String>, Vec<[u8; 32]>) {
     let mut addresses: Vec<String> = Vec::new();
     for address in others.iter().flat_map(|told| &told.addresses) {
@@ -156,7 +164,7 @@ fn known(others: &[Told]) -> (Vec<String>, Vec<[u8; 32]>) {
     (addresses, pins.into_iter().collect())
 }
 
-/// A node that is of a cluster stays with it.
+/// Decodes an enrolment response, and checks that the new certificate belongs to this node's own cluster.
 fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberError> {
     match EnrolAnswer::decode(answer).map_err(MemberError::Answer)? {
         EnrolAnswer::Admitted(admitted) => {
@@ -171,7 +179,7 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberEr
     }
 }
 
-/// Not deleted: `flotilla dr divergence` shows what was in it.
+/// Renames the log, state and snapshot folders. They are kept so that `flotilla dr divergence` can read them.
 fn put_aside(host: &Host, folder: &Path) -> Result<(), MemberError> {
     let now = host.clock.now().0;
     for name in LOG_FOLDERS {

@@ -1,7 +1,9 @@
-//! After a promotion: those that were left behind may still agree with each other, and count this part of the cluster as lost
-//! as it counts them. Then nobody dials anybody, also when the network between them is back. So they are told at their join
-//! ports, by the word of the cluster's authority (`protocols.md` §2.6). They believe it from whom they know: from the node that
-//! went on, and from the leader, unless that one has joined since.
+//! Notifies the nodes that a promotion left behind (see `docs/protocols.md#losing-the-majority`).
+//!
+//! Those nodes may still form a majority among themselves. Each side then considers the other lost, so neither dials
+//! the other even after the network heals. This task therefore presents the promotion, signed by the cluster's
+//! authority, at their join ports. They accept it only from a node that they know: the promoted node, or the leader
+//! unless it joined later.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,18 +19,19 @@ use tokio::time::{sleep, timeout};
 use super::Life;
 use crate::PeerPort;
 
-/// Until they hear they take changes that are void. A join port answers ten strangers of one address in a minute.
+/// How often the lost nodes are notified. It is short because they accept void changes until then, but stays below a
+/// join port's limit of ten requests a minute per address.
 const EVERY: Duration = Duration::from_secs(15);
-/// Most of them are gone for good, and are waited for one after the other.
+/// How long to wait for each lost node. Most are gone permanently, and they are contacted one at a time.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Life {
-    /// For as long as there are any.
+    /// Spawns the task that periodically notifies all lost nodes of the latest promotion.
     pub(crate) fn tell_lost(&self, port: &PeerPort) {
         let (host, consensus, quic) = (self.host.clone(), self.consensus.clone(), port.quic().clone());
         let teller = Teller { host, node: self.node, consensus, quic };
         let drain = self.host.tasks.drain();
-        self.host.tasks.spawn("tell the lost", async move {
+        self.host.tasks.spawn("promotion notifier", async move {
             let telling = async {
                 loop {
                     sleep(EVERY).await;
@@ -64,13 +67,13 @@ impl Teller {
             let told = enrol::join(&self.host, addresses, authority, &key, request.clone());
             let Ok(Ok(answer)) = timeout(ANSWERED_WITHIN, told).await else { continue };
             if EnrolAnswer::decode(&answer).is_ok_and(|answer| answer == EnrolAnswer::LeftBehind) {
-                tracing::info!(node = node.record.name, "a node heard that it was left behind");
+                tracing::info!(node = node.record.name, "notified a node that a promotion left it behind");
             }
         }
     }
 }
 
-/// Its peer addresses, and the fingerprint of the authority that its certificate is of.
+/// Returns a node's peer addresses, and the fingerprint of the authority that issued its certificate.
 fn way_to<'a>(view: &View, node: &'a ClusterNode) -> Option<(&'a [String], [u8; 32])> {
     let member = node.member.as_ref()?;
     let authority = view.cluster.authorities.iter().find(|authority| authority.id == member.authority)?;

@@ -20,27 +20,28 @@ pub(crate) fn start_for_drill(host: Host, folder: DataFolder, region: String, sp
     Box::pin(async move { Ok(Box::pin(start(config(folder.path(), &region), host, folder, speaks)).await?) })
 }
 
-/// Of a node that is on a port of this machine which nobody was told of, and reaches nobody: in the state are rules, and
-/// receivers of events, of a cluster that may well be alive.
+/// Returns the drill node's configuration: a random loopback port, and no outgoing connections. The restored state
+/// contains the rules and webhooks of a cluster that may still be live.
 fn config(data: &Path, region: &str) -> Config {
     let mut config = Config::for_folder(data.to_owned());
     config.node.region = region.to_owned();
     config.http.listen = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))];
     config.http.drain_delay_seconds = 0;
     config.upstream.is_drill = true;
-    // What is to be pulled is not to make room first.
+    // Disable background eviction, which could delete the blobs that the drill is about to pull.
     let Watermarks { high_percent, low_percent } = Watermarks::NONE;
     (config.storage.high_watermark, config.storage.low_watermark) = (high_percent, low_percent);
     config
 }
 
-/// Serves what is in `folder`; an empty one founds a cluster. `host` has tasks of its own, which end with the node.
+/// Starts a node that serves `folder`, creating a cluster if the folder is empty. `host` must have its own task set,
+/// because stopping the node stops all of its tasks.
 ///
 /// # Errors
-/// [`NodeError`]: a port, the folder, or what is in it.
+/// A [`NodeError`] if a port cannot be bound, or the folder cannot be opened.
 async fn start(config: Config, host: Host, folder: DataFolder, speaks: u16) -> Result<RunningNode, NodeError> {
     let bound = Bound::bind(config.doors())?;
-    let address = *bound.addresses().first().expect("nothing is bound without an address");
+    let address = *bound.addresses().first().expect("binding fails if there is no address");
     let credentials = folder.join("credentials");
     let standing = Standing { papers: None, founded: false };
     let beginning = Beginning { credentials: &credentials, init: true, standing };

@@ -1,4 +1,4 @@
-//! How a node's life ends, and what it is afterwards.
+//! Shuts a node down, and decides whether the process then exits, restarts or rejoins.
 
 use std::{net::TcpListener, time::Duration};
 
@@ -15,36 +15,40 @@ use crate::{
     member::{self, Told},
 };
 
-/// What counters and links of the last moment may take; they are known again by the next pull.
+/// How long shutdown waits for pending usage counters and blob links to be committed. If they are lost, the next pull
+/// recreates them.
 const SETTLE_WITHIN: Duration = Duration::from_secs(3);
-/// For each thing that a promoted node waits for before it restarts: nobody can change anything until it is back, and new clients
-/// wait. Downloads that take longer are cut, and resumed with a range.
+/// The timeout of each shutdown step when a promoted node restarts. It is short because the cluster accepts no changes,
+/// and new clients wait, until the node is back. Longer downloads are interrupted, and clients resume them with a range
+/// request.
 const HURRIED: Duration = Duration::from_secs(1);
 
 pub(super) enum End {
     Stopped,
-    /// What it is to be from now on its next start makes of it, which comes at once and takes these sockets over.
+    /// Restart immediately, passing on these listening sockets. The next start completes the promotion.
     Again(Vec<TcpListener>),
-    /// The others refuse it under its id: its log is shorter than what it gave its word for, or they count it as lost.
+    /// Rejoin under a new id. The other nodes refuse the current id, because the log lacks acknowledged entries or the
+    /// node was declared lost.
     Rejoin {
         others: Vec<Told>,
         is_lost: bool,
-        /// The cluster's, as this node knew it.
+        /// The cluster's epoch, as this node last knew it.
         epoch: Epoch,
     },
 }
 
-/// A rolled-back disk and a long absence can be mended here; the rest cannot.
+/// Decides how to react to a permanent refusal by the other nodes. A rolled-back or lost node rejoins, and any other
+/// refusal is fatal.
 pub(super) fn refused_for_good(refusal: Refusal, consensus: &Consensus, node: NodeId) -> Result<End, NodeError> {
     match refusal {
-        // It has been decided that those who refuse it count no more.
+        // This node has been promoted, so the nodes that refuse it are no longer members.
         _ if consensus.turn() == Some(Turn::Alone) => Ok(End::Again(Vec::new())),
         Refusal::RolledBack | Refusal::Lost => Ok(rejoin(consensus, node, refusal == Refusal::Lost)),
         refusal => Err(NodeError::NotLetIn(refusal)),
     }
 }
 
-/// The cluster was parted: this node goes on without the others, or they went on without it.
+/// Decides how to continue after a promotion: restart if this node was promoted, or rejoin if it was left behind.
 pub(super) fn after_turn(turn: Turn, consensus: &Consensus, node: NodeId) -> End {
     match turn {
         Turn::Alone => {
@@ -63,7 +67,8 @@ fn rejoin(consensus: &Consensus, node: NodeId, is_lost: bool) -> End {
     End::Rejoin { others: member::others(consensus, node), is_lost, epoch }
 }
 
-/// A node that is back at once keeps its ports open; any other gives its clients time to go elsewhere.
+/// Stops the HTTP listeners. Before an immediate restart the sockets stay open and are stored in `outcome`. Otherwise
+/// the server drains, giving clients time to move to other nodes.
 pub(super) async fn close_doors(server: &Server, outcome: &mut Result<End, NodeError>) {
     if let Ok(End::Again(sockets)) = outcome {
         *sockets = server.hand_over(HURRIED).await;
@@ -72,18 +77,20 @@ pub(super) async fn close_doors(server: &Server, outcome: &mut Result<End, NodeE
     }
 }
 
-/// What comes after the doors are closed. Whether all tasks ended in time.
+/// Stops the services, consensus, the peer port and the tasks, after the HTTP listeners are closed. Returns whether all
+/// tasks finished in time.
 pub(super) async fn end(host: &Host, services: &Services, consensus: &Consensus, port: Option<&PeerPort>) -> bool {
     let patience = if consensus.turn() == Some(Turn::Alone) { HURRIED } else { TASKS_DEADLINE };
-    // Fills that nobody follows end now. Links and counters are changes: they go while changes are still taken.
+    // This ends the fills that have no readers. Pending links and counters must be proposed next, while consensus is
+    // still running.
     host.tasks.begin_drain();
-    // Without a majority they are taken by nobody.
+    // Use a timeout, because without a majority they can never be committed.
     let _ = tokio::time::timeout(SETTLE_WITHIN.min(patience), services.pull.settle()).await;
-    // Hands over, for which it needs the others.
+    // Stop consensus before closing the peer port, because handing over leadership needs the other nodes.
     consensus.stop().await;
     services.audit.flush().await;
     if let Some(port) = port {
-        // What others follow here goes on for a while; so does what they read.
+        // Give other nodes time to finish reading blobs and following fills on this node.
         let _ = tokio::time::timeout(patience, services.pull.until_free()).await;
         port.close().await;
     }

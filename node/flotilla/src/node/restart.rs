@@ -1,5 +1,6 @@
-//! The process replaces itself: what a node was made of cannot be taken apart in one that lives. Listening sockets stay open
-//! across `exec`, and are named as systemd names those that it passes (`sd_listen_fds(3)`).
+//! Restarts the node by re-executing the process, because an assembled node cannot be fully torn down in place.
+//! Listening sockets stay open across `exec`, and are passed with systemd's socket activation variables
+//! (`sd_listen_fds(3)`).
 
 use std::{
     io,
@@ -11,14 +12,14 @@ use std::{
 use listenfd::ListenFd;
 use rustix::io::{FdFlags, fcntl_setfd};
 
-/// Runs this program with the same command line in the place of this process. Returns only when that fails.
+/// Replaces this process with a new run of the same program and command line. Returns only on failure.
 pub(super) fn same_again(sockets: &[TcpListener]) -> io::Error {
     let mut command = match std::env::current_exe() {
         Ok(program) => Command::new(program),
         Err(error) => return error,
     };
     command.args(std::env::args_os().skip(1));
-    // One that `exec` closes all the same is bound anew.
+    // If close-on-exec cannot be cleared on a socket, the new process binds that address again.
     let kept = sockets.iter().filter(|socket| fcntl_setfd(socket, FdFlags::empty()).is_ok());
     let numbers: Vec<_> = kept.map(AsRawFd::as_raw_fd).collect();
     if let (Some(first), Some(last)) = (numbers.iter().min(), numbers.iter().max()) {
@@ -28,8 +29,8 @@ pub(super) fn same_again(sockets: &[TcpListener]) -> io::Error {
     command.exec()
 }
 
-/// Those that were given to [`same_again`]. To be called before the process has threads or sockets of its own: it changes the
-/// environment, and numbers in the range that were closed by `exec` are free for others.
+/// Returns the sockets that were passed to [`reexec`]. Call this before the process has other threads or sockets. It
+/// modifies the environment, and new descriptors could reuse the unused numbers in the passed range.
 pub(super) fn inherited_sockets() -> Vec<TcpListener> {
     let mut passed = ListenFd::from_env();
     (0..passed.len()).filter_map(|index| passed.take_tcp_listener(index).ok().flatten()).collect()

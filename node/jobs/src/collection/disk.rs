@@ -1,5 +1,5 @@
-//! Every node's part: it walks through what it holds, and offers what may go to the one gate by which content leaves a
-//! node.
+//! The part of garbage collection that every node runs. It scans the local blobs and passes the surplus ones to
+//! `Transfer::remove_local`, which makes the final checks and deletes them.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,7 +16,7 @@ use crate::{Govern, run_error::RunError};
 struct Gate<'a> {
     group: &'a dyn Govern,
     grace: Duration,
-    /// Nobody could say whether our state is new enough.
+    /// Whether the last read barrier failed, so that the local state may be too old to delete anything.
     is_shut: AtomicBool,
 }
 
@@ -36,7 +36,7 @@ impl Barrier for Gate<'_> {
 
 impl Collection {
     pub(super) async fn sweep(&self) -> Result<(), RunError> {
-        // It would take young files for old ones.
+        // With a wrong clock, new files could be mistaken for old ones.
         if self.group.is_clock_wrong() {
             return Ok(());
         }
@@ -70,7 +70,7 @@ impl Collection {
         Ok(())
     }
 
-    /// Why those went that did.
+    /// Tries to delete a batch of surplus blobs. Returns the reason for each blob that was deleted.
     async fn offer(&self, batch: &[(Digest, Surplus)], gate: &Gate<'_>) -> Vec<Surplus> {
         let digests: Vec<Digest> = batch.iter().map(|(digest, _)| *digest).collect();
         let removals = self.transfer.remove_local(&digests, gate).await;

@@ -1,5 +1,8 @@
-//! The leader's part. What was promised to somebody is condemned first, so that nobody refers to it while it goes from the
-//! disks; its record goes when no disk has it. What is cached can be had upstream again: its record goes at once.
+//! The part of garbage collection that the leader runs: it deletes the records of unreferenced blobs.
+//!
+//! A durable blob is first marked as condemned, so that nothing can reference it while the nodes delete it. Its record
+//! is deleted once no disk has the blob. The record of a cached blob is deleted immediately, because the upstream still
+//! has the blob.
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use flotilla_state::{BlobRecord, Op};
 use super::{Collection, PAGE, PAUSE};
 use crate::run_error::RunError;
 
-/// What is done next about a record that nothing refers to.
+/// The next step for the record of an unreferenced blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Condemn,
@@ -18,7 +21,8 @@ enum End {
     ForgetOnceGone,
 }
 
-/// By the state's time, which stands still while it is suspect.
+/// Returns the next step for a blob that has been unreferenced for `grace`. `now` is the state's time, which stops
+/// while the cluster's clocks are unreliable.
 fn end_of(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<End> {
     record.unreferenced_since.filter(|since| now.since(*since) >= grace)?;
     Some(match (record.is_promised(), record.condemned) {
@@ -28,14 +32,13 @@ fn end_of(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<End> {
     })
 }
 
-/// Somebody pushed it, and no image names it.
+/// Returns whether the blob was pushed, but no image references it.
 fn is_left(blob: &BlobRecord) -> bool {
     !blob.homes.is_empty() && blob.cached_references == 0 && blob.pushed_references == 0
 }
 
 impl Collection {
-    /// Takes out of their repositories what pushes have left there that never came to a manifest. What came by pulls stays
-    /// as long as it is cached.
+    /// Unlinks pushed blobs whose manifest never arrived. Links that pulls created stay as long as the blob is cached.
     pub(super) async fn end_links(&self) -> Result<(), RunError> {
         let older_than = self.grace();
         let (mut after, mut ended) = (None, 0);
@@ -64,7 +67,7 @@ impl Collection {
             tokio::time::sleep(PAUSE).await;
         }
         if ended > 0 {
-            tracing::info!(ended, "blobs of pushes without a manifest were taken out of their repositories");
+            tracing::info!(ended, "unlinked pushed blobs that no manifest references");
         }
         Ok(())
     }
@@ -73,7 +76,7 @@ impl Collection {
         let (mut after, mut condemned, mut forgotten) = (None, 0, 0);
         loop {
             let view = self.view.load();
-            // An older program among the others knows no such change.
+            // Skip this while the cluster may have nodes of an older release, which cannot apply the operation.
             if view.meta.cluster_version < Op::Condemn(Vec::new()).properties().level {
                 return Ok(());
             }
@@ -105,8 +108,8 @@ impl Collection {
         Ok(())
     }
 
-    /// Those that are on no disk. A node that is away keeps a record from going; one that is lost does not, and finds no
-    /// record when it is back.
+    /// Returns the digests that no node has any more. An unreachable node blocks this, but a lost node does not: when
+    /// it returns, it finds no record and deletes its copy.
     async fn gone(&self, mut digests: Vec<Digest>) -> Result<Vec<Digest>, RunError> {
         if digests.is_empty() {
             return Ok(digests);

@@ -15,14 +15,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::Replicas;
 
-/// Most repositories that are named for a blob, and most images for each of them.
+/// Maximum number of repositories listed for a blob, and of images listed for each repository.
 const MAX_NAMES: usize = 5;
-/// Events of one proposal. With the longest names they stay below the limit of a log entry.
+/// Number of events per proposal. Even with the longest names, they fit into one log entry.
 const EVENTS_AT_ONCE: usize = 16;
-/// Most events that a node publishes in a minute. A dying disk must not push all others out of the event log.
+/// Maximum number of damage events that a node publishes per minute. A failing disk must not push all other events out
+/// of the event log.
 const EVENTS_PER_MINUTE: usize = 300;
 const MINUTE: Duration = Duration::from_secs(60);
-/// Finding images reads all links, so changes that come together share one search.
+/// How long to collect changes before looking up their images. The lookup reads all links, so changes should share one.
 const GATHER: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -48,7 +49,7 @@ impl Replicas {
         }
     }
 
-    /// Adds their images to the changes that wait, and returns their events.
+    /// Looks up the images of the blobs whose state changed, stores their names, and returns the resulting events.
     async fn name_images(&self) -> Vec<Happening> {
         let changes: Vec<(Digest, CopyState)> = self.damage.state().unreported.iter().copied().collect();
         if changes.is_empty() {
@@ -58,7 +59,7 @@ impl Replicas {
         let node = view.cluster.get(self.node).map(|node| node.record.name.clone()).unwrap_or_default();
         let found = self.host.blocking.run(move || view.tables().images_with_blobs(&blobs, MAX_NAMES)).await;
         let images: Images = found.unwrap_or_else(|error| {
-            tracing::warn!(error = causes(&error), "the images of damaged blobs could not be looked up");
+            tracing::warn!(error = causes(&error), "failed to look up the images of damaged blobs");
             Images::new()
         });
         let state = &mut *self.damage.state();
@@ -82,15 +83,16 @@ impl Replicas {
         events
     }
 
-    /// Proposes events until one proposal fails. The rest stays for the next attempt.
+    /// Proposes events until a proposal fails. The rest are kept for the next attempt.
     async fn publish(&self, unsent: &mut VecDeque<Happening>) {
         while !unsent.is_empty() {
             let batch: Vec<Happening> = unsent.iter().take(EVENTS_AT_ONCE).cloned().collect();
             let count = batch.len();
             match self.proposer.propose(Op::RecordEvents(batch)).await {
-                // During an upgrade the nodes of the earlier release could not read these events.
+                // Also drop events that can never be recorded, such as during an upgrade when older nodes could not
+                // read them.
                 Ok(()) | Err(ProposeError::Level { .. } | ProposeError::Refused(_)) => drop(unsent.drain(..count)),
-                Err(error) => return tracing::debug!(%error, "events about damaged blobs are not recorded yet"),
+                Err(error) => return tracing::debug!(%error, "failed to record events about damaged blobs; retrying later"),
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Every event in a file of this node, a line of JSON each. How far it is says its last line: no event is left out over a
-//! restart, and none is there twice.
+//! Writes every event to a local file as a line of JSON. After a restart, writing resumes from the file's last line, so
+//! no event is skipped or duplicated.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::Events;
 
-/// Events that are written together.
+/// Number of events written at a time.
 const PAGE: usize = 256;
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -23,7 +23,7 @@ impl Events {
     pub(super) async fn write_file(&self, path: PathBuf) {
         let drain = self.host.tasks.drain();
         let mut view = self.view.clone();
-        // What is open, and the number of the event that is next.
+        // Holds the open file and the number of the next event to write.
         let mut open: Option<(Lines, u64)> = None;
         let mut is_told = false;
         while !drain.is_begun() {
@@ -35,7 +35,7 @@ impl Events {
             match outcome {
                 Ok(opened) => open = Some(opened),
                 Err(error) if !is_told => {
-                    tracing::error!(path = %path.display(), %error, "events cannot be written to their file");
+                    tracing::error!(path = %path.display(), %error, "failed to write to the event file");
                 }
                 Err(_) => {}
             }
@@ -48,7 +48,7 @@ impl Events {
             }
         }
         if let Some((lines, _)) = open {
-            // It is read again from its last line on: nothing is lost with what is not synced.
+            // A failed sync loses nothing: the next start resumes from the last line that reached the disk.
             let _ = self.host.blocking.run(move || lines.sync()).await;
         }
     }
@@ -59,7 +59,7 @@ impl Events {
         let open = move || {
             let lines = Lines::open(disk, &path, limits)?;
             let next = lines.last()?.and_then(|line| after(&line, &view));
-            // All that is known, for a file that is new or of another cluster.
+            // If the file is new or belongs to another cluster, start with the oldest event in the state.
             Ok((lines, next.unwrap_or(view.events.first)))
         };
         self.host.blocking.run(open).await
@@ -80,16 +80,17 @@ impl Events {
         let (lines, next, missed) = self.host.blocking.run(write).await?;
         if missed > 0 {
             self.metrics.missed(missed);
-            tracing::warn!(missed, "events were forgotten before they were written to their file");
+            tracing::warn!(missed, "events were discarded before they were written to the event file");
         }
         Ok((lines, next))
     }
 }
 
-/// The number behind that of the line's event, if it is one of this cluster.
+/// Returns the number of the event that follows the one in `line`, or `None` if the line is not from this cluster's
+/// history.
 fn after(line: &[u8], view: &View) -> Option<u64> {
     let line: LastLine = serde_json::from_slice(line).ok()?;
     let (cluster, number) = read_id(&line.id)?;
-    // A cluster that was restored from a backup has forgotten some.
+    // A number beyond the current end means that the cluster was restored from a backup, so the line no longer applies.
     (Some(cluster) == view.meta.cluster && number < view.events.next).then(|| number.saturating_add(1))
 }

@@ -7,14 +7,15 @@ use std::{
 use flotilla_base::ByteLen;
 use flotilla_runtime::{Host, LineLimits, Lines};
 
-/// Some ten thousand events.
+/// The size limits of the dead letter files, enough for a few tens of thousands of events.
 const LIMITS: LineLimits = LineLimits { file: ByteLen::mib(2), total: ByteLen::mib(16) };
 
-/// Events that no receiver took in time, a line each, on the node that led then.
+/// The file of events that could not be delivered in time, one per line. It is written on the node that is the leader
+/// at that moment.
 pub(super) struct DeadLetters {
     host: Host,
     path: PathBuf,
-    /// Opened with the first one.
+    /// The file, opened on the first write.
     lines: Arc<Mutex<Option<Lines>>>,
 }
 
@@ -23,11 +24,11 @@ impl DeadLetters {
         Self { host: host.clone(), path, lines: Arc::default() }
     }
 
-    /// `letter` is a whole line. On return it survives a loss of power.
+    /// Appends `letter`, which must be a complete line, and syncs it to disk.
     pub(super) async fn write(&self, letter: String) -> io::Result<()> {
         let (disk, path, lines) = (self.host.disk.clone(), self.path.clone(), self.lines.clone());
         let write = move || {
-            // Whole after a panic: a line is counted after it was written.
+            // Poisoning is harmless: a line is counted only after it has been written.
             let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
             let lines = match &mut *lines {
                 Some(lines) => lines,

@@ -10,13 +10,13 @@ use super::Deliver;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DeliveryError {
-    #[error("the signing secret cannot be opened with this node's keyring")]
+    #[error("failed to decrypt the signing secret with this node's keyring")]
     Secret(#[from] OpenError),
     #[error(transparent)]
     Webhook(#[from] WebhookError),
 }
 
-/// Over HTTP, signed with the rule's secret.
+/// Delivers events by HTTP POST, signed with the rule's secret.
 pub struct Post {
     pub webhooks: Webhooks,
     pub keyring: Arc<Keyring>,

@@ -1,5 +1,6 @@
-//! Brings the events that a rule wants to its receiver, for as long as this node leads: read a page, see what goes next, send
-//! a few at once. What is cut anywhere is sent again by whoever leads then.
+//! Delivers one rule's events to its webhook while this node is the leader. It reads a page of events, picks those that
+//! can be sent next, and sends a few in parallel. After an interruption, the next leader sends the unconfirmed events
+//! again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,16 +18,17 @@ use tokio::{task::JoinSet, time::Instant};
 use super::{DeliveryError, Events, window::Window};
 use crate::{metrics::Lag, run_error::RunError};
 
-/// Deliveries to one receiver that are under way together.
+/// Maximum number of concurrent deliveries to one receiver.
 const AT_ONCE: usize = 4;
 
-/// Between two notes of how far a receiver is: so much may come twice after a change of the leader.
+/// How often the receiver's position is recorded. Events delivered within this interval may be sent again after a
+/// leader change.
 const NOTE_EVERY: Duration = Duration::from_secs(5);
 
-/// After events could not be read.
+/// The pause before delivery restarts after the events could not be read.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// A line of the dead letters.
+/// One line of the dead letter file.
 #[derive(Serialize)]
 struct DeadLetter<'a> {
     time: String,
@@ -46,18 +48,18 @@ pub(super) struct Receiver {
     events: Arc<Events>,
     rule: Arc<EventRule>,
     window: Window,
-    /// What the state says of the receiver's position.
+    /// The receiver's position as recorded in the replicated state.
     noted: u64,
     note_at: Instant,
     lag: Lag,
 }
 
 impl Receiver {
-    /// For as long as the rule is there.
+    /// Delivers the rule's events until the rule is deleted or the node stops.
     pub(super) async fn bring(events: Arc<Events>, rule: EventRule) {
         let name = rule.name.clone();
         if let Err(error) = Self::serve(events, rule).await {
-            tracing::warn!(rule = name, error = causes(&error), "events are not delivered now");
+            tracing::warn!(rule = name, error = causes(&error), "event delivery failed; retrying later");
             tokio::time::sleep(RETRY).await;
         }
     }
@@ -82,7 +84,7 @@ impl Receiver {
                 running.spawn(self.deliver(&current, number, event));
             }
             self.lag.set(current.events.next.saturating_sub(self.window.position()));
-            // It holds on to what the store had then.
+            // Release the view before waiting, because it pins an old version of the store.
             drop(current);
             let (seen, has_room) = (self.window.next(), self.window.room() > 0);
             let starts_at = self.window.starts_at().filter(|_| running.len() < AT_ONCE);
@@ -93,7 +95,7 @@ impl Receiver {
                     return Ok(());
                 }
                 Some(ended) = running.join_next() => {
-                    // A task of ours neither panics nor is aborted.
+                    // These tasks do not panic and are never aborted, so the join does not fail.
                     if let Ok(ended) = ended {
                         self.ended(ended).await;
                     }
@@ -109,7 +111,7 @@ impl Receiver {
         }
     }
 
-    /// Looks at the events that came since.
+    /// Reads new events, and adds those that match the rule to the window.
     fn gather(&mut self, view: &View) -> Result<(), RunError> {
         while self.window.room() > 0 && self.window.next() < view.events.next {
             let page = view.tables().events(self.window.next(), self.window.room())?;
@@ -120,7 +122,7 @@ impl Receiver {
             let missed = first.saturating_sub(self.window.next());
             if missed > 0 {
                 self.events.metrics.missed(missed);
-                tracing::warn!(rule = self.rule.name, missed, "events were forgotten before their receiver had them");
+                tracing::warn!(rule = self.rule.name, missed, "events were discarded before they were delivered");
             }
             for (number, event) in page {
                 if self.rule.wants(&event.what) {
@@ -149,7 +151,7 @@ impl Receiver {
             return self.window.done(number);
         };
         self.events.metrics.delivery("failed");
-        tracing::debug!(rule = self.rule.name, %error, "an event was not delivered");
+        tracing::debug!(rule = self.rule.name, %error, "failed to deliver an event");
         let age = self.events.host.clock.now().since(event.at);
         if age < Duration::from_secs(self.events.config.retry_seconds) {
             return self.window.failed(number, Instant::now());
@@ -166,13 +168,13 @@ impl Receiver {
                 self.window.done(number);
             }
             Err(error) => {
-                tracing::error!(%error, "an event that could not be delivered cannot be written down either");
+                tracing::error!(%error, "failed to write an undeliverable event to the dead letter file");
                 self.window.failed(number, Instant::now());
             }
         }
     }
 
-    /// Tells the cluster how far the receiver is. `false`: there is no such rule any more.
+    /// Records the receiver's position in the replicated state. Returns `false` if the rule no longer exists.
     async fn note(&mut self) -> Result<bool, RunError> {
         let below = self.window.position();
         self.note_at = Instant::now() + NOTE_EVERY;
@@ -183,8 +185,8 @@ impl Receiver {
         match self.events.group.propose(op).await {
             Ok(()) => self.noted = below,
             Err(ProposeError::Refused(Refusal::NoDocument(_))) => return Ok(false),
-            // The next one says it, or the next leader sends some again.
-            Err(error) => tracing::debug!(%error, "how far a receiver of events is was not recorded"),
+            // This is harmless: the next attempt records the position, or the next leader sends some events again.
+            Err(error) => tracing::debug!(%error, "failed to record the position of an event receiver"),
         }
         Ok(true)
     }

@@ -1,7 +1,7 @@
-//! Which event goes to a receiver next. Pure: it is told what happened and when.
+//! Decides which event to send to a receiver next. It does no I/O; the caller passes in the results and the time.
 //!
-//! Invariants: of one repository, an event goes only after all before it are done; [`Window::position`] never passes one that
-//! is not.
+//! Invariants: an event is sent only after all earlier events of the same repository are done. [`Window::position`]
+//! never moves past an event that is not done.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,20 +12,21 @@ use flotilla_registry::event::Event;
 use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
-/// Events that wait together. Those of other repositories go on while some are tried again.
+/// Maximum number of events in the window. While one repository's event is retried, those of other repositories in the
+/// window are still sent.
 const WAITING_MOST: usize = 64;
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
 pub(super) struct Window {
     waiting: BTreeMap<u64, Waiting>,
-    /// The first event that was not looked at yet.
+    /// The number of the first event that has not been read yet.
     next: u64,
 }
 
 struct Waiting {
     event: Event,
-    /// Attempts that failed.
+    /// Number of failed delivery attempts.
     failures: u32,
     state: State,
 }
@@ -37,7 +38,7 @@ enum State {
 }
 
 impl Window {
-    /// `position`: of the first event that the receiver does not have.
+    /// Creates a window that starts at `position`, the first event that the receiver does not have.
     pub(super) fn new(position: u64) -> Self {
         Self { waiting: BTreeMap::new(), next: position }
     }
@@ -46,23 +47,23 @@ impl Window {
         self.next
     }
 
-    /// How many events may be looked at now.
+    /// Returns how many more events fit into the window.
     pub(super) fn room(&self) -> usize {
         WAITING_MOST.saturating_sub(self.waiting.len())
     }
 
-    /// The event is for this receiver.
+    /// Adds an event that has to be delivered.
     pub(super) fn take(&mut self, number: u64, event: Event, now: Instant) {
         self.next = self.next.max(number.saturating_add(1));
         self.waiting.insert(number, Waiting { event, failures: 0, state: State::From(now) });
     }
 
-    /// Nothing below `number` is for this receiver any more.
+    /// Skips the unread events below `number`, which do not concern this receiver.
     pub(super) fn skip_to(&mut self, number: u64) {
         self.next = self.next.max(number);
     }
 
-    /// The next event whose turn it is; it is under way from now on.
+    /// Returns the next event that is due, and marks it as in flight.
     pub(super) fn start(&mut self, now: Instant) -> Option<(u64, Event)> {
         let number = self.heads().find(|(_, state)| matches!(state, State::From(at) if *at <= now))?.0;
         let waiting = self.waiting.get_mut(&number)?;
@@ -70,13 +71,14 @@ impl Window {
         Some((number, waiting.event.clone()))
     }
 
-    /// When [`Window::start`] has something again that is not under way; `None`: not by itself.
+    /// Returns the earliest time at which [`Window::start`] will return an event, or `None` if no event is just waiting
+    /// for its time.
     pub(super) fn starts_at(&self) -> Option<Instant> {
         let times = self.heads().filter_map(|(_, state)| if let State::From(at) = state { Some(at) } else { None });
         times.min()
     }
 
-    /// It was delivered, or given up.
+    /// Removes an event that was delivered or given up.
     pub(super) fn done(&mut self, number: u64) {
         self.waiting.remove(&number);
     }
@@ -89,12 +91,12 @@ impl Window {
         }
     }
 
-    /// The receiver has, or will never have, every event below it.
+    /// Returns the number below which every event has been delivered, skipped or given up.
     pub(super) fn position(&self) -> u64 {
         self.waiting.keys().next().copied().unwrap_or(self.next)
     }
 
-    /// The first event of each repository.
+    /// Returns the first waiting event of each repository.
     fn heads(&self) -> impl Iterator<Item = (u64, State)> {
         let mut places = BTreeSet::new();
         let heads = self.waiting.iter().filter(move |(_, waiting)| places.insert(waiting.event.what.place()));

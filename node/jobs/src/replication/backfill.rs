@@ -1,5 +1,5 @@
-//! What the leader does for replication: it looks for the images of backfills, and takes from the queue of a region without
-//! nodes what no rule wants there any more.
+//! The leader's part of replication. It finds and queues the images of backfills. It also removes images that no rule
+//! wants any more from the queues of regions without nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,14 +17,14 @@ use flotilla_state::{
 use super::{LOOK_AGAIN, LOOK_AT_LEAST, Replication, is_wanted};
 use crate::run_error::RunError;
 
-/// Repositories that are looked at together.
+/// Number of repositories examined at a time.
 const PAGE: usize = 100;
-/// Between two pages.
+/// The pause between two pages.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// As [`Backfill::position`].
+/// A position in a backfill's scan, as in [`Backfill::position`].
 type Position = (Name, Option<Digest>);
-/// As [`BackfillPage::images`].
+/// A list of images, as in [`BackfillPage::images`].
 type Images = Vec<(Name, Digest)>;
 
 impl Replication {
@@ -41,7 +41,7 @@ impl Replication {
                 };
                 if let Err(error) = outcome {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, "images for backfills could not be looked for");
+                    tracing::warn!(error, "failed to find the images for a backfill");
                 }
             }
             drop(now);
@@ -57,7 +57,8 @@ impl Replication {
         }
     }
 
-    /// `swept`: revision of the rules for which the queues of regions without nodes were looked through.
+    /// Extends the backfills that are being prepared, and cleans the queues of regions without nodes. `swept` is the
+    /// revision of the rules for which those queues were last cleaned.
     async fn do_as_leader(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
@@ -75,7 +76,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Looks for the images of a backfill from where the last leader was. Cancel safe.
+    /// Queues the images of a backfill, continuing from its recorded position. Cancel safe.
     async fn extend(&self, backfill: Backfill) -> Result<(), RunError> {
         let Backfill { number, region, mut position, .. } = backfill;
         let mut images = Vec::new();
@@ -121,7 +122,8 @@ impl Replication {
     }
 }
 
-/// Some images that are to be in the region by the rules, behind `position`, and how far that is; `None`: there are no more.
+/// Returns the next batch of images after `position` that the rules replicate to the region, and the position after
+/// them. That position is `None` at the end.
 fn images_behind(
     view: &View,
     region: &str,
@@ -150,7 +152,8 @@ fn images_behind(
     Ok((images, Some((name, last))))
 }
 
-/// Of the next page, what no rule wants, and where the page ends.
+/// Reads the next page of a region's queue. Returns reports for the images that no rule wants any more, and the page's
+/// last image.
 fn unwanted(
     view: &View,
     region: &str,

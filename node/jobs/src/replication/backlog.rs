@@ -1,4 +1,4 @@
-//! How much of its region's queue waits for this node.
+//! Measures the part of the region's replication queue that this node is responsible for, for the metrics.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use flotilla_state::WaitingImage;
 use super::Replication;
 
 const EVERY: Duration = Duration::from_secs(30);
-/// Rows that are read at once, and pages of one count: what is beyond is as good as infinite.
+/// Number of rows read at a time. A count stops after `MAX_PAGES` pages.
 const PAGE: usize = 1_000;
 const PAGES: usize = 100;
 
@@ -16,7 +16,7 @@ const PAGES: usize = 100;
 pub(super) struct Backlog {
     pub(super) images: u64,
     pub(super) bytes: u64,
-    /// Since when the oldest one waits.
+    /// When the oldest waiting image was queued.
     pub(super) oldest: Option<Timestamp>,
 }
 
@@ -26,7 +26,7 @@ impl Replication {
         loop {
             match self.backlog().await {
                 Ok(backlog) => self.metrics.waits(&backlog, self.host.clock.now()),
-                Err(error) => tracing::debug!(%error, "images that wait for replication cannot be counted"),
+                Err(error) => tracing::debug!(%error, "failed to count the replication backlog"),
             }
             tokio::select! {
                 () = drain.begun() => return,

@@ -1,5 +1,5 @@
-//! How an image comes to a region: of each blob the first owner there takes a copy from whoever is nearest, the next one from
-//! the first, while it comes.
+//! Copies an image's blobs into a region. Each blob's first owner there copies it from the nearest holder, and the next
+//! owner copies it from the first.
 
 use std::sync::Arc;
 
@@ -12,27 +12,28 @@ use tokio::task::JoinSet;
 
 use super::Replication;
 
-/// Attempts after which a cached image counts as one that nobody has pulled whole: a minute and more.
+/// Number of attempts, taking over a minute, after which missing blobs of a cached image count as a failure. Until
+/// then, a pull may still be fetching them.
 const PULLED_AFTER: u32 = 4;
 
-/// An image that this node is to bring to its region.
+/// An image that this node has to replicate to its region.
 pub(super) struct Errand {
     pub(super) image: WaitingImage,
     pub(super) region: String,
     pub(super) incarnation: u64,
-    /// Those before this one.
+    /// Number of earlier attempts.
     pub(super) attempts: u32,
     pub(super) is_cached: bool,
-    /// Config and layers, each once, in the order in which they are copied.
+    /// The config and layer blobs, without duplicates, in copy order.
     pub(super) blobs: Vec<(Digest, ByteLen)>,
 }
 
-/// Why a blob is not where it should be; the later ones tell more.
+/// Why a blob was not copied, ordered from least to most specific.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Setback {
     Unreached,
     Failed,
-    /// All nodes were asked, and none has it.
+    /// All nodes responded, and none has the blob.
     Missing,
     Full,
 }
@@ -45,7 +46,7 @@ impl Errand {
             Some(Setback::Missing) if !self.is_cached || self.attempts >= PULLED_AFTER => {
                 ReplicationOutcome::Failed(ReplicationFailure::LayersMissing)
             }
-            // A source that dies in the middle of a blob is no failure yet.
+            // Report a failed copy only on a retry, because a source may simply have died in the middle of a blob.
             Some(Setback::Failed) if self.attempts > 0 => ReplicationOutcome::Failed(ReplicationFailure::CopyFailed),
             Some(Setback::Unreached | Setback::Missing | Setback::Failed) => ReplicationOutcome::NotYet,
         }
@@ -53,7 +54,7 @@ impl Errand {
 }
 
 impl Replication {
-    /// When it is cut, what was copied stays copied.
+    /// Replicates one image and returns the report. If this is cancelled, the blobs copied so far are kept.
     pub(super) async fn bring(self: Arc<Self>, errand: Errand) -> ReplicationReport {
         let worst = self.copy_all(&errand).await.err();
         let outcome = errand.outcome(worst);
@@ -67,7 +68,7 @@ impl Replication {
         let surveyed = self.transfer.survey(&digests).await;
         let (mut copies, mut result) = (JoinSet::new(), Ok(()));
         for ((digest, len), surveyed) in errand.blobs.iter().copied().zip(surveyed) {
-            // Never closed.
+            // The semaphore is never closed.
             let Ok(place) = self.places.clone().acquire_owned().await else { return Err(Setback::Unreached) };
             if !self.waits(errand) {
                 return Err(Setback::Unreached);
@@ -79,13 +80,14 @@ impl Replication {
             });
         }
         while let Some(ended) = copies.join_next().await {
-            // A task of ours neither panics nor is aborted.
+            // These tasks do not panic and are never aborted, so the join does not fail.
             result = worse(result, ended.unwrap_or(Err(Setback::Failed)));
         }
         result
     }
 
-    /// Somebody may have deleted it, or its rule, since it was begun.
+    /// Returns whether the image is still queued and wanted. The image or its rule may have been deleted since the task
+    /// started.
     fn waits(&self, errand: &Errand) -> bool {
         let view = self.view.load();
         let Errand { image, region, .. } = errand;
@@ -133,14 +135,15 @@ impl Replication {
                 Kept::Failed => Err(Setback::Failed),
                 Kept::Unreached => Err(Setback::Unreached),
             };
-            // The next owner may have better luck, and then this one is near a copy.
+            // Continue with the next owner even after a failure. If that one succeeds, a retry can copy from within the
+            // region.
             result = worse(result, copied);
         }
         result
     }
 
-    /// As a link has told it. What a manifest says of a blob is only a claim, and a large one would take the way from other regions
-    /// for years.
+    /// Returns the blob's recorded length, or zero if it is unknown. The size in a manifest is not trusted: a huge
+    /// value would reserve the cross-region bandwidth for years.
     fn known_len(&self, digest: &Digest) -> ByteLen {
         let record = self.view.load().tables().blob(digest);
         record.ok().flatten().and_then(|record| record.size).unwrap_or_default()

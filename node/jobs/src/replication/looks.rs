@@ -1,7 +1,8 @@
-//! When a node looks at its region's queue, and at how much of it. Pure: time comes with each call.
+//! Decides when a node scans its region's replication queue, and whether it scans all of it or only the new entries. It
+//! does no I/O; the caller passes in the time.
 //!
-//! Invariants: what has come is looked at within a second; to look at all, for what is due again, takes a small part of a
-//! core, and to try again in vain a dozen entries of the log a minute, however much waits.
+//! Invariants: new entries are scanned within a second. However long the queue is, full scans take only a small
+//! fraction of one core, and failed retries cause only about a dozen log entries per minute.
 
 use std::time::Duration;
 
@@ -11,39 +12,40 @@ use tokio::time::Instant;
 
 use super::{LOOK_AFTER_SETBACK, LOOK_AGAIN, LOOK_AT_LEAST};
 
-/// After a look at all of the queue the next one waits for so many times what it took.
+/// After a full scan, the next one waits this many times as long as the scan took.
 const REST: u32 = 20;
-/// Attempts in vain after which a look tries nothing again: so many are told in one entry of the log.
+/// Number of failed attempts after which a scan starts no more retries. This many results fit into one log entry.
 const SETBACKS_MOST: usize = REPLICATIONS_MAX;
 
 pub(super) struct Looks {
-    /// How far the state was when the last look began.
+    /// The log index of the latest replication change when the last scan began.
     pub(super) seen: LogIndex,
     pub(super) is_through: bool,
     began: Instant,
-    /// Something has come, or may concern any image: a look then, at what is new at least.
+    /// When the next scan, of at least the new entries, is due.
     news_at: Instant,
-    /// When all are to be looked at.
+    /// When the next full scan is due.
     due_at: Instant,
-    /// And from when on they may be.
+    /// The earliest time at which the next full scan may start.
     rested_at: Instant,
-    /// What the last look was at.
+    /// Whether the current or last scan is a full scan.
     is_at_all: bool,
-    /// Spent on the last look at all.
+    /// The time spent on the last full scan.
     took: Duration,
-    /// The last image that was read.
+    /// The last image that the current scan has read.
     after: Option<WaitingImage>,
     newest: Option<WaitingImage>,
-    /// Attempts in vain since the last look at all began.
+    /// Number of failed attempts since the last full scan began.
     setbacks: usize,
-    /// Only images from here on are tried again: those before had their turn.
+    /// Only images from this one on are retried in this scan, because the earlier ones were retried in the previous
+    /// scan.
     tried_from: Option<WaitingImage>,
-    /// The first one that was due and not tried.
+    /// The first image whose retry was due but skipped.
     left_out: Option<WaitingImage>,
 }
 
 impl Looks {
-    /// With a look at all that is under way.
+    /// Creates a schedule with a full scan in progress.
     pub(super) fn new(seen: LogIndex, now: Instant) -> Self {
         Self {
             seen,
@@ -66,12 +68,12 @@ impl Looks {
         self.began + LOOK_AGAIN
     }
 
-    /// When the next look begins.
+    /// Returns when the next scan should begin.
     pub(super) fn next(&self) -> Instant {
         self.news_at.min(self.due_at.max(self.rested_at)).max(self.soonest())
     }
 
-    /// Whether news would bring the next look forward.
+    /// Returns whether a change to the queue would make the next scan start earlier.
     pub(super) fn is_listening(&self) -> bool {
         self.is_through && self.news_at > self.soonest()
     }
@@ -81,7 +83,7 @@ impl Looks {
         self.due_at = self.due_at.min(self.news_at);
     }
 
-    /// From the oldest image on if that is due and was rested from, else from the newest one that is known.
+    /// Begins a scan. It is a full scan if one is due and allowed; otherwise it starts at the newest known image.
     pub(super) fn begin(&mut self, seen: LogIndex, now: Instant) {
         self.is_at_all = now >= self.due_at.max(self.rested_at);
         (self.seen, self.began, self.is_through) = (seen, now, false);
@@ -92,7 +94,8 @@ impl Looks {
             (self.took, self.setbacks) = (Duration::ZERO, 0);
             self.tried_from = self.left_out.take();
         } else if let Some(newest) = &self.newest {
-            // State time may stand still: what came with it, too.
+            // Step back a millisecond: the state's time may not have advanced, so new images can have the same
+            // timestamp.
             let wanted_at = Timestamp(newest.wanted_at.0.saturating_sub(1));
             self.after = Some(WaitingImage { wanted_at, ..newest.clone() });
         }
@@ -108,12 +111,12 @@ impl Looks {
         }
     }
 
-    /// What the next page follows.
+    /// Returns the image after which the next page starts.
     pub(super) fn after(&self) -> Option<&WaitingImage> {
         self.after.as_ref()
     }
 
-    /// A page that ends with `last`.
+    /// Notes that a page ending with `last` was read.
     pub(super) fn read(&mut self, last: &WaitingImage) {
         self.after = Some(last.clone());
         if self.newest.as_ref().is_none_or(|newest| newest < last) {
@@ -125,7 +128,7 @@ impl Looks {
         self.took += time;
     }
 
-    /// An image is due after so long.
+    /// Schedules a full scan for an image that is due after `time`.
     pub(super) fn wait(&mut self, time: Duration, now: Instant) {
         self.due_at = self.due_at.min(now + time.min(LOOK_AT_LEAST));
     }
@@ -134,10 +137,10 @@ impl Looks {
         self.setbacks += 1;
     }
 
-    /// Whether an image that came to nothing before, and is due, has its turn.
+    /// Returns whether a failed image that is due may be retried in this scan.
     pub(super) fn tries_again(&mut self, image: &WaitingImage) -> bool {
         if self.setbacks >= SETBACKS_MOST {
-            // The next look at all goes on here.
+            // Remember the first skipped image, so that the next full scan resumes its retries there.
             self.left_out.get_or_insert_with(|| image.clone());
             return false;
         }

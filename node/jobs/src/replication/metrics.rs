@@ -27,27 +27,27 @@ impl Metrics {
         let metrics = Self::default();
         registry.register(
             "flotilla_replication_images",
-            "Attempts of this node to bring an image to its region, by how they ended",
+            "Attempts of this node to replicate an image to its region, by result",
             metrics.images.clone(),
         );
         registry.register(
             "flotilla_replication_bytes",
-            "Bytes of blobs that this node had copied to its region from others",
+            "Bytes of blobs copied from other regions for the images that this node replicates",
             metrics.bytes.clone(),
         );
         registry.register(
             "flotilla_replication_waiting_images",
-            "Images that this node is to bring to its region, and that are not there",
+            "Images that this node still has to replicate to its region",
             metrics.waiting_images.clone(),
         );
         registry.register(
             "flotilla_replication_waiting_bytes",
-            "Bytes of the images that this node is to bring to its region",
+            "Bytes of the images that this node still has to replicate to its region",
             metrics.waiting_bytes.clone(),
         );
         registry.register(
             "flotilla_replication_lag_seconds",
-            "For how long the oldest image waits that this node is to bring to its region",
+            "How long the oldest image that this node has to replicate has been waiting",
             metrics.lag.clone(),
         );
         metrics

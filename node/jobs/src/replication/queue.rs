@@ -1,4 +1,5 @@
-//! The queue of a region as one node goes through it, again and again: the oldest image first. `looks` says when.
+//! Scans a region's replication queue, oldest image first, and decides what to do with each image. `scan_schedule`
+//! decides when to scan.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -16,30 +17,30 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{Replication, copies::Errand, is_wanted, looks::Looks, status_of_backfill};
 
-/// Images that are read at once.
+/// Number of queue entries read at a time.
 const PAGE: usize = 256;
 
-/// Where a node is with its region's queue.
+/// This node's in-memory state while it works through its region's queue.
 pub(super) struct Work {
     pub(super) tasks: JoinSet<ReplicationReport>,
-    /// Under way, or brought and not recorded yet.
+    /// The images that are being replicated, or whose result is not recorded yet.
     pub(super) running: BTreeSet<WaitingImage>,
     pub(super) reports: Vec<ReplicationReport>,
-    /// Not before.
+    /// The earliest time for the next report.
     pub(super) report_at: Instant,
     pub(super) looks: Looks,
     page: VecDeque<WaitingImage>,
 }
 
-/// What is to be done about an image of the queue.
+/// The action to take for one queued image.
 pub(super) enum Step {
-    /// Nothing, or not by this node.
+    /// There is nothing to do, or another node is responsible.
     Leave,
-    /// Nothing for so long.
+    /// The image's next attempt is due after this time.
     Wait(Duration),
     Tell(ReplicationReport),
     Bring(Errand),
-    /// To have these wait for the region, too.
+    /// These children of an index have to be queued too.
     List(ListedImages),
 }
 
@@ -69,7 +70,7 @@ impl Work {
     }
 }
 
-/// An attempt came to nothing; there will be another one.
+/// Returns whether the attempt did not succeed and will be retried.
 pub(super) fn is_setback(outcome: ReplicationOutcome) -> bool {
     matches!(outcome, ReplicationOutcome::Failed(_) | ReplicationOutcome::NotYet)
 }
@@ -88,7 +89,7 @@ impl Replication {
         Ok(work.page.pop_front())
     }
 
-    /// Asks nobody.
+    /// Decides what to do with a queued image, using only the local state.
     pub(super) fn judge(&self, image: &WaitingImage, looks: &mut Looks) -> Result<Step, StoreError> {
         if !self.transfer.leads_region(&image.digest) {
             return Ok(Step::Leave);
@@ -100,7 +101,7 @@ impl Replication {
             tables.image(&image.repository, &image.digest)?,
             tables.replication(&image.repository, &image.digest, &region)?,
         ) else {
-            // It went since the page was read.
+            // The image was deleted after the page was read.
             return Ok(Step::Leave);
         };
         let tell = |outcome| {
@@ -112,12 +113,12 @@ impl Replication {
         }
         let is_list = held.media_type.is_index();
         if is_list {
-            // Which of its images wait with it is not known before.
+            // While a backfill is being prepared, it is not yet known which children of the index it will queue.
             if status_of_backfill(&view, &record)? == Some(BackfillStatus::Preparing) {
                 return Ok(Step::Leave);
             }
         } else {
-            // What was pushed is due at once, also by a clock that is behind the leader's.
+            // A new image is due immediately, even if this node's clock is behind the leader's. Only retries wait.
             let wait = record.retry_at.since(self.host.clock.now());
             if record.retry_at > record.wanted_at && !wait.is_zero() {
                 return Ok(Step::Wait(wait));
@@ -127,7 +128,7 @@ impl Replication {
             }
         }
         let bytes = tables.manifest_bytes(&image.digest)?.unwrap_or_default();
-        // What is recorded was read before.
+        // This should not fail, because the manifest was parsed before it was stored.
         let Ok(manifest) = Manifest::parse(Some(&held.media_type.0), &bytes) else { return Ok(Step::Leave) };
         if is_list {
             return Ok(match of_list(tables, &region, image, &manifest, &record)? {
@@ -155,7 +156,8 @@ impl Replication {
     }
 }
 
-/// As they are copied: the largest one has the way while the small ones, which cost round trips more than bytes, pass beside it.
+/// Orders blobs for copying: the largest first, then the rest by ascending size. The largest one keeps the link busy
+/// while the small ones, which mostly cost round trips, are copied alongside it.
 fn in_order(blobs: BTreeMap<Digest, ByteLen>) -> Vec<(Digest, ByteLen)> {
     let mut blobs: Vec<_> = blobs.into_iter().collect();
     blobs.sort_by_key(|(_, len)| *len);
@@ -165,15 +167,16 @@ fn in_order(blobs: BTreeMap<Digest, ByteLen>) -> Vec<(Digest, ByteLen)> {
     blobs
 }
 
-/// How a list stands.
+/// The replication status of an index.
 enum Listed {
-    /// Some images that it names are here, and do not wait for the region yet; at most [`REPLICATIONS_MAX`].
+    /// These children exist in the repository, but are not queued for the region yet. At most [`REPLICATIONS_MAX`] are
+    /// listed.
     Lacks(Vec<Digest>),
-    /// With news, or without.
+    /// All children are queued. Holds the outcome to report, if there is a new one.
     Stands(Option<ReplicationOutcome>),
 }
 
-/// A list is there when its children are, as far as they are images here.
+/// Derives the status of an index from its children. It is complete when all children that exist in the repository are.
 fn of_list(
     tables: Tables<'_>,
     region: &str,
@@ -189,7 +192,8 @@ fn of_list(
             (_, Some(ReplicationState::Waiting)) => ReplicationState::Waiting,
             (state, Some(ReplicationState::Complete)) => state,
             (state, None) => {
-                // A backfill brings its images one by one, and leaves out those of the archive.
+                // Do not queue children for a backfill. It queues its images itself, and deliberately leaves out
+                // archived ones.
                 if held.backfill.is_none() && tables.image(&image.repository, &child.digest)?.is_some() {
                     lacks.push(child.digest);
                 }

@@ -1,4 +1,4 @@
-//! The asking side: a short-lived endpoint of its own, since whoever joins has no peer port yet.
+//! The client side of enrolment. It uses its own short-lived endpoint, because a joining node has no peer port yet.
 
 use std::{
     io,
@@ -23,7 +23,8 @@ use crate::{
 };
 
 const RESOLVE: Duration = Duration::from_secs(2);
-/// For each address: handshake, request, and the answer, for which the other side takes at most 10 s.
+/// The timeout per address, covering the handshake, the request and the response. The server takes at most 10 s to
+/// respond.
 const ATTEMPT: Duration = Duration::from_secs(15);
 const ADDRESSES: usize = 16;
 const DONE: VarInt = VarInt::from_u32(0);
@@ -32,27 +33,27 @@ const DONE: VarInt = VarInt::from_u32(0);
 pub enum EnrolError {
     #[error("no address was given")]
     NoAddress,
-    #[error("request of {0} bytes is longer than enrolment allows")]
+    #[error("a request of {0} bytes is too long for enrolment")]
     TooLong(usize),
     #[error("cannot open a UDP socket")]
     Socket(#[source] io::Error),
     #[error("cannot prepare TLS")]
     Tls(#[source] IdentityError),
-    /// The node there was issued its certificate by another authority than the one that the token names.
-    #[error("{address} does not prove to be of the expected cluster: {reason}")]
+    /// The server's certificate was not issued by the authority that the token names.
+    #[error("{address} did not prove that it belongs to the expected cluster: {reason}")]
     NotTrusted { address: String, reason: String },
-    #[error("{address} refuses: {refusal}")]
+    #[error("{address} refused this node: {refusal}")]
     Refused { address: String, refusal: Refusal },
-    /// It was asked, and said no.
-    #[error("{address} answers")]
+    /// The server received the request and answered with an error.
+    #[error("{address} answered with an error")]
     Fault { address: String, source: Fault },
     #[error("{address} cannot be reached: {reason}")]
     Unreachable { address: String, reason: String },
 }
 
 impl EnrolError {
-    /// Another node would say the same, also that the asker was removed. One that is busy, or has a trouble of its own, is no
-    /// reason to give up.
+    /// Returns whether every node would give the same error, as it would for a removed node, so that trying another
+    /// address is pointless. A server that is busy or has its own problem does not count.
     pub fn is_of_the_request(&self) -> bool {
         match self {
             Self::Fault { source, .. } => !matches!(source.kind, FaultKind::Busy | FaultKind::Failed),
@@ -62,11 +63,12 @@ impl EnrolError {
     }
 }
 
-/// Asks the `addresses` (`host:port`) in turn until one answers, and proves to have `key`. The other side is trusted by the
-/// fingerprint of its authority, as a join token carries it. Cancel safe; whether a cancelled request was taken is unknown.
+/// Sends a join request to each of `addresses` (`host:port`) in turn until one answers, proving ownership of `key`. The
+/// server is trusted by its authority's fingerprint, which comes from the join token. Cancel safe, but a cancelled
+/// request may have been processed.
 ///
 /// # Errors
-/// [`EnrolError`] of the last address; what is wrong with the request at once, since the others would say the same.
+/// The [`EnrolError`] of the last address. An error that every node would repeat is returned immediately.
 pub async fn join(
     host: &Host,
     addresses: &[String],
@@ -79,7 +81,7 @@ pub async fn join(
     ask(addresses, tls, request).await
 }
 
-/// As [`join`], for a node that was a member and may be one again: it believes whoever has one of the keys in `pins`.
+/// Like [`join`], for a current or former member. The server is trusted if it has one of the keys in `pins`.
 ///
 /// # Errors
 /// As [`join`].
@@ -98,7 +100,7 @@ async fn ask(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) ->
     if request.len() > LIMIT_BYTES {
         return Err(EnrolError::TooLong(request.len()));
     }
-    let tls = QuicClientConfig::try_from(tls).expect("aws-lc-rs has the cipher suite of QUIC");
+    let tls = QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires");
     let config = ClientConfig::new(Arc::new(tls));
     let mut last = EnrolError::NoAddress;
     let mut tried = 0;
@@ -111,7 +113,7 @@ async fn ask(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) ->
                 continue;
             }
             Err(_) => {
-                last = unreachable("its name is not resolved in time".to_owned());
+                last = unreachable("resolving its name timed out".to_owned());
                 continue;
             }
         };
@@ -124,7 +126,7 @@ async fn ask(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) ->
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) if error.is_of_the_request() => return Err(error),
                 Ok(Err(error)) => error,
-                Err(_) => unreachable("it does not answer in time".to_owned()),
+                Err(_) => unreachable("it did not answer in time".to_owned()),
             };
         }
     }
@@ -143,7 +145,7 @@ async fn attempt(name: &str, to: SocketAddr, config: ClientConfig, request: &Byt
         .connect_with(config, to, SERVER_NAME)
         .map_err(|error| EnrolError::Unreachable { address: name.to_owned(), reason: error.to_string() })?;
     let connection = connecting.await.map_err(|error| match error {
-        // Whatever closes it here has proven nothing: it is no word of the cluster's.
+        // A close during the handshake is unauthenticated, so its code must not be treated as the cluster's refusal.
         ConnectionError::ApplicationClosed(_) => {
             EnrolError::Unreachable { address: name.to_owned(), reason: error.to_string() }
         }
@@ -157,7 +159,7 @@ async fn attempt(name: &str, to: SocketAddr, config: ClientConfig, request: &Byt
 async fn converse(name: &str, connection: &Connection, request: &Bytes) -> Result<Bytes, EnrolError> {
     let cut = |reason: String| EnrolError::Unreachable { address: name.to_owned(), reason };
     let (mut send, mut recv) = connection.open_bi().await.map_err(|error| failed(name, &error))?;
-    // A refusal shows in the reading.
+    // A write error is ignored here. If the server refused, the read below reports why.
     if send.write_chunk(request.clone()).await.is_ok() {
         let _ = send.finish();
     }
@@ -175,16 +177,16 @@ async fn converse(name: &str, connection: &Connection, request: &Bytes) -> Resul
         [ANSWER] => Ok(rest.into()),
         [FAULT] => match super::decode_fault(&rest) {
             Some(source) => Err(EnrolError::Fault { address: name.to_owned(), source }),
-            None => Err(cut("it answers malformed".to_owned())),
+            None => Err(cut("its response is malformed".to_owned())),
         },
-        _ => Err(cut("it answers malformed".to_owned())),
+        _ => Err(cut("its response is malformed".to_owned())),
     }
 }
 
 fn failed(name: &str, error: &ConnectionError) -> EnrolError {
     let address = name.to_owned();
     match error {
-        // Alerts of TLS (RFC 9001 §4.8): this side found the certificate wrong.
+        // These codes are TLS alerts (RFC 9001, section 4.8), which mean that this side rejected the certificate.
         ConnectionError::TransportError(error) if (0x100..0x200).contains(&u64::from(error.code)) => {
             EnrolError::NotTrusted { address, reason: error.reason.clone() }
         }

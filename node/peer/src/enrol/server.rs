@@ -1,5 +1,5 @@
-//! The answering side. A stranger costs a handshake, one small request and a moment of who answers; the limits keep all
-//! three scarce.
+//! The server side of enrolment. An unknown client can cause a handshake, one small request and one call to the
+//! handler. All three are rate-limited.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -18,27 +18,28 @@ use tokio::time::{Instant, timeout};
 use super::{ANSWER, Enrol, FAULT, LIMIT_BYTES, Proven, encode_fault};
 use crate::{Fault, FaultKind, Refusal, quic::who};
 
-/// Request and answer together.
+/// The timeout for reading the request and sending the response.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Requests at a time, over all addresses.
+/// Maximum number of concurrent requests, from all addresses together.
 const AT_A_TIME: usize = 8;
-/// Of them, those that only members get.
+/// Number of those request slots that are reserved for members.
 const KEPT: usize = 2;
-/// Requests of one address in `WINDOW`.
+/// Maximum number of requests from one address per `WINDOW`.
 const PER_ADDRESS: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
 const ADDRESSES: usize = 4096;
-/// The asker closes once it has read the answer.
+/// How long to wait for the client to close the connection, which it does after reading the response.
 const READ: Duration = Duration::from_secs(2);
 
-/// How often who may ask.
+/// Limits join requests per address and in total, reserving slots for members.
 pub(crate) struct Doorman {
     inside: Arc<AtomicUsize>,
-    /// How many came from where, and when that is forgotten. Members apart from strangers of the same address.
+    /// The number of requests from each address, and when its window ends. Members are counted separately from unknown
+    /// nodes at the same address.
     recent: Recent<(IpAddr, bool), (u32, Instant)>,
 }
 
-/// Counts as inside while it lives.
+/// A guard that counts one request as in flight.
 struct Inside(Arc<AtomicUsize>);
 
 impl Drop for Inside {
@@ -66,23 +67,24 @@ impl Doorman {
         if inside.0 >= most {
             return None;
         }
-        // The window ends however many come: a node that waits for its operator asks every ten seconds, for hours.
+        // New requests do not extend the window, because a node that waits for approval asks every ten seconds for
+        // hours.
         self.recent.put(who, (came + 1, until), until.saturating_duration_since(now));
         Some(inside.1)
     }
 }
 
-/// One request of a connection with the join ALPN.
+/// Serves the single request of a connection that uses the join ALPN.
 ///
 /// # Errors
-/// The [`Refusal`] with which the connection is to be closed.
+/// The [`PeerRefusal`] with which to close the connection.
 pub(crate) async fn answer(
     doorman: &Doorman,
     enrol: Option<&Arc<dyn Enrol>>,
     connection: &Connection,
     proven: Proven,
 ) -> Result<(), Refusal> {
-    // An IPv4 address that came in over an IPv6 socket is one all the same: tokens are bound to networks.
+    // Convert an IPv4-mapped IPv6 address back to IPv4, because join tokens can be restricted to networks.
     let from = connection.remote_address();
     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
     let enrol = enrol.ok_or(Refusal::NoEnrolment)?;
@@ -109,7 +111,7 @@ async fn converse(
     };
     let answer = enrol.enrol(from, proven, request.into()).await.and_then(|answer| match answer.len() {
         ..=LIMIT_BYTES => Ok(answer),
-        long => Err(Fault::new(FaultKind::Failed, format!("an answer of {long} bytes"))),
+        long => Err(Fault::new(FaultKind::Failed, format!("the response of {long} bytes is too long"))),
     });
     let (kind, rest) = match answer {
         Ok(answer) => (ANSWER, answer),

@@ -1,4 +1,5 @@
-//! The cluster's certificate authority. Its key is made at founding or rotation and rests sealed in the replicated state.
+//! The cluster's certificate authority. Its key is created when the cluster is founded or the authority is rotated, and
+//! is stored encrypted in the replicated state.
 
 use std::time::Duration;
 
@@ -15,21 +16,21 @@ use super::{IdentityError, certificate};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_LIFETIME: Duration = DAY.saturating_mul(3650);
-/// A node renews long before; one that was off for longer may still ask for a renewal.
+/// The lifetime of a node certificate. A node renews it well before it expires, and can still renew an expired one.
 const NODE_LIFETIME: Duration = DAY.saturating_mul(90);
-/// Clocks of a cluster differ a little, and a certificate is used at once.
+/// How far a certificate's start is backdated, because it is used immediately and the nodes' clocks differ slightly.
 const CLOCK_SLACK: Duration = Duration::from_secs(3600);
 
-/// Can issue certificates. Holds the authority's private key: kept only as long as it takes.
+/// An authority that can issue node certificates. It holds the private key, so keep it only as long as needed.
 pub struct ClusterAuthority {
     pub(super) certificate: CertificateDer<'static>,
     pub(super) key: KeyPair,
 }
 
-/// A certificate of a node, and what its record must say about it.
+/// A newly issued node certificate, with the values to store in the node's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
-    /// DER.
+    /// The certificate in DER.
     pub certificate: Bytes,
     pub spki: [u8; 32],
     pub serial: u64,
@@ -37,8 +38,8 @@ pub struct Issued {
 }
 
 impl ClusterAuthority {
-    /// A new key (P-256) and its self-signed certificate, good for ten years. `id` keeps the names of a cluster's
-    /// authorities apart.
+    /// Creates a P-256 key and a self-signed certificate that is valid for ten years. `id` makes the name unique among
+    /// the cluster's authorities.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -58,10 +59,11 @@ impl ClusterAuthority {
         Ok(Self { certificate: certificate.der().clone(), key })
     }
 
-    /// From what [`ClusterAuthority::certificate`] and [`ClusterAuthority::key`] gave.
+    /// Restores an authority from the results of [`ClusterAuthority::certificate`] and [`ClusterAuthority::key`].
     ///
     /// # Errors
-    /// [`IdentityError::Make`] for a key that is none, [`IdentityError::OtherKey`] for one of another certificate.
+    /// [`IdentityError::Make`] if the key is invalid, or [`IdentityError::KeyMismatch`] if it does not match the
+    /// certificate.
     pub fn open(certificate: &[u8], key: &Secret) -> Result<Self, IdentityError> {
         let der = PrivatePkcs8KeyDer::from(key.expose());
         let key = KeyPair::try_from(&der).map_err(IdentityError::Make)?;
@@ -71,17 +73,17 @@ impl ClusterAuthority {
         Ok(Self { certificate: CertificateDer::from(certificate.to_vec()), key })
     }
 
-    /// DER.
+    /// Returns the authority's certificate in DER.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// PKCS#8, to be sealed.
+    /// Returns the private key in PKCS#8. The caller must encrypt it before storing it.
     pub fn key(&self) -> Secret {
         Secret::new(self.key.serialize_der())
     }
 
-    /// When an authority that is created at `now` ends.
+    /// Returns the expiry time of an authority that is created at `now`.
     pub fn not_after(now: Timestamp) -> Timestamp {
         now.plus(AUTHORITY_LIFETIME)
     }
@@ -90,7 +92,7 @@ impl ClusterAuthority {
         certificate::fingerprint(&self.certificate)
     }
 
-    /// Its word for `message`: [`is_signed`](super::is_signed) holds it against the certificate.
+    /// Signs `message`. [`is_signed`](super::is_signed) verifies the signature against the authority's certificate.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -98,11 +100,11 @@ impl ClusterAuthority {
         self.key.sign(message).map(Bytes::from).map_err(IdentityError::Make)
     }
 
-    /// A certificate of `node` for the key that signed `request` (DER), good for 90 days. Nothing else is taken from the
-    /// request: a node does not choose its names.
+    /// Issues a 90-day certificate to `node` for the key that signed `request` (DER). Only the key is taken from the
+    /// request, so a node cannot choose its own names.
     ///
     /// # Errors
-    /// [`IdentityError::Request`] for a request that its own key did not sign, [`IdentityError::Make`].
+    /// [`IdentityError::Request`] if the request is not signed by its own key, or [`IdentityError::Make`].
     pub fn issue(
         &self,
         request: &[u8],
@@ -144,9 +146,9 @@ pub(super) fn before(now: Timestamp) -> OffsetDateTime {
     date(Timestamp(now.0.saturating_sub(CLOCK_SLACK.as_millis() as u64)))
 }
 
-/// To the second, as certificates are.
+/// Converts a timestamp to a certificate date, which has a precision of one second.
 pub(super) fn date(at: Timestamp) -> OffsetDateTime {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
-    // Beyond the year 9999: a clock that is as wrong as this issues what nobody accepts.
+    // The conversion only fails after the year 9999. A clock that wrong then issues a certificate that no node accepts.
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }

@@ -1,4 +1,5 @@
-//! What stands in a node's certificate: `flotilla://CLUSTER/NODE` as its one URI, both in hexadecimal.
+//! Reads and checks node certificates. Each contains exactly one URI, `flotilla://CLUSTER/NODE`, with both ids in
+//! hexadecimal.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use flotilla_base::{ClusterId, NodeId};
@@ -14,7 +15,7 @@ pub(super) fn name(cluster: ClusterId, node: NodeId) -> String {
     format!("{SCHEME}{cluster}/{node}")
 }
 
-/// The names in a certificate; nothing about who issued it.
+/// Returns the cluster and node that a certificate names, without checking its issuer.
 pub(super) fn names(certificate: &EndEntityCert<'_>) -> Option<(ClusterId, NodeId)> {
     let mut uris = certificate.valid_uri_names();
     let (cluster, node) = uris.next()?.strip_prefix(SCHEME)?.split_once('/')?;
@@ -24,16 +25,16 @@ pub(super) fn names(certificate: &EndEntityCert<'_>) -> Option<(ClusterId, NodeI
     Some((ClusterId(hex64(cluster)?), NodeId(hex64(node)?)))
 }
 
-/// Sixteen lower-case digits: one name has one spelling.
+/// Parses exactly sixteen lower-case hex digits, so that each id has only one spelling.
 fn hex64(text: &str) -> Option<u64> {
     let canonical = text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     canonical.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// SHA-256 of the SubjectPublicKeyInfo: what a node record pins.
+/// Returns the SHA-256 of the certificate's SubjectPublicKeyInfo, which is the value that a node's record pins.
 ///
 /// # Errors
-/// [`IdentityError::NotOurs`] for bytes that are no certificate.
+/// [`IdentityError::NotNodeCertificate`] if the bytes are not a certificate.
 pub fn spki_pin(certificate: &[u8]) -> Result<[u8; 32], IdentityError> {
     let der = CertificateDer::from(certificate);
     let parsed = EndEntityCert::try_from(&der).map_err(|_| IdentityError::NotOurs)?;
@@ -44,10 +45,10 @@ pub(super) fn pin(certificate: &EndEntityCert<'_>) -> [u8; 32] {
     sha256(certificate.subject_public_key_info().as_ref())
 }
 
-/// The pin of the key that signed a certificate request (DER).
+/// Returns the pin of the key that signed a certificate request (DER).
 ///
 /// # Errors
-/// [`IdentityError::Request`] when the request is malformed or not signed by its own key.
+/// [`IdentityError::Request`] if the request is malformed or not signed by its own key.
 pub fn request_pin(request: &[u8]) -> Result<[u8; 32], IdentityError> {
     Ok(sha256(&parse_request(request)?.public_key.subject_public_key_info()))
 }
@@ -57,14 +58,14 @@ pub(super) fn parse_request(request: &[u8]) -> Result<CertificateSigningRequestP
         .map_err(IdentityError::Request)
 }
 
-/// Whether the key of this certificate signed `message`. Who issued it, and until when it is good, is not looked at.
+/// Returns whether the certificate's key signed `message`. The certificate's issuer and expiry are not checked.
 pub fn is_signed(certificate: &[u8], message: &[u8], signature: &[u8]) -> bool {
     let der = CertificateDer::from(certificate);
     let Ok(parsed) = EndEntityCert::try_from(&der) else { return false };
     ALL_VERIFICATION_ALGS.iter().any(|algorithm| parsed.verify_signature(*algorithm, message, signature).is_ok())
 }
 
-/// SHA-256 of a whole certificate: how a join token names an authority.
+/// Returns the SHA-256 of an entire certificate. A join token uses this to identify an authority.
 pub fn fingerprint(certificate: &[u8]) -> [u8; 32] {
     sha256(certificate)
 }

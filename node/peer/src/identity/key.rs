@@ -1,4 +1,4 @@
-//! This node's private key: made once, in a file of its own, and kept over a change of the node's id.
+//! This node's private key. It is created once, stored in its own file, and kept when the node's id changes.
 
 use std::path::Path;
 
@@ -9,13 +9,13 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, pem::P
 use super::{IdentityError, certificate, pem, read};
 
 const LABEL: &str = "PRIVATE KEY";
-/// Group and others.
+/// The permission bits for group and others.
 const FOREIGN_BITS: u32 = 0o077;
 
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
-    /// A key (P-256) that lies in no file.
+    /// Generates a P-256 key without storing it.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -23,10 +23,10 @@ impl NodeKey {
         KeyPair::generate().map(Self).map_err(IdentityError::Make)
     }
 
-    /// The key in `folder`, made there when it is not. Blocks. A crash leaves a key or none.
+    /// Loads the key from `folder`, or creates it there. Blocks. A crash never leaves a partial key file.
     ///
     /// # Errors
-    /// [`IdentityError`]; above all `Exposed`, rather than to go on with a key that others may have read.
+    /// [`IdentityError`]. In particular `Exposed` if other users may have been able to read the key.
     pub fn open_or_create(host: &Host, folder: &Path) -> Result<Self, IdentityError> {
         let path = folder.join("key.pem");
         let failed = |operation, path: &Path| {
@@ -41,7 +41,7 @@ impl NodeKey {
             }
             let malformed = |reason| IdentityError::Malformed { path: path.clone(), reason };
             let key = PrivatePkcs8KeyDer::from_pem_slice(&content).map_err(|_| malformed("no PKCS#8 key in PEM"))?;
-            return KeyPair::try_from(&key).map(Self).map_err(|_| malformed("not a key that this program uses"));
+            return KeyPair::try_from(&key).map(Self).map_err(|_| malformed("not a supported type of key"));
         }
         let key = Self::generate()?;
         let text = pem::write(LABEL, key.0.serialized_der());
@@ -50,12 +50,12 @@ impl NodeKey {
         Ok(key)
     }
 
-    /// What the node's record pins.
+    /// Returns the hash of the public key, which the node's record pins.
     pub fn pin(&self) -> [u8; 32] {
         certificate::sha256(&self.0.subject_public_key_info())
     }
 
-    /// A certificate request (DER): proves that whoever sends it has the key.
+    /// Returns a certificate request (DER), which proves that its sender owns the key.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -64,7 +64,8 @@ impl NodeKey {
         Ok(request.der().to_vec())
     }
 
-    /// Names nobody, and nobody vouches for it: with it a handshake proves that whoever asks has the key.
+    /// Returns a self-signed certificate without names. It lets a joining node prove in the handshake that it owns the
+    /// key.
     pub(super) fn bare_certificate(&self) -> Result<CertificateDer<'static>, IdentityError> {
         let made = CertificateParams::default().self_signed(&self.0).map_err(IdentityError::Make)?;
         Ok(made.der().clone())

@@ -1,4 +1,4 @@
-//! A member's papers: its key, the certificate for it, and the authorities whose certificates it accepts.
+//! A member's credentials: its key, its certificate, and the authorities whose certificates it accepts.
 
 use std::{path::Path, sync::Arc};
 
@@ -16,7 +16,7 @@ use super::{
 const LABEL: &str = "CERTIFICATE";
 const FILE: &str = "certificates.pem";
 
-/// Immutable; a renewal or a rotation makes another one. Cheap to clone.
+/// A node's credentials. They are immutable, so a renewal or rotation creates a new value. Cheap to clone.
 #[derive(Clone)]
 pub struct NodeIdentity {
     pub node: NodeId,
@@ -24,16 +24,16 @@ pub struct NodeIdentity {
     key: Arc<NodeKey>,
     certificate: CertificateDer<'static>,
     not_after: Timestamp,
-    /// The one that issued `certificate` first.
+    /// The trusted authorities, with the issuer of `certificate` first.
     authorities: Vec<CertificateDer<'static>>,
 }
 
 impl NodeIdentity {
-    /// `certificate` and `authorities` in DER, in any order.
+    /// Creates an identity from a certificate and authorities in DER. The authorities may be in any order.
     ///
     /// # Errors
-    /// [`IdentityError`] when the certificate is of another key, or none of the authorities issued it. Whether it is
-    /// still good does not matter here: an expired one can be renewed.
+    /// [`IdentityError`] if the certificate does not match the key, or none of the authorities issued it. An expired
+    /// certificate is accepted, because it can be renewed.
     pub fn new(key: Arc<NodeKey>, certificate: &[u8], authorities: &[Bytes]) -> Result<Self, IdentityError> {
         if certificate::spki_pin(certificate)? != key.pin() {
             return Err(IdentityError::OtherKey);
@@ -48,7 +48,7 @@ impl NodeIdentity {
         Ok(Self { node: proof.node, cluster: proof.cluster, key, not_after: proof.not_after, certificate, authorities })
     }
 
-    /// Its papers in `folder`; `None` for a node that has not joined a cluster. Blocks.
+    /// Loads the certificates from `folder`. Returns `None` if the node has not joined a cluster. Blocks.
     ///
     /// # Errors
     /// [`IdentityError`].
@@ -63,10 +63,10 @@ impl NodeIdentity {
         Self::new(key, own, &authorities).map(Some)
     }
 
-    /// Replaces the papers in `folder`. Blocks; durable on return.
+    /// Replaces the certificates in `folder`. Blocks until they are synced.
     ///
     /// # Errors
-    /// [`IdentityError::Io`]; the old papers are then untouched.
+    /// [`IdentityError::Io`]. The old certificates are then unchanged.
     pub fn save(&self, host: &Host, folder: &Path) -> Result<(), IdentityError> {
         let path = folder.join(FILE);
         let mut text = pem::write(LABEL, &self.certificate);
@@ -78,7 +78,7 @@ impl NodeIdentity {
         write_private_file(&*host.disk, &path, text.as_bytes()).map_err(failed)
     }
 
-    /// The same node with a new certificate for its key, or with other authorities.
+    /// Returns an identity with the same key, and a new certificate or new authorities.
     ///
     /// # Errors
     /// As [`NodeIdentity::new`].
@@ -90,7 +90,7 @@ impl NodeIdentity {
         &self.key
     }
 
-    /// DER.
+    /// Returns the node's certificate in DER.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
@@ -99,17 +99,18 @@ impl NodeIdentity {
         self.not_after
     }
 
-    /// DER; the issuer of the own certificate first.
+    /// Returns the authorities' certificates in DER, with the issuer of this node's certificate first.
     pub fn authorities(&self) -> impl Iterator<Item = &[u8]> {
         self.authorities.iter().map(|authority| &**authority)
     }
 
-    /// Of the authority that a joining node will be shown by this node: what a join token made here must name.
+    /// Returns the fingerprint of the authority that this node presents to joining nodes. A join token created here
+    /// must contain it.
     pub fn fingerprint(&self) -> [u8; 32] {
         fingerprint(&self.authorities[0])
     }
 
-    /// The authority goes along, for those who only know its fingerprint.
+    /// Returns the certificate chain. It includes the authority, for clients that only know its fingerprint.
     pub(super) fn chain(&self) -> Vec<CertificateDer<'static>> {
         vec![self.certificate.clone(), self.authorities[0].clone()]
     }

@@ -1,4 +1,4 @@
-//! The text form of keys and certificates: what `openssl` reads.
+//! Writes keys and certificates in PEM format.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 

@@ -1,5 +1,5 @@
-//! What clients trust a node by: an authority of its own, since whom clients believe and whom nodes believe are two things.
-//! Neither takes a certificate of the other's.
+//! The certificate authority for the TLS certificates that nodes present to clients. It is separate from the authority
+//! that nodes use between each other, and neither side accepts the other's certificates.
 
 use std::time::Duration;
 
@@ -13,24 +13,24 @@ use super::{
     pem,
 };
 
-/// Short, since nothing takes one back; each node renews its own.
+/// The lifetime of a server certificate. It is short because there is no revocation. Each node renews its own.
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// Can certify servers. Holds the authority's private key: kept only as long as it takes.
+/// An authority that can issue server certificates. It holds the private key, so keep it only as long as needed.
 pub struct ServerAuthority(ClusterAuthority);
 
-/// Of one server, for its clients.
+/// The certificate and key that one server presents to its clients.
 #[derive(Clone, Debug)]
 pub struct ServerCertificate {
-    /// DER.
+    /// The certificate in DER.
     pub certificate: Bytes,
-    /// PKCS#8.
+    /// The private key in PKCS#8.
     pub key: Secret,
     pub not_after: Timestamp,
 }
 
 impl ServerAuthority {
-    /// As [`ClusterAuthority::create`].
+    /// Creates a new authority, like [`ClusterAuthority::create`].
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -38,28 +38,28 @@ impl ServerAuthority {
         ClusterAuthority::create_named(format!("flotilla {cluster} authority for clients"), now).map(Self)
     }
 
-    /// As [`ClusterAuthority::open`].
+    /// Restores an authority from its certificate and key.
     ///
     /// # Errors
-    /// As there.
+    /// As [`ClusterAuthority::open`].
     pub fn open(certificate: &[u8], key: &Secret) -> Result<Self, IdentityError> {
         ClusterAuthority::open(certificate, key).map(Self)
     }
 
-    /// DER.
+    /// Returns the authority's certificate in DER.
     pub fn certificate(&self) -> &[u8] {
         self.0.certificate()
     }
 
-    /// PKCS#8, to be sealed.
+    /// Returns the private key in PKCS#8. The caller must encrypt it before storing it.
     pub fn key(&self) -> Secret {
         self.0.key()
     }
 
-    /// A new key (P-256) and its certificate, good for 90 days, for a server that goes by `names`: host names and addresses.
+    /// Creates a P-256 key and a 90-day certificate for `names`, which are host names and IP addresses.
     ///
     /// # Errors
-    /// [`IdentityError::Make`], also for a name that is not ASCII.
+    /// [`IdentityError::Make`], for example if a name is not ASCII.
     pub fn issue(&self, names: Vec<String>, serial: u64, now: Timestamp) -> Result<ServerCertificate, IdentityError> {
         let not_after = now.plus(LIFETIME);
         let mut params = CertificateParams::new(names).map_err(IdentityError::Make)?;
@@ -78,7 +78,7 @@ impl ServerAuthority {
     }
 }
 
-/// A certificate (DER) as text, which every client reads.
+/// Converts a certificate from DER to PEM.
 pub fn certificate_pem(der: &[u8]) -> String {
     pem::write("CERTIFICATE", der)
 }

@@ -1,7 +1,8 @@
-//! TLS 1.3 both ways. In its handshake the dialling side decides on the other's authority and cluster. All else, and all
-//! that the other side decides, comes right after it, where records are at hand and where the reason reaches who is refused.
+//! The configurations for mutual TLS 1.3. During the handshake, the dialling side only checks the server's authority
+//! and cluster. All other checks, and all of the server's checks, follow right after the handshake. The node records
+//! are available there, and the reason for a refusal can be sent to the other side.
 //!
-//! Invariant: no session is resumed: each connection presents and proves its certificate anew.
+//! Invariant: sessions are never resumed, so every connection presents and proves its certificate again.
 
 use std::sync::Arc;
 
@@ -28,7 +29,8 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// For both ALPNs. The other side proves a key; whose it is, records say right after the handshake.
+/// Returns the server configuration for both ALPNs. The client only proves that it owns a key. The key is compared with
+/// the node records after the handshake.
 pub(crate) fn server_config(identity: &NodeIdentity) -> Result<ServerConfig, IdentityError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
@@ -42,7 +44,7 @@ pub(crate) fn server_config(identity: &NodeIdentity) -> Result<ServerConfig, Ide
     Ok(config)
 }
 
-/// Of a member that dials another.
+/// Returns the client configuration for a member that dials another member.
 pub(crate) fn client_config(
     identity: &NodeIdentity,
     trust: Arc<Trust>,
@@ -51,7 +53,7 @@ pub(crate) fn client_config(
     client(Whom::Members(trust), refusals, (identity.chain(), identity.private_key()), PEER_ALPN)
 }
 
-/// Of a node that knows nothing of the cluster but an authority's fingerprint.
+/// Returns the client configuration for a joining node, which only knows an authority's fingerprint.
 pub(crate) fn join_client_config(
     authority: [u8; 32],
     key: &NodeKey,
@@ -62,7 +64,8 @@ pub(crate) fn join_client_config(
     client(Whom::IssuedBy { authority, clock }, refusals, own, JOIN_ALPN)
 }
 
-/// Of a node that was away: it believes the keys that it knows and no authority, which may have been stolen, or replaced.
+/// Returns the client configuration for a returning node. It trusts only the pinned keys, because an authority may have
+/// been stolen or replaced while it was away.
 pub(crate) fn renew_client_config(
     identity: &NodeIdentity,
     pins: &[[u8; 32]],
@@ -143,8 +146,8 @@ fn verify_signature(
     verify_tls13_signature(message, certificate, signed, &provider.signature_verification_algorithms)
 }
 
-/// There is no TLS 1.2 here; the traits want an answer for it.
-const NOT_1_2: Error = Error::InvalidMessage(InvalidMessage::UnexpectedMessage("a message of TLS 1.2"));
+/// The error for the TLS 1.2 methods, which the traits require although TLS 1.2 is disabled.
+const NOT_1_2: Error = Error::InvalidMessage(InvalidMessage::UnexpectedMessage("a TLS 1.2 message"));
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
@@ -181,7 +184,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Takes any certificate whose key the other side has.
+/// Accepts any client certificate whose key the client owns.
 #[derive(Debug)]
 struct AnyKey(Arc<CryptoProvider>);
 
@@ -190,7 +193,7 @@ impl ClientCertVerifier for AnyKey {
         &[]
     }
 
-    /// Who shows none is told so afterwards.
+    /// Returns `false`, so that a client without a certificate can be told the reason after the handshake.
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! What a presented certificate proves. All of it is a pure function of the certificate, the authorities and the time.
+//! Verifies node certificates. Everything here is a pure function of the certificate, the authorities and the time.
 
 use flotilla_base::{ClusterId, NodeId, Timestamp};
 use flotilla_runtime::Clock;
@@ -8,7 +8,7 @@ use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, anchor_from_
 use super::certificate::{names, pin};
 use crate::Refusal;
 
-/// A node's name and key, as one of the authorities vouches for them.
+/// A node's id and key, from a certificate that a trusted authority issued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Proof {
     pub(crate) node: NodeId,
@@ -17,13 +17,14 @@ pub(crate) struct Proof {
     pub(crate) not_after: Timestamp,
 }
 
-/// What stands in a certificate, whoever issued it. The key is proven by the handshake, the names by a record that pins it.
+/// The contents of a certificate whose issuer was not checked. The handshake proves the key. The names only count if a
+/// node's record pins that key.
 pub(crate) struct Claim {
     pub(crate) names: Option<(ClusterId, NodeId)>,
     pub(crate) spki: [u8; 32],
 }
 
-/// Whose certificates count, and until when.
+/// The trusted authorities and the expected cluster, with a clock for checking expiry.
 pub(crate) struct Trust {
     cluster: ClusterId,
     authorities: Vec<CertificateDer<'static>>,
@@ -31,8 +32,8 @@ pub(crate) struct Trust {
 }
 
 impl Proof {
-    /// `None` when none of the authorities issued it. A certificate whose time is over proves the same as before: the
-    /// caller decides what that is good for.
+    /// Verifies the certificate, and returns `None` if none of the authorities issued it. An expired certificate is
+    /// accepted, so the caller must check `not_after`.
     pub(super) fn of(certificate: &CertificateDer<'_>, authorities: &[CertificateDer<'_>]) -> Option<Self> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         let anchors: Vec<TrustAnchor<'_>> =
@@ -42,7 +43,8 @@ impl Proof {
             let usage = KeyUsage::client_auth();
             parsed.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], at, usage, None, None).map(|_| ())
         };
-        // At the end of time every certificate is expired, and the refusal tells since when; at that moment it was good.
+        // Read the expiry date by verifying at the maximum time, because the resulting error contains it. Then verify
+        // again at that date.
         let not_after = match verify(Timestamp(u64::MAX)) {
             Err(Error::CertExpired { not_after, .. }) => Timestamp(not_after.as_secs().saturating_mul(1000)),
             _ => return None,
@@ -65,7 +67,7 @@ impl Trust {
         Self { cluster, authorities, clock }
     }
 
-    /// All but whether its time is over.
+    /// Checks the certificate's issuer and cluster, but not its expiry.
     pub(crate) fn identify(&self, certificate: &CertificateDer<'_>) -> Result<Proof, Refusal> {
         let proof = Proof::of(certificate, &self.authorities).ok_or(Refusal::ForeignAuthority)?;
         if proof.cluster != self.cluster {

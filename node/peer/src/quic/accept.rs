@@ -1,4 +1,4 @@
-//! From a datagram of a stranger to a peer that is served.
+//! Accepts incoming connections, from the first datagram to an admitted peer whose requests are served.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -17,11 +17,11 @@ use crate::{
     identity::{JOIN_ALPN, Proof},
 };
 
-/// Handshake, admission and greeting together; an admission may wait for a barrier of 2 s.
+/// The timeout for the handshake, and again for admission and greeting. Admission may wait 2 s for a read barrier.
 const GREETED: Duration = Duration::from_secs(6);
 const ENROLMENT_WINDOW: u32 = 128 << 10;
 
-/// Until the endpoint is closed.
+/// Accepts connections until the endpoint is closed.
 pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
     let mut connections = JoinSet::new();
     loop {
@@ -45,12 +45,12 @@ fn begin(shared: &Arc<Shared>, connections: &mut JoinSet<()>, incoming: Incoming
         }
         Verdict::Prove => {
             shared.metrics.proofs.inc();
-            // Fails for who was asked already: it comes again.
+            // This fails if the client was already sent a retry. It will then try again by itself.
             drop(incoming.retry());
         }
         Verdict::Refuse => {
             shared.metrics.refusals.count(Refusal::Crowded);
-            shared.logged.refused(from, Refusal::Crowded, "its handshake was not begun");
+            shared.logged.refused(from, Refusal::Crowded, "its handshake was not started");
             incoming.refuse();
         }
     }
@@ -66,7 +66,7 @@ async fn meet(shared: &Arc<Shared>, incoming: Incoming, half_open: HalfOpen) {
     };
     if is_enrolment(&connection) {
         drop(half_open);
-        // Enough for a request of the longest kind, at once.
+        // The window is large enough for the longest request in one flight.
         connection.set_receive_window(VarInt::from_u32(ENROLMENT_WINDOW));
         let answered = match shared.proven(&connection) {
             Ok(proven) => enrol::answer(&shared.doorman, shared.enrol.get(), &connection, proven).await,
@@ -85,14 +85,14 @@ async fn meet(shared: &Arc<Shared>, incoming: Incoming, half_open: HalfOpen) {
             serve::serve(shared.clone(), connection, proof, met).await;
         }
         Ok(Err(Ungreeted::Refused(refusal))) => drop(shared.turn_away(&connection, refusal)),
-        Ok(Err(Ungreeted::Gone(error))) => tracing::debug!(address = %from, %error, "a node left before it was met"),
+        Ok(Err(Ungreeted::Gone(error))) => tracing::debug!(address = %from, %error, "a node disconnected before the greeting was complete"),
         Err(_) => drop(shared.turn_away(&connection, Refusal::Silent)),
     }
 }
 
 fn refused(shared: &Shared, from: IpAddr, refusal: Refusal) {
     shared.metrics.refusals.count(refusal);
-    shared.logged.refused(from, refusal, "its handshake did not end");
+    shared.logged.refused(from, refusal, "its handshake did not finish in time");
 }
 
 fn is_enrolment(connection: &Connection) -> bool {

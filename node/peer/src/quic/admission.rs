@@ -1,4 +1,4 @@
-//! Who is let in, after the handshake: the proven key must be the pinned one of a member.
+//! Admission after the handshake: the key that the peer has proven must be the pinned key of a member.
 
 use std::{any::Any, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 const REFRESH: Duration = Duration::from_secs(2);
 
-/// The certificate that the other side presented.
+/// Returns the certificate that the other side presented.
 pub(crate) fn presented(connection: &Connection) -> Option<CertificateDer<'static>> {
     let identity: Box<dyn Any> = connection.peer_identity()?;
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().ok()?;
@@ -27,7 +27,7 @@ pub(crate) fn presented(connection: &Connection) -> Option<CertificateDer<'stati
 }
 
 impl Shared {
-    /// As far as it can be told at once.
+    /// Checks the certificate against the authorities and the local directory, without catching up first.
     pub(super) fn examine(&self, certificate: &CertificateDer<'_>) -> Result<Proof, Refusal> {
         let proof = self.credentials().trust.check(certificate)?;
         self.hold_against_record(proof.node, proof.spki)?;
@@ -43,15 +43,18 @@ impl Shared {
         }
     }
 
-    /// Closes the connection of a peer that is no member any more, or whose time is over. Whether it stays.
+    /// Closes the connection if the peer is no longer a member or its certificate has expired. Returns whether the
+    /// connection stays open.
     pub(super) fn hold_to_account(&self, connection: &Connection, proof: &Proof) -> bool {
         if self.credentials().trust.is_over(proof) {
-            // It may have a new one already; if it has not, the next handshake says so.
+            // The peer may already have a new certificate. If it does not, its next handshake is refused with the
+            // reason.
             connection.close(AGAIN, b"the certificate it was made with ran out");
             return false;
         }
         match self.hold_against_record(proof.node, proof.spki) {
-            // A node's state may be set back by a snapshot; whoever was admitted stays until it is really gone.
+            // Installing a snapshot can briefly set this node's state back. An admitted peer stays connected until it
+            // is recorded as gone.
             Ok(()) | Err(Refusal::Unknown) => true,
             Err(refusal) => {
                 self.turn_away(connection, refusal);
@@ -60,8 +63,8 @@ impl Shared {
         }
     }
 
-    /// Who asks for enrolment. A member is known by its pinned key alone: its certificate may be over, and the authority
-    /// behind it retired while the node was off or lost.
+    /// Identifies the client of an enrolment request. A member is recognized by its pinned key alone, because its
+    /// certificate may have expired, or its authority been retired, while it was away.
     pub(super) fn proven(&self, connection: &Connection) -> Result<Proven, Refusal> {
         let certificate = presented(connection).ok_or(Refusal::NoCertificate)?;
         let Claim { names, spki } = Claim::of(&certificate).ok_or(Refusal::Malformed)?;
@@ -75,7 +78,8 @@ impl Shared {
         }
     }
 
-    /// Catches up once before it says that it does not know a node.
+    /// Checks the peer's certificate and membership. If the node is unknown, catches up with the log once before
+    /// refusing it.
     pub(super) async fn admit(&self, connection: &Connection) -> Result<Proof, Refusal> {
         let certificate = presented(connection).ok_or(Refusal::NoCertificate)?;
         match self.examine(&certificate) {

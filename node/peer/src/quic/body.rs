@@ -1,6 +1,6 @@
-//! Bodies: raw bytes to the end of the stream.
+//! Sends and receives bodies, which are the raw bytes up to the end of a stream.
 //!
-//! Invariant: a stream that is not finished is reset. An incomplete body never looks like a complete one.
+//! Invariant: an unfinished stream is reset, so an incomplete body never looks like a complete one.
 
 use std::time::Duration;
 
@@ -11,36 +11,36 @@ use prometheus_client::metrics::counter::Counter;
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout;
 
-/// Who asked went away.
+/// The reset code for a stream that its sender cancelled.
 pub(super) const CANCELLED: VarInt = VarInt::from_u32(1);
-/// The source of the body failed.
+/// The reset code for a body whose source failed.
 pub(super) const SOURCE_FAILED: VarInt = VarInt::from_u32(2);
-/// Nothing came, or nothing could be sent, for [`SILENCE`].
+/// The reset code for a stream that made no progress for [`BODY_IDLE_TIMEOUT`].
 pub(super) const SILENT: VarInt = VarInt::from_u32(3);
 
-/// Longest time without a byte.
+/// The longest time that a body may go without transferring a byte.
 pub(crate) const SILENCE: Duration = Duration::from_secs(10);
 
-/// Packets that are joined into one chunk, so that who reads pays per 90 KiB (400 with jumbo frames) and not per packet,
-/// and a small slice does not keep the kernel's 64 KiB buffer alive.
+/// Maximum number of packets that are merged into one chunk. The reader then handles one chunk per 90 KiB (400 KiB with
+/// jumbo frames) instead of one per packet. Merging also keeps a small slice from pinning a 64 KiB receive buffer.
 const JOINED_PACKETS: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
-    #[error("nothing moved for {} s", SILENCE.as_secs())]
+    #[error("no data was transferred for {} s", SILENCE.as_secs())]
     Silent,
     #[error("cannot read from the other node")]
     Read(#[source] ReadError),
     #[error("cannot write to the other node")]
     Write(#[source] WriteError),
-    #[error("source of the body failed")]
+    #[error("the source of the body failed")]
     Source(#[source] StreamError),
 }
 
 /// The sending half of a stream.
 pub(super) struct Sending {
     stream: SendStream,
-    /// What the other side is told when this is dropped unfinished.
+    /// The reset code that is sent if this is dropped before it is finished.
     code: VarInt,
     finished: bool,
 }
@@ -50,7 +50,7 @@ impl Sending {
         Self { stream, code: CANCELLED, finished: false }
     }
 
-    /// Resolves when the other side does not want more, or is gone.
+    /// Resolves when the other side stops reading or disconnects.
     pub(super) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let stopped = self.stream.stopped();
         async move {
@@ -58,8 +58,10 @@ impl Sending {
         }
     }
 
+    /// Writes all of `bytes` to the stream.
+    ///
     /// # Errors
-    /// `Silent` after [`SILENCE`] without progress, `Write`.
+    /// `IdleTimeout` after [`BODY_IDLE_TIMEOUT`] without progress, or `Write`.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BodyError> {
         let mut rest = [bytes];
         while !rest[0].is_empty() {
@@ -75,10 +77,10 @@ impl Sending {
         Ok(())
     }
 
-    /// Sends the whole of `body` and ends the stream.
+    /// Sends all of `body` and finishes the stream.
     ///
     /// # Errors
-    /// As [`Sending::write`], and `Source`; the stream is then reset.
+    /// As [`SendHalf::write`], or `Source`. The stream is then reset.
     pub(super) async fn send(mut self, body: &mut ByteStream, sent: &Counter) -> Result<(), BodyError> {
         while let Some(chunk) = body.chunk().await {
             let chunk = chunk.map_err(|error| {
@@ -101,13 +103,13 @@ impl Sending {
 impl Drop for Sending {
     fn drop(&mut self) {
         if !self.finished {
-            // Fails for a stream that is closed already.
+            // This fails only if the stream is already closed.
             let _ = self.stream.reset(self.code);
         }
     }
 }
 
-/// The rest of the stream as a body. Dropping it tells the other side to stop.
+/// Returns the rest of the stream as a body. Dropping the body tells the other side to stop sending.
 pub(super) fn receive(stream: RecvStream, received: Counter) -> ByteStream {
     let failed = |error| StreamError(Box::new(error));
     let chunks = futures_util::stream::unfold(Some((stream, received)), move |state| async move {
@@ -125,7 +127,7 @@ pub(super) fn receive(stream: RecvStream, received: Counter) -> ByteStream {
             }
         }
     });
-    // May be asked again after its end.
+    // Fuse the stream, because it may be polled again after its end.
     ByteStream::new(chunks.fuse())
 }
 

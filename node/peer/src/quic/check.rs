@@ -1,4 +1,5 @@
-//! Looks at the way to another node, for an operator: whether UDP passes, what the other proves, how large packets may be.
+//! A connectivity test for operators: whether UDP reaches another node, which identity that node proves, and how large
+//! packets may be.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -18,21 +19,21 @@ use crate::{Class, Refusal};
 
 const RESOLVE: Duration = Duration::from_secs(2);
 const HANDSHAKE: Duration = Duration::from_secs(3);
-/// The size of packets is found by probing: a probe that is lost is sent again after a time-out.
+/// How long to wait for MTU discovery. It takes a while because a lost probe is only resent after a timeout.
 const PROBING: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(50);
 const DONE: VarInt = VarInt::from_u32(0);
 
-/// What was found at an address.
+/// The result of a successful connectivity test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checked {
-    /// The member that answers there.
+    /// The member that answered at the address.
     pub node: NodeId,
     pub address: SocketAddr,
     pub rtt: Duration,
-    /// Bytes of UDP payload that pass.
+    /// The largest UDP payload that got through, in bytes.
     pub mtu: u16,
-    /// Bytes that were tried; more than `mtu` means that the path, or the other node's `peer.mtu`, takes no more.
+    /// The payload size that was attempted. If it exceeds `mtu`, the path or the other node's `peer.mtu` is the limit.
     pub tried_mtu: u16,
 }
 
@@ -42,24 +43,25 @@ pub enum CheckError {
     Resolve(String),
     #[error("no address of peer.listen can reach {0}")]
     NoListener(SocketAddr),
-    /// Nothing came back: a firewall that drops UDP, a wrong port, or nobody there.
+    /// No packet came back. A firewall may be dropping UDP, the port may be wrong, or no node is listening.
     #[error("{0} does not answer over UDP")]
     Silent(SocketAddr),
-    #[error("{address} breaks the handshake off")]
+    #[error("{address} aborted the handshake")]
     Handshake { address: SocketAddr, source: ConnectionError },
-    /// It answers, and is not to be trusted.
+    /// The node answered but failed authentication.
     #[error("{address} is refused: {refusal}")]
     Refused { address: SocketAddr, refusal: Refusal },
 }
 
-/// Without a directory, as of a program that only has a node's papers, the other's certificate is believed and its record not
-/// looked at. Takes about 2 s where packets stay smaller than what is tried. Cancel safe.
+/// Tests the connection to the node at `name`. Without a directory, as in a tool that only has a node's credentials,
+/// the certificate is verified but not compared with the node's record. Takes about 2 s if the attempted MTU is not
+/// reached. Cancel safe.
 pub(super) async fn check(shared: &Shared, name: &str) -> Result<Checked, CheckError> {
     let unresolved = || CheckError::Resolve(name.to_owned());
     let resolved = timeout(RESOLVE, lookup_host(name)).await;
     let address = resolved.ok().and_then(Result::ok).and_then(|mut found| found.next()).ok_or_else(unresolved)?;
     let from = endpoint(&shared.endpoints, address).ok_or(CheckError::NoListener(address))?;
-    // Bulk: the class whose packets are to be large.
+    // Use the bulk class, because that is where large packets matter.
     let connecting = from.connect_with(shared.credentials().client(Class::Bulk), address, SERVER_NAME);
     let connecting = connecting.map_err(|_| CheckError::NoListener(address))?;
     let connection = match timeout(HANDSHAKE, connecting).await {

@@ -1,4 +1,4 @@
-//! The `[peer]` table, and what it makes of sockets and transport.
+//! The `[peer]` configuration table, and the socket and transport settings derived from it.
 
 use std::{
     io,
@@ -14,44 +14,48 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::congestion::TolerantConfig;
 use crate::Class;
 
-/// `[peer]`: how this node and the others reach each other (UDP).
+/// `[peer]`: how this node communicates with other nodes over UDP.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PeerConfig {
-    /// Where other nodes reach this one. Empty: this node has no peer port, and stays alone. Connections to others leave
-    /// from the first address of the family.
+    /// The addresses on which to listen for other nodes. If empty, this node has no peer port and runs alone. Outgoing
+    /// connections use the first address of the matching IP family.
     pub listen: Vec<SocketAddr>,
-    /// Largest UDP payload to try, 1200 to 65527 bytes. Absent: 1452, which fits every Ethernet, and 6500 when all of
-    /// `listen` is loopback. On a network with jumbo frames, 6500 more than doubles what a core carries; above 6553 the
-    /// kernel cannot segment any more, and it carries less.
+    /// The largest UDP payload to try, from 1200 to 65527 bytes. The default is 1452, which fits any Ethernet, or 6500
+    /// if all of `listen` is loopback. With jumbo frames, 6500 more than doubles the throughput per core. Above 6553
+    /// the kernel cannot use segmentation offload, and throughput drops.
     pub mtu: Option<u16>,
-    /// Share of its packets, 0 to 0.1, that a long path without a queue may lose before this node sends more slowly.
+    /// The fraction of packets, from 0 to 0.1, that a long-distance path may lose before this node slows down, provided
+    /// that the path shows no queueing.
     pub loss_tolerance: f64,
 }
 
-/// Ten segments in one send, which quinn hands to the kernel at once, must stay below 64 KiB.
+/// The largest MTU that allows segmentation offload. quinn passes ten segments to the kernel at once, and together they
+/// must stay below 64 KiB.
 const LARGEST_SEGMENTED: u16 = 6553;
 const SMALLEST_MTU: u16 = 1200;
 const LARGEST_MTU: u16 = 65527;
-/// Beyond it a link is broken or full, and sending on only makes that worse.
+/// The maximum for `loss_tolerance`. A link that loses more is broken or congested, and sending at full speed makes
+/// that worse.
 const LARGEST_LOSS_TOLERANCE: f64 = 0.1;
 const ETHERNET: u16 = 1452;
 const JUMBO: u16 = 6500;
-/// 10 Gbit/s for 100 ms are 125 MB: half of it for one connection. Clamped by `net.core.rmem_max` and `wmem_max`.
+/// The requested size of each socket's send and receive buffer. The kernel limits it to `net.core.rmem_max` and
+/// `wmem_max`.
 const SOCKET_BUFFER: usize = 4 << 20;
 const IDLE: Duration = Duration::from_secs(12);
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// Assumed before the first answer: a lost first packet is sent again after three of them.
+/// The round-trip time that is assumed before the first response. A lost first packet is resent after three times this.
 const FIRST_RTT: Duration = Duration::from_millis(100);
-/// What may be under way before anything was acknowledged, spread over a round trip. With the usual ten packets a line to another
-/// region would be full two round trips later.
+/// The initial congestion window in bytes, which is paced over one round trip. With the usual ten packets, a link to
+/// another region would take two more round trips to fill.
 const FIRST_FLIGHT: u64 = 64 << 10;
-/// Until the greeting is over.
+/// The stream limit and receive window of a connection until its greeting is complete.
 pub(super) const STRANGER_STREAMS: u32 = 1;
 pub(super) const STRANGER_WINDOW: u32 = 64 << 10;
 
-/// What one connection may hold in memory, each way, and how much may be asked over it at a time. Of one peer there is at
-/// most one connection of each class: these are its budget of bytes and its 256 streams.
+/// The flow-control windows and the stream limit of one connection. A peer has at most one connection per class, so
+/// these also bound its memory use and limit it to 256 streams in total.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     pub(super) stream: u32,
@@ -70,11 +74,13 @@ impl Budget {
 }
 
 impl PeerConfig {
+    /// Checks that the values are within their ranges.
+    ///
     /// # Errors
-    /// A sentence that names what is wrong.
+    /// A message that names the invalid setting.
     pub fn validate(&self) -> Result<(), String> {
         if !(0.0..=LARGEST_LOSS_TOLERANCE).contains(&self.loss_tolerance) {
-            return Err(format!("loss_tolerance: must be 0 to {LARGEST_LOSS_TOLERANCE}; 5 % are 0.05"));
+            return Err(format!("loss_tolerance: must be 0 to {LARGEST_LOSS_TOLERANCE}; 5 % is 0.05"));
         }
         match self.mtu {
             Some(mtu) if !(SMALLEST_MTU..=LARGEST_MTU).contains(&mtu) => {
@@ -91,11 +97,12 @@ impl PeerConfig {
 
     pub(super) fn endpoint(&self) -> EndpointConfig {
         let mut config = EndpointConfig::default();
-        config.max_udp_payload_size(self.mtu().max(ETHERNET)).expect("1200 to 65527 is what quinn takes");
+        config.max_udp_payload_size(self.mtu().max(ETHERNET)).expect("quinn accepts 1200 to 65527");
         config
     }
 
-    /// Windows bound what the *other* side may send before it is read, whoever dialled.
+    /// Returns the transport settings for dialling with `class`, or for accepting if it is `None`. The receive windows
+    /// limit how much the *other* side may send before it is read.
     pub(super) fn transport(&self, class: Option<Class>) -> Arc<TransportConfig> {
         let mut config = TransportConfig::default();
         let mtu = self.mtu();
@@ -103,7 +110,7 @@ impl PeerConfig {
         discovery.upper_bound(mtu);
         config.mtu_discovery_config(Some(discovery));
         config.enable_segmentation_offload(mtu <= LARGEST_SEGMENTED);
-        config.max_idle_timeout(Some(IdleTimeout::try_from(IDLE).expect("12 s are a QUIC idle time-out")));
+        config.max_idle_timeout(Some(IdleTimeout::try_from(IDLE).expect("12 s is a valid QUIC idle timeout")));
         config.keep_alive_interval(Some(KEEP_ALIVE));
         config.initial_rtt(FIRST_RTT);
         let mut congestion = CubicConfig::default();
@@ -113,7 +120,7 @@ impl PeerConfig {
             true => config.congestion_controller_factory(Arc::new(TolerantConfig { cubic, tolerance })),
             false => config.congestion_controller_factory(cubic),
         };
-        // First come, first served would let one large blob silence all that are sent beside it.
+        // Without fairness, one large blob would starve all other streams on the connection.
         config.send_fairness(true);
         config.max_concurrent_uni_streams(VarInt::from_u32(0));
         config.datagram_receive_buffer_size(None);
@@ -121,7 +128,7 @@ impl PeerConfig {
         config.stream_receive_window(VarInt::from_u32(budget.stream));
         config.send_window(u64::from(budget.connection));
         match class {
-            // A dialler is never asked: nobody opens streams towards it.
+            // Requests only go from the dialling side to the accepting side, so the dialler allows no incoming streams.
             Some(_) => {
                 config.receive_window(VarInt::from_u32(budget.connection));
                 config.max_concurrent_bidi_streams(VarInt::from_u32(0));
@@ -135,13 +142,13 @@ impl PeerConfig {
     }
 }
 
-/// A bound socket. An unspecified IPv6 address takes IPv4 too.
+/// Binds a UDP socket. An unspecified IPv6 address also accepts IPv4.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if let IpAddr::V6(ip) = address.ip() {
         socket.set_only_v6(!ip.is_unspecified())?;
     }
-    // The kernel clamps both silently; less is slower, not wrong.
+    // Errors are ignored. The kernel silently caps both sizes, and smaller buffers are only slower.
     let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
     let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
     socket.bind(&address.into())?;

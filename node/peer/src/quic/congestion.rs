@@ -1,7 +1,9 @@
-//! Congestion control for a link that loses packets without being full (`peer.loss_tolerance`, `docs/design/009`).
+//! Congestion control for links that lose packets without being congested (`peer.loss_tolerance`, see
+//! `docs/design/009-links-that-lose-packets.md`).
 //!
-//! It is quinn's CUBIC, which is not told of a loss while nothing else points to congestion: round trips show no queue, and
-//! no more is lost than the operator said. ECN marks and persistent congestion (RFC 9002 §7.6) always reach it.
+//! It wraps quinn's CUBIC and hides a loss from it if nothing else indicates congestion: the round-trip times show no
+//! queue, and the loss rate is within the configured tolerance. ECN marks and persistent congestion (RFC 9002, section
+//! 7.6) are always passed on.
 
 use std::{
     any::Any,
@@ -12,16 +14,19 @@ use std::{
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// Over shorter round trips CUBIC recovers quickly by itself, and a queue cannot be told from a busy processor.
+/// The minimum round-trip time for tolerating losses. On shorter paths CUBIC recovers quickly anyway, and queueing
+/// delay cannot be told apart from a busy CPU.
 const FAR: Duration = Duration::from_millis(10);
-/// A round trip so many times the shortest has waited in a queue. CUBIC then keeps 0.7 of its window: nearly a full link.
+/// A round trip that exceeds the minimum by this factor indicates a queue. CUBIC then keeps 0.7 of its window, which
+/// still nearly fills the link.
 const QUEUED: f64 = 1.25;
-/// The share of losses is that of about so many recent packets: 2 % of them are 10 ± 2, which is far from 5 %.
+/// The loss rate is averaged over about this many recent packets. At 2 % loss that is 10 ± 2 packets, which is clearly
+/// distinguishable from 5 %.
 const HORIZON_PACKETS: f64 = 512.0;
 
 pub(super) struct TolerantConfig {
     pub(super) cubic: Arc<CubicConfig>,
-    /// Share of the bytes sent, 0 to 1.
+    /// The tolerated loss, as a fraction of the bytes sent.
     pub(super) tolerance: f64,
 }
 
@@ -30,9 +35,10 @@ struct Tolerant {
     cubic: Cubic,
     tolerance: f64,
     mtu: u16,
-    /// Moving average, 0 to 1.
+    /// The moving average of the fraction of bytes lost.
     lost_share: f64,
-    /// Until when the path counts as free of a queue: a single late acknowledgement is not one.
+    /// The time until which the path counts as having no queue. This keeps a single late acknowledgement from counting
+    /// as one.
     clear_until: Option<Instant>,
 }
 

@@ -1,4 +1,4 @@
-//! From a node's id to a connection that was admitted and greeted by both sides.
+//! Dials a node by its id, and returns a connection that both sides have admitted and greeted.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -17,14 +17,14 @@ use super::{
 use crate::{Class, Refusal, identity::Proof};
 
 const RESOLVE: Duration = Duration::from_secs(2);
-/// Handshake and greeting, for each address.
+/// The timeout for the handshake and greeting, per address.
 const ATTEMPT: Duration = Duration::from_secs(3);
-/// Addresses of one node that are tried at most.
+/// Maximum number of addresses that are tried for one node.
 const ADDRESSES: usize = 8;
-/// An open connection, the start of the node behind it, and what its certificate proved.
+/// An open connection, with the peer's boot id and verified certificate.
 pub(super) type Linked = (Connection, BootId, Proof);
 
-/// Certificates carry the names; this one is nobody's.
+/// A placeholder TLS server name. Nodes are identified by the URI in their certificate instead.
 pub(crate) const SERVER_NAME: &str = "node.flotilla.invalid";
 
 impl Unlinked {
@@ -37,9 +37,9 @@ impl Unlinked {
     }
 }
 
-/// Tries the addresses of the node's record in order.
+/// Connects to `node`, trying the addresses in its record in order.
 pub(super) async fn dial(shared: &Shared, node: NodeId, class: Class) -> Result<Linked, Unlinked> {
-    let context = shared.context.get().ok_or_else(|| Unlinked::new("this node is only starting"))?;
+    let context = shared.context.get().ok_or_else(|| Unlinked::new("this node is still starting"))?;
     if node == shared.credentials().identity.node {
         return Err(Unlinked::new("it is this node itself"));
     }
@@ -86,12 +86,13 @@ async fn attempt(
     address: SocketAddr,
 ) -> Result<Linked, Unlinked> {
     let endpoint = endpoint(&shared.endpoints, address)
-        .ok_or_else(|| Unlinked::new(format!("this node listens on no address from which {address} can be reached")))?;
+        .ok_or_else(|| Unlinked::new(format!("this node has no listen address that can reach {address}")))?;
     let config = shared.credentials().client(class);
     let connecting = endpoint
         .connect_with(config, address, SERVER_NAME)
         .map_err(|error| Unlinked::new(format!("cannot dial {address}: {error}")))?;
-    // Whatever closes it here has proven nothing: whoever sees the first packet can close in the name of the node.
+    // A close during the handshake is unauthenticated, so it is not treated as a refusal. Anyone who sees the first
+    // packet could have sent it.
     let connection = connecting.await.map_err(|error| Unlinked::new(format!("{address}: {error}")))?;
     let proof = match shared.admit(&connection).await {
         Ok(proof) if proof.node == node => proof,
@@ -108,7 +109,7 @@ async fn attempt(
     }
 }
 
-/// The first that can reach the address.
+/// Returns the first endpoint whose address family can reach `to`.
 pub(super) fn endpoint(endpoints: &[Endpoint], to: SocketAddr) -> Option<&Endpoint> {
     endpoints.iter().find(|endpoint| {
         let own = endpoint.local_addr();
@@ -117,7 +118,7 @@ pub(super) fn endpoint(endpoints: &[Endpoint], to: SocketAddr) -> Option<&Endpoi
 }
 
 impl Shared {
-    /// Closes what this side does not accept, and says why to both.
+    /// Refuses a connection: counts and logs the refusal, and closes the connection with its code.
     pub(super) fn turn_away(&self, connection: &Connection, refusal: Refusal) -> Unlinked {
         self.metrics.refusals.count(refusal);
         self.logged.refused(connection.remote_address().ip().to_canonical(), refusal, &refusal.to_string());
@@ -132,7 +133,8 @@ impl Shared {
         }
     }
 
-    /// What an admitted member said when it closed: logged and handed on if it was a refusal.
+    /// Returns the refusal with which an authenticated member closed the connection, if any. The refusal is also logged
+    /// and passed to the `Greeting`.
     pub(super) fn told(&self, by: NodeId, address: IpAddr, error: &ConnectionError) -> Option<Refusal> {
         let ConnectionError::ApplicationClosed(close) = error else { return None };
         let refusal = Refusal::of_code(close.error_code)?;

@@ -1,4 +1,4 @@
-//! What this node asks: one stream for each exchange.
+//! Sends this node's requests, each on its own stream.
 
 use std::{
     future::poll_fn,
@@ -21,7 +21,7 @@ use crate::{Class, PeerError, Request, Response, metrics::Direction};
 
 type Upload = BoxFuture<'static, Result<(), BodyError>>;
 
-/// Dropping the future, or the body of its answer, resets the stream.
+/// Sends a request and waits for the response's head. Dropping the future, or the response's body, resets the stream.
 pub(super) async fn exchange(shared: &Arc<Shared>, to: NodeId, request: Request) -> Result<Response, PeerError> {
     let class = request.class;
     let failed = |error: &dyn std::error::Error| PeerError::unreachable(to, causes(error));
@@ -46,8 +46,8 @@ pub(super) async fn exchange(shared: &Arc<Shared>, to: NodeId, request: Request)
     Ok(response.map(|head| (head, with_upload(receive(recv, received), upload))))
 }
 
-/// A stream on which the other side has been asked. A connection that ended a moment ago shows here: the request never
-/// arrived whole, so one more is dialled.
+/// Opens a stream and writes the request's head. If the connection turns out to have just closed, dials once more. That
+/// is safe because the request never arrived completely.
 async fn begin(
     shared: &Arc<Shared>,
     to: NodeId,
@@ -72,7 +72,8 @@ async fn ask(connection: &Connection, head: [Bytes; 2]) -> Result<(Sending, Recv
     Ok((sending, recv))
 }
 
-/// Sends on. A peer that wants no more of the body may still answer.
+/// Polls the upload of the request body. Write errors are ignored, because a peer that stops reading the body may still
+/// respond.
 fn advance(upload: &mut Option<Upload>, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
     let Some(running) = upload else { return Poll::Pending };
     match Pin::new(running).poll(cx) {
@@ -87,7 +88,8 @@ fn advance(upload: &mut Option<Upload>, cx: &mut Context<'_>) -> Poll<Result<(),
     }
 }
 
-/// An answer that began before the request's body was whole: reading the one goes on sending the other.
+/// Wraps a response body that started before the request body was fully sent, so that reading the response also drives
+/// the upload.
 fn with_upload(mut answer: ByteStream, mut upload: Option<Upload>) -> ByteStream {
     if upload.is_none() {
         return answer;

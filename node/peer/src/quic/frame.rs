@@ -1,7 +1,7 @@
-//! What stands on a stream before raw bytes: a record of the codec behind its length (u16, big endian), then, for an
-//! exchange, the head. The rest of the stream is the body.
+//! The framing at the start of a stream. A stream begins with an encoded record, prefixed by its length (u16,
+//! big-endian). For a request or response the head follows, and the rest of the stream is the body.
 //!
-//! Invariant: a length is held against its limit before anything is allocated for it, and memory grows with what came.
+//! Invariant: every length is checked against its limit before allocating, and buffers only grow as bytes arrive.
 
 use bytes::{Bytes, BytesMut};
 use flotilla_base::{
@@ -15,7 +15,7 @@ use crate::{Fault, Kind, Refusal, router::HEAD_LIMIT};
 
 const FORMAT: u8 = 1;
 const REQUEST_LIMIT: usize = 64;
-/// Room for the message of a fault.
+/// Maximum size of a response header, which leaves room for a fault's message.
 const RESPONSE_LIMIT: usize = 2 << 10;
 const MESSAGE_LIMIT: usize = 1 << 10;
 const HELLO_LIMIT: usize = 2 << 10;
@@ -33,14 +33,14 @@ pub(super) enum ResponseHeader {
     Fault(Fault),
 }
 
-/// The first stream of a connection carries one each way.
+/// The greeting that each side sends on the first stream of a connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
     pub(super) cluster: ClusterId,
     pub(super) epoch: Epoch,
     pub(super) node: NodeId,
     pub(super) boot: BootId,
-    /// Highest cluster version it speaks.
+    /// The highest cluster version that the sender supports.
     pub(super) level: u16,
     pub(super) class: WireClass,
     pub(super) marks: Bytes,
@@ -55,18 +55,18 @@ pub(super) enum WireClass {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
-    #[error("stream ended in a frame")]
+    #[error("the stream ended in the middle of a frame")]
     Ended,
     #[error("frame of {found} bytes, at most {limit} are allowed")]
     TooLong { found: usize, limit: usize },
     #[error("malformed frame")]
     Malformed(#[source] CodecError),
-    #[error("stream was cut")]
+    #[error("the stream was interrupted")]
     Cut(#[source] ReadError),
 }
 
 impl FrameError {
-    /// How it counts; `None` when the other side only went away.
+    /// Returns the refusal that this error counts as, or `None` if the other side merely disconnected.
     pub(super) fn refusal(&self) -> Option<Refusal> {
         match self {
             Self::TooLong { .. } => Some(Refusal::Oversized),
@@ -96,7 +96,7 @@ impl From<WireClass> for crate::Class {
     }
 }
 
-/// The record as it goes on the wire.
+/// Encodes a record with its length prefix.
 fn record<T: Serialize>(value: &T, limit: usize) -> Result<Bytes, FrameError> {
     let body = codec::encode(FORMAT, value).map_err(FrameError::Malformed)?;
     let too_long = FrameError::TooLong { found: body.len(), limit };
@@ -123,8 +123,8 @@ fn decode<T: DeserializeOwned>(body: &[u8], limit: usize) -> Result<T, FrameErro
     codec::decode_version(FORMAT, ByteLen(limit as u64), body).map_err(FrameError::Malformed)
 }
 
-/// What `bytes` say as a greeting, as the header of a request and as that of a response, each written anew; `None` where they
-/// are none. For fuzzing, which has bytes and no stream.
+/// Decodes `bytes` as a greeting, a request header and a response header, and encodes each again. An element is `None`
+/// if decoding fails. This is for fuzzing, which has bytes but no stream.
 #[cfg(any(test, feature = "test-support"))]
 pub fn rewrite_frames(bytes: &[u8]) -> [Option<Bytes>; 3] {
     fn rewrite<T: Serialize + DeserializeOwned>(bytes: &[u8], limit: usize) -> Option<Bytes> {

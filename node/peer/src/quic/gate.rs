@@ -1,5 +1,5 @@
-//! Who may begin a handshake. Handshakes cost a signature each, and their sender's address can be forged until it
-//! answered a retry.
+//! Limits incoming handshakes. Each one costs a signature, and its source address may be forged until the sender has
+//! answered a QUIC retry.
 
 use std::{
     collections::BTreeMap,
@@ -13,31 +13,33 @@ use tokio::time::Instant;
 
 use super::shared::lock;
 
-/// Half-open handshakes above which an address must prove itself first.
+/// With this many half-open handshakes, a new sender must first prove its address.
 const HALF_OPEN: usize = 64;
-/// Half-open handshakes at all.
+/// Maximum number of half-open handshakes in total.
 const MOST: usize = 256;
-/// Of them, those that only addresses get where a member was met.
+/// Number of half-open slots that are reserved for addresses from which a member has connected.
 const KEPT: usize = 64;
-/// Half-open handshakes of one address. More than `HALF_OPEN`, which anybody can open in its name.
+/// Maximum number of half-open handshakes per address. This exceeds `MAX_UNVALIDATED`, because an attacker can open
+/// that many with a forged address.
 const PER_ADDRESS: usize = 96;
-/// Handshakes that quinn keeps until they are looked at.
+/// Maximum number of incoming handshakes that quinn queues before they are accepted.
 pub(super) const WAITING: usize = 1024;
-/// Of each of them, and of all: they are looked at as they come.
+/// Maximum bytes buffered per queued handshake, and for all of them together. These are small because handshakes are
+/// processed as they arrive.
 pub(super) const WAITING_BYTES: u64 = 64 << 10;
 pub(super) const ALL_WAITING_BYTES: u64 = 4 << 20;
-/// Per address: a restarted node of a large cluster comes with three connections for each listener at once, and many
-/// nodes may share an address.
+/// The burst size of each address's handshake rate limit. A restarted node opens three connections per listener at
+/// once, and many nodes may share an address.
 const BURST: f64 = 128.0;
 const PER_SECOND: f64 = 16.0;
 const ADDRESSES: usize = 4096;
-/// A member that was away for longer comes as anybody does.
+/// How long an address is remembered as a member's. After that it gets no reserved slots.
 const MEMBER_KNOWN: Duration = Duration::from_secs(24 * 3600);
 const MEMBERS: usize = 1024;
 
 pub(super) struct Gate {
     half_open: Arc<Mutex<Open>>,
-    /// Apart for those that proved their address: what is sent in the name of another takes nothing from it.
+    /// The token bucket of each address. Validated senders have a separate bucket, so forged packets cannot drain it.
     rates: Recent<(IpAddr, bool), Bucket>,
     members: Recent<IpAddr, ()>,
 }
@@ -45,7 +47,7 @@ pub(super) struct Gate {
 #[derive(Default)]
 struct Open {
     all: usize,
-    /// Never 0.
+    /// The number of half-open handshakes per address. Entries are removed at zero.
     by_address: BTreeMap<IpAddr, usize>,
 }
 
@@ -61,7 +63,7 @@ pub(super) enum Verdict {
     Refuse,
 }
 
-/// Counts as half-open while it lives.
+/// A guard that counts one handshake as half-open.
 pub(super) struct HalfOpen {
     open: Arc<Mutex<Open>>,
     from: IpAddr,
@@ -86,7 +88,8 @@ impl Default for Gate {
     }
 }
 
-/// A host with IPv6 has a whole /64 to come from.
+/// Returns the address under which a sender is rate-limited. IPv6 addresses are reduced to their /64, because one host
+/// can use all of it.
 pub(crate) fn who(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
@@ -95,10 +98,12 @@ pub(crate) fn who(from: IpAddr) -> IpAddr {
 }
 
 impl Gate {
-    /// `proven`: it answered a retry, or has a token of before.
+    /// Decides whether to start a handshake. `validated` says whether the sender has answered a retry or presented an
+    /// earlier address token.
     pub(super) fn judge(&self, from: IpAddr, proven: bool) -> Verdict {
         let from = who(from);
-        // An address that is not proven may be forged: its owner must not be locked out by others.
+        // An unvalidated address may be forged, so send a retry instead of refusing. Otherwise an attacker could lock
+        // out its real owner.
         let no = || if proven { Verdict::Refuse } else { Verdict::Prove };
         let most = match proven {
             false => HALF_OPEN,
@@ -115,7 +120,7 @@ impl Gate {
         Verdict::Begin(HalfOpen { open: self.half_open.clone(), from })
     }
 
-    /// A member is at this address.
+    /// Records that a member is at this address.
     pub(super) fn met(&self, at: IpAddr) {
         self.members.put(who(at), (), MEMBER_KNOWN);
     }
@@ -126,7 +131,7 @@ impl Gate {
         let tokens = (before.tokens + now.duration_since(before.at).as_secs_f64() * PER_SECOND).min(BURST);
         let taken = tokens >= 1.0;
         let tokens = if taken { tokens - 1.0 } else { tokens };
-        // By then it would be full again.
+        // The entry can expire after this long, because the bucket would be full again.
         let lifetime = Duration::from_secs_f64(BURST / PER_SECOND);
         self.rates.put(from, Bucket { tokens, at: now }, lifetime);
         taken

@@ -1,5 +1,5 @@
-//! The first stream of a connection: each side says who it is, how far it came and what it remembers, and holds the
-//! other's words against what it knows.
+//! The greeting on the first stream of a connection. Each side sends its identity, epoch and log position, and checks
+//! the other side's greeting.
 
 use flotilla_runtime::BoxFuture;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream};
@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{Class, Peer, Refusal, identity::Proof};
 
-/// Why a greeting came to nothing.
+/// The reason why a greeting failed.
 pub(super) enum Ungreeted {
-    /// By this side: the connection is to be closed with it.
+    /// This side refused the peer, and must close the connection with this reason.
     Refused(Refusal),
-    /// The connection ended.
+    /// The connection was closed.
     Gone(ConnectionError),
 }
 
@@ -48,7 +48,7 @@ impl Shared {
         }
     }
 
-    /// Frames repeat what the certificate proves, for logs of the other side; the certificate counts.
+    /// Checks the peer's greeting. The ids in it are only informational, and must match the certificate.
     fn judge(&self, context: &Context, proof: &Proof, hello: &Hello) -> Result<(), Ungreeted> {
         if hello.node != proof.node || hello.cluster != proof.cluster {
             return Err(Ungreeted::Refused(Refusal::Malformed));
@@ -56,7 +56,7 @@ impl Shared {
         context.greeting.check(Peer { node: proof.node }, &hello.marks).map_err(Ungreeted::Refused)
     }
 
-    /// The dialler speaks first.
+    /// Greets as the dialling side, which sends first.
     pub(super) async fn greet(
         &self,
         connection: &Connection,
@@ -68,7 +68,8 @@ impl Shared {
         self.say(send, context, class).await?;
         let theirs = match frame::read_hello(&mut recv).await {
             Ok(theirs) => theirs,
-            // Whoever refuses says nothing here: the stream may end before the connection, and that one has the reason.
+            // A refusing peer sends no greeting. The stream may end before the connection does, so wait for the close,
+            // which carries the reason.
             Err(FrameError::Ended | FrameError::Cut(ReadError::Reset(_))) => {
                 return Err(connection.closed().await.into());
             }
@@ -78,7 +79,7 @@ impl Shared {
         Ok(theirs)
     }
 
-    /// Listens first: what it says may depend on nothing, but a refusal comes before any word of its own.
+    /// Greets as the accepting side. It checks the peer's greeting first, so that a refused peer is sent nothing.
     pub(super) async fn be_greeted(
         &self,
         connection: &Connection,
@@ -101,7 +102,7 @@ impl Shared {
         Box::pin(async move {
             let own = frame::hello(&self.hello(context, class))?;
             let mut sending = Sending::new(stream);
-            // Its end shows in the reading, or in the next stream.
+            // A write error is ignored here. A closed connection shows up in the next read or the next stream.
             if sending.write(own).await.is_ok() {
                 sending.finish();
             }

@@ -1,5 +1,5 @@
-//! The way to one peer for one class of exchanges: dialled when it is first needed, by a task of its own, so that a dial
-//! outlives the exchange that caused it.
+//! The outgoing connection to one peer for one traffic class. It is dialled on first use by a separate task, so the
+//! dial continues even if the request that triggered it is cancelled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{Class, PeerError, Refusal, identity::Proof, metrics::Direction};
 
 /// After a failure: doubled with each further one, up to `max`. Until then exchanges fail at once.
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
-/// Who refuses for a reason that stays says so again.
+/// The delay before dialling again after a persistent refusal, which the peer would only repeat.
 const REFUSED: Duration = Duration::from_secs(10);
 
 pub(super) struct Link {
@@ -33,7 +33,7 @@ enum State {
     Down { until: Instant, failures: u32, reason: Arc<str> },
 }
 
-/// Why there is no connection.
+/// The reason why dialling failed.
 pub(super) struct Unlinked {
     pub(super) reason: String,
     pub(super) refusal: Option<Refusal>,
@@ -44,7 +44,7 @@ impl Link {
         Self { node, class, state: watch::Sender::new(State::Idle) }
     }
 
-    /// The open connection, dialled if there is none. Cancel safe: a dial goes on.
+    /// Returns the open connection, dialling if there is none. Cancel safe: a started dial continues.
     pub(super) async fn connection(self: &Arc<Self>, shared: &Arc<Shared>) -> Result<Connection, PeerError> {
         let mut state = self.state.subscribe();
         loop {
@@ -60,13 +60,13 @@ impl Link {
                 State::Idle | State::Down { .. } => continue,
                 _ => {}
             }
-            // Never ends: the sender is this link's own.
+            // This cannot fail, because `self` holds the sender.
             let _ = state.changed().await;
         }
     }
 
-    /// Takes the turn to dial, with the failures so far; `None` when there is a connection, another dials, or the last
-    /// failure was a moment ago.
+    /// Claims the right to dial, and returns the number of failures so far. Returns `None` if there is a connection, a
+    /// dial is running, or the backoff has not ended.
     fn begin(&self) -> Option<u32> {
         let mut begun = None;
         self.state.send_if_modified(|state| {
@@ -83,11 +83,11 @@ impl Link {
         begun
     }
 
-    /// Dials, and stays with the connection until it ends.
+    /// Dials, and then watches the connection until it closes.
     async fn run(&self, shared: &Shared, failures: u32) {
         let linked = tokio::select! {
             linked = dial::dial(shared, self.node, self.class) => linked,
-            () = shared.closing.cancelled() => Err(Unlinked { reason: "this node stops".to_owned(), refusal: None }),
+            () = shared.closing.cancelled() => Err(Unlinked { reason: "this node is stopping".to_owned(), refusal: None }),
         };
         let (connection, boot, proof) = match linked {
             Ok(linked) => linked,
@@ -96,7 +96,7 @@ impl Link {
                     Some(refusal) if refusal.stays() => REFUSED,
                     _ => RETRY.delay(failures),
                 };
-                // Spread: many nodes may have lost the same one at once.
+                // Add jitter, because many nodes may have lost the same peer at once.
                 let pause = Backoff::jitter(pause, &shared.host.entropy);
                 self.down(pause, failures.saturating_add(1), &unlinked.reason);
                 return;
@@ -122,8 +122,8 @@ impl Link {
         self.state.send_replace(State::Down { until: Instant::now() + pause, failures, reason: reason.into() });
     }
 
-    /// The peer is in its start `boot`: a connection to another start of it is dead, and there is no need to wait any
-    /// more.
+    /// Handles a connection from the peer with boot id `boot`. Closes this link if it leads to an earlier run of the
+    /// peer, and ends any backoff.
     pub(super) fn peer_started(&self, boot: BootId) {
         let mut dead = None;
         self.state.send_if_modified(|state| match state {
@@ -142,7 +142,7 @@ impl Link {
         }
     }
 
-    /// The connection that is open now.
+    /// Returns the currently open connection, if any.
     pub(super) fn open(&self) -> Option<(Connection, Proof)> {
         match &*self.state.borrow() {
             State::Up { connection, proof, .. } if connection.close_reason().is_none() => {
@@ -152,13 +152,13 @@ impl Link {
         }
     }
 
-    /// Nothing is open or under way.
+    /// Returns whether the link is neither connected nor dialling.
     pub(super) fn is_unused(&self) -> bool {
         matches!(&*self.state.borrow(), State::Idle | State::Down { .. })
     }
 }
 
-/// Who says this goes on answering.
+/// Returns whether the close code shows that the peer is still running and only wants a new connection.
 fn is_alive(closed: &ConnectionError) -> bool {
     matches!(closed, ConnectionError::ApplicationClosed(close) if [AGAIN, REPLACED].contains(&close.error_code))
 }

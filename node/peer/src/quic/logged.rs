@@ -7,12 +7,12 @@ use flotilla_runtime::Recent;
 
 use crate::Refusal;
 
-/// Addresses that are remembered as logged; more of them log more often, not more memory.
+/// Maximum number of remembered log entries. More addresses than this cause more log lines, not more memory use.
 const ADDRESSES: usize = 1024;
 const EVERY: Duration = Duration::from_secs(60);
 
-/// What is refused is counted always and logged once a minute per address and reason. A crowd has many addresses, and is
-/// logged once a minute in all.
+/// Logs each refusal at most once a minute per address and reason. Overload refusals can come from many addresses, so
+/// they are logged once a minute in total. The metrics count every refusal.
 pub(super) struct Logged(Recent<(IpAddr, &'static str), ()>);
 
 impl Default for Logged {
@@ -37,14 +37,14 @@ impl Logged {
         }
     }
 
-    /// Before it was known who it is.
+    /// Logs a handshake that failed before the peer was identified.
     pub(super) fn failed(&self, from: IpAddr, error: &dyn std::fmt::Display) {
         if self.is_due(from, "handshake") {
             tracing::warn!(address = %from, %error, "a handshake with another node failed");
         }
     }
 
-    /// This node was not let in.
+    /// Logs that another node refused this node.
     pub(super) fn refused_by(&self, by: IpAddr, refusal: Refusal) {
         if self.is_due(by, "refused by") {
             tracing::warn!(address = %by, reason = refusal.label(), "another node refused this one");

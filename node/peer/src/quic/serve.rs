@@ -1,4 +1,4 @@
-//! What a peer asks: a task for each stream, as many as its budget allows.
+//! Serves a peer's requests, with one task per stream, up to the connection's stream limit.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,11 +15,11 @@ use super::{
 };
 use crate::{Class, Fault, FaultKind, Peer, Request, identity::Proof, metrics::Direction};
 
-/// A newer connection of the same peer and class took its place.
+/// The close code for a connection that a newer one from the same peer and class has replaced.
 pub(super) const REPLACED: VarInt = VarInt::from_u32(5);
-/// Nothing is wrong with the node: it is to dial again.
+/// The close code that asks a healthy peer to dial again.
 pub(super) const AGAIN: VarInt = VarInt::from_u32(6);
-/// Until the head of a request is here.
+/// How long to wait for the head of a request.
 const HEAD: Duration = Duration::from_secs(10);
 
 /// A peer that was admitted and greeted.
@@ -30,13 +30,13 @@ pub(super) struct Met {
     pub(super) class: Class,
 }
 
-/// A connection that is served.
+/// An incoming connection that is being served.
 pub(super) struct Incoming {
     pub(super) connection: Connection,
     pub(super) proof: Proof,
 }
 
-/// Until the connection ends; what it was asking is dropped with it.
+/// Serves requests until the connection closes, which cancels any that are still running.
 pub(super) async fn serve(shared: Arc<Shared>, connection: Connection, proof: Proof, met: Met) {
     let budget = Budget::of(met.class);
     connection.set_receive_window(VarInt::from_u32(budget.connection));
@@ -67,7 +67,7 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection, proof: Pr
         }
     };
     open.dec();
-    tracing::debug!(peer = %met.node, class = met.class.label(), reason = %ended, "connection of a node ended");
+    tracing::debug!(peer = %met.node, class = met.class.label(), reason = %ended, "connection from a node ended");
     let mut served = lock(&shared.incoming);
     if served.get(&(met.node, met.class)).is_some_and(|now| now.connection.stable_id() == connection.stable_id()) {
         served.remove(&(met.node, met.class));
@@ -84,7 +84,8 @@ async fn answer(shared: &Shared, from: &Incoming, met: Met, send: SendStream, mu
             Ok(Err(error)) => return refuse(shared, sending, &error, met).await,
             Err(_) => return Err(BodyError::Silent),
         };
-        // Now, and not within a second: what a removed node asks for may be the key that was made against it.
+        // Check on every request, not only in the periodic check. A node that was just removed might ask for the key
+        // that was rotated to lock it out.
         if !shared.hold_to_account(&from.connection, &from.proof) {
             return Ok(());
         }
@@ -108,10 +109,10 @@ async fn answer(shared: &Shared, from: &Incoming, met: Met, send: SendStream, mu
     };
     tokio::select! {
         biased;
-        // Drops what is served: nobody waits for it.
+        // The requester has cancelled, so drop the handler.
         () = stopped => {}
         outcome = answered => if let Err(error) = outcome {
-            tracing::debug!(peer = %met.node, %error, "an answer was cut");
+            tracing::debug!(peer = %met.node, %error, "failed to send a response");
         },
     }
 }
@@ -124,11 +125,11 @@ async fn tell(mut sending: Sending, fault: Fault) -> Result<(), BodyError> {
     Ok(())
 }
 
-/// Not a request of ours: counted, and said.
+/// Counts a malformed request and answers it with a fault.
 async fn refuse(shared: &Shared, sending: Sending, error: &FrameError, met: Met) -> Result<(), BodyError> {
     if let Some(refusal) = error.refusal() {
         shared.metrics.refusals.count(refusal);
-        tracing::debug!(peer = %met.node, %error, "a malformed request");
+        tracing::debug!(peer = %met.node, %error, "received a malformed request");
         return tell(sending, Fault::new(FaultKind::Malformed, error.to_string())).await;
     }
     Ok(())

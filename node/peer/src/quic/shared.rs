@@ -20,10 +20,11 @@ use crate::{
     identity::{Trust, client_config, server_config},
 };
 
-/// Losses that the detector has not yet taken; beyond it, its own pings tell.
+/// Maximum number of queued disconnect notifications. Further ones are dropped, and the failure detector notices
+/// through its pings.
 const LOSSES: usize = 256;
 
-/// What every task of the port sees.
+/// The state shared by all tasks of the QUIC transport.
 pub(super) struct Shared {
     pub(super) host: Host,
     pub(super) config: PeerConfig,
@@ -43,18 +44,18 @@ pub(super) struct Shared {
     pub(super) refreshed: Mutex<Option<Instant>>,
     credentials: Mutex<Arc<Credentials>>,
     links: Mutex<BTreeMap<(NodeId, Class), Arc<Link>>>,
-    /// At most one of each class and peer.
+    /// The incoming connections, at most one per peer and class.
     pub(super) incoming: Mutex<BTreeMap<(NodeId, Class), Arc<Incoming>>>,
 }
 
-/// What is known only once the node's state is open.
+/// The dependencies that only become available once the node's state is open.
 pub(super) struct Context {
     pub(super) view: Published<View>,
     pub(super) directory: Arc<dyn Directory>,
     pub(super) greeting: Arc<dyn Greeting>,
 }
 
-/// What a handshake uses; replaced whole.
+/// The identity and TLS configurations used for handshakes. They are always replaced together.
 pub(super) struct Credentials {
     pub(super) identity: NodeIdentity,
     pub(super) trust: Arc<Trust>,
@@ -71,17 +72,17 @@ impl Credentials {
     ) -> Result<Self, IdentityError> {
         let trust = Arc::new(identity.trust(host));
         let tls = client_config(&identity, trust.clone(), metrics.refusals.clone())?;
-        let tls = Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs has the cipher suite of QUIC"));
+        let tls = Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires"));
         let clients = Class::ALL.map(|class| (class, client(tls.clone(), config.transport(Some(class)))));
         let tls = server_config(&identity)?;
-        let tls = QuicServerConfig::try_from(tls).expect("aws-lc-rs has the cipher suite of QUIC");
+        let tls = QuicServerConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires");
         let mut server = ServerConfig::with_crypto(Arc::new(tls));
         server.transport_config(config.transport(None));
         server.max_incoming(super::gate::WAITING);
         server
             .incoming_buffer_size(super::gate::WAITING_BYTES)
             .incoming_buffer_size_total(super::gate::ALL_WAITING_BYTES);
-        // Whoever moves to another address dials again.
+        // Connection migration is disabled. A node whose address changes dials again.
         server.migration(false);
         Ok(Self { identity, trust, clients: clients.into(), server })
     }
@@ -97,9 +98,9 @@ fn client(tls: Arc<QuicClientConfig>, transport: Arc<TransportConfig>) -> Client
     config
 }
 
-/// Locked for one map operation, never across an await.
+/// Locks a mutex for a single map operation. Never hold the guard across an await.
 pub(super) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Whole after a panic: each holder makes one call of the map.
+    // Ignoring poisoning is safe: each holder of the lock makes a single call on the map.
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -162,7 +163,7 @@ impl Shared {
     }
 }
 
-/// Nodes whose connection closed, for the detector.
+/// Notifies the failure detector of nodes whose connection has closed.
 #[derive(Default)]
 pub(super) struct Losses(Mutex<Option<mpsc::Sender<NodeId>>>);
 

@@ -1,8 +1,8 @@
-//! Once a second: every open connection, also one over which nothing is asked, is held against what counts now, records and
-//! time, and the figures of its path are published.
+//! A task that runs once a second. It checks every open connection, even an idle one, against the current node records
+//! and the certificate's expiry, and updates the path metrics.
 //!
-//! An authority that was retired ends no connection: the key behind it was proven, and is the pinned one. Whoever must go
-//! goes by the record.
+//! Retiring an authority closes no connection, because the peer has proven its pinned key. A peer is only expelled
+//! through its node record.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupError;
 
-/// What the API takes, in letters.
+/// Minimum length of a backup passphrase in characters, as the API requires.
 const PASSPHRASE_LEAST: usize = 12;
 const PASSPHRASE_MOST: usize = 1024;
 const PASSPHRASE_FILE_LIMIT: ByteLen = ByteLen::kib(64);

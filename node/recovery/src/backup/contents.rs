@@ -1,4 +1,4 @@
-//! What a state in a backup says, and what its folder has of that.
+//! Reads the state file of a backup, and determines which of its blobs the backup folder contains.
 
 use std::{collections::BTreeMap, fs::File};
 
@@ -15,17 +15,17 @@ use super::{
     folder::{BackupFolder, Kept},
 };
 
-/// Blobs that are named one by one; of the rest there is a number.
+/// Maximum number of missing blobs that are listed by digest. The rest are only counted.
 const NAMED_MOST: usize = 100;
 
-/// The rows of a backup's state, page by page.
+/// An open state file of a backup, whose rows are read page by page.
 pub(super) struct State<'a> {
     folder: &'a BackupFolder,
     kept: &'a Kept,
     pub(super) file: File,
 }
 
-/// Everything that one look at a state tells. Right, as its last byte was.
+/// A summary of a backup's state, produced by reading and verifying the entire file.
 pub(super) struct Contents {
     pub(super) meta: Meta,
     pub(super) settings: Settings,
@@ -33,37 +33,42 @@ pub(super) struct Contents {
     pub(super) blobs: Holdings,
 }
 
-/// The blobs that a state names, by where they are.
+/// The blobs that a backup's state refers to, counted by where they are available.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Holdings {
-    /// In the backup.
+    /// Number of blobs in the backup folder.
     pub(super) held: u64,
     pub(super) held_in_bytes: u64,
-    /// Not there, and to be had upstream again.
+    /// Number of cached blobs that are not in the backup, but can be fetched from an upstream again.
     pub(super) upstream: u64,
-    /// Pushed, and not there.
+    /// Number of durable blobs, such as pushed ones, that are not in the backup.
     pub(super) missing: u64,
-    /// The first of them, each with a repository that has it.
+    /// The digests of the first missing blobs, each with a repository that links it.
     pub(super) missing_blobs: BTreeMap<String, String>,
 }
 
 impl<'a> State<'a> {
+    /// Opens the state file of the backup `entry`.
+    ///
     /// # Errors
-    /// When it is not there, or cannot be read.
+    /// Fails if the file is missing or cannot be opened.
     pub(super) fn open(folder: &'a BackupFolder, kept: &'a Kept) -> Result<Self, BackupError> {
         let path = folder.state(kept);
         let file = File::open(&path).map_err(BackupError::io("open", path))?;
         Ok(Self { folder, kept, file })
     }
 
+    /// Starts reading the rows from the beginning.
+    ///
     /// # Errors
     /// [`BackupError::State`].
     pub(super) fn rows(&self) -> Result<StateRows<'_>, BackupError> {
         StateRows::over(&self.file).map_err(|error| self.unusable(error))
     }
 
-    /// The next rows that mean something to a backup; `None` behind the last one, where it is known that all were right.
+    /// Returns the next page of rows, without those that are irrelevant to backups. Returns `None` at the end of the
+    /// file, by which point the entire file has been verified.
     ///
     /// # Errors
     /// [`BackupError::State`].
@@ -78,10 +83,10 @@ impl<'a> State<'a> {
         BackupError::State { path: self.folder.state(self.kept), source }
     }
 
-    /// Reads all of it, and looks for the blobs that it names; not at their bytes.
+    /// Reads the entire state, and checks which of its blobs exist in the folder. Does not read the blobs.
     ///
     /// # Errors
-    /// [`BackupError::State`], also for a manifest that its digest does not name.
+    /// [`BackupError::State`], also if a manifest does not match its digest.
     pub(super) fn look_through(&self) -> Result<Contents, BackupError> {
         let damaged = |what| self.unusable(SnapshotError::Damaged(what));
         let (mut meta, mut settings, mut images, mut blobs) = (None, Settings::default(), 0, Holdings::default());
@@ -96,7 +101,7 @@ impl<'a> State<'a> {
                         let mut sum = Checksum::of(&digest);
                         sum.update(&bytes);
                         if !sum.matches(&digest) {
-                            return Err(damaged("a manifest is not what its digest names"));
+                            return Err(damaged("a manifest does not match its digest"));
                         }
                     }
                     KnownRow::Blob(digest, record) => blobs.count(self.folder, &digest, &record)?,
@@ -107,7 +112,7 @@ impl<'a> State<'a> {
         }
         match meta {
             Some(meta) if meta.cluster.is_some() => Ok(Contents { meta, settings, images, blobs }),
-            _ => Err(damaged("it is of no cluster")),
+            _ => Err(damaged("it has no cluster id")),
         }
     }
 }
@@ -125,7 +130,7 @@ impl Holdings {
     }
 
     fn miss(&mut self, digest: &Digest, record: &BlobRecord) {
-        // What nothing needs any more is not missed.
+        // A blob that is no longer referenced does not count as missing.
         if !record.is_held() {
             return;
         }
@@ -139,7 +144,7 @@ impl Holdings {
         }
     }
 
-    /// One that was counted, and is of no use.
+    /// Reclassifies a blob that was counted as present but turned out to be damaged.
     pub(super) fn lose(&mut self, digest: &Digest, record: &BlobRecord, len: u64) {
         self.held = self.held.saturating_sub(1);
         self.held_in_bytes = self.held_in_bytes.saturating_sub(len);
@@ -155,7 +160,7 @@ impl Holdings {
         }
     }
 
-    /// A line for each that is missing, as far as they have names.
+    /// Formats one line for each entry of `missing_blobs`.
     pub(super) fn missing_text(&self) -> String {
         let line = |(digest, repository): (&String, &String)| format!("missing  {digest}  {repository}\n");
         self.missing_blobs.iter().map(line).collect()

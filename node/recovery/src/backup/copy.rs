@@ -1,4 +1,4 @@
-//! Blobs of a backup into the store of a node that is to be. The store holds each against its digest.
+//! Copies a backup's blobs into the blob store of the node being restored. The store verifies each against its digest.
 
 use std::{fs::File, sync::Arc, time::Duration};
 
@@ -17,10 +17,10 @@ use super::{
 };
 
 const READ_BYTES: u64 = 1 << 20;
-/// More than any disk has: what is in a backup is not turned away.
+/// A size limit larger than any disk, so that the limit never refuses a blob of the backup.
 const NO_LIMIT: ByteLen = ByteLen(1 << 60);
 
-/// Nothing makes room for anything.
+/// An [`Evictable`] that allows no eviction.
 struct Nothing;
 
 impl Evictable for Nothing {
@@ -29,7 +29,7 @@ impl Evictable for Nothing {
     }
 }
 
-/// The store in a node's folder, for as long as no node runs on it.
+/// Opens the blob store in a data folder on which no node is running.
 async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> {
     let config = BlobConfig {
         dir: data.join("blobs"),
@@ -42,7 +42,7 @@ async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> 
     Ok(BlobStore::open(host.clone(), config, Arc::new(Nothing), &mut Registry::default()).await?)
 }
 
-/// Everything that the backup has of what its state names. What turns out to be damaged counts as not there.
+/// Copies every blob that the state refers to and the backup contains. Damaged blobs are counted as absent.
 pub(super) async fn copy(
     host: &Host,
     folder: &BackupFolder,
@@ -64,7 +64,7 @@ pub(super) async fn copy(
             let path = folder.blob(&digest);
             let source = File::open(&path).map_err(BackupError::io("open", path))?;
             match put(&store, &digest, &source, len).await {
-                // What an earlier attempt has copied is there.
+                // An earlier attempt may already have copied the blob.
                 Ok(()) | Err(StorageError::Sealed { .. }) => {}
                 Err(StorageError::Mismatch { .. } | StorageError::Incomplete { .. } | StorageError::TooLong { .. }) => {
                     holdings.lose(&digest, &record, len);
@@ -89,7 +89,7 @@ async fn put(store: &BlobStore, digest: &Digest, source: &File, len: u64) -> Res
         let mut bytes = vec![0; usize::try_from(part.len()).unwrap_or(0)];
         match std::os::unix::fs::FileExt::read_exact_at(source, &mut bytes, from) {
             Ok(()) => writer.write(bytes.into()).await?,
-            // The file ends before its time, or cannot be read there.
+            // The file is truncated or unreadable at this offset.
             Err(_) => {
                 let (have, len) = (ByteLen(from), ByteLen(len));
                 writer.discard().await;

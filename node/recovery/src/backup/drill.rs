@@ -1,5 +1,5 @@
-//! `flotilla dr drill`: what a disaster would ask for, tried without one. A backup becomes a node of a cluster of its own, which
-//! serves every image, to this process alone.
+//! `flotilla dr drill`: rehearses a disaster recovery. It restores a backup into a temporary single-node cluster, and
+//! pulls every image from it.
 
 use std::{
     fs,
@@ -27,19 +27,19 @@ use crate::{RunningNode, StartNode, root_keys};
 #[serde(rename_all = "camelCase")]
 pub(super) struct Drilled {
     log_index: u64,
-    /// What would be lost: the age of the backup when the drill began.
+    /// The recovery point: the age of the backup when the drill started.
     rpo_seconds: f64,
-    /// From the first byte that is read until a client had the first image; absent when it got none.
+    /// Seconds from the start of the restore until the first image was pulled. `None` if no image was pulled.
     #[serde(skip_serializing_if = "Option::is_none")]
     rto_first_image_seconds: Option<f64>,
-    /// The same until it had the last one.
+    /// Seconds from the start of the restore until the last image was pulled.
     rto_seconds: f64,
     blobs_in_bytes: u64,
     images: Images,
 }
 
-/// What there is only for the drill. However that ends, whoever runs it has it ended, and keeps it until no task is left that could
-/// still write into the folder, which goes with it.
+/// The drill's temporary folder and node. The caller must call [`Scratch::stop_node`] however the drill ends. Dropping
+/// this value deletes the folder, so it must outlive every task that could write there.
 #[derive(Default)]
 pub(super) struct Scratch {
     folder: Option<PathBuf>,
@@ -54,7 +54,7 @@ impl Scratch {
         Ok(path)
     }
 
-    /// Stops the node.
+    /// Stops the node, if one was started.
     pub(super) async fn end(&mut self) {
         if let Some(node) = self.node.take() {
             node.stop.await;
@@ -67,7 +67,7 @@ impl Drop for Scratch {
         if let Some(path) = &self.folder
             && let Err(error) = fs::remove_dir_all(path)
         {
-            // Keys may be in it. A terminal that is gone cannot be told.
+            // Warn the user, because the folder may contain keys. Ignore write errors: the terminal may be closed.
             let _ = writeln!(io::stderr(), "flotilla: remove {} by hand: {error}", path.display());
         }
     }
@@ -86,7 +86,7 @@ impl Told for Drilled {
             ("RTO", Some(format!("{served}, with {} of blobs", ByteLen(self.blobs_in_bytes)))),
             (
                 "images",
-                Some(format!("{} served, {} come from their upstreams again", images.whole, images.of_upstream)),
+                Some(format!("{} served, {} will be fetched from their upstreams again", images.whole, images.of_upstream)),
             ),
             ("withheld", withheld),
         ]);
@@ -139,7 +139,8 @@ pub(super) async fn drill(
     })
 }
 
-/// Starts a node on what was restored in `data`, and pulls every image from it. The node goes on until `scratch` is ended.
+/// Starts a node on the restored folder `data`, and pulls every image from it. The node runs until
+/// [`Scratch::stop_node`] is called.
 pub(super) async fn serve(
     data: &Path,
     restored: &Restored,
@@ -148,7 +149,7 @@ pub(super) async fn serve(
     scratch: &mut Scratch,
     progress: &mut Progress,
 ) -> Result<Images, BackupError> {
-    progress.show(&Step { text: "a node starts".into(), ..Step::default() });
+    progress.show(&Step { text: "starting a node".into(), ..Step::default() });
     let host = Host { tasks: Tasks::default(), ..Host::system() };
     let folder = DataFolder::take(&host, data)?;
     let keyring = folder.keyring(&host)()?;

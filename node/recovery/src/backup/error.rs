@@ -7,7 +7,7 @@ use flotilla_storage::{KeyringError, StorageError, data_folder::FolderError};
 
 use crate::{StartNodeError, root_keys::RootKeysError};
 
-/// Why there is no backup, or nothing came of one.
+/// An error from creating, verifying or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     #[error(transparent)]
@@ -22,27 +22,28 @@ pub(crate) enum BackupError {
     Index { path: PathBuf, source: serde_json::Error },
     #[error("{} is of format {found}, and this program knows {known}: run a newer flotilla", path.display())]
     Format { path: PathBuf, found: u32, known: u32 },
-    #[error("{} holds backups of the cluster {held}, and this is {asked}: give it a folder of its own", path.display())]
+    #[error("{} holds backups of cluster {held}, but this is cluster {asked}: use a separate folder", path.display())]
     OtherCluster { path: PathBuf, held: String, asked: String },
     #[error("another backup is being made in {}", .0.display())]
     InUse(PathBuf),
-    #[error("there is no backup of entry {0}; backup.json names those that there are")]
+    #[error("there is no backup of entry {0}; backup.json lists the available backups")]
     NoEntry(u64),
     #[error("{} cannot be used", path.display())]
     State { path: PathBuf, source: SnapshotError },
-    #[error("the node sent less than it had announced")]
+    #[error("the node sent fewer bytes than it announced")]
     Cut,
     #[error(
-        "this backup was made without a passphrase, and has no keys: leave --passphrase-file out, and root gets new ones"
+        "this backup was made without a passphrase and has no keys: omit --passphrase-file, and root gets \
+         new keys"
     )]
     NoKeys,
-    #[error("{} does not open with this passphrase, or is damaged", .0.display())]
+    #[error("cannot decrypt {}: the passphrase is wrong, or the file is damaged", .0.display())]
     Passphrase(PathBuf),
-    #[error("{} holds no passphrase: one of 12 to 1,024 letters is needed", .0.display())]
+    #[error("{} holds no valid passphrase: it must have 12 to 1,024 characters", .0.display())]
     UnfitPassphrase(PathBuf),
     #[error(transparent)]
     Folder(#[from] FolderError),
-    #[error("cannot make the keyring")]
+    #[error("cannot create the keyring")]
     Keyring(#[from] KeyringError),
     #[error(transparent)]
     RootKeys(#[from] RootKeysError),
@@ -50,17 +51,17 @@ pub(crate) enum BackupError {
     Blobs(#[from] StorageError),
     #[error("the state cannot be restored")]
     Refound(#[from] RefoundError),
-    #[error("what was restored does not start")]
+    #[error("the restored node does not start")]
     Start(#[from] flotilla_consensus::StartError),
-    #[error("what was restored is not served")]
+    #[error("the restored node cannot serve")]
     Serve(#[source] StartNodeError),
-    #[error("what was restored cannot be read")]
+    #[error("the restored state cannot be read")]
     Restored(#[from] StoreError),
     #[error("cannot start the runtime")]
     Runtime(#[source] io::Error),
     #[error("cannot listen for signals")]
     Signals(#[source] io::Error),
-    /// The signal.
+    /// The command was stopped by the named signal.
     #[error("stopped by {0}")]
     Stopped(&'static str),
 }
@@ -77,7 +78,7 @@ impl BackupError {
         move |source| Self::Io { operation, path, source }
     }
 
-    /// Exit codes are those of the other commands.
+    /// Returns the exit code, following the conventions of the other commands.
     pub(super) fn exit_code(&self) -> ExitCode {
         match self {
             Self::Node(error) => error.exit_code(),
@@ -86,7 +87,7 @@ impl BackupError {
         }
     }
 
-    /// With its causes, each said once.
+    /// Formats the error with its causes, without repeating any.
     pub(super) fn chain(&self) -> String {
         if let Self::Node(error) = self {
             return error.chain();

@@ -1,14 +1,15 @@
-//! The backups of one cluster:
+//! The folder that holds the backups of one cluster:
 //!
 //! ```text
-//! backup.json              which there are, the oldest first; replaced last
-//! 000000012345/state       all rows at that entry of the log, in checked frames
-//! 000000012345/keys        the cluster's keys under the passphrase, if there was one
-//! blobs/sha256/ab/ab12…    blobs by digest, for all of them
+//! backup.json              the list of backups, oldest first; written last
+//! 000000012345/state       all rows at that log index, in checksummed frames
+//! 000000012345/keys        the cluster's keys, if a passphrase was given to encrypt them
+//! blobs/sha256/ab/ab12…    blobs by digest, shared by all backups
 //! ```
 //!
-//! Invariant: what `backup.json` names is whole and durable, and so is every file below `blobs`. A crash leaves `unfinished`,
-//! or files that nothing names. Reading writes nothing: a folder may be mounted so that nobody can.
+//! Invariant: every backup listed in `backup.json`, and every file below `blobs`, is complete and durable. A crash can
+//! leave only the temporary file `unfinished`, or unlisted files. Reading never writes, so the folder may be mounted
+//! read-only.
 
 use std::{
     ffi::OsStr,
@@ -43,27 +44,27 @@ struct Index {
     backups: Vec<Kept>,
 }
 
-/// One backup.
+/// One backup's entry in `backup.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Kept {
-    /// The last entry of the log that it has.
+    /// The index of the last log entry that the backup's state includes.
     pub(super) log_index: u64,
-    /// The time of its state, in milliseconds since the Unix epoch.
+    /// The time of the backup's state, in milliseconds since the Unix epoch.
     pub(super) taken_at_ms: Timestamp,
     pub(super) state_in_bytes: u64,
     pub(super) blobs: BlobChoice,
     pub(super) has_keys: bool,
 }
 
-/// A folder that backups are written to, by nobody else meanwhile.
+/// A backup folder that is locked for writing.
 pub(super) struct Writing {
     pub(super) folder: BackupFolder,
     disk: Arc<dyn Disk>,
     _lock: File,
 }
 
-/// A file that has no name of its own yet.
+/// A temporary file that is renamed into place by [`NewFile::finish`], or deleted when dropped.
 pub(super) struct NewFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -72,8 +73,10 @@ pub(super) struct NewFile {
 }
 
 impl BackupFolder {
+    /// Opens an existing backup folder for reading.
+    ///
     /// # Errors
-    /// [`BackupError::None`], [`BackupError::Index`], [`BackupError::Format`].
+    /// [`BackupError::NoBackup`], [`BackupError::Index`] or [`BackupError::Format`].
     pub(super) fn open(path: &Path) -> Result<Self, BackupError> {
         Self::read(path)?.ok_or_else(|| BackupError::None(path.to_owned()))
     }
@@ -86,7 +89,7 @@ impl BackupFolder {
         };
         let text = flotilla_base::text::decode(&text).map_err(BackupError::io("read", &file))?;
         let unreadable = |source| BackupError::Index { path: file.clone(), source };
-        // Before the rest, which another format may have otherwise.
+        // Check the format version first, because a newer format may have a different structure.
         let value: serde_json::Value = serde_json::from_str(&text).map_err(unreadable)?;
         let found = value["format"].as_u64().and_then(|found| u32::try_from(found).ok()).unwrap_or_default();
         if found > FORMAT {
@@ -100,10 +103,10 @@ impl BackupFolder {
         &self.index.backups
     }
 
-    /// That of the entry `at`, or the newest.
+    /// Returns the backup taken at log index `at`, or the newest one if `at` is `None`.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is no such backup.
     pub(super) fn find(&self, at: Option<u64>) -> Result<&Kept, BackupError> {
         match at {
             Some(at) => self.index.backups.iter().find(|kept| kept.log_index == at).ok_or(BackupError::NoEntry(at)),
@@ -123,7 +126,8 @@ impl BackupFolder {
         self.of(kept).join("keys")
     }
 
-    /// Folders of blobs, by their algorithm and the first two digits.
+    /// Returns every possible blob folder with its algorithm. There is one per algorithm and pair of leading hex
+    /// digits.
     pub(super) fn blob_folders(&self) -> impl Iterator<Item = (&'static str, PathBuf)> {
         let blobs = self.path.join("blobs");
         let all = [Algorithm::Sha256, Algorithm::Sha512].into_iter().map(name_of);
@@ -138,16 +142,16 @@ impl BackupFolder {
         self.path.join("blobs").join(name_of(digest.algorithm())).join(&hex[..2]).join(&hex)
     }
 
-    /// How long the blob is; `None` when it is not here, or has not the length that is known.
+    /// Returns the length of a blob's file, or `None` if the file is missing or its length differs from `known`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn blob_len(&self, digest: &Digest, known: Option<ByteLen>) -> Result<Option<u64>, BackupError> {
         let path = self.blob(digest);
         match fs::metadata(&path) {
             Ok(found) => Ok(Some(found.len()).filter(|len| known.is_none_or(|known| known.0 == *len))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(BackupError::io("look at", path)(error)),
+            Err(error) => Err(BackupError::io("examine", path)(error)),
         }
     }
 }
@@ -159,7 +163,8 @@ fn name_of(algorithm: Algorithm) -> &'static str {
     }
 }
 
-/// By its name and by all that is in it: somebody may keep other things beside his backups.
+/// Returns whether `folder` is a backup, judged by its name and all of its files. The operator may keep other folders
+/// beside the backups.
 fn is_of_backup(folder: &Path) -> bool {
     let is_entry = |name: &str| name.len() >= 12 && name.bytes().all(|byte| byte.is_ascii_digit());
     let is_known = |file: fs::DirEntry| matches!(file.file_name().to_str(), Some("state" | "keys" | "keys.tmp"));
@@ -168,10 +173,10 @@ fn is_of_backup(folder: &Path) -> bool {
 }
 
 impl Writing {
-    /// Opens the folder for backups of the cluster, or makes it.
+    /// Opens or creates the backup folder of the given cluster, and locks it.
     ///
     /// # Errors
-    /// [`BackupError::OtherCluster`], [`BackupError::InUse`], and those of the disk.
+    /// [`BackupError::OtherCluster`], [`BackupError::InUse`], or a disk error.
     pub(super) fn begin(host: &Host, path: &Path, cluster_id: &str, account_id: &str) -> Result<Self, BackupError> {
         host.disk.create_private_dir(path).map_err(BackupError::io("create", path))?;
         let lock_path = path.join("lock");
@@ -200,10 +205,11 @@ impl Writing {
         Ok(Self { folder, disk: host.disk.clone(), _lock: lock })
     }
 
-    /// One at a time; what an earlier one left goes. Nobody else may read it: private images are among what is in there.
+    /// Creates the temporary file, replacing any leftover one, so only one can be in use at a time. Only its owner can
+    /// read it, because backups contain private images.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn new_file(&self) -> Result<NewFile, BackupError> {
         let path = self.folder.path.join(UNFINISHED);
         match self.disk.remove(&path) {
@@ -216,17 +222,20 @@ impl Writing {
         Ok(NewFile { disk: self.disk.clone(), path, file, len: 0 })
     }
 
+    /// Writes a backup's encrypted keys.
+    ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn put_keys(&self, kept: &Kept, keys: &[u8]) -> Result<(), BackupError> {
         let path = self.folder.keys(kept);
         write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))
     }
 
-    /// From now on the backup counts, in the place of one of the same entry. What others left that came to nothing goes.
+    /// Commits a backup by listing it in `backup.json`, replacing any backup at the same log index. Then removes the
+    /// remains of failed backups.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn put(&mut self, kept: Kept) -> Result<(), BackupError> {
         self.folder.index.backups.retain(|other| other.log_index != kept.log_index);
         self.folder.index.backups.push(kept);
@@ -235,7 +244,7 @@ impl Writing {
         self.remove_unlisted()
     }
 
-    /// Of backups that were cut, or whose removal was: each is as large as a state.
+    /// Removes the folders left by interrupted backups or removals. Each holds a full copy of the state.
     fn remove_unlisted(&self) -> Result<(), BackupError> {
         let root = &self.folder.path;
         for entry in fs::read_dir(root).map_err(BackupError::io("list", root))? {
@@ -248,10 +257,11 @@ impl Writing {
         Ok(())
     }
 
-    /// Takes all but the newest `keep` off the list, and then away.
+    /// Removes all but the newest `keep` backups, first from `backup.json` and then from the disk. Returns how many
+    /// were removed.
     ///
     /// # Errors
-    /// Those of the disk; what is on the list then is whole.
+    /// Fails on a disk error. The backups that are still listed remain complete.
     pub(super) fn forget_older(&mut self, keep: usize) -> Result<usize, BackupError> {
         let backups = &mut self.folder.index.backups;
         let older: Vec<Kept> = backups.drain(..backups.len().saturating_sub(keep)).collect();
@@ -269,7 +279,7 @@ impl Writing {
     fn write_index(&self) -> Result<(), BackupError> {
         let path = self.folder.path.join(INDEX);
         let text =
-            serde_json::to_vec_pretty(&self.folder.index).expect("keys are text and nothing refuses to be written");
+            serde_json::to_vec_pretty(&self.folder.index).expect("the index has only string keys, so serialising cannot fail");
         write_file(&*self.disk, &path, &text).map_err(BackupError::io("write", path))
     }
 }
@@ -279,23 +289,23 @@ impl NewFile {
         self.len
     }
 
-    /// Appends.
+    /// Appends `bytes` to the file.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.file.write_at(self.len, bytes).map_err(BackupError::io("write", &self.path))?;
         self.len += bytes.len() as u64;
         Ok(())
     }
 
-    /// Gives it its name. Durable on return.
+    /// Syncs the file and renames it to `path`. It is durable on return.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn finish(self, path: &Path) -> Result<(), BackupError> {
         let folder = path.parent().unwrap_or(path);
-        // The bytes before the name, which alone says that they are right.
+        // Sync before renaming, because a file under its final name is assumed to be complete.
         let done = self.file.sync().and_then(|()| self.disk.create_dir(folder));
         let done = done.and_then(|()| self.disk.rename(&self.path, path)).and_then(|()| self.disk.sync_dir(folder));
         done.map_err(BackupError::io("write", path))
@@ -304,7 +314,7 @@ impl NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // There is none any more when it has its name.
+        // After `finish` the temporary path no longer exists, so ignore the error.
         let _ = self.disk.remove(&self.path);
     }
 }

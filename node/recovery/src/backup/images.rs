@@ -1,4 +1,4 @@
-//! Every image of a restored node: what lies there of it, and whether a client gets that.
+//! Checks every image of a restored node: whether its blobs are present, and whether a client can pull it.
 
 use std::collections::BTreeMap;
 
@@ -13,27 +13,27 @@ use serde::Serialize;
 use super::BackupError;
 use crate::RunningNode;
 
-/// Images that are read at once.
+/// Number of repositories or images read from the state per page.
 const PAGE: usize = 256;
-/// Of those that lack something, so many are named.
+/// Maximum number of incomplete images that are listed by name.
 const NAMED_MOST: usize = 100;
-/// The status of what is blocked, or what a policy denies to everybody.
+/// The HTTP status for an image that is blocked, or that a policy denies to all callers.
 const FORBIDDEN: u16 = 403;
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Images {
-    /// Served, with every blob.
+    /// Number of images that were pulled with all of their blobs.
     pub(super) whole: u64,
-    /// Cached, and not all of it here: the first pull fetches the rest.
+    /// Number of cached images that lack blobs, which the first pull will fetch from the upstream.
     pub(super) of_upstream: u64,
-    /// Here, and nobody gets it: archived, blocked, or denied by a policy.
+    /// Number of images that cannot be pulled because they are archived, blocked, or denied by a policy.
     pub(super) withheld: u64,
-    /// Pushed and not all of it here, or not served.
+    /// Number of images that were pushed and lack blobs, or whose pull failed.
     pub(super) incomplete: u64,
-    /// The first of them, each with what is wrong.
+    /// The first incomplete images, each with the reason.
     pub(super) incomplete_images: BTreeMap<String, String>,
-    /// When the first and the last one had been served.
+    /// The times at which the first and the last image were pulled.
     #[serde(skip)]
     pub(super) served: Option<(Timestamp, Timestamp)>,
 }
@@ -43,11 +43,11 @@ enum Standing {
     OfUpstream,
     Withheld,
     Incomplete(String),
-    /// Deleted a moment ago.
+    /// The image was deleted during the drill.
     Gone,
 }
 
-/// A walk through all images.
+/// The state of one pass over all images.
 struct Walk<'a> {
     node: &'a RunningNode,
     tables: Tables<'a>,
@@ -55,7 +55,7 @@ struct Walk<'a> {
     images: Images,
 }
 
-/// One after the other. `all`: how many images there are.
+/// Checks and pulls all images, one at a time. `total` is their number, for the progress display.
 pub(super) async fn pull_all(
     node: &RunningNode,
     puller: &Puller,
@@ -78,7 +78,7 @@ pub(super) async fn pull_all(
                 for image in &images {
                     walk.look_at(&repository.name, image).await?;
                     done = done.saturating_add(1);
-                    let text = "images are pulled".to_owned();
+                    let text = "pulling images".to_owned();
                     progress.show(&Step { text, part: Some((done, all)), seconds_left: None });
                 }
             }
@@ -112,7 +112,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Whether the store has each blob, which it took by its digest, and the repository may serve it without asking anybody.
+    /// Checks that each of the image's blobs is in the store and linked to the repository, so that it can be served
+    /// without an upstream. The store verified the digests when the blobs were copied.
     async fn lies_there(&self, repository: &Name, image: &ImageRecord) -> Result<Standing, BackupError> {
         if self.tables.archive(repository, &image.digest)?.is_some_and(|record| record.archived) {
             return Ok(Standing::Withheld);
@@ -141,10 +142,11 @@ impl Walk<'_> {
                 return Ok(Standing::Withheld);
             }
             Err(error @ CliError::Copy(_)) => error.chain(),
-            // That is about the node, and not about this image.
+            // This error concerns the node, not this image, so abort the drill.
             Err(error) => return Err(error.into()),
         };
-        // The node obeys lifecycle policies as any does, and one of them may have come due since the backup.
+        // The drill node applies lifecycle policies, so an image that expired since the backup may just have been
+        // deleted.
         let is_there = self.tables.image(repository, &image.digest)?.is_some();
         Ok(if is_there { Standing::Incomplete(why) } else { Standing::Gone })
     }

@@ -1,4 +1,4 @@
-//! `flotilla backup --keep N`: older backups go, and then the blobs that none of those that are kept names.
+//! `flotilla backup --keep N`: deletes the older backups, and then the blobs that no remaining backup refers to.
 
 use std::{
     fs, io,
@@ -10,7 +10,7 @@ use flotilla_state::KnownRow;
 
 use super::{BackupError, contents::State, folder::Writing};
 
-/// How many backups went.
+/// Keeps the newest `keep` backups and their blobs, and returns how many backups were deleted.
 pub(super) fn keep(writing: &mut Writing, keep: u32) -> Result<u64, BackupError> {
     let removed = writing.forget_older(usize::try_from(keep).unwrap_or(usize::MAX))? as u64;
     if removed == 0 {
@@ -40,12 +40,13 @@ pub(super) fn keep(writing: &mut Writing, keep: u32) -> Result<u64, BackupError>
     Ok(removed)
 }
 
-/// A blob that shares these with one that is needed stays, too: a million of them take 8 MiB.
+/// Returns the first eight bytes of the hash, so that a million needed blobs fit into 8 MiB. A collision only keeps an
+/// unneeded blob.
 fn short(digest: &Digest) -> u64 {
     digest.hash().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-/// The blobs in one of the folders; whatever else lies there is left alone.
+/// Lists the blobs in one blob folder, ignoring files whose name is not a hash.
 pub(super) fn digests(algorithm: &str, folder: &Path) -> Result<Vec<(Digest, PathBuf)>, BackupError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

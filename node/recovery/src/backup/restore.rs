@@ -1,8 +1,11 @@
-//! `flotilla restore`: the folder of the first node of a new cluster, out of a backup.
+//! `flotilla restore`: creates the data folder of a new cluster's first node from a backup.
 //!
-//! Order: nothing is begun of a state that is damaged; blobs, which take long and are found again by a second attempt; keys;
-//! the state; a start without doors and without a network, which proves that it starts. Only then the folder is a node's:
-//! until its mark is gone (`data_folder`) nobody but another restore takes it.
+//! The steps are:
+//! 1. Verify the backup's state, so that nothing is written if it is damaged.
+//! 2. Copy the blobs. This takes longest, and a second attempt reuses them.
+//! 3. Write the keys, then the state.
+//! 4. Start the node without listeners or network, to prove that it starts.
+//! 5. Remove the `restoring` marker (see `data_folder`). Until then, only another restore can use the folder.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -24,11 +27,11 @@ use super::{
 };
 use crate::root_keys;
 
-/// What the new node is.
+/// The data folder and identity of the node to create.
 pub(super) struct Place<'a> {
     pub(super) data: &'a Path,
     pub(super) name: &'a str,
-    /// `None`: where the old cluster was at home.
+    /// The node's region, or `None` for the old cluster's home region.
     pub(super) region: Option<&'a str>,
     pub(super) zone: &'a str,
     pub(super) speaks: u16,
@@ -45,7 +48,7 @@ pub(super) struct Restored {
     pub(super) taken_at_ms: Timestamp,
     pub(super) images: u64,
     pub(super) blobs: Holdings,
-    /// Root's new keys, when those of before are lost.
+    /// The path of the file with root's new keys, if the old keys could not be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     credentials: Option<String>,
     pub(super) seconds: f64,
@@ -54,7 +57,7 @@ pub(super) struct Restored {
 impl Told for Restored {
     fn text(&self) -> String {
         let blobs = &self.blobs;
-        let of_upstream = format!("{} come from their upstreams again", blobs.upstream);
+        let of_upstream = format!("{} will be fetched from their upstreams again", blobs.upstream);
         let lost = "access keys, tokens and the values of secrets: the backup has no keys, or no passphrase was given";
         let facts = facts([
             ("cluster", Some(format!("{}, a new one", self.cluster_id))),
@@ -94,10 +97,10 @@ pub(super) async fn restore(
     place: &Place<'_>,
     progress: &mut Progress,
 ) -> Result<Restored, BackupError> {
-    // Tasks of its own, which end with it.
+    // Use a separate task set, which is shut down when the restore ends.
     let host = Host { tasks: Tasks::default(), ..Host::system() };
     let begun = host.clock.now();
-    progress.show(&Step { text: "the state is read".into(), ..Step::default() });
+    progress.show(&Step { text: "reading the state".into(), ..Step::default() });
     let state = State::open(folder, kept)?;
     let contents = state.look_through()?;
     let level = contents.meta.cluster_version;
@@ -108,7 +111,7 @@ pub(super) async fn restore(
     let data = DataFolder::take_to_restore(&host, place.data)?;
     let blobs = copy::copy(&host, folder, &state, &contents, &data, progress).await?;
 
-    progress.show(&Step { text: "the state is written".into(), ..Step::default() });
+    progress.show(&Step { text: "writing the state".into(), ..Step::default() });
     let root_key = make_keyring(&host, &data, keys, &contents)?;
     let credentials = root_key.is_some().then(|| data.join("credentials").display().to_string());
     let region = place.region.unwrap_or(&contents.settings.home_region).to_owned();
@@ -149,7 +152,7 @@ pub(super) fn seconds(time: Duration) -> f64 {
     (time.as_secs_f64() * 10.0).round() / 10.0
 }
 
-/// The group of one that lies in the folder, which nobody can reach and which reaches nobody.
+/// Starts the single-node Raft group stored in `data`, without any network access.
 pub(super) async fn start(
     host: &Host,
     data: &DataFolder,
@@ -160,7 +163,7 @@ pub(super) async fn start(
     Ok(Consensus::start(parts, &mut Registry::default()).await?)
 }
 
-/// `None` without a passphrase: then a restore does without.
+/// Decrypts the backup's keys. Returns `None` without a passphrase, in which case the restore generates new keys.
 pub(super) fn open_keys(
     folder: &BackupFolder,
     kept: &Kept,
@@ -176,7 +179,8 @@ pub(super) fn open_keys(
     keys.map(Some).ok_or(BackupError::Passphrase(path))
 }
 
-/// The new cluster's keys: those of the old one, or new ones, with a new key of root that is sealed under them.
+/// Creates the new cluster's keyring from the backup's `keys`. Without them, generates a new keyring and a new access
+/// key for root, and returns that access key.
 fn make_keyring(
     host: &Host,
     data: &DataFolder,

@@ -1,6 +1,8 @@
-//! `flotilla backup`: the state of one moment first, then the blobs that it names and the folder lacks, the list last.
+//! `flotilla backup`: downloads a snapshot of the state, then the blobs that it refers to and the folder lacks, and
+//! finally lists the backup in `backup.json`.
 //!
-//! What is cut in between leaves whole blobs, which the next backup finds. Memory holds one part.
+//! An interrupted backup leaves complete blobs, which the next backup reuses. Only one downloaded part is in memory at
+//! a time.
 
 use std::path::Path;
 
@@ -28,7 +30,7 @@ use super::{
 };
 use crate::patience::ask;
 
-/// Blobs that are named one by one.
+/// Maximum number of missing blobs that are listed by digest.
 const NAMED_MOST: usize = 100;
 
 pub(super) struct Wish {
@@ -43,14 +45,14 @@ pub(super) struct Taken {
     log_index: u64,
     state_in_bytes: u64,
     has_keys: bool,
-    /// Copied by this backup.
+    /// Number of blobs that this backup copied.
     blobs: u64,
     blobs_in_bytes: u64,
-    /// In the folder before.
+    /// Number of blobs that were already in the folder.
     blobs_held: u64,
-    /// Of images that were deleted meanwhile.
+    /// Number of blobs whose images were deleted during the backup.
     blobs_gone: u64,
-    /// Wanted, and no node that answers has a good copy.
+    /// Number of required blobs of which no reachable node has an intact copy.
     blobs_missing: u64,
     missing_blobs: Vec<String>,
     older_removed: u64,
@@ -59,7 +61,7 @@ pub(super) struct Taken {
 impl Told for Taken {
     fn text(&self) -> String {
         let keys = match self.has_keys {
-            true => "under the passphrase",
+            true => "encrypted with the passphrase",
             false => "none: a restore will lack access keys, tokens and the values of secrets",
         };
         let copied = format!("{} copied, {}", self.blobs, ByteLen(self.blobs_in_bytes));
@@ -68,7 +70,7 @@ impl Told for Taken {
         let facts = facts([
             ("backup", Some(format!("entry {}, {}", self.log_index, ByteLen(self.state_in_bytes)))),
             ("keys", Some(keys.to_owned())),
-            ("blobs", Some(format!("{copied}; {} were there", self.blobs_held))),
+            ("blobs", Some(format!("{copied}; {} already present", self.blobs_held))),
             ("gone", or_none(self.blobs_gone, "blobs of images that were deleted meanwhile")),
             ("removed", or_none(self.older_removed, "older backups")),
         ]);
@@ -77,21 +79,21 @@ impl Told for Taken {
 
     fn trouble(&self) -> Option<String> {
         let missing = self.blobs_missing;
-        (missing > 0).then(|| format!("{missing} blobs are not in the backup: no node that answers has a good copy"))
+        (missing > 0).then(|| format!("{missing} blobs are not in the backup: no reachable node has an intact copy"))
     }
 }
 
-/// What became of one blob.
+/// The result of downloading one blob.
 enum Fetched {
     Whole(u64),
     Absent,
-    /// It was there, and did not arrive whole.
+    /// The cluster has the blob, but could not deliver it intact.
     Unreadable,
     Gone,
 }
 
 pub(super) async fn take(node: &Client, to: &Path, wish: &Wish, progress: &mut Progress) -> Result<Taken, BackupError> {
-    progress.show(&Step { text: "the node writes its state".into(), ..Step::default() });
+    progress.show(&Step { text: "waiting for the node to snapshot its state".into(), ..Step::default() });
     let passphrase = wish.passphrase.as_ref().and_then(Secret::expose_str);
     let input = CreateBackupInput { passphrase: passphrase.map(|text| Sensitive(text.to_owned())) };
     let new = node.call::<CreateBackup>(&input).await.map_err(CliError::from)?;
@@ -105,7 +107,7 @@ pub(super) async fn take(node: &Client, to: &Path, wish: &Wish, progress: &mut P
     Ok(taken)
 }
 
-/// The state and the keys, not on the list yet.
+/// Downloads the state and the keys, without listing the backup in `backup.json` yet.
 async fn state(
     node: &Client,
     writing: &Writing,
@@ -127,7 +129,7 @@ async fn state(
     }
     let kept = Kept {
         log_index: new.log_index,
-        // Casts saturate: no state is of before 1970.
+        // The cast saturates at zero, and no state predates 1970.
         taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
         state_in_bytes: new.size_in_bytes,
         blobs,
@@ -140,11 +142,11 @@ async fn state(
     Ok(kept)
 }
 
-/// Those that the state names, are wanted and are not there.
+/// Downloads the selected blobs that the state refers to and the folder lacks.
 async fn blobs(node: &Client, writing: &Writing, kept: &Kept, progress: &mut Progress) -> Result<Taken, BackupError> {
     let folder = &writing.folder;
     let state = State::open(folder, kept)?;
-    // Also the proof that the state came whole.
+    // This reads the entire state, which also verifies the download.
     let (wanted, all) = to_copy(folder, &state, kept)?;
     let text = format!("{wanted} blobs, {}", ByteLen(all));
     let mut taken = Taken {
@@ -181,7 +183,7 @@ async fn blobs(node: &Client, writing: &Writing, kept: &Kept, progress: &mut Pro
                     taken.blobs_in_bytes = before.saturating_add(len);
                 }
                 Fetched::Gone => taken.blobs_gone += 1,
-                // It comes from its upstream again.
+                // A cached blob can be fetched from its upstream again, so it is not missing.
                 Fetched::Absent if !record.is_promised() => {}
                 Fetched::Absent | Fetched::Unreadable => {
                     taken.blobs_missing += 1;
@@ -195,7 +197,7 @@ async fn blobs(node: &Client, writing: &Writing, kept: &Kept, progress: &mut Pro
     Ok(taken)
 }
 
-/// How many blobs have to come, and how long they are together.
+/// Returns the number and total size of the blobs that have to be downloaded.
 fn to_copy(folder: &BackupFolder, state: &State<'_>, kept: &Kept) -> Result<(u64, u64), BackupError> {
     let (mut blobs, mut bytes) = (0u64, 0u64);
     let mut rows = state.rows()?;
@@ -213,7 +215,7 @@ fn to_copy(folder: &BackupFolder, state: &State<'_>, kept: &Kept) -> Result<(u64
     Ok((blobs, bytes))
 }
 
-/// `came` is told how much of the blob is here.
+/// Downloads and verifies one blob. Calls `on_progress` with the number of bytes received so far.
 async fn fetch(
     node: &Client,
     writing: &Writing,

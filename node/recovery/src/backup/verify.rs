@@ -1,4 +1,4 @@
-//! `flotilla backup verify`: every state is read to its end, every blob is hashed, and what a restore would lack is said.
+//! `flotilla backup verify`: reads every state file, hashes every blob, and reports what a restore would lack.
 
 use std::{fs::File, io::Read, path::Path};
 
@@ -25,7 +25,8 @@ pub(super) struct Verified {
     backups: Vec<Backup>,
     blobs: u64,
     blobs_in_bytes: u64,
-    /// Files that are not what their names say. Without them the next backup brings the blobs again.
+    /// The paths of the blob files that do not match their digest. Once they are deleted, the next backup copies those
+    /// blobs again.
     damaged_blobs: Vec<String>,
     #[serde(skip)]
     now: Timestamp,
@@ -38,12 +39,12 @@ struct Backup {
     taken_at_ms: Timestamp,
     state_in_bytes: u64,
     has_keys: bool,
-    /// `None` when the state is damaged.
+    /// Number of images, or `None` if the state is damaged.
     images: Option<u64>,
-    /// Why it cannot be restored.
+    /// The reason why the backup cannot be restored, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     damage: Option<String>,
-    /// It was made with blobs.
+    /// Whether the backup was made with blobs, that is, not with `--blobs none`.
     has_blobs: bool,
     blobs: Holdings,
 }
@@ -111,7 +112,7 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<Verified, Ba
     }
     let folders: Vec<_> = folder.blob_folders().collect();
     for (number, (algorithm, path)) in folders.iter().enumerate() {
-        // Digests are spread evenly over them.
+        // Digests are spread evenly over the folders, so the folder number measures progress.
         let part = Some((number as u64, folders.len() as u64));
         progress.show(&Step { text: "blobs".into(), part, seconds_left: None });
         for (digest, file) in digests(algorithm, path)? {
@@ -126,7 +127,7 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<Verified, Ba
     Ok(verified)
 }
 
-/// Whether the file is what it is named by, and how long it is.
+/// Returns whether the file matches `digest`, and the file's length.
 fn hash(digest: &Digest, path: &Path) -> Result<(bool, u64), BackupError> {
     let mut file = File::open(path).map_err(BackupError::io("open", path))?;
     let (mut sum, mut len) = (Checksum::of(digest), 0);

@@ -7,7 +7,7 @@ use flotilla_oci::Digest;
 
 use crate::parting::PartingError;
 
-/// Why nothing is listed, or no image was pushed again.
+/// An error from listing void changes or replaying an image.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DivergenceError {
     #[error(transparent)]
@@ -20,17 +20,19 @@ pub(super) enum DivergenceError {
     Name(String),
     #[error("'{0}' names no tag: write --as REPOSITORY:TAG")]
     NoTag(String),
-    #[error("no push of '{0}' is in the list: `flotilla dr divergence` shows it, and --after what is behind its end")]
+    #[error("no push of '{0}' is listed: run `flotilla dr divergence` to see the list, and use --after to see \
+         later entries")]
     Unlisted(String),
-    #[error("the log has no manifest of {0}: push the image from where it was made")]
+    #[error("the log has no manifest of {0}: push the image again from where it was built")]
     NoManifest(Digest),
     #[error(
-        "{count} layers are on no node that answers, {first} among them: start the nodes that were left behind too, or push the \
-         image from where it was made"
+        "{count} layers are on no reachable node, including {first}: also start the nodes that were left \
+         behind, or push the image again from where it was built"
     )]
     NoLayers { count: usize, first: Digest },
     #[error(
-        "'{name}' names {held} by now: --force gives the tag to the void image, --as REPOSITORY:TAG gives that another name"
+        "'{name}' now points to {held}: use --force to move the tag to the replayed image, or --as \
+         REPOSITORY:TAG to replay it under another name"
     )]
     Taken { name: String, held: String },
     #[error("cannot start the runtime")]
@@ -44,7 +46,7 @@ impl From<CliError> for DivergenceError {
 }
 
 impl DivergenceError {
-    /// Exit codes are those of the other commands.
+    /// Returns the exit code, following the conventions of the other commands.
     pub(super) fn exit_code(&self) -> ExitCode {
         match self {
             Self::Node(error) => error.exit_code(),
@@ -53,7 +55,7 @@ impl DivergenceError {
         }
     }
 
-    /// With its causes, each said once.
+    /// Formats the error with its causes, without repeating any.
     pub(super) fn chain(&self) -> String {
         match self {
             Self::Node(error) => error.chain(),

@@ -1,5 +1,5 @@
-//! The layers of images whose push is void stay on this node's disk for a while: the cluster has no record of them, so that they
-//! would be collected, or go when room is needed, before anybody could replay an image.
+//! Retains the layers of void pushes on this node's disk for a limited time. The cluster has no record of them, so they
+//! would otherwise be garbage-collected or evicted before an operator could replay the images.
 
 use std::{
     collections::HashSet,
@@ -18,13 +18,15 @@ use flotilla_storage::BlobStore;
 use super::{error::DivergenceError, manifests::Parts};
 use crate::parting::{self, Ending, Parting, PartingError};
 
-/// From when the log was put aside: as long as deleted images can be restored.
+/// How long the layers are retained after the log was set aside. It equals the time for which deleted images can be
+/// restored.
 pub(super) const KEPT_FOR: Duration = UNDELETE_WINDOW;
-/// What is void is known soon after the first look; and whoever removes a log wants its room back.
+/// How often the retained set is recomputed. It shrinks once the divergence point is known, and when an operator
+/// deletes a former log.
 const LOOK_EVERY: Duration = Duration::from_secs(3_600);
 
-/// Holds fast what the logs name that this node put aside lately. Before anything may remove blobs; then for as long as the node
-/// lives.
+/// Protects the layers referenced by recently set-aside logs, and spawns a task that keeps that set up to date. Call
+/// this before starting anything that may remove blobs.
 pub async fn keep_replayable(host: &Host, folder: &Path, blobs: &BlobStore) {
     let keeper = Keeper { host: host.clone(), folder: folder.to_owned(), blobs: blobs.clone() };
     if !keeper.look().await {
@@ -54,12 +56,12 @@ struct Keeper {
 }
 
 impl Keeper {
-    /// Whether there is a reason to look again.
+    /// Updates the blob store's set of retained layers. Returns whether it needs to be refreshed again later.
     async fn look(&self) -> bool {
         let (disk, folder, now) = (self.host.disk.clone(), self.folder.clone(), self.host.clock.now());
         match self.host.blocking.run(move || replayable(&disk, &folder, now)).await {
             Ok(Some(layers)) => {
-                tracing::debug!(layers = layers.len(), "layers of void pushes are kept");
+                tracing::debug!(layers = layers.len(), "retaining the layers of void pushes");
                 self.blobs.guard(layers);
                 true
             }
@@ -68,14 +70,14 @@ impl Keeper {
                 false
             }
             Err(error) => {
-                tracing::warn!(error = causes(&error), "which pushes are void cannot be looked up");
+                tracing::warn!(error = causes(&error), "failed to determine the void pushes");
                 true
             }
         }
     }
 }
 
-/// All that the images need which were pushed behind the back of the others; `None` when that is too long ago, or never was.
+/// Returns the layers of all void pushes, or `None` if no log was set aside within [`RETENTION`].
 fn replayable(disk: &Arc<dyn Disk>, folder: &Path, now: Timestamp) -> Result<Option<HashSet<Digest>>, PartingError> {
     let mut logs = parting::former_logs(folder)?;
     logs.retain(|log| parting::put_aside_at(log).is_some_and(|at| now.since(at) < KEPT_FOR));
@@ -86,19 +88,19 @@ fn replayable(disk: &Arc<dyn Disk>, folder: &Path, now: Timestamp) -> Result<Opt
     for log in logs {
         if let Err(error) = collect(disk, &log, &mut layers) {
             let (log, error) = (log.display(), causes(&error));
-            tracing::warn!(%log, error, "not all void pushes can be read: their layers may be collected");
+            tracing::warn!(%log, error, "failed to read some void pushes: their layers may be garbage-collected");
         }
     }
     Ok(Some(layers))
 }
 
-/// Those of one log. One file of it is in memory at a time.
+/// Adds the layers of one former log's void pushes to `layers`. Holds one segment of the log in memory at a time.
 fn collect(disk: &Arc<dyn Disk>, log: &Path, layers: &mut HashSet<Digest>) -> Result<(), DivergenceError> {
     let promotion = match parting::read(&**disk, log)?.map_or(Ending::Unknown, Parting::ending) {
-        // The others have all that was agreed on.
+        // Nothing in this log is void: the cluster has all of its committed entries.
         Ending::Absence => return Ok(()),
         Ending::Promotion(promotion) => Some(promotion),
-        // Some of it may be void.
+        // The divergence point is unknown, so treat the entire log as possibly void.
         Ending::Open | Ending::Unknown => None,
     };
     let mut parts = Parts::default();

@@ -1,4 +1,4 @@
-//! The manifests of images that were pushed, as a log has them.
+//! Reconstructs the manifests of pushed images from the operations in a log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Manifest};
 use flotilla_state::Op;
 
-/// A manifest, and what it names.
+/// A manifest found in the log, as raw bytes and parsed.
 #[derive(Debug)]
 pub(super) struct Known {
     pub(super) digest: Digest,
@@ -15,11 +15,11 @@ pub(super) struct Known {
     pub(super) content: Manifest,
 }
 
-/// Parts of manifests that are too long for one entry, until the push that puts them together.
+/// Collects the parts of manifests that span several log entries, until the push operation that completes them.
 #[derive(Debug, Default)]
 pub(super) struct Parts(BTreeMap<Digest, BTreeMap<u16, Bytes>>);
 
-/// As much memory as they take in the log, two or three times.
+/// All manifests found in a log. They take two to three times as much memory as they do in the log.
 #[derive(Debug, Default)]
 pub(super) struct Manifests {
     known: BTreeMap<Digest, Known>,
@@ -27,7 +27,8 @@ pub(super) struct Manifests {
 }
 
 impl Parts {
-    /// The manifest that `op` pushes, if it does, and if it or what came before has its bytes.
+    /// Processes one operation. Returns the manifest if `op` pushes an image whose bytes are in `op` or in earlier
+    /// parts.
     pub(super) fn pushed(&mut self, op: &Op) -> Option<Known> {
         let push = match op {
             Op::PushImage(push) => push,
@@ -38,7 +39,7 @@ impl Parts {
             _ => return None,
         };
         let bytes = push.bytes.clone().or_else(|| self.whole(&push.digest, push.len))?;
-        // One that cannot be read was refused then, too.
+        // An unparsable manifest was also refused when it was pushed.
         let content = Manifest::parse(Some(&push.media_type.0), &bytes).ok()?;
         Some(Known { digest: push.digest, bytes, content })
     }
@@ -56,8 +57,9 @@ impl Manifests {
         }
     }
 
-    /// The image's own, last, and those that it names: each behind what it names itself. What the log lacks of them may have been
-    /// there before. Empty without the image's own.
+    /// Returns the image's manifest and all manifests that it refers to, children before parents, so the image's own is
+    /// last. Children that are not in the log are skipped, because they may have existed before. The result is empty if
+    /// the image's own manifest is not in the log.
     pub(super) fn of(&self, image: &Digest) -> Vec<&Known> {
         let (mut open, mut done, mut ordered) = (vec![(*image, false)], BTreeSet::new(), Vec::new());
         while let Some((digest, is_ready)) = open.pop() {
@@ -73,7 +75,8 @@ impl Manifests {
         ordered
     }
 
-    /// Config and layers of the image and of all that it names; `None` without its manifest.
+    /// Returns the config and layer digests of the image and its child images, or `None` if its manifest is not in the
+    /// log.
     pub(super) fn layers_of(&self, image: &Digest) -> Option<BTreeSet<Digest>> {
         let manifests = self.of(image);
         let layers = manifests.iter().flat_map(|known| &known.content.blobs).map(|blob| blob.digest);

@@ -1,7 +1,8 @@
-//! Pushes an image of the list again, into the cluster as it is now: a push like any other, with this node's root as the pusher,
-//! but that the layers are taken from where they lie.
+//! Replays a void push into the current cluster. It is an ordinary push as root, except that the layers are adopted
+//! from the nodes' disks instead of being uploaded.
 //!
-//! Invariant: a tag that names another image is left alone unless the operator says otherwise; it is looked up right before.
+//! Invariant: a tag that points to another image is not moved without `--force`. The tag is looked up just before the
+//! push.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ use serde::Serialize;
 use super::{Divergence, error::DivergenceError, manifests::Known};
 use crate::patience::ask;
 
-/// That one call may ask about.
+/// Maximum number of digests per `FindLayers` call.
 const LAYERS_AT_ONCE: usize = 1_000;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -27,19 +28,19 @@ pub(super) struct Replayed {
     #[serde(skip_serializing_if = "Option::is_none")]
     image_tag: Option<String>,
     image_digest: String,
-    /// It was there already, under that tag.
+    /// Whether the repository already had the image under this tag.
     was_there: bool,
 }
 
 impl Replayed {
     pub(super) fn text(&self) -> String {
         let tag = self.image_tag.as_ref().map_or_else(String::new, |tag| format!(":{tag}"));
-        let was_there = if self.was_there { "  (was there)" } else { "" };
+        let was_there = if self.was_there { "  (already present)" } else { "" };
         format!("{}{tag}  {}{was_there}\n", self.repository_name, self.image_digest)
     }
 }
 
-/// Nothing is pushed before it is known that all of the image is there.
+/// Replays `image`. Checks that all of its layers are available before pushing anything.
 pub(super) async fn replay(
     found: &Divergence,
     image: &str,
@@ -47,7 +48,7 @@ pub(super) async fn replay(
     node: &Client,
 ) -> Result<Replayed, DivergenceError> {
     let (repository, reference) = parse(image)?;
-    // The one that the tag named last.
+    // If the image name was pushed several times, use the latest push.
     let push = found.logs.iter().rev().find_map(|log| {
         let push = log.pushes().rev().find(|push| {
             push.repository == repository
@@ -106,7 +107,7 @@ fn parse(image: &str) -> Result<(Name, Reference), DivergenceError> {
     named.ok_or_else(|| DivergenceError::Name(image.to_owned()))
 }
 
-/// Of all that were asked about, those that no node has which answers.
+/// Returns those of `layers` that no reachable node has.
 pub(super) async fn missing_layers(node: &Client, layers: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>, CliError> {
     let digests: Vec<String> = layers.iter().map(Digest::to_string).collect();
     let mut missing = BTreeSet::new();
@@ -117,7 +118,7 @@ pub(super) async fn missing_layers(node: &Client, layers: &BTreeSet<Digest>) -> 
     Ok(missing)
 }
 
-/// One at a time, for each may have to be copied to a second node first.
+/// Links the layers to `repository`, one at a time, because each may first have to be copied to a second node.
 async fn adopt(
     node: &Client,
     repository: &Name,
@@ -135,11 +136,12 @@ async fn adopt(
     Ok(())
 }
 
-/// Whether the repository had it already, under that tag.
+/// Pushes one manifest. Returns whether the repository already had it under this tag.
 async fn put(node: &Client, repository: &Name, known: &Known, tag: Option<&Tag>) -> Result<bool, DivergenceError> {
     let input = PutImageInput {
         repository_name: repository.to_string(),
-        // It is JSON. What is no text all the same has another digest then, and is refused.
+        // A manifest is JSON, so the conversion is lossless. Invalid UTF-8 would change the digest, and the push would
+        // be refused.
         image_manifest: String::from_utf8_lossy(&known.bytes).into_owned(),
         image_manifest_media_type: Some(known.content.media_type.0.clone()),
         image_tag: tag.map(Tag::to_string),
@@ -153,7 +155,7 @@ async fn put(node: &Client, repository: &Name, known: &Known, tag: Option<&Tag>)
     }
 }
 
-/// The digest that a tag names now.
+/// Returns the digest that `tag` currently points to, if the tag exists.
 async fn held_by(node: &Client, repository: &Name, tag: &Tag) -> Result<Option<String>, DivergenceError> {
     let input = DescribeImagesInput {
         repository_name: repository.to_string(),

@@ -1,4 +1,4 @@
-//! What operators say about content: of one rule, of one image, of all.
+//! Operators' settings about content: the options of a cache rule, image blocks, and quotas.
 
 use std::collections::BTreeMap;
 
@@ -8,28 +8,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Prefix, access::PrincipalArn};
 
-/// What becomes of the content below a cache rule's prefix. Gone with the rule.
+/// Options for the content under a cache rule's prefix. Deleted with the rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRuleContent {
     pub prefix: Prefix,
-    /// Images may be pushed beside the cached ones; their tags are not validated upstream.
+    /// Whether images may be pushed next to the cached ones. Their tags are not validated against the upstream.
     pub allow_push: bool,
-    /// What is held is served, and nobody asks upstream.
+    /// Whether only cached content is served, without contacting the upstream.
     pub offline: bool,
     pub on_upstream_missing: OnUpstreamMissing,
-    /// Most that its cached blobs may take on each node.
+    /// Maximum size of the rule's cached blobs on each node.
     pub max_bytes: Option<ByteLen>,
 }
 
 impl CacheRuleContent {
-    /// Where nothing was said.
+    /// Returns the default options for a rule.
     pub fn plain(prefix: Prefix) -> Self {
         let on_upstream_missing = OnUpstreamMissing::default();
         Self { prefix, allow_push: false, offline: false, on_upstream_missing, max_bytes: None }
     }
 }
 
-/// What a held tag is to clients when its upstream does not have it any more.
+/// Whether a cached tag is still served after its upstream has deleted it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnUpstreamMissing {
     #[default]
@@ -37,10 +37,10 @@ pub enum OnUpstreamMissing {
     Hide,
 }
 
-/// An image that nobody may pull or import.
+/// A block that prevents an image from being pulled or imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
-    /// `repository`, `repository:tag` or `repository@digest`.
+    /// The blocked reference: `repository`, `repository:tag` or `repository@digest`.
     pub what: String,
     pub repository: Name,
     pub reason: String,
@@ -48,7 +48,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// What a block is called that is of one image of `repository`, or of all.
+    /// Returns the name of a block on one image of `repository`, or on all its images if `reference` is `None`.
     pub fn name_of(repository: &Name, reference: Option<&Reference>) -> String {
         match reference {
             None => repository.to_string(),
@@ -57,13 +57,13 @@ impl Block {
         }
     }
 
-    /// Which image of the repository; `None`: all of them.
+    /// Returns the blocked tag or digest, or `None` if the entire repository is blocked.
     pub fn reference(&self) -> Option<Reference> {
         self.what.strip_prefix(self.repository.as_str())?.get(1..)?.parse().ok()
     }
 }
 
-/// Limits that an operator sets, by their names; what is not named has its default.
+/// The limits that an operator has set, by quota name. Other quotas have their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quotas {
     pub limits: BTreeMap<String, u64>,

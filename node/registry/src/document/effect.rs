@@ -1,5 +1,5 @@
-//! What is said for the whole registry, as it concerns one repository or one principal. Each has a way of its own to match
-//! names (`ecr-api.md` §3).
+//! Applies registry-wide configuration to one repository or principal. As in ECR, each kind of configuration matches
+//! names in its own way.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use super::{
 use crate::{Glob, access::PrincipalArn};
 
 impl Replication {
-    /// Where its images should be copied to.
+    /// Returns the destinations to which the repository's images are replicated.
     pub fn destinations_of(&self, repository: &Name) -> BTreeSet<&Destination> {
         self.rules.iter().filter(|rule| rule.covers(repository)).flat_map(|rule| &rule.destinations).collect()
     }
 
-    /// Whether images that are deleted from it can be restored for a while: a rule covers it, and none of those that do
-    /// wants deletions replicated.
+    /// Returns whether images deleted from the repository stay restorable for a while: a rule covers it, and no
+    /// covering rule replicates deletions.
     pub fn keeps_deleted(&self, repository: &Name) -> bool {
         let mut rules = self.rules.iter().filter(|rule| rule.covers(repository)).peekable();
         rules.peek().is_some() && rules.all(|rule| rule.delete_replication != Some(true))
@@ -32,8 +32,8 @@ impl ReplicationRule {
 }
 
 impl Scanning {
-    /// How often its images should be scanned, and which filters say so. `scan_on_push` is the repository's own setting,
-    /// which only basic scanning knows.
+    /// Returns how often the repository's images should be scanned, and the filters that matched. `scan_on_push` is the
+    /// repository's own setting, which only applies to basic scanning.
     pub fn of<'a>(&'a self, repository: &Name, scan_on_push: bool) -> (ScanFrequency, Vec<&'a str>) {
         let matches = |filter: &&String| match filter.contains('*') {
             true => Glob((*filter).clone()).matches(repository.as_str()),
@@ -53,7 +53,7 @@ impl Scanning {
 }
 
 impl Signing {
-    /// Whose signatures its images should get.
+    /// Returns the signing profiles that should sign the repository's images.
     pub fn profiles_of(&self, repository: &Name) -> BTreeSet<&str> {
         let matches = |filter: &Glob| filter.matches(repository.as_str());
         let rules = self.rules.iter().filter(|rule| rule.filters.is_empty() || rule.filters.iter().any(matches));
@@ -62,7 +62,8 @@ impl Signing {
 }
 
 impl PullTimeExclusion {
-    /// Also for a session of an excluded role, whose ARN has the role's name without its path.
+    /// Returns whether the exclusion applies to `principal`. An excluded role also covers its sessions, whose ARNs
+    /// contain the role's name without its path.
     pub fn covers(&self, principal: &PrincipalArn) -> bool {
         if self.principal == *principal {
             return true;
@@ -75,7 +76,7 @@ impl PullTimeExclusion {
 }
 
 impl Documents {
-    /// Whether pulls of this principal are no use of an image.
+    /// Returns whether this principal's pulls are excluded from updating an image's last pull time.
     pub fn ignores_pulls_of(&self, principal: &PrincipalArn) -> bool {
         self.all::<PullTimeExclusion>().any(|(_, exclusion)| exclusion.covers(principal))
     }

@@ -1,17 +1,18 @@
-//! Whom clients trust where `http.tls` is `"internal"`.
+//! The certificate authority that clients trust when `http.tls` is `"internal"`.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Sealed;
 
-/// What its key is sealed under.
+/// The purpose under which the authority's key is encrypted.
 pub const HTTP_AUTHORITY_PURPOSE: &str = "http authority";
 
-/// Made once, by the first node that needs it. Apart from the authorities that certify nodes to each other.
+/// The authority that issues the nodes' HTTP certificates, created by the first node that needs it. Separate from the
+/// authorities for node-to-node certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpAuthority {
-    /// DER.
+    /// The authority's certificate, in DER.
     pub certificate: Vec<u8>,
-    /// PKCS#8.
+    /// The encrypted PKCS#8 private key.
     pub key: Sealed,
 }

@@ -1,4 +1,4 @@
-//! Whom IAM knows, and what their policies say.
+//! IAM users, roles and managed policies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,56 +8,57 @@ use std::{
 use flotilla_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// What a user or a role was given.
+/// The inline and attached policies of a user or a role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicySet {
-    /// Name → document, as sent.
+    /// The texts of the inline policies as sent, by name.
     pub inline: BTreeMap<String, String>,
-    /// ARNs of managed policies: ours, which exist while they are attached, and AWS's own.
+    /// ARNs of the attached managed policies: AWS's built-in ones, and this account's, which cannot be deleted while
+    /// attached.
     pub attached: BTreeSet<String>,
 }
 
-/// `arn:aws:iam::<account>:user<path><name>`. Its access keys are records of their own.
+/// An IAM user, `arn:aws:iam::<account>:user<path><name>`. Its access keys are stored separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub name: String,
-    /// `/`, or `/teams/a/`.
+    /// The IAM path, such as `/` or `/teams/a/`.
     pub path: String,
-    /// `AIDA…`, another one when the user is made again.
+    /// The unique id, `AIDA…`. A recreated user gets a new one.
     pub id: String,
     pub policies: PolicySet,
     pub tags: BTreeMap<String, String>,
 }
 
-/// `arn:aws:iam::<account>:role<path><name>`.
+/// An IAM role, `arn:aws:iam::<account>:role<path><name>`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
     pub name: String,
     pub path: String,
-    /// `AROA…`
+    /// The unique id, `AROA…`.
     pub id: String,
     pub description: Option<String>,
-    /// The longest session that may be asked for.
+    /// The maximum duration of a session.
     pub max_session: Duration,
-    /// Who may take it, as a policy document.
+    /// The trust policy, which says which principals may assume the role.
     pub trust: String,
     pub policies: PolicySet,
     pub tags: BTreeMap<String, String>,
 }
 
-/// `arn:aws:iam::<account>:policy<path><name>`.
+/// A managed policy, `arn:aws:iam::<account>:policy<path><name>`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagedPolicy {
     pub name: String,
     pub path: String,
-    /// `ANPA…`
+    /// The unique id, `ANPA…`.
     pub id: String,
     pub description: Option<String>,
-    /// Oldest first, at most five as with AWS.
+    /// The policy's versions, oldest first. At most five, as in AWS.
     pub versions: Vec<PolicyVersion>,
-    /// The number of the version that counts.
+    /// The number of the version in effect.
     pub default_version: u32,
-    /// The number of the version that was made last.
+    /// The number of the most recently created version.
     pub last_version: u32,
     pub tags: BTreeMap<String, String>,
 }
@@ -86,14 +87,14 @@ impl ManagedPolicy {
         format!("arn:aws:iam::{account_id}:policy{}{}", self.path, self.name)
     }
 
-    /// The name in an ARN of a policy of any account; `None` for AWS's own and for what is no policy.
+    /// Returns the policy name in an ARN of any account. Returns `None` for AWS's built-in policies and for other ARNs.
     pub fn name_in(arn: &str) -> Option<&str> {
         let (account_id, path_and_name) = arn.strip_prefix("arn:aws:iam::")?.split_once(":policy/")?;
         let name = path_and_name.rsplit('/').next()?;
         (account_id != "aws" && !name.is_empty()).then_some(name)
     }
 
-    /// The text that counts.
+    /// Returns the text of the default version.
     pub fn text(&self) -> Option<&str> {
         let default = self.versions.iter().find(|version| version.number == self.default_version);
         default.map(|version| version.text.as_str())

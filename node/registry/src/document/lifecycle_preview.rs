@@ -1,11 +1,11 @@
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-/// What a lifecycle policy would do. The result is not kept: it follows from the images and this.
+/// A request to preview a lifecycle policy. The result is not stored; it is computed from this and the current images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecyclePreview {
     pub repository: Name,
-    /// Of the repository that it was asked for.
+    /// The repository's incarnation when the preview was requested.
     pub incarnation: u64,
     pub text: String,
 }

@@ -12,7 +12,7 @@ use crate::Prefix;
 const PLATFORM_LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The last pull of a platform is recorded at most this often, because each record is a Raft write.
 const RECORD_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// Most platforms that are remembered for one rule.
+/// Maximum number of platforms that are remembered for one rule.
 const MAX_PLATFORMS: usize = 16;
 
 /// A rule's prefetch option and the platforms that its clients use. It is deleted with the rule.
@@ -35,7 +35,7 @@ pub enum PrefetchMode {
 }
 
 impl CacheRulePrefetch {
-    /// The defaults for a rule that has no document.
+    /// Returns the defaults for a rule that has no document.
     pub fn new(prefix: Prefix) -> Self {
         Self { prefix, mode: PrefetchMode::default(), pulled: BTreeMap::new() }
     }
@@ -56,10 +56,11 @@ impl CacheRulePrefetch {
         }
     }
 
-    /// Records that a client pulled `platform`. The least recently pulled one makes room when the list is full.
+    /// Records that a client pulled `platform`. If the list is full, the least recently pulled platform is dropped.
     pub fn note_pull(&mut self, platform: &Platform, now: Timestamp) {
         let name = platform.to_string();
-        // Attestations are listed as `unknown/unknown`. Parsing bounds the text, which comes from an upstream.
+        // Skip attestations, which are listed as `unknown/unknown`. Parsing also limits the length of the name, which
+        // comes from an upstream.
         if platform.architecture == "unknown" || name.parse::<Platform>().is_err() {
             return;
         }

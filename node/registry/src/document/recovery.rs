@@ -1,23 +1,25 @@
-//! What the cluster waits for of its regions for disaster recovery before it tells anybody that something is done.
+//! The settings that make the cluster wait for its disaster recovery (DR) regions before it acknowledges a change.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Nothing, where nobody said so.
+/// The disaster recovery settings. By default, changes do not wait for the DR regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// Who has not heard them for so long acknowledges nothing: so they may go on without the others, and need no operator's
-    /// word that those are off.
+    /// If set, a node that has not heard from the DR regions for this long acknowledges no changes. Those regions can
+    /// then be promoted without an operator confirming that the other nodes are off.
     pub lease: Option<Duration>,
-    /// The lease goes, or grows, when they know of it: it still binds, and they need an operator's word already.
+    /// Whether the lease is being removed or lengthened. Until the DR regions know of that, the old lease still binds
+    /// the other nodes, but a promotion already needs an operator's confirmation.
     pub is_ending: bool,
-    /// What is acknowledged is there.
+    /// Whether a change is acknowledged only after the DR regions have it.
     pub sync: bool,
 }
 
 impl Recovery {
-    /// Whether something is acknowledged only with their help: then a silent one of their nodes may not be forgotten.
+    /// Returns whether acknowledging a change depends on the DR regions. An unresponsive node there must then not be
+    /// declared lost.
     pub fn is_counted_on(&self) -> bool {
         self.lease.is_some() || self.sync
     }

@@ -1,4 +1,4 @@
-//! What is said once for the whole registry (`ecr-api.md` §5.5 to §5.7, §6).
+//! Registry-wide configuration: the registry policy, replication, scanning, signing and pull time exclusions.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +6,7 @@ use crate::{Glob, access::PrincipalArn};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryPolicy {
-    /// As sent.
+    /// The policy text, exactly as sent.
     pub text: String,
 }
 
@@ -18,9 +18,10 @@ pub struct Replication {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationRule {
     pub destinations: Vec<Destination>,
-    /// What a name may begin with, letter by letter; none means every repository.
+    /// Plain string prefixes of the repository names to replicate; empty means all repositories.
     pub prefixes: Vec<String>,
-    /// Within one namespace a deletion is one everywhere. Unless this is set, what is deleted can be restored for a while.
+    /// Whether deletions are replicated. All regions share one namespace, so a deletion always applies everywhere;
+    /// unless this is `true`, deleted images stay restorable for a while.
     pub delete_replication: Option<bool>,
 }
 
@@ -46,7 +47,7 @@ pub enum ScanType {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanRule {
     pub frequency: ScanFrequency,
-    /// Without a `*`: a part of the name; with one: the whole name.
+    /// Repository filters. One without `*` matches any substring of the name; one with `*` must match the entire name.
     pub filters: Vec<String>,
 }
 
@@ -65,11 +66,11 @@ pub struct Signing {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SigningRule {
     pub profile_arn: String,
-    /// Whole names; none means every repository.
+    /// Patterns that must match the entire repository name; empty means all repositories.
     pub filters: Vec<Glob>,
 }
 
-/// Whose pulls do not count as use of an image.
+/// A principal whose pulls do not update an image's last pull time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullTimeExclusion {
     pub principal: PrincipalArn,

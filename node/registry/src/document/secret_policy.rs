@@ -1,6 +1,7 @@
 use serde::{Deserialize, Serialize};
 
-/// Who may use a secret, as its owner said. It is kept for tools that put and read it; gone with the secret.
+/// A secret's resource policy. It is not enforced, only stored for tools that write and read it. Deleted with the
+/// secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretPolicy {
     /// The secret's name.

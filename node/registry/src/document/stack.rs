@@ -1,26 +1,27 @@
 use serde::{Deserialize, Serialize};
 
-/// What `flotilla apply` made of one template, so that the next one knows what to take away. A long one has several parts.
+/// The resources that `flotilla apply` created from one template, so that the next run knows what to delete. A large
+/// stack is split into several documents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stack {
-    /// `<stack>/<number>`. Numbers only grow: a new list is written beside the old one before that goes, so that what a
-    /// crash in between leaves is too much, and never too little.
+    /// The document's name, `<stack>/<number>`. Numbers only increase. A new list is written before the old one is
+    /// deleted, so a crash in between leaves too many resources listed, never too few.
     pub part: String,
     pub resources: Vec<StackResource>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackResource {
-    /// Its name in the template.
+    /// The resource's name in the template.
     pub logical_id: String,
-    /// `AWS::ECR::Repository`, …
+    /// The resource type, such as `AWS::ECR::Repository`.
     pub kind: String,
-    /// Its name here.
+    /// The resource's name in the registry.
     pub physical_id: String,
-    /// Stays when the template names it no more.
+    /// Whether the resource is kept when it is removed from the template.
     pub retain: bool,
-    /// Was there before the stack: never taken away with it.
+    /// Whether the resource existed before the stack. It is then never deleted with the stack.
     pub adopted: bool,
-    /// Goes with what is in it.
+    /// Whether the resource is deleted even if it is not empty.
     pub force: bool,
 }

@@ -1,4 +1,4 @@
-//! Images that the cluster fetches by itself, for somebody who does not wait for them.
+//! Warming jobs: images that the cluster fetches in the background on a caller's behalf.
 
 use std::net::IpAddr;
 
@@ -8,26 +8,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::PrincipalArn;
 
-/// A job, with how far it is.
+/// A warming job and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warming {
     pub id: String,
     pub by: WarmingAsker,
-    /// `os/architecture`, maybe with a variant; none: whatever an index names.
+    /// The platforms to fetch, as `os/architecture[/variant]`; empty means all platforms of an index.
     pub platforms: Vec<String>,
-    /// Onto every node.
+    /// Whether the images are fetched onto every node.
     pub everywhere: bool,
-    /// Those that are neither held nor given up, in their order.
+    /// The images that are neither cached nor failed yet, in order.
     pub waiting: Vec<WarmingImage>,
     pub held_images: u32,
-    /// Of those, on all nodes together.
+    /// Total size of the finished images, summed over all nodes.
     pub held_bytes: u64,
     pub failed: Vec<FailedImage>,
-    /// `None`: somebody works on it.
+    /// How the job ended; `None` while it is running.
     pub end: Option<WarmingEnd>,
 }
 
-/// Who asked, with all that policies know him by: each image is fetched as he.
+/// The caller who started the job, with everything that policies can test. Each image is fetched with this caller's
+/// permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WarmingAsker {
     pub principal: PrincipalArn,
@@ -41,11 +42,11 @@ pub struct WarmingAsker {
 pub struct WarmingImage {
     pub repository: Name,
     pub reference: Reference,
-    /// So far, on all nodes together.
+    /// Bytes cached so far, summed over all nodes.
     pub held_bytes: u64,
-    /// In a row: attempts that brought nothing.
+    /// Number of consecutive attempts that made no progress.
     pub failures: u8,
-    /// The next attempt is no earlier.
+    /// The earliest time for the next attempt.
     pub not_before: Timestamp,
 }
 
@@ -53,13 +54,13 @@ pub struct WarmingImage {
 pub struct FailedImage {
     pub repository: Name,
     pub reference: Reference,
-    /// Of the last attempt.
+    /// Why the last attempt failed.
     pub reason: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WarmingEnd {
-    /// Each image is held or has failed.
+    /// Every image is cached or has failed.
     Done,
     Cancelled,
 }

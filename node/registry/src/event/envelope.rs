@@ -1,4 +1,4 @@
-//! An event as EventBridge's consumers know it (`ecr-api.md` §8). A value: whoever sends it writes it as JSON.
+//! Events in EventBridge's JSON format. This module only builds the value; the sender serializes it.
 
 use flotilla_base::{ClusterId, Timestamp};
 use serde::Serialize;
@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::{Event, Happening, ImageAction};
 use crate::ReplicationFailure;
 
-/// Of an id, the number has the lower bits and the cluster those above.
+/// Number of low bits of an event id that hold the event's number. The bits above hold the cluster id.
 const NUMBER_BITS: u32 = 58;
 const NUMBER_MAX: u64 = (1 << NUMBER_BITS) - 1;
 
@@ -14,7 +14,7 @@ const NUMBER_MAX: u64 = (1 << NUMBER_BITS) - 1;
 #[serde(rename_all = "kebab-case")]
 pub struct Envelope {
     pub version: &'static str,
-    /// The same whoever sends the event, and however often: what a receiver knows it by.
+    /// The event's id. It is the same for every sender and every retry, so that receivers can detect duplicates.
     pub id: String,
     pub detail_type: &'static str,
     pub source: &'static str,
@@ -25,7 +25,7 @@ pub struct Envelope {
     pub detail: Detail,
 }
 
-/// Whose events they are.
+/// The identity of the registry that emits the events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registrar {
     pub cluster: ClusterId,
@@ -103,7 +103,7 @@ pub struct ReplicationDetail {
     pub image_digest: String,
     pub source_account: String,
     pub action_type: &'static str,
-    /// The registry's own, wherever the image came in.
+    /// Always the registry's home region, regardless of where the image arrived.
     pub source_region: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_tag: Option<String>,
@@ -126,7 +126,7 @@ pub struct BlobIntegrityDetail {
 
 impl Envelope {
     pub fn of(registrar: &Registrar, number: u64, event: &Event) -> Self {
-        // A replication is told of in the region that the image is brought to.
+        // A replication event is reported in the destination region.
         let region = match &event.what {
             Happening::Replication { region, .. } => region,
             _ => &registrar.region,
@@ -145,9 +145,9 @@ impl Envelope {
         Self { region: region.clone(), ..envelope }
     }
 
-    /// Something to try a receiver with. `at` tells it from other ones.
+    /// Creates an event for testing a receiver. `at` makes its id unique.
     pub fn test(registrar: &Registrar, rule: &str, at: Timestamp) -> Self {
-        // In the upper half, where no event ever gets.
+        // Use the upper half of the number range, which real events never reach.
         let number = at.0 | 1 << (NUMBER_BITS - 1);
         let detail = Detail::Test(TestDetail { rule_name: rule.to_owned() });
         Self::new(registrar, number, at, "Flotilla Test", Vec::new(), detail)
@@ -249,7 +249,7 @@ fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
     }
 }
 
-/// A UUID of version 8, whose bits are ours to choose: the cluster's id and the event's number.
+/// Builds an event id: a version 8 (custom) UUID that contains the cluster id and the event's number.
 fn id(cluster: ClusterId, number: u64) -> String {
     let bits = u128::from(cluster.0) << NUMBER_BITS | u128::from(number & NUMBER_MAX);
     let (high, middle, low) = (bits >> 74, bits >> 62 & 0xfff, bits & ((1 << 62) - 1));
@@ -258,7 +258,7 @@ fn id(cluster: ClusterId, number: u64) -> String {
     parts.join("-")
 }
 
-/// The cluster and the number in the id of an event.
+/// Extracts the cluster id and the event's number from an event id.
 pub fn read_id(id: &str) -> Option<(ClusterId, u64)> {
     let uuid = u128::from_str_radix(&id.replace('-', ""), 16).ok()?;
     let bits = (uuid >> 80) << 74 | (uuid >> 64 & 0xfff) << 62 | uuid & ((1 << 62) - 1);

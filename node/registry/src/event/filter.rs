@@ -1,20 +1,20 @@
 use super::{EventRule, Happening};
 
 impl EventRule {
-    /// Whether its receiver is told of `what`. Each list that names something must name this.
+    /// Returns whether the rule delivers this event. Each non-empty filter must match it.
     pub fn wants(&self, what: &Happening) -> bool {
         let is_type = |name: &String| name == what.detail_type();
         let is_below = |prefix: &String| what.place().starts_with(prefix.as_str());
         let passes = |list: &[String], is: &dyn Fn(&String) -> bool| list.is_empty() || list.iter().any(is);
         passes(&self.detail_types, &is_type)
             && passes(&self.repository_prefixes, &is_below)
-            // Only findings of scans have them, and none are recorded yet.
+            // Only scan findings have severities, and there are no such events yet.
             && self.severities.is_empty()
     }
 }
 
 impl Happening {
-    /// What keeps its order for a receiver: the repository, or what of one was named.
+    /// Returns the key within which events are delivered in order: the repository, or the blocked reference.
     pub fn place(&self) -> &str {
         match self {
             Self::Block { what, .. } => what,

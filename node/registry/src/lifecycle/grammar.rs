@@ -1,5 +1,5 @@
-//! The text of a policy. What breaks AWS's schema is said as AWS says it; which parts contradict each other AWS only calls
-//! `failed to match exactly one schema`, and we say beside it.
+//! Parses lifecycle policies. Schema violations get AWS's messages. For contradictory parts AWS only says `failed to
+//! match exactly one schema`; the actual conflict is appended to that.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,14 +9,14 @@ use super::{Excess, LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelectio
 use crate::Glob;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Images in the archive are paid for that long with AWS.
+/// Minimum days before an archived image may expire. AWS bills archived images for at least this long.
 const ARCHIVED_DAYS_MIN: u32 = 90;
 const WILDCARDS_MAX: usize = 4;
 
 const SELECTION: [&str; 7] =
     ["tagStatus", "tagPrefixList", "tagPatternList", "storageClass", "countType", "countUnit", "countNumber"];
 
-/// Why a text is no lifecycle policy.
+/// The reason why a text is not a valid lifecycle policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPolicy {
     #[error("the text is not valid JSON at line {line}, column {column}")]
@@ -41,7 +41,7 @@ pub enum InvalidPolicy {
     Conflict { priority: u32, conflict: Conflict },
 }
 
-/// What does not go together, within a rule or with the rules of before.
+/// A contradiction within a rule, or between a rule and an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error("tagStatus 'tagged' needs either tagPrefixList or tagPatternList")]
@@ -58,11 +58,11 @@ pub enum Conflict {
     TargetNeeded,
     #[error("action 'expire' has no targetStorageClass")]
     TargetForbidden,
-    #[error("sinceImagePulled goes with action 'transition' only")]
+    #[error("sinceImagePulled can only be used with action 'transition'")]
     PulledExpires,
     #[error("sinceImageTransitioned is for storageClass 'archive' and action 'expire'")]
     ArchiveNeeded,
-    #[error("storageClass 'archive' goes with sinceImageTransitioned only")]
+    #[error("storageClass 'archive' can only be used with sinceImageTransitioned")]
     ArchiveForbidden,
     #[error("an archived image stays for at least {} days", ARCHIVED_DAYS_MIN)]
     ArchivedTooShort,
@@ -70,7 +70,7 @@ pub enum Conflict {
     SamePriority,
     #[error("a rule with tagStatus 'any' must have the highest rulePriority of its storage class")]
     AfterAny,
-    #[error("there may be one rule for untagged images of a storage class")]
+    #[error("there may be only one rule for untagged images of a storage class")]
     SecondUntagged,
     #[error("another rule is for the same tags")]
     SameTags,
@@ -82,8 +82,10 @@ fn quoted<T: AsRef<str>>(names: &[T]) -> String {
 }
 
 impl LifecyclePolicy {
+    /// Parses and validates a policy with at most `rules_max` rules.
+    ///
     /// # Errors
-    /// The first thing that is wrong, in the order of the text.
+    /// Returns the first problem found.
     pub fn parse(text: &str, rules_max: usize) -> Result<Self, InvalidPolicy> {
         let document: Value = serde_json::from_str(text)
             .map_err(|error| InvalidPolicy::Json { line: error.line(), column: error.column() })?;
@@ -174,7 +176,7 @@ fn excess(selection: &Map<String, Value>, action: LifecycleAction) -> Result<Res
     })
 }
 
-/// By ascending priority.
+/// Checks that the rules do not conflict with each other. They must be sorted by ascending priority.
 fn check_together(rules: &[LifecycleRule]) -> Result<(), InvalidPolicy> {
     let mut seen = BTreeSet::new();
     let mut any_of = BTreeSet::new();
@@ -206,7 +208,7 @@ fn check_together(rules: &[LifecycleRule]) -> Result<(), InvalidPolicy> {
     Ok(())
 }
 
-/// With all of `required` and nothing but `allowed`.
+/// Returns `value` as an object that has all `required` members, and only `allowed` ones.
 fn object<'a>(
     value: &'a Value,
     allowed: &[&str],
@@ -217,7 +219,7 @@ fn object<'a>(
     if !missing.is_empty() {
         return Err(InvalidPolicy::Missing(missing));
     }
-    // Names come from the client: a few of them say enough.
+    // The names come from the client, so limit their number and length in the error.
     let unknown = members.keys().filter(|name| !allowed.contains(&name.as_str()));
     let unknown: Vec<String> = unknown.take(5).map(|name| name.chars().take(40).collect()).collect();
     if unknown.is_empty() { Ok(members) } else { Err(InvalidPolicy::Unknown(unknown)) }

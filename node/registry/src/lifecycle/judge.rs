@@ -1,12 +1,12 @@
-//! What a policy says of the images of one repository. All rules see all images; the first rule that an image is selected
-//! by claims it, whether it does anything to it or not.
+//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. The first rule that
+//! selects an image claims it, even if it takes no action on it.
 //!
-//! Two kinds of images depend on others. What an artifact refers to by `subject` decides about it: a signature goes with
-//! its image and never before it. And what a list names stays for as long as the list does.
+//! Two kinds of images depend on others. An artifact follows its `subject`: a signature is removed with its image,
+//! never before it. And the children of a manifest list stay as long as the list does.
 //!
-//! A cache imports an index before its children, and an image before its signature, so the parts look newer than the whole.
-//! A part therefore takes no place in a count and has the age of the whole. Parts are the children of an index and the
-//! artifacts that name an image in their tag, such as `sha256-<hex>.sig`.
+//! A cache imports an index before its children, and an image before its signature, so these *parts* look newer than
+//! their *parent*. A part therefore does not count towards image counts, and takes its parent's age. Parts are the
+//! children of an index, and artifacts whose tag names an image, such as `sha256-<hex>.sig`.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -15,24 +15,24 @@ use flotilla_oci::{Digest, Tag};
 
 use super::{Excess, LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection};
 
-/// What a policy looks at.
+/// The properties of an image that a lifecycle policy uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LifecycleImage {
     pub digest: Digest,
     pub tags: Vec<Tag>,
     pub pushed_at: Timestamp,
     pub pulled_at: Option<Timestamp>,
-    /// `None` for one that is not in the archive.
+    /// When the image was archived; `None` if it is not in the archive.
     pub archived_at: Option<Timestamp>,
-    /// When it was last taken out of the archive.
+    /// When the image was last taken out of the archive.
     pub activated_at: Option<Timestamp>,
-    /// What it refers to, whether that is here or not.
+    /// The image's subject, which may not be in the repository.
     pub subject: Option<Digest>,
-    /// Lists of the repository that name it.
+    /// The repository's manifest lists that refer to the image.
     pub lists: Vec<Digest>,
 }
 
-/// What is to be done to an image, and by which rule.
+/// The action to take on an image, and the priority of the rule that chose it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
     pub priority: u32,
@@ -40,7 +40,7 @@ pub struct Verdict {
 }
 
 impl LifecyclePolicy {
-    /// For each of the images of a repository.
+    /// Returns the decision for each of a repository's images, in the same order. `None` means no action.
     pub fn judge(&self, images: &[LifecycleImage], now: Timestamp) -> Vec<Option<Verdict>> {
         let relations = Relations::among(images);
         let (mut verdicts, kept_by) = self.by_rules(images, &relations, now);
@@ -49,8 +49,8 @@ impl LifecyclePolicy {
         verdicts
     }
 
-    /// Returns the verdicts of the rules, and for each tagged artifact the image that it must not go before. An artifact
-    /// has no such image if its rule selects the artifact alone.
+    /// Returns the decisions of the rules, and for each tagged artifact the image that it must not be removed before.
+    /// An artifact has no such image if its rule selects the artifact but not that image.
     fn by_rules(
         &self,
         images: &[LifecycleImage],
@@ -65,7 +65,7 @@ impl LifecyclePolicy {
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
             let mut below_selected = vec![false; images.len()];
             relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
-            // A child with a tag of its own is an image in its own right for a rule that does not select its index.
+            // A child with its own tag counts as an independent image for a rule that does not select its index.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
             let mut counted: Vec<Recency> =
                 selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
@@ -89,14 +89,14 @@ impl LifecyclePolicy {
 /// Orders images from old to new. The digest breaks ties.
 type Recency = (Timestamp, Digest);
 
-/// Who depends on whom, by their places in the list.
+/// The dependencies between images, as indexes into the list of images.
 struct Relations {
-    /// The subject, where it is here.
+    /// Each image's subject, if it is in the repository.
     subject_of: Vec<Option<usize>>,
     lists_of: Vec<Vec<usize>>,
-    /// The image that this one names in its tags, where it is here.
+    /// The image that each image names in its tags, if it is in the repository.
     tagged_for: Vec<Option<usize>>,
-    /// The other way round: whom the image's going or staying concerns.
+    /// The reverse relation: the images that depend on each image.
     dependents: Vec<Vec<usize>>,
 }
 
@@ -123,15 +123,16 @@ impl Relations {
         images[at].tags.is_empty() && !self.lists_of[at].is_empty()
     }
 
-    /// Calls `enter` for the dependents of `from` at any depth. It returns `false` for an image that it has seen before.
+    /// Calls `enter` for the direct and indirect dependents of `from`. `enter` must return `false` for an image that it
+    /// has already seen.
     fn visit_dependents(&self, mut from: Vec<usize>, mut enter: impl FnMut(usize) -> bool) {
         while let Some(at) = from.pop() {
             from.extend(self.dependents[at].iter().filter(|dependent| enter(**dependent)));
         }
     }
 
-    /// Returns for each image the recency of the newest whole that it belongs to. A child that has its own tag, or that was
-    /// restored from the archive, is also a whole by itself.
+    /// Returns for each image the recency of the newest parent that it belongs to. A child that has its own tag, or was
+    /// restored from the archive, also counts as its own parent.
     fn recency_of_wholes(&self, images: &[LifecycleImage]) -> Vec<Recency> {
         let is_whole = |at: &usize| {
             let is_part = self.is_untagged_child(images, *at) || self.tagged_for[*at].is_some();
@@ -165,7 +166,8 @@ impl Relations {
         }
     }
 
-    /// Each image that is spared may spare those that depend on it.
+    /// Cancels the decisions on images that a surviving image still needs, and those that would change nothing. Sparing
+    /// one image may in turn spare its dependents.
     fn spare_what_is_needed(
         &self,
         images: &[LifecycleImage],
@@ -186,7 +188,7 @@ impl Relations {
 }
 
 impl LifecycleImage {
-    /// An image that comes out of the archive is as new as one that was just pushed.
+    /// Returns the image's position in time. An image taken out of the archive counts as newly pushed.
     fn recency(&self) -> Recency {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
     }
@@ -202,7 +204,7 @@ impl LifecycleImage {
         named.all(|other| other == Some(first)).then_some(first)
     }
 
-    /// What has been done to the image once its verdict is carried out.
+    /// Returns the image's state once `decision` is carried out: archived, expired, or `None` for active.
     fn after(&self, verdict: Option<Verdict>) -> Option<LifecycleAction> {
         let before = self.archived_at.map(|_| LifecycleAction::Archive);
         before.max(verdict.map(|verdict| verdict.action))
@@ -232,13 +234,14 @@ impl Excess {
         matches!(self, Self::SinceArchived(_))
     }
 
-    /// `pushed_at` is the time by which the image is ranked, and `rank` is the number of counted images that are newer.
+    /// Returns whether the image exceeds the threshold. `pushed_at` is the time by which it is ranked, and `rank` is
+    /// the number of counted images that are newer.
     fn holds(self, image: &LifecycleImage, pushed_at: Timestamp, rank: usize, now: Timestamp) -> bool {
         match self {
             Self::Beyond(count) => rank >= count as usize,
             Self::SincePushed(age) => now.since(pushed_at) > age,
             Self::SincePulled(age) => {
-                // A pull of before the archive does not count after it.
+                // Leaving the archive counts as a use, so that an old pull does not send the image straight back.
                 let used_at = image.pulled_at.max(image.activated_at).unwrap_or(image.pushed_at);
                 now.since(used_at) > age
             }

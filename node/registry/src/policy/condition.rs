@@ -1,4 +1,4 @@
-//! One line of a `Condition`: an operator, a key, and the values that it may have.
+//! One entry of a `Condition` block: an operator, a key, and the values to compare with.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use super::{
 pub(super) struct Condition {
     key: Key,
     test: Test,
-    /// `ForAnyValue:`, `ForAllValues:`
+    /// The operator's `ForAnyValue:` or `ForAllValues:` prefix, if any.
     each: Each,
     if_exists: bool,
 }
@@ -30,9 +30,9 @@ enum Each {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Test {
-    /// An operator that is not known here.
+    /// An unsupported operator.
     Unknown,
-    /// Whether the key is absent.
+    /// Tests whether the key is absent.
     Null(Vec<bool>),
     Text {
         patterns: Vec<Pattern>,
@@ -63,7 +63,8 @@ enum Relation {
 }
 
 impl Condition {
-    /// An operator that is not known is no error; a value that is none of its operator's kind is, and gives `None`.
+    /// Parses a condition. An unknown operator is accepted. Returns `None` if a value has the wrong type for its
+    /// operator.
     pub(super) fn parse(operator: &str, key: &str, values: &[String], variables: bool) -> Option<Self> {
         let (each, rest) = match operator.split_once(':') {
             Some(("ForAnyValue", rest)) => (Each::Any, rest),
@@ -91,7 +92,7 @@ impl Condition {
                 _ if self.if_exists => Truth::Yes,
                 Each::All => Truth::Yes,
                 Each::Any => Truth::No,
-                // What is not there is not equal to anything.
+                // An absent key equals nothing, so only negated operators hold.
                 Each::One => self.test.is_negated().into(),
             },
             (Found::One(value), _) => test(value),
@@ -152,7 +153,7 @@ impl Test {
         }
     }
 
-    /// Whether it asks for what the key is not.
+    /// Returns whether the operator is a negation, such as `StringNotEquals`.
     fn is_negated(&self) -> bool {
         match self {
             Self::Text { negated, .. } | Self::Arn { negated, .. } | Self::Address { negated, .. } => *negated,
@@ -161,9 +162,9 @@ impl Test {
         }
     }
 
-    /// One of the values will do; where they are what the key must not be, none of them may.
+    /// Compares `value` with the condition's values. One match is enough; a negated operator requires that none match.
     fn holds(&self, value: Value<'_>, request: &Request<'_>) -> Truth {
-        // What cannot be read as the operator's kind is neither equal nor unequal.
+        // A value of the wrong type for the operator is neither equal nor unequal.
         let read = |holds: Option<bool>| holds.map_or(Truth::Unknown, Truth::from);
         match self {
             Self::Text { patterns, ignore_case, negated } => {
@@ -191,7 +192,7 @@ fn any(patterns: &[Pattern], negated: bool, request: &Request<'_>, test: impl Fn
     if negated { one.not() } else { one }
 }
 
-/// A network, or one address.
+/// Parses a network in CIDR form, or a single address.
 fn network(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse().ok().map(|address: IpAddr| IpNet::from(address.to_canonical())))
 }

@@ -1,4 +1,4 @@
-//! From a text to a policy, or to what is wrong with it.
+//! Parses and validates policy documents.
 
 use super::{
     condition::Condition,
@@ -8,19 +8,20 @@ use super::{
     statement::{Effect, Statement},
 };
 
-/// AWS's own limit for the policies of repositories and the registry, and above that for the others.
+/// Maximum size of a policy text. This is AWS's limit for repository and registry policies, and above its limits for
+/// the others.
 pub const MAX_BYTES: usize = 10 << 10;
 
-/// What a document is for, and so what it must say.
+/// The purpose of a policy, which determines the elements that it must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Of a user or a role, attached or inline, or of a session: it names resources and no principal.
+    /// An inline or attached policy of a user or role, or a session policy. Names resources, but no principal.
     Identity,
-    /// Who may take a role: it names principals and no resource.
+    /// A role's trust policy. Names the principals that may assume it, but no resource.
     Trust,
-    /// On a repository: it names principals.
+    /// A repository policy. Names principals.
     Repository,
-    /// On the registry: it names principals and resources.
+    /// The registry policy. Names principals and resources.
     Registry,
 }
 
@@ -28,13 +29,13 @@ pub enum Kind {
 pub enum InvalidPolicy {
     #[error("longer than {MAX_BYTES} bytes")]
     TooLong,
-    #[error("not the JSON of a policy")]
+    #[error("not valid JSON for a policy")]
     Json(#[source] serde_json::Error),
     #[error("{member}: {why}")]
     Member { member: &'static str, why: &'static str },
 }
 
-/// A document that was understood.
+/// A parsed policy document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
     pub(super) statements: Vec<Statement>,
@@ -45,10 +46,10 @@ fn wrong(member: &'static str, why: &'static str) -> InvalidPolicy {
 }
 
 impl Policy {
-    /// Unknown operators and keys of conditions are read, and never make anything possible.
+    /// Parses a policy. Unknown condition operators and keys are accepted, but never grant anything.
     ///
     /// # Errors
-    /// For everything else that IAM does not take, and members that it does not know.
+    /// Fails for anything else that IAM rejects, including unknown members.
     pub fn parse(text: &str, kind: Kind) -> Result<Self, InvalidPolicy> {
         if text.len() > MAX_BYTES {
             return Err(InvalidPolicy::TooLong);
@@ -63,20 +64,21 @@ impl Policy {
                 ("Version", Json::Text(version)) if version == "2008-10-17" => {}
                 ("Version", _) => return Err(wrong("Version", "must be 2012-10-17 or 2008-10-17")),
                 ("Id", Json::Text(_)) => {}
-                ("Id", _) => return Err(wrong("Id", "must be a text")),
+                ("Id", _) => return Err(wrong("Id", "must be a string")),
                 ("Statement", Json::List(statements)) => found = Some(statements),
                 ("Statement", statement) => found = Some(vec![statement]),
-                _ => return Err(wrong("policy", "has a member that no policy has")),
+                _ => return Err(wrong("policy", "has an unknown member")),
             }
         }
         let found = found.filter(|statements| !statements.is_empty());
-        let found = found.ok_or_else(|| wrong("Statement", "must be there, and not empty"))?;
+        let found = found.ok_or_else(|| wrong("Statement", "is required and must not be empty"))?;
         let numbered = found.into_iter().enumerate();
         let statements = numbered.map(|(at, statement)| read(at, statement, kind, variables));
         Ok(Self { statements: statements.collect::<Result<_, _>>()? })
     }
 
-    /// What takes the place of a text that cannot be read: it denies everything, as it might have.
+    /// Returns a policy that denies everything. It replaces a stored text that cannot be parsed, because that text
+    /// might have denied anything.
     pub fn closed() -> Self {
         let actions = Actions { negated: true, patterns: Vec::new() };
         let (name, effect) = ("unreadable".into(), Effect::Deny);
@@ -92,7 +94,7 @@ impl Policy {
         }
     }
 
-    /// Whether it is about no actions but `names`, and all of their service.
+    /// Returns whether every action in the policy is literally one of `names`, and no statement uses `NotAction`.
     pub fn names_only(&self, names: &[&str]) -> bool {
         let known: Vec<_> = names.iter().filter_map(|name| Actions::pattern(name)).collect();
         let is_known = |statement: &Statement| {
@@ -113,7 +115,7 @@ fn read(at: usize, statement: Json, kind: Kind, variables: bool) -> Result<State
             "Sid" => match value {
                 Json::Text(sid) if sid.is_empty() => {}
                 Json::Text(sid) => name = sid,
-                _ => return Err(wrong("Sid", "must be a text")),
+                _ => return Err(wrong("Sid", "must be a string")),
             },
             "Effect" => match value {
                 Json::Text(text) if text == "Allow" => effect = Some(Effect::Allow),
@@ -130,34 +132,34 @@ fn read(at: usize, statement: Json, kind: Kind, variables: bool) -> Result<State
                 resources = Some(Resources { negated, patterns: resource_patterns(value, variables)? });
             }
             "Principal" | "NotPrincipal" | "Action" | "NotAction" | "Resource" | "NotResource" => {
-                return Err(wrong("Statement", "says both what it is about and what it is not about"));
+                return Err(wrong("Statement", "has both an element and its negation, such as Action and NotAction"));
             }
             "Condition" => conditions = read_conditions(value, variables)?,
-            _ => return Err(wrong("Statement", "has a member that no statement has")),
+            _ => return Err(wrong("Statement", "has an unknown member")),
         }
     }
     match (kind, &principals) {
-        (Kind::Identity, Some(_)) => return Err(wrong("Principal", "must not be there: it is who has the policy")),
-        (Kind::Trust | Kind::Repository | Kind::Registry, None) => return Err(wrong("Principal", "must be there")),
+        (Kind::Identity, Some(_)) => return Err(wrong("Principal", "is not allowed in an identity policy")),
+        (Kind::Trust | Kind::Repository | Kind::Registry, None) => return Err(wrong("Principal", "is required")),
         _ => {}
     }
     match (kind, &resources) {
-        (Kind::Trust, Some(_)) => return Err(wrong("Resource", "must not be there: it is the role")),
-        (Kind::Identity | Kind::Registry, None) => return Err(wrong("Resource", "must be there")),
+        (Kind::Trust, Some(_)) => return Err(wrong("Resource", "is not allowed in a trust policy")),
+        (Kind::Identity | Kind::Registry, None) => return Err(wrong("Resource", "is required")),
         _ => {}
     }
     Ok(Statement {
         name: name.into(),
-        effect: effect.ok_or_else(|| wrong("Effect", "must be there"))?,
+        effect: effect.ok_or_else(|| wrong("Effect", "is required"))?,
         principals,
-        actions: actions.ok_or_else(|| wrong("Action", "must be there"))?,
+        actions: actions.ok_or_else(|| wrong("Action", "is required"))?,
         resources,
         conditions,
     })
 }
 
 fn named(value: Json) -> Result<Vec<Named>, InvalidPolicy> {
-    let nobody = || wrong("Principal", "names nobody that a policy can name");
+    let nobody = || wrong("Principal", "is not a valid principal");
     match value {
         Json::Text(text) if text == "*" => Ok(vec![Named::Everybody]),
         Json::Members(kinds) if !kinds.is_empty() => {
@@ -174,24 +176,24 @@ fn named(value: Json) -> Result<Vec<Named>, InvalidPolicy> {
 }
 
 fn action_patterns(value: Json, kind: Kind) -> Result<Vec<Box<[u8]>>, InvalidPolicy> {
-    let names = texts(value).ok_or_else(|| wrong("Action", "must be a text or a list of texts"))?;
+    let names = texts(value).ok_or_else(|| wrong("Action", "must be a string or a list of strings"))?;
     let foreign =
         |name: &String| *name != "*" && !name.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("ecr:"));
     if matches!(kind, Kind::Repository | Kind::Registry) && names.iter().any(foreign) {
-        return Err(wrong("Action", "must be one of ecr"));
+        return Err(wrong("Action", "must be an ecr action"));
     }
     let patterns = names.iter().map(|name| Actions::pattern(name)).collect::<Option<_>>();
     patterns.ok_or_else(|| wrong("Action", "must be * or service:Name"))
 }
 
 fn resource_patterns(value: Json, variables: bool) -> Result<Vec<Pattern>, InvalidPolicy> {
-    let arns = texts(value).ok_or_else(|| wrong("Resource", "must be a text or a list of texts"))?;
+    let arns = texts(value).ok_or_else(|| wrong("Resource", "must be a string or a list of strings"))?;
     let patterns = arns.iter().map(|arn| Resources::pattern(arn, variables)).collect::<Option<_>>();
     patterns.ok_or_else(|| wrong("Resource", "must be * or an ARN"))
 }
 
 fn read_conditions(value: Json, variables: bool) -> Result<Vec<Condition>, InvalidPolicy> {
-    let malformed = || wrong("Condition", "must hold operators with their keys and values");
+    let malformed = || wrong("Condition", "must map operators to keys and values");
     let Json::Members(operators) = value else { return Err(malformed()) };
     let mut conditions = Vec::new();
     for (operator, keys) in operators {
@@ -199,13 +201,13 @@ fn read_conditions(value: Json, variables: bool) -> Result<Vec<Condition>, Inval
         for (key, values) in keys {
             let values = scalars(values).ok_or_else(malformed)?;
             let condition = Condition::parse(&operator, &key, &values, variables);
-            conditions.push(condition.ok_or_else(|| wrong("Condition", "has a value that its operator cannot read"))?);
+            conditions.push(condition.ok_or_else(|| wrong("Condition", "has a value of the wrong type for its operator"))?);
         }
     }
     Ok(conditions)
 }
 
-/// One or several, but not none.
+/// Reads a string or a non-empty list of strings.
 fn texts(value: Json) -> Option<Vec<String>> {
     let text = |value| if let Json::Text(text) = value { Some(text) } else { None };
     match value {
@@ -214,7 +216,7 @@ fn texts(value: Json) -> Option<Vec<String>> {
     }
 }
 
-/// As [`texts`]; numbers and flags are written as such, too.
+/// Like [`texts`], but also accepts numbers, booleans and an empty list.
 fn scalars(value: Json) -> Option<Vec<String>> {
     let scalar = |value| match value {
         Json::Text(text) => Some(text),

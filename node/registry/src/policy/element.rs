@@ -1,4 +1,4 @@
-//! Principal, Action and Resource of a statement, each with its negation.
+//! The Principal, Action and Resource elements of a statement, and their negated forms.
 
 use super::{
     Truth,
@@ -15,20 +15,20 @@ pub(super) struct Principals {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Named {
     Everybody,
-    /// All of an account: its number, or its root.
+    /// All principals of an account, named by its id or its root ARN.
     Account(Box<str>),
-    /// A user, a role or one of its sessions.
+    /// A user, a role, or a session of a role.
     Arn(Box<str>),
     Service(Box<str>),
     Federated(Box<str>),
-    /// A kind of principal that there is none of here.
+    /// A kind of principal that does not exist here.
     Other,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Actions {
     pub(super) negated: bool,
-    /// In small letters.
+    /// The action patterns, in lowercase.
     pub(super) patterns: Vec<Box<[u8]>>,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Resources {
 }
 
 impl Named {
-    /// `None` for what names nobody: wildcards are not allowed within an ARN of a principal.
+    /// Parses a principal, or returns `None` if it is invalid. Wildcards are not allowed within a principal's ARN.
     pub(super) fn parse(kind: &str, text: &str) -> Option<Self> {
         match kind {
             "AWS" if text == "*" => Some(Self::Everybody),
@@ -64,9 +64,10 @@ impl Named {
     fn is(&self, subject: &Subject<'_>, denies: bool, negated: bool) -> bool {
         let is = |text: &str| text == subject.arn || subject.role_arn == Some(text);
         match self {
-            // Nobody is let in by `*` who did not sign in; but who shuts out everybody means him, too.
+            // In an Allow, `*` covers only signed-in callers. In a Deny, it covers anonymous callers too.
             Self::Everybody => denies || subject.kind.is_member(),
-            // `NotPrincipal` names those who are spared: an account there is its root alone, or nobody of it would be left.
+            // `NotPrincipal` lists exemptions. An account there means only its root, or the statement would apply to
+            // none of its principals.
             Self::Account(account) if negated => subject.kind == SubjectKind::Root && **account == *subject.account,
             Self::Account(account) => subject.kind.is_member() && **account == *subject.account,
             Self::Arn(arn) => subject.kind.is_member() && is(arn),
@@ -109,17 +110,17 @@ impl Actions {
         self.negated != self.patterns.iter().any(|pattern| matches(pattern, action.as_bytes(), true))
     }
 
-    /// The names, where there are only names.
+    /// Returns the action names, or `None` if the element has wildcards or is negated.
     pub(super) fn exact(&self) -> Option<impl Iterator<Item = &str>> {
-        // A pattern with a wildcard is no UTF-8.
+        // Wildcards are encoded as bytes that are invalid in UTF-8.
         let are_names = !self.negated && self.patterns.iter().all(|pattern| str::from_utf8(pattern).is_ok());
         are_names.then(|| self.patterns.iter().filter_map(|pattern| str::from_utf8(pattern).ok()))
     }
 }
 
 impl Resources {
-    /// The region is a label (`requirements.md` A): what stands in its place is taken out, unless it is a `*`, which may
-    /// reach further.
+    /// Parses a resource pattern. Regions are ignored here, so the region is removed from the ARN, unless it contains a
+    /// `*`, which may match beyond it.
     pub(super) fn pattern(text: &str, variables: bool) -> Option<Pattern> {
         let reading = Reading { wildcards: true, variables };
         if text == "*" {
@@ -155,7 +156,7 @@ impl Resources {
     }
 }
 
-/// At the first colon that is not within a variable.
+/// Splits at the first colon that is not inside a `${…}` variable.
 fn cut(text: &str) -> Option<(&str, &str)> {
     let mut from = 0;
     loop {

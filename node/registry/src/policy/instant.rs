@@ -1,4 +1,4 @@
-//! Dates as IAM writes them.
+//! Parses and formats dates in IAM's formats.
 
 use flotilla_base::Timestamp;
 use time::{OffsetDateTime, format_description::BorrowedFormatItem, macros::format_description, parsing::Parsed};
@@ -12,8 +12,8 @@ const FORMAT: &[BorrowedFormatItem<'_>] = format_description!(
     ]]"
 );
 
-/// ISO 8601 (`2026-12-19`, `2026-12-19T12:00:00Z`, with a fraction or an offset), or seconds since the Unix epoch. What is
-/// before the epoch is the epoch.
+/// Parses ISO 8601 (`2026-12-19` or `2026-12-19T12:00:00Z`, with an optional fraction or offset), or seconds since the
+/// Unix epoch. Earlier times are clamped to the epoch.
 pub(super) fn parse(text: &str) -> Option<Timestamp> {
     let milliseconds = match text.parse::<f64>() {
         Ok(seconds) if seconds.is_finite() => (seconds * 1000.0) as i128,

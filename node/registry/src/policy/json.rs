@@ -1,11 +1,11 @@
-//! JSON as a policy may be: no member twice, and not deeper than anybody writes it.
+//! A strict JSON parser for policies: rejects duplicate members and excessive nesting.
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::Number;
 
-/// Levels of lists and objects. A policy has six.
+/// Maximum nesting depth of lists and objects. A real policy has six levels.
 const DEPTH: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -19,8 +19,10 @@ pub(super) enum Json {
 }
 
 impl Json {
+    /// Parses `text`.
+    ///
     /// # Errors
-    /// What is no JSON, says something twice, or is too deep.
+    /// Fails if it is not JSON, has a duplicate member, or is nested too deeply.
     pub(super) fn parse(text: &str) -> Result<Self, serde_json::Error> {
         let mut deserializer = serde_json::Deserializer::from_str(text);
         let value = Levels(DEPTH).deserialize(&mut deserializer)?;
@@ -29,7 +31,7 @@ impl Json {
     }
 }
 
-/// Levels that are left.
+/// A deserializer that tracks the remaining nesting depth.
 #[derive(Clone, Copy)]
 struct Levels(usize);
 
@@ -71,7 +73,7 @@ impl<'de> Visitor<'de> for Levels {
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<Json, E> {
-        Number::from_f64(number).map(Json::Number).ok_or_else(|| E::custom("no finite number"))
+        Number::from_f64(number).map(Json::Number).ok_or_else(|| E::custom("not a finite number"))
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Json, E> {
@@ -89,9 +91,9 @@ impl<'de> Visitor<'de> for Levels {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Json, A::Error> {
         let (below, mut members) = (self.below()?, Vec::<(String, Json)>::new());
         while let Some(name) = map.next_key::<String>()? {
-            // A text is short, and an object of it has a handful of members.
+            // A linear search is fine: policies are short, and their objects have few members.
             if members.iter().any(|(known, _)| *known == name) {
-                return Err(A::Error::custom(format!("member '{name}' is there twice")));
+                return Err(A::Error::custom(format!("duplicate member '{name}'")));
             }
             members.push((name, map.next_value_seed(below)?));
         }

@@ -1,4 +1,4 @@
-//! Keys of conditions, and what a request has for them.
+//! Condition keys, and their values for a request.
 
 use std::{borrow::Cow, net::IpAddr};
 
@@ -9,7 +9,7 @@ use super::{
     request::{Request, Tags},
 };
 
-/// Names are compared without case, as IAM does; those of tags as well.
+/// A condition key. As in IAM, key names and tag names are case-insensitive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     SourceIp,
@@ -27,17 +27,17 @@ pub(super) enum Key {
     ResourceTag(Box<str>),
     RequestTag(Box<str>),
     TagKeys,
-    /// Known only when the request brings it.
+    /// Any other key. It is known only if the request supplies it.
     Other(Box<str>),
 }
 
-/// What a request has for a key.
+/// The result of looking up a key in a request.
 pub(super) enum Found<'r> {
-    /// The key means nothing here, or nobody can tell.
+    /// The key is not supported, or its value cannot be determined.
     Unknown,
     Absent,
     One(Value<'r>),
-    /// The names of tags: the one key with several values.
+    /// The names of the request's tags; `aws:TagKeys` is the only multi-valued key.
     Names(&'r Tags),
 }
 
@@ -46,9 +46,9 @@ pub(super) enum Value<'r> {
     Text(&'r str),
     Flag(bool),
     Address(IpAddr),
-    /// Reads as a date.
+    /// A time whose text form is a date.
     Time(Timestamp),
-    /// Reads as seconds.
+    /// A time whose text form is Unix seconds.
     Epoch(Timestamp),
 }
 
@@ -82,7 +82,8 @@ impl Key {
         }
     }
 
-    /// The same for every request of one principal on one resource, until a record of them changes.
+    /// Returns whether the key has the same value for every request of one principal on one resource, until one of
+    /// their records changes.
     pub(super) fn is_steady(&self) -> bool {
         match self {
             Self::PrincipalArn
@@ -115,7 +116,7 @@ impl Key {
             Self::EpochTime => Found::One(Value::Epoch(facts.now)),
             Self::RequestedRegion => text(facts.region),
             Self::PrincipalArn if !subject.kind.is_member() => Found::Absent,
-            // Of a session it is the role: who writes a policy does not know how sessions will be called.
+            // For a session, use the role's ARN, because a policy's author cannot know session names.
             Self::PrincipalArn => text(subject.role_arn.or(Some(subject.arn))),
             Self::PrincipalType => text(Some(subject.kind.word())),
             Self::PrincipalAccount if !subject.kind.is_member() => Found::Absent,

@@ -1,12 +1,12 @@
-//! AWS's own managed policies that concern a registry, as AWS writes them.
+//! AWS's built-in managed policies that concern a registry, with AWS's texts.
 
-/// The text of a policy by its ARN.
+/// Returns the text of a built-in policy by its ARN.
 pub fn text(arn: &str) -> Option<&'static str> {
     let name = arn.strip_prefix("arn:aws:iam::aws:policy/")?;
     ALL.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }
 
-/// Names, behind `arn:aws:iam::aws:policy/`, and texts.
+/// The name (after `arn:aws:iam::aws:policy/`) and text of each built-in policy.
 pub const ALL: [(&str, &str); 5] = [
     (
         "AmazonEC2ContainerRegistryReadOnly",

@@ -1,6 +1,6 @@
-//! Texts with wildcards and variables.
+//! Patterns with wildcards and policy variables.
 //!
-//! Invariant: what a variable brings is text, never a wildcard.
+//! Invariant: a variable's value is always literal text, never a wildcard.
 
 use super::{
     Truth,
@@ -8,14 +8,14 @@ use super::{
     request::Request,
 };
 
-/// What no text has: these bytes do not occur in UTF-8.
+/// The bytes that encode the `*` and `?` wildcards. They never occur in UTF-8, so they cannot collide with text.
 const ANY: u8 = 0xff;
 const ONE: u8 = 0xfe;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Pattern {
     Fixed(Box<[u8]>),
-    /// Has variables, and is put together for each request.
+    /// A pattern with variables, which is assembled for each request.
     Filled(Box<[Part]>),
 }
 
@@ -25,24 +25,24 @@ pub(super) enum Part {
     Variable { key: Key, otherwise: Option<Box<str>> },
 }
 
-/// How a text is read.
+/// The syntax that is recognised in a pattern.
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
-    /// `*` and `?` stand for others.
+    /// Whether `*` and `?` are wildcards.
     pub(super) wildcards: bool,
-    /// `${…}` is a variable: only in documents of version 2012-10-17.
+    /// Whether `${…}` is a variable, which is so only in policies of version 2012-10-17.
     pub(super) variables: bool,
 }
 
 impl Pattern {
-    /// `None` for a variable without an end or a name.
+    /// Parses a pattern. Returns `None` if a variable is unterminated or has no name.
     pub(super) fn parse(text: &str, reading: Reading) -> Option<Self> {
         let (mut parts, mut bytes, mut rest) = (Vec::new(), Vec::new(), text);
         while let Some(c) = rest.chars().next() {
             if reading.variables && rest.starts_with("${") {
                 let end = rest.find('}')?;
                 match &rest[2..end] {
-                    // The way to write them as they are.
+                    // `${*}`, `${?}` and `${$}` are escapes for the literal characters.
                     literal @ ("*" | "?" | "$") => bytes.extend(literal.bytes()),
                     variable => {
                         let (key, otherwise) = match variable.split_once(',') {
@@ -85,8 +85,9 @@ impl Pattern {
         }
     }
 
-    /// `test` is given the pattern's bytes. A variable that the request has no value for matches nothing; but where that
-    /// would make something true, as in `NotResource`, nobody knows.
+    /// Substitutes the variables and calls `test` with the resulting bytes. A variable without a value matches nothing.
+    /// If the pattern is `negated`, as in `NotResource`, that would make the statement apply, so the result is
+    /// `Unknown` instead.
     pub(super) fn test(&self, request: &Request<'_>, negated: bool, test: impl Fn(&[u8]) -> bool) -> Truth {
         let parts = match self {
             Self::Fixed(bytes) => return test(bytes).into(),
@@ -108,8 +109,8 @@ impl Pattern {
     }
 }
 
-/// Whether `text` is what `pattern` says. On a mismatch the last `*` takes one byte more, and earlier ones never again: at
-/// most the product of both lengths, whatever the pattern.
+/// Returns whether `text` matches `pattern`. On a mismatch only the last `*` is extended, so the time is at most the
+/// product of both lengths.
 pub(super) fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     let same = |a: u8, b: u8| if ignore_case { a.eq_ignore_ascii_case(&b) } else { a == b };
     let (mut p, mut t) = (0, 0);
@@ -121,7 +122,7 @@ pub(super) fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
                 p += 1;
             }
             Some(&ONE) => {
-                // One character, however many bytes it has.
+                // Consume one character, which may be several bytes.
                 p += 1;
                 t += 1;
                 while text.get(t).is_some_and(|byte| byte & 0xc0 == 0x80) {
@@ -145,7 +146,7 @@ pub(super) fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     pattern[p..].iter().all(|c| *c == ANY)
 }
 
-/// As [`matches`], for ARNs: part by part, so that no wildcard reaches over a colon but in the last one.
+/// Like [`matches()`], but compares an ARN part by part, so that wildcards match colons only in the last part.
 pub(super) fn matches_arn(pattern: &[u8], arn: &[u8]) -> bool {
     const PARTS: usize = 6;
     let is_colon = |c: &u8| *c == b':';

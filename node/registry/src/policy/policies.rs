@@ -6,32 +6,32 @@ use super::{
     statement::{Effect, Statement},
 };
 
-/// The policies that somebody or something has, with their statements by action.
+/// The policies of one principal or resource, with their statements indexed by action.
 #[derive(Clone, Debug, Default)]
 pub struct Policies {
-    /// With the names that rulings give them.
+    /// The policies, each with the name under which decisions report it.
     held: Vec<(Arc<str>, Arc<Policy>)>,
     denies: Index,
     allows: Index,
 }
 
-/// Which statement decided.
+/// The policy and statement that decided a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ruling {
     pub policy: Arc<str>,
-    /// Its Sid, or its place as `#1`.
+    /// The statement's Sid, or its position, such as `#1`.
     pub statement: Arc<str>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Index {
-    /// Sorted by the action, in small letters.
+    /// The statements with exact action names, sorted by lowercase action.
     by_action: Vec<(Box<str>, Vec<At>)>,
-    /// With wildcards or NotAction.
+    /// The statements with wildcards or `NotAction`.
     rest: Vec<At>,
 }
 
-/// A policy and a statement of it.
+/// The index of a policy, and of a statement within it.
 #[derive(Clone, Copy, Debug)]
 struct At(usize, usize);
 
@@ -54,7 +54,7 @@ impl Policies {
         [(Arc::from(name), Arc::new(policy))].into_iter().collect()
     }
 
-    /// The statement that denies, if one does.
+    /// Returns the first statement that denies the request, if any.
     pub(super) fn denial(&self, request: &Request<'_>, reach: Reach, steady: &mut bool) -> Option<Ruling> {
         self.first(&self.denies, request, reach, steady)
     }
@@ -93,7 +93,7 @@ impl Index {
     }
 }
 
-/// `lower` is in small letters.
+/// Compares case-insensitively. `lower` must already be lowercase.
 fn without_case(lower: &str, other: &str) -> Ordering {
     lower.bytes().cmp(other.bytes().map(|c| c.to_ascii_lowercase()))
 }

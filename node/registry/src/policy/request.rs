@@ -1,4 +1,4 @@
-//! What a decision is about.
+//! The input of a policy decision.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -12,36 +12,37 @@ pub static NO_TAGS: Tags = Tags::new();
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub subject: Subject<'a>,
-    /// `ecr:BatchGetImage`
+    /// The action, such as `ecr:BatchGetImage`.
     pub action: &'a str,
-    /// An ARN without its region, which is a label here (`arn:aws:ecr::<account>:repository/<name>`), or `*` for what is
-    /// done to nothing that has one.
+    /// The resource's ARN without a region (`arn:aws:ecr::<account>:repository/<name>`), or `*` for actions that have
+    /// no resource.
     pub resource: &'a str,
     pub facts: Facts<'a>,
 }
 
-/// What a question is about.
+/// The resources that a decision covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// The request's resource.
+    /// Exactly the request's resource.
     One,
-    /// Whether there may be a resource at all for which the answer is yes: who may see some repositories may ask for a list.
+    /// Any resource: the request is allowed if it might be allowed for some resource. A caller who may see some
+    /// repositories may list them.
     Some,
 }
 
-/// Who asks.
+/// The principal that makes a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
     pub kind: SubjectKind,
-    /// Of a session: `arn:aws:sts::<account>:assumed-role/<role>/<session>`. Of a service or a web identity: the name by which
-    /// a trust policy knows it.
+    /// The principal's ARN; for a session, `arn:aws:sts::<account>:assumed-role/<role>/<session>`. For a service or a
+    /// web identity, the name that trust policies use for it.
     pub arn: &'a str,
-    /// Of the role of a session.
+    /// The role's ARN, if the principal is a session.
     pub role_arn: Option<&'a str>,
     pub account: &'a str,
-    /// `aws:userid`
+    /// The value of `aws:userid`.
     pub id: Option<&'a str>,
-    /// `aws:username`, which only users have.
+    /// The value of `aws:username`, which only users have.
     pub name: Option<&'a str>,
     pub tags: &'a Tags,
 }
@@ -50,32 +51,33 @@ pub struct Subject<'a> {
 pub enum SubjectKind {
     Root,
     User,
-    /// Of a role.
+    /// A session of a role.
     Session,
     Anonymous,
-    /// What only trust policies name.
+    /// An AWS service. Like `Federated`, it appears only in trust policies.
     Service,
     Federated,
 }
 
-/// What conditions may ask for beside the principal. `None` is what this request does not have, or nobody knows.
+/// The request's properties that conditions can test, apart from the principal. `None` means absent or unknown.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
     pub now: Timestamp,
     pub source_ip: Option<IpAddr>,
-    /// It came through TLS.
+    /// Whether the request came over TLS.
     pub secure: Option<bool>,
-    /// Of the caller's signature.
+    /// The region of the caller's signature.
     pub region: Option<&'a str>,
-    /// `None`: there are several resources, each with its own.
+    /// The resource's tags; `None` if the request covers several resources.
     pub resource_tags: Option<&'a Tags>,
     pub request_tags: &'a Tags,
-    /// Further keys that this request has, as `sts:ExternalId` or `token.actions.githubusercontent.com:sub`.
+    /// Additional condition keys with their values, such as `sts:ExternalId` or
+    /// `token.actions.githubusercontent.com:sub`.
     pub others: &'a [(&'a str, &'a str)],
 }
 
 impl Facts<'_> {
-    /// Of a request of which nothing but the time is known.
+    /// Returns the context of a request about which only the time is known.
     pub fn at(now: Timestamp) -> Self {
         let (resource_tags, request_tags) = (Some(&NO_TAGS), &NO_TAGS);
         Self { now, source_ip: None, secure: None, region: None, resource_tags, request_tags, others: &[] }
@@ -83,7 +85,7 @@ impl Facts<'_> {
 }
 
 impl SubjectKind {
-    /// As `aws:PrincipalType` says it.
+    /// Returns the value of `aws:PrincipalType`.
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Root => "Account",
@@ -95,7 +97,7 @@ impl SubjectKind {
         }
     }
 
-    /// Somebody of an account, as `*` means.
+    /// Returns whether the principal belongs to an account, and so is covered by `*`.
     pub(super) fn is_member(self) -> bool {
         matches!(self, Self::Root | Self::User | Self::Session)
     }

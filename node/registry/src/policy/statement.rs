@@ -15,20 +15,20 @@ pub(super) enum Effect {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Statement {
-    /// Its Sid, or its place as `#1`.
+    /// The statement's Sid, or its position, such as `#1`.
     pub(super) name: Arc<str>,
     pub(super) effect: Effect,
-    /// `None`: whoever has the policy.
+    /// `None` means the principal that has the policy.
     pub(super) principals: Option<Principals>,
     pub(super) actions: Actions,
-    /// `None`: what the policy is attached to.
+    /// `None` means the resource that the policy is attached to.
     pub(super) resources: Option<Resources>,
     pub(super) conditions: Vec<Condition>,
 }
 
 impl Statement {
-    /// Whether it has an effect on `request`, whose action is one of its own. `steady` ends when the answer rests on what is
-    /// another in the next request of the same kind.
+    /// Returns whether the statement applies to `request`, whose action the caller has already matched. Clears
+    /// `cacheable` if the result depends on something that can differ between requests.
     pub(super) fn decides(&self, request: &Request<'_>, reach: Reach, steady: &mut bool) -> bool {
         let denies = self.effect == Effect::Deny;
         let holds = self.holds(request, reach, denies, steady);
@@ -40,7 +40,8 @@ impl Statement {
                     holds == Truth::Yes
                 }
             }
-            // Of many things only some may be meant: each of them is looked at by itself later.
+            // With several resources, an uncertain result counts in the caller's favour, because each resource is
+            // checked individually later.
             Reach::Some => {
                 if denies {
                     holds == Truth::Yes

@@ -1,14 +1,14 @@
 use super::{Policies, Reach, Request, Ruling};
 
-/// All that have a say in one decision about somebody of the registry's own account.
+/// All policies that apply to one decision about a principal of the registry's own account.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Voices<'a> {
-    /// Of the principal.
+    /// The principal's own policies.
     pub identity: Option<&'a Policies>,
-    /// Of his session: it can only take away.
+    /// The session's policy, which can only restrict permissions.
     pub session: Option<&'a Policies>,
     pub registry: Option<&'a Policies>,
-    /// Of the repository, or of whatever else the request is about.
+    /// The policy of the repository, or of whichever resource the request is about.
     pub resource: Option<&'a Policies>,
 }
 
@@ -16,18 +16,19 @@ pub struct Voices<'a> {
 pub enum Verdict {
     /// An explicit Deny, which wins.
     Denied(Ruling),
-    /// By one of them: that of the principal or that of the resource will do.
+    /// An Allow in the principal's, the registry's or the resource's policies. Any one is enough.
     Allowed(Ruling),
-    /// The session's policy does not allow it, whatever the others say.
+    /// The session's policy does not allow the request, whatever the other policies say.
     OutsideSession,
-    /// None says anything.
+    /// No statement applies.
     Silent,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Judgement {
     pub verdict: Verdict,
-    /// It holds for every request of this principal for this action and resource, until one of their records changes.
+    /// Whether the decision holds for every request of this principal for this action and resource, until one of their
+    /// records changes.
     pub is_steady: bool,
 }
 

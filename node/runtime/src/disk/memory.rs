@@ -1,7 +1,7 @@
-//! A disk in memory that fails on command and loses power: what tests of durability stand on.
+//! An in-memory disk for durability tests, which can inject faults and simulate a power loss.
 //!
-//! The model is as harsh as POSIX allows: a write is durable after a sync of its file, a name after a sync of its
-//! folder, nothing else is, and what was not synced may survive in any part and any order. Only a rename is atomic.
+//! The model is as harsh as POSIX allows. A write is durable only after its file is synced, and a name only after its
+//! folder is synced. Any subset of the unsynced changes may survive a crash. Only a rename is atomic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,30 +15,30 @@ use flotilla_base::Timestamp;
 use super::{Disk, File, Stat, Usage};
 use crate::Entropy;
 
-/// Sectors are written whole or not at all.
+/// The unit of a torn write: a sector is written either completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
-/// Clones share one disk.
+/// A [`Disk`] held in memory. Clones share one disk.
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 
-/// Which mutating call fails, counted from the moment the fault is set.
+/// Describes which mutating call fails, counted from when the fault is set.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// The first is 1.
+    /// The number of the call that fails, starting at 1.
     pub step: u64,
-    /// Whether all later calls fail too, as after a cut; otherwise only this one does.
+    /// Whether all later calls fail too, as after a power loss.
     pub lasting: bool,
     pub kind: io::ErrorKind,
 }
 
 impl Fault {
-    /// The disk is gone from `step` on.
+    /// Returns a fault that fails every mutating call from `step` onwards.
     pub fn cut(step: u64) -> Self {
         Self { step, lasting: true, kind: io::ErrorKind::Other }
     }
 
-    /// One call fails.
+    /// Returns a fault that fails only the call number `step`.
     pub fn once(step: u64, kind: io::ErrorKind) -> Self {
         Self { step, lasting: false, kind }
     }
@@ -49,9 +49,9 @@ struct State {
     dirs: BTreeSet<PathBuf>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    /// Changes of names since the last sync of their folder.
+    /// The directory changes that have not been synced yet.
     renames: Vec<Change>,
-    /// Never shrinks: a file without a name may still be open.
+    /// All files, indexed by inode number. Entries are never removed, because an unlinked file may still be open.
     files: Vec<Inode>,
     steps: u64,
     fault: Option<Fault>,
@@ -71,7 +71,7 @@ struct Inode {
     durable: Vec<u8>,
     pending: Vec<Write>,
     mode: u32,
-    /// Survives a cut: nothing may rest on it either way.
+    /// The modification time. It survives a simulated crash, although code must not rely on that.
     modified: Timestamp,
 }
 
@@ -87,27 +87,27 @@ struct Handle {
 }
 
 impl MemoryDisk {
-    /// Counting starts now; `None` heals.
+    /// Sets the fault, or clears it with `None`, and resets the call counter.
     pub fn fail(&self, fault: Option<Fault>) {
         let mut state = self.lock();
         state.steps = 0;
         state.fault = fault;
     }
 
-    /// Mutating calls since the last [`MemoryDisk::fail`].
+    /// Returns the number of mutating calls since the last [`MemoryDisk::fail`].
     pub fn steps(&self) -> u64 {
         self.lock().steps
     }
 
-    /// What [`Disk::usage`] tells from now on; writes are not counted against it.
+    /// Sets the free space that [`Disk::usage`] reports. Writes do not reduce it.
     pub fn set_free(&self, bytes: u64) {
         self.lock().free_bytes = Some(bytes);
     }
 
-    /// Flips the bits of one byte, on the medium too.
+    /// Flips the bits of one byte, in both the cached and the durable content.
     ///
     /// # Panics
-    /// When there is no such byte.
+    /// Panics if the file or the offset does not exist.
     pub fn corrupt(&self, path: &Path, offset: usize) {
         let mut state = self.lock();
         let inode = *state.names.get(path).expect("a test names a file that exists");
@@ -118,8 +118,8 @@ impl MemoryDisk {
         }
     }
 
-    /// The disk after loss of power, without faults. Without a seed nothing that was not synced is there; with one, a
-    /// part of it is, torn at sectors.
+    /// Returns a copy of the disk as it would be after a power loss, with no fault set. Without a seed, all unsynced
+    /// changes are lost. With a seed, a random subset survives, and writes are torn at sector boundaries.
     #[must_use]
     pub fn crash(&self, seed: Option<u64>) -> Self {
         let state = self.lock();
@@ -208,12 +208,12 @@ fn put(data: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 impl State {
-    /// Counts a mutating call; the error that it fails with, if it does.
+    /// Counts a mutating call, and returns an error if the fault applies to it.
     fn step(&mut self) -> io::Result<()> {
         self.steps += 1;
         match self.fault {
             Some(fault) if self.steps == fault.step || (fault.lasting && self.steps > fault.step) => {
-                Err(io::Error::new(fault.kind, "fault of the test"))
+                Err(io::Error::new(fault.kind, "injected fault"))
             }
             _ => Ok(()),
         }
@@ -321,7 +321,7 @@ impl Disk for MemoryDisk {
         for change in changes {
             let synced = match &change {
                 Change::Link(name, _) | Change::Unlink(name) => within(name),
-                // Between two folders: as with a journal, the sync of either makes both sides last.
+                // As on a journaling file system, syncing either folder makes both sides of a rename durable.
                 Change::Rename(from, to, _) => within(from) || within(to),
             };
             if synced {
@@ -356,7 +356,7 @@ impl File for Handle {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.lock();
         let outcome = state.step();
-        // A write that fails may have written a part.
+        // A failed write may still have written some of its bytes.
         let part = if outcome.is_ok() { bytes } else { &bytes[..bytes.len() / 2] };
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         state.files[self.inode].write(Write::At(offset, part.to_vec()));

@@ -6,30 +6,33 @@ use flotilla_registry::Prefix;
 
 use crate::OidcIssuer;
 
-/// `[access]` of the configuration.
+/// The `[access]` section of the configuration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AccessConfig {
     pub anonymous: Anonymous,
-    /// Whose identity tokens stand for roles.
+    /// The OIDC issuers whose identity tokens can be exchanged for a role session.
     pub oidc: Vec<OidcIssuer>,
 }
 
-/// What callers without credentials may do. Closed by default, and off loopback even where it is open.
+/// Permissions of callers without credentials. Anonymous access is off by default. When it is on, it is limited to
+/// loopback addresses unless `networks` says otherwise.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Anonymous {
-    /// They may pull what is here and what cache rules cover, and so cause imports.
+    /// Whether anonymous callers may pull stored images and images that cache rules cover, which causes imports.
     pub pull: bool,
-    /// Where they may come from. From anywhere else it is as if `pull` were false.
+    /// The networks that anonymous callers may come from. Other addresses are treated as if `pull` were false.
     pub networks: Vec<IpNet>,
-    /// Prefixes of the rules that they may pull through; what none of these covers is closed to them. Absent: all.
+    /// Prefixes of the cache rules that anonymous callers may pull through. Repositories outside these rules are closed
+    /// to them. `None` means no restriction.
     #[serde(deserialize_with = "prefixes")]
     pub rules: Option<Vec<Prefix>>,
-    /// Whether a pull of theirs may make a repository. False: only what somebody else has pulled before, by whatever tag.
+    /// Whether an anonymous pull may create a repository. If false, anonymous callers can pull any tag, but only from
+    /// existing repositories.
     pub create_repositories: bool,
-    /// Requests to upstreams that they may cause in a minute, each source network for itself; `None`: the limit of
-    /// everybody else.
+    /// Maximum upstream requests per minute that anonymous callers may cause, per source network. `None` uses the value
+    /// in `[limits.anonymous]`.
     pub misses_per_minute: Option<u32>,
 }
 
@@ -40,9 +43,10 @@ impl Default for Anonymous {
 }
 
 impl Anonymous {
-    /// Whether a caller at this address may go without credentials; nobody may whose address is not known.
+    /// Returns whether a caller at this address may pull without credentials. An unknown address is never allowed.
     pub(crate) fn serves(&self, source: Option<IpAddr>) -> bool {
-        // As the networks are written: an IPv4 client of a dual-stack socket is an IPv4 client.
+        // A dual-stack socket reports IPv4 clients as mapped IPv6 addresses. Convert them so that they match IPv4
+        // networks.
         let source = source.map(|address| address.to_canonical());
         self.pull && source.is_some_and(|address| self.networks.iter().any(|network| network.contains(&address)))
     }

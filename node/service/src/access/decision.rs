@@ -1,7 +1,7 @@
-//! May he? A pure function of a few facts, so that every case of it fits into a table.
+//! The authorization decision. It is a pure function of a few facts, so every case can be tested in a table.
 //!
-//! Invariants: what is not listed or allowed by a policy is denied, for every kind of principal but root; an explicit Deny
-//! of a policy counts for all of them (10).
+//! Invariants: for every principal except root, an action is denied unless it is listed here or a policy allows it. An
+//! explicit Deny in a policy applies to all principals (invariant 10).
 
 #[cfg(test)]
 mod tests;
@@ -15,7 +15,7 @@ use flotilla_registry::{
 
 use super::Anonymous;
 
-/// What robots and anonymous callers may ask for.
+/// The read actions that robots and anonymous callers may request.
 const READS: [&str; 7] = [
     "ecr:BatchGetImage",
     "ecr:GetDownloadUrlForLayer",
@@ -26,49 +26,50 @@ const READS: [&str; 7] = [
     "ecr:ListTagsForResource",
 ];
 
-/// What a pull through a rule brings about. Robots and anonymous callers may not ask for it by itself.
+/// An action that a pull through a cache rule can imply. Robots and anonymous callers may not request it directly.
 pub(crate) const CREATE: &str = "ecr:CreateRepository";
 pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
 
-/// For these AWS asks no permission, and no policy takes them away.
+/// Actions that need no permission in AWS, and that no policy can deny.
 const FREE: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken"];
 
-/// Actions of robots that concern no repository. The list of repositories is cut to what they may see.
+/// Actions open to robots that concern no single repository. The repository list is filtered to those the robot may
+/// see.
 const OF_REGISTRY: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
 /// Why an action happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// The caller asks for exactly this.
+    /// The caller requested this action directly.
     Call,
-    /// It comes with a pull.
+    /// The action is part of a pull.
     Pull,
 }
 
-/// Who asks, with all that a decision about him needs to know.
+/// The principal making the request, with the facts about it that the decision needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Who<'a> {
     Root,
-    /// A user, or a session of a role: his policies say what he may.
+    /// An IAM user or a role session, whose permissions come from its policies.
     Member,
     Robot {
         repositories: &'a [Glob],
         expired: bool,
     },
     Anonymous(AnonymousFacts<'a>),
-    /// A kind of principal, or a principal, that is not known here.
+    /// A principal that does not exist, or is of an unknown kind.
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AnonymousFacts<'a> {
     pub(super) config: &'a Anonymous,
-    /// He comes from where anonymous callers are served.
+    /// Whether the caller's address is one from which anonymous access is allowed.
     pub(super) is_near: bool,
-    /// The rule that covers the repository in question.
+    /// The cache rule that covers the requested repository.
     pub(super) rule: Option<RuleFacts<'a>>,
-    /// Something in the repository came through a rule with a credential.
+    /// Whether any content of the repository was fetched through a rule with a credential.
     pub(super) is_private: bool,
     pub(super) exists: bool,
 }
@@ -80,36 +81,38 @@ pub(super) struct RuleFacts<'a> {
     pub(super) anonymous_allowed: bool,
 }
 
-/// What is to be decided.
+/// The action to authorize and its context.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked<'a> {
     pub(super) action: &'a str,
     pub(super) cause: Cause,
     pub(super) on: &'a Resource,
-    /// Who may read what a rule covers may also cause its import (`PULL_THROUGH_IMPORT_PERMISSION`).
+    /// Whether permission to read a repository under a cache rule also permits imports into it
+    /// (`PULL_THROUGH_IMPORT_PERMISSION`).
     pub(super) imports_by_rule: bool,
 }
 
-/// Why he may.
+/// The reason why an action is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ground<'a> {
     Root,
     Statement(&'a Ruling),
-    /// As everybody who may read what the rule covers.
+    /// The import is implied by the permission to read the repository that the cache rule covers.
     Rule,
     Robot,
     Open,
     Free,
 }
 
-/// Why not. For the node's own log, and for root who asks: other callers are told what they may not do, and not why.
+/// The reason why an action is denied. It appears in the node's log and in simulations and explanations. A denied
+/// caller learns only which action was denied, not why.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Denial {
     #[error("no such principal")]
     Principal,
     #[error("statement '{}' of the {} denies it", .0.statement, .0.policy)]
     Statement(Ruling),
-    #[error("the policy of the session does not allow it")]
+    #[error("the session policy does not allow it")]
     Session,
     #[error("no policy allows it")]
     Silence,
@@ -119,43 +122,44 @@ pub(crate) enum Denial {
     Action,
     #[error("the principal may not pull from this repository")]
     Repository,
-    #[error("anonymous callers are not served here")]
+    #[error("anonymous access is not allowed from this address")]
     NotServed,
-    #[error("the repository is covered by no rule in access.anonymous.rules")]
+    #[error("no rule in access.anonymous.rules covers the repository")]
     Rule,
-    #[error("the rule of the repository has a credential")]
+    #[error("the repository's cache rule uses a credential")]
     Credential,
-    #[error("content of the repository came through a rule with a credential")]
+    #[error("the repository has content that was fetched with a credential")]
     Private,
     #[error("anonymous callers may not create repositories")]
     Create,
 }
 
 impl Denial {
-    /// What an operator can do about it.
+    /// Returns advice on how an operator can allow the action.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             Self::Principal => {
-                "`flotilla key list` names the robots, IAM the users and roles; else there are `root` and `anonymous`"
+                "`flotilla key list` shows the robots, and IAM the users and roles; the only other \
+                 principals are `root` and `anonymous`"
             }
             Self::Statement(_) => "an explicit Deny wins over every Allow: change that statement",
-            Self::Session => "allow it in the policy that is passed when the role is taken, or pass none",
-            Self::Silence => "attach a policy to the principal, or allow it in that of the repository or the registry",
-            Self::Expired => "make another robot: `flotilla key create --pull-only --name NAME --expires WHEN`",
-            Self::Action => "a robot can do no more; make a user and attach a policy",
+            Self::Session => "allow it in the session policy passed when assuming the role, or pass none",
+            Self::Silence => "attach a policy to the principal, or allow it in the repository policy or the registry policy",
+            Self::Expired => "create another robot: `flotilla key create --pull-only --name NAME --expires WHEN`",
+            Self::Action => "robots can only pull; create a user and attach a policy",
             Self::Repository => "none of the robot's globs matches the name: `flotilla key create --repositories GLOB`",
             Self::NotServed => {
-                "access.anonymous.pull lets them in, from the addresses in access.anonymous.networks; or sign in"
+                "set access.anonymous.pull and list the address in access.anonymous.networks, or sign in"
             }
             Self::Rule => "add the rule's prefix to access.anonymous.rules, or sign in",
             Self::Credential => "`flotilla rule set PREFIX --anonymous` opens it to everybody; or sign in",
-            Self::Private => "what a credential has fetched stays closed to anonymous callers; sign in",
-            Self::Create => "access.anonymous.create_repositories lets them; or pull it once after signing in",
+            Self::Private => "content fetched with a credential stays closed to anonymous callers; sign in",
+            Self::Create => "set access.anonymous.create_repositories, or pull the image once after signing in",
         }
     }
 }
 
-/// `said` is what the policies say, those of the principal and those of the resource.
+/// Decides whether a request is allowed. `policy_result` is the combined result of the identity and resource policies.
 pub(super) fn decide<'a>(who: &Who<'_>, said: &'a Verdict, asked: &Asked<'_>) -> Result<Ground<'a>, Denial> {
     let is_import = asked.cause == Cause::Pull && IMPORTS.contains(&asked.action);
     let comes_with_rule = is_import && asked.imports_by_rule;
@@ -204,8 +208,9 @@ fn admits(repositories: &[Glob], name: &Name) -> Result<(), Denial> {
     if is_listed { Ok(()) } else { Err(Denial::Repository) }
 }
 
-/// A credential's content is open to anonymous callers only where its rule says so; what came through a rule that is gone
-/// or covers it no more asks that of the rule that does now.
+/// Checks that the repository is open to anonymous callers. Content fetched with a credential is open only if the
+/// covering rule has a credential and explicitly allows anonymous access. This also applies if the rule that fetched
+/// the content was deleted or no longer covers the repository.
 fn opens(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
     if let Some(prefixes) = &facts.config.rules
         && !facts.rule.is_some_and(|rule| prefixes.contains(rule.prefix))

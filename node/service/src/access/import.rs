@@ -1,6 +1,8 @@
-//! Pulls: the read is allowed or not, and what a first one brings about is taken from those who may not cause it.
+//! Authorizes pulls. A caller who may read but not import gets a target without an origin, and so only sees stored
+//! content.
 //!
-//! Invariant: whoever gets a target with an origin may have it fetched, imported, and its repository made.
+//! Invariant: if the returned target has an origin, the caller may fetch from it, import the image, and create the
+//! repository.
 
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{
@@ -15,35 +17,36 @@ use super::{
 };
 use crate::{Caller, Permit, ServiceError};
 
-/// What a pull of a manifest asks for: the read, then what a first one of a covered repository brings about.
+/// The actions that a manifest pull needs: first the read, then the two that a first pull through a cache rule implies.
 pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT), Action(CREATE)];
 
-/// The content that a pull is about.
+/// The content that a pull requests.
 #[derive(Clone, Copy, Debug)]
 pub enum Sought<'a> {
     Manifest(&'a Reference),
     Blob(&'a Digest),
-    /// Tags or referrers. An anonymous caller who may not import gets the held ones, like any other caller.
+    /// A list of tags or referrers. A caller who may not import gets the stored entries, even if the caller is
+    /// anonymous.
     List,
     /// No particular content.
     Nothing,
 }
 
-/// Why a pull gets less than the rule of the repository could give.
+/// A permission that a caller lacks for a pull.
 pub(crate) enum Lack {
-    /// It may not even read.
+    /// The caller may not read the repository.
     Read(Action, Denial),
-    /// What is here is served, and nothing fetched.
+    /// The caller may read stored content, but may not fetch from the upstream.
     Import(Action, Denial),
 }
 
 impl Access {
-    /// `actions` are the read, which names the pull, and what it may bring about. The target comes back as far as the caller
-    /// may have it: without its origin he gets what is here.
+    /// Authorizes a pull. The first of `actions` is the read, and the rest are the actions that the pull may imply. If
+    /// the caller may not import, the returned target has no origin, so only stored content is served.
     ///
     /// # Errors
-    /// [`ServiceError::Denied`] when he may not read; for anonymous callers also when they may not import, since they can
-    /// sign in.
+    /// [`ServiceError::Denied`] if the caller may not read. Anonymous callers also get it if they may not import, so
+    /// that their client signs in.
     pub async fn allow_pull<'a>(
         &self,
         caller: &'a Caller,
@@ -58,7 +61,7 @@ impl Access {
             Some(Lack::Import(action, denial))
                 if !caller.principal.is_anonymous() || matches!(sought, Sought::List) =>
             {
-                tracing::debug!(principal = %caller.principal, action = action.0, %denial, "not imported for");
+                tracing::debug!(principal = %caller.principal, action = action.0, %denial, "import denied; serving only stored content");
                 target.without_import(action)
             }
             Some(Lack::Read(action, denial) | Lack::Import(action, denial)) => {
@@ -80,10 +83,11 @@ impl Access {
         Ok(self.policy.decide(caller, &[read], Cause::Pull, &on, &NO_TAGS)?.is_ok().then_some(alias))
     }
 
-    /// What `puller` lacks for a pull; also for explanations, whose callers may know.
+    /// Returns the permission that `puller` lacks for a pull, if any. `explain` uses this too, and shows the reason to
+    /// its caller.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub(crate) fn lack(
         &self,
         puller: &Caller,
@@ -115,10 +119,11 @@ impl Access {
         let view = self.view.load();
         let tables = view.tables();
         if tables.repository(&target.repository)?.is_none() {
-            // Without a repository there is nothing to import into: that is said first.
+            // The repository does not exist, so report the missing permission to create it first.
             return Ok(create.or(import).map(lack));
         }
-        // Who imported a list or an image has let in all that it names; the rest of it comes when it is asked for.
+        // Importing an index or image authorizes everything it references, so those parts can be fetched later without
+        // the import permission.
         let was_let_in = match sought {
             Sought::Manifest(Reference::Digest(digest)) => tables.is_child(&target.repository, digest)?,
             Sought::Blob(digest) => {

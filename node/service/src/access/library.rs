@@ -1,7 +1,7 @@
-//! Policies as they were compiled, for as long as they are true.
+//! Caches compiled policies until the documents or settings change.
 //!
-//! Invariant: what is taken from a shelf says what the documents and settings of its view say. Another view with the same
-//! ones has the same shelf.
+//! Invariant: a `PolicySnapshot` reflects exactly the documents and settings of the view it was built from. Views that
+//! share both also share the snapshot.
 
 use std::{
     collections::HashMap,
@@ -18,11 +18,11 @@ use flotilla_registry::{
 use flotilla_runtime::Recent;
 use flotilla_state::View;
 
-/// Texts whose meaning is remembered; the largest ones take some ten KiB each.
+/// Maximum number of compiled policies in the cache. The largest take a few tens of KiB each.
 const TEXTS: usize = 2_000;
 const TEXT_KNOWN: Duration = Duration::from_secs(3600);
 
-/// What a registry policy of the older scope is about (`ecr-api.md` §5.5).
+/// The actions that a registry policy applies to when `REGISTRY_POLICY_SCOPE` is `V1`.
 pub(crate) const FIRST_SCOPE: [&str; 3] =
     ["ecr:ReplicateImage", "ecr:BatchImportUpstreamImage", "ecr:CreateRepository"];
 
@@ -31,23 +31,24 @@ pub(super) struct Library {
     shelf: Mutex<Arc<Shelf>>,
 }
 
-/// The policies of one state of the documents; those of a principal from the moment that he is met.
+/// The compiled policies for one version of the documents and settings. A principal's policies are compiled on first
+/// use.
 pub(super) struct Shelf {
     documents: Arc<Documents>,
     settings: Arc<Settings>,
-    /// Of this one alone.
+    /// A number that uniquely identifies this snapshot.
     pub(super) number: u64,
     registry: Option<Policies>,
-    /// By name; at most as many as there are documents.
+    /// The users seen so far, by name. Bounded by the number of user documents.
     users: Mutex<HashMap<String, Arc<Member>>>,
     roles: Mutex<HashMap<String, Arc<Member>>>,
 }
 
-/// A user, or a role whose sessions ask.
+/// An IAM user or role with its compiled policies.
 pub(super) struct Member {
-    /// `User`, or `Session`.
+    /// `User` for a user, `Session` for a role.
     pub(super) kind: SubjectKind,
-    /// Of the user, or of the role.
+    /// The ARN of the user or role.
     pub(super) arn: String,
     pub(super) id: String,
     pub(super) name: String,
@@ -56,7 +57,7 @@ pub(super) struct Member {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Whole after a panic: each holder makes one call of a map, or one assignment.
+    // Poisoning is harmless: each critical section is a single map call or assignment.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -74,7 +75,7 @@ impl Library {
         }
         let next = Arc::new(Shelf::new(&self.texts, view, held.number + 1));
         let mut shelf = lock(&self.shelf);
-        // Numbers are never used twice, also by those who come here at once.
+        // Another thread installed a snapshot meanwhile. Snapshot numbers must never be reused, so take the next one.
         if shelf.number >= next.number {
             if shelf.is_of(view) {
                 return shelf.clone();
@@ -91,7 +92,7 @@ impl Library {
         read(&self.texts, text, kind)
     }
 
-    /// The user, or the role of the session; `None` for everybody else.
+    /// Returns the IAM user, or the role of a session. Returns `None` for any other principal.
     pub(super) fn member(&self, shelf: &Shelf, principal: &PrincipalArn) -> Option<Arc<Member>> {
         let account_id = &shelf.settings.account_id;
         if let Some(path_and_name) = principal.user_of(account_id) {
@@ -134,11 +135,11 @@ impl Library {
         });
         let attached = set.attached.iter().filter_map(|arn| {
             let text = match ManagedPolicy::name_in(arn) {
-                // It is there for as long as it is attached.
+                // A managed policy cannot be deleted while it is attached.
                 Some(name) => {
                     shelf.documents.get::<ManagedPolicy>(name).and_then(ManagedPolicy::text).unwrap_or_default()
                 }
-                // AWS has hundreds that say nothing about a registry.
+                // Skip unknown AWS-managed policies: hundreds of them have nothing to do with a registry.
                 None => managed::text(arn)?,
             };
             Some((Arc::from(format!("policy {arn}")), self.read(text, Kind::Identity)))
@@ -165,7 +166,7 @@ impl Shelf {
         &self.settings
     }
 
-    /// The registry's own policy, where it has a say.
+    /// Returns the registry policy if it applies to `action`.
     pub(super) fn registry_on(&self, action: &str) -> Option<&Policies> {
         let is_first_scope =
             self.settings.account_settings.get("REGISTRY_POLICY_SCOPE").is_some_and(|scope| scope == "V1");
@@ -187,7 +188,8 @@ impl Shelf {
     }
 }
 
-/// A text that was taken was understood; if it is not any more, it closes what it is about.
+/// Compiles a policy, or returns it from the cache. Stored policies were valid when they were accepted; one that no
+/// longer parses denies everything.
 fn read(texts: &Recent<[u8; 32], Arc<Policy>>, text: &str, kind: Kind) -> Arc<Policy> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[kind as u8]).update(text.as_bytes());
@@ -196,7 +198,7 @@ fn read(texts: &Recent<[u8; 32], Arc<Policy>>, text: &str, kind: Kind) -> Arc<Po
         return policy;
     }
     let policy = Policy::parse(text, kind).unwrap_or_else(|error| {
-        tracing::warn!(?kind, %error, "a stored policy cannot be read, and denies everything");
+        tracing::warn!(?kind, %error, "failed to parse a stored policy; treating it as denying everything");
         Policy::closed()
     });
     let policy = Arc::new(policy);

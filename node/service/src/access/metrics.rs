@@ -9,14 +9,14 @@ struct SignInLabels {
     result: &'static str,
 }
 
-/// Sign-ins by how they ended: counters of their own, so that a request looks nothing up.
+/// Sign-in counters by result. Each is a separate field, so that a request needs no label lookup.
 pub(super) struct Metrics {
     pub(super) anonymous: Counter,
     pub(super) key: Counter,
     pub(super) token: Counter,
-    /// A mirror's client that sent its login at another registry, and is anonymous here.
+    /// Mirror clients that sent their login for another registry, and are treated as anonymous.
     pub(super) foreign: Counter,
-    /// No credentials where some are needed; clients begin with it.
+    /// Requests without credentials where credentials are required. Clients normally start with such a request.
     pub(super) required: Counter,
     pub(super) wrong: Counter,
     pub(super) expired: Counter,
@@ -25,7 +25,7 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let family: Family<SignInLabels, Counter> = Family::default();
-        registry.register("flotilla_sign_ins", "Sign-ins of registry clients, by how they ended", family.clone());
+        registry.register("flotilla_sign_ins", "Sign-ins of registry clients, by result", family.clone());
         let of = |result| family.get_or_create(&SignInLabels { result }).clone();
         Self {
             anonymous: of("anonymous"),

@@ -1,4 +1,5 @@
-//! Who may what, under the state as it is now. Shared by all who decide.
+//! The policy engine: evaluates permissions against the current state, and owns the caches that all authorization
+//! checks share.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,22 +19,23 @@ use super::{
 };
 use crate::Caller;
 
-/// As many as there may be.
+/// Capacity of the robot cache, equal to the maximum number of robots.
 const ROBOTS: usize = 1000;
 
-/// The state changes about once in it even where nothing happens.
+/// How long a robot stays cached. Any state change invalidates the entry, and even an idle cluster changes state about
+/// this often.
 const ROBOT_KNOWN: Duration = Duration::from_secs(60);
 
 pub(crate) struct Policy {
     clock: Clock,
     view: Published<View>,
     anonymous: Anonymous,
-    /// By name, with the state that each was read under: it counts under no other.
+    /// Robots by name, each with the log index at which it was read. An entry is valid only at that index.
     robots: Recent<String, (LogIndex, Arc<Robot>)>,
     library: Library,
-    /// What the policies said of late, by a mark of the request.
+    /// Recent policy evaluations, keyed by a hash of the request.
     pub(super) judged: Recent<[u8; 32], Arc<Judged>>,
-    /// Of this process alone.
+    /// The random key for that hash, private to this process.
     pub(super) key: [u8; 32],
 }
 
@@ -52,7 +54,7 @@ impl Policy {
         self.clock.now()
     }
 
-    /// Decides on all of `actions`, which are done to one thing; the first that is denied is told.
+    /// Authorizes all of `actions` on one resource. Returns the first denied action, if any.
     pub(super) fn decide(
         &self,
         caller: &Caller,
@@ -67,8 +69,10 @@ impl Policy {
         Ok(denied.map_or(Ok(()), Err))
     }
 
+    /// Returns an authorizer for `caller` under the current state.
+    ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub(crate) fn viewer<'a>(&'a self, caller: &'a Caller) -> Result<Viewer<'a>, StoreError> {
         let view = self.view.load();
         let shelf = self.library.shelf(&view);

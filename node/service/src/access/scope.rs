@@ -1,17 +1,19 @@
-//! What a Bearer token is for, in the client's own names (distribution spec, "Token Scope Documentation").
+//! The scope of a Bearer token, expressed in the repository names that the client uses (distribution spec, "Token Scope
+//! Documentation").
 
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-/// docker asks for as many as it mounts from, which is a handful.
+/// Maximum number of scopes in a token. docker requests one per repository that it mounts blobs from, which is only a
+/// few.
 const GRANTS_MAX: usize = 16;
 
-/// Sixteen of the longest names.
+/// Maximum total length of the `scope` parameters, enough for sixteen names of maximum length.
 const TEXT_LIMIT_BYTES: usize = 5 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// Name as the client asks for it, before it is mapped.
+    /// Access to a repository, under the name that the client sent, before mapping.
     Repository {
         name: Name,
         pull: bool,
@@ -20,20 +22,20 @@ pub enum Grant {
     Catalog,
 }
 
-/// What a request wants of its token.
+/// The scope that a request needs from its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted<'a> {
-    /// Only to be signed in.
+    /// Any valid credential is enough.
     SignIn,
     Catalog,
     Pull(&'a Name),
     Push(&'a Name),
 }
 
-/// What a sign-in is good for, beside what its principal may.
+/// The requests that a credential covers. The principal's permissions are checked separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Credentials themselves, or none.
+    /// No restriction: the caller used a key, a login token or no credentials, rather than a Bearer token.
     Everything,
     Only(Vec<Grant>),
 }
@@ -55,8 +57,8 @@ impl Scope {
 }
 
 impl Grant {
-    /// Reads the `scope` parameters of a token request, each of which may hold several between spaces. What is not
-    /// known here grants nothing, as in other registries: some clients ask for more than they need.
+    /// Parses the `scope` parameters of a token request. Each may contain several scopes separated by spaces. Unknown
+    /// scopes are ignored, as in other registries, because some clients request more than they need.
     ///
     /// # Errors
     /// [`TooManyScopes`].

@@ -1,4 +1,5 @@
-//! Names that clients carry from one request to the next, sealed: good on every node, and for who got them.
+//! Encrypted tokens that identify an upload or authorize a layer download. They are valid on every node, and are bound
+//! to the principal they were issued to.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ use crate::{
 };
 
 const UPLOAD_LIFE: Duration = Duration::from_secs(24 * 3600);
-/// `requirements.md` D: a URL that needs no credential ends soon.
+/// Lifetime of a layer download URL. It is short because the URL needs no other credential.
 const LAYER_LIFE: Duration = Duration::from_secs(600);
 
 /// The contents of an upload id.
@@ -24,10 +25,10 @@ pub(crate) struct UploadClaims {
 }
 
 impl Access {
-    /// Names an upload of `caller` into `repository`.
+    /// Issues the upload id for an upload by `caller` into `repository`.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] before a cluster is founded.
+    /// [`ServiceError::Unavailable`] before the cluster is founded.
     pub(crate) fn upload_token(
         &self,
         caller: &Caller,
@@ -42,7 +43,8 @@ impl Access {
         Ok(self.issue(Purpose::Upload, as_it_is(caller), UPLOAD_LIFE, body)?.token)
     }
 
-    /// What [`Access::upload_token`] was given; `None` for everything else.
+    /// Returns the claims stored by [`Access::upload_token`], or `None` if the token is not valid for this caller and
+    /// repository.
     pub(crate) fn open_upload(&self, caller: &Caller, repository: &Name, token: &str) -> Option<UploadClaims> {
         let claims = self.open_sealed(Purpose::Upload, token)?;
         let (node, session, of, incarnation) = match claims.body {
@@ -59,7 +61,8 @@ impl Access {
         })
     }
 
-    /// Lets whoever has it read one blob of `repository` as the caller may, for ten minutes at most: it ends with his key.
+    /// Issues a token that lets its bearer read one blob of `repository` with the caller's permissions. It expires
+    /// after ten minutes, or earlier if the caller's key is revoked.
     ///
     /// # Errors
     /// [`ServiceError::Invalid`] for a caller without an access key.
@@ -74,8 +77,8 @@ impl Access {
         Ok(self.issue(Purpose::Layer, signer, LAYER_LIFE, body)?.token)
     }
 
-    /// Whoever got a [`Access::layer_token`] for this blob. What he may do is asked again.
-    /// `None` for everybody else.
+    /// Returns the identity to which [`Access::layer_token`] issued this token, or `None` if the token is not valid for
+    /// this blob. The identity's permissions still have to be checked.
     pub async fn sign_in_for_layer(&self, repository: &Name, digest: &Digest, token: &str) -> Option<SignedIn> {
         let claims = self.open_sealed(Purpose::Layer, token)?;
         let (session, body) = match claims.body {

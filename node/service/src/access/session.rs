@@ -1,6 +1,7 @@
-//! Keys for a while. Nothing is kept of them: the token that goes with them says all, sealed, so that every node knows them.
+//! Temporary session credentials. They are not stored anywhere: the encrypted session token contains everything, so
+//! every node can verify them.
 //!
-//! Invariant: a session ends with what it rests on: the key that began it, and the role that it took.
+//! Invariant: a session ends when the access key that started it is revoked, or when the role it assumed is deleted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,25 +14,26 @@ use crate::{
     token::{self, Body, InvalidToken, Purpose, SessionKey},
 };
 
-/// A session's keys, which are told once.
+/// The temporary credentials of a session. They are returned once and not stored.
 pub struct SessionKeys {
     pub id: String,
     pub secret: Secret,
-    /// Goes with every call.
+    /// The session token, which the client sends with every call.
     pub token: String,
     pub expires_at: Timestamp,
 }
 
 impl Access {
-    /// For what needs no permission, or asks for it itself.
+    /// Returns a permit without any check, for operations that need no permission or do their own authorization.
     pub fn admit<'a>(&self, caller: &'a Caller, action: Action) -> Permit<'a> {
         Permit { caller, action }
     }
 
-    /// What a session's calls are verified with. The id and the token must be of one session.
+    /// Returns the identity and the secret for verifying a session's calls. The key id and the token must belong to the
+    /// same session.
     ///
     /// # Errors
-    /// [`SignInFailure::Refused`] for a token that is none of ours, has expired, or whose key or role is gone.
+    /// [`SignInFailure::Refused`] if the token is invalid or expired, or if its access key or role no longer exists.
     pub async fn session_key(&self, id: &str, token: &str) -> Result<(Arc<SignedIn>, Secret), SignInFailure> {
         let cluster = self.view.load().meta.cluster.ok_or(SignInError::Wrong)?;
         let claims = token::open(&self.keyring, Purpose::Session, cluster, token, self.clock.now());
@@ -56,7 +58,8 @@ impl Access {
         Ok((Arc::new(signed_in), secret))
     }
 
-    /// Keys for `session`, which ends with what it rests on, and after `life`.
+    /// Issues credentials for `session`. They expire after `ttl`, or earlier together with the session's access key or
+    /// role.
     pub(crate) fn session_keys(
         &self,
         key: SessionKey,
@@ -68,10 +71,10 @@ impl Access {
         Ok(SessionKeys { id, secret, token: issued.token, expires_at: issued.expires_at })
     }
 
-    /// Who signed the call, as a session would rest on him.
+    /// Returns the identity that signed the call, on which a new session can be based.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub(crate) async fn signed_in(&self, caller: &Caller) -> Result<Option<SignedIn>, ServiceError> {
         if let Some(session) = &caller.session {
             return Ok(Some(SignedIn::clone(session)));
@@ -83,13 +86,13 @@ impl Access {
         })
     }
 
-    /// The same, if what it rests on is still as it was.
+    /// Returns `signed_in` if its access key and role still exist and are unchanged.
     pub(super) async fn still(&self, signed_in: SignedIn) -> Result<Option<SignedIn>, ServiceError> {
         let role = signed_in.session.as_ref().and_then(|session| session.role.as_ref());
         let mut ends_at = signed_in.ends_at;
         if let Some((id, generation)) = &signed_in.key {
             let Lookup::Good(holder) = self.key(id).await? else { return Ok(None) };
-            // Who takes a role is another principal.
+            // A role session has a different principal than the key that started it.
             let is_his = role.is_some() || holder.key.principal == signed_in.principal;
             if holder.key.generation != *generation || !is_his {
                 return Ok(None);

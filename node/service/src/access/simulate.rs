@@ -1,4 +1,4 @@
-//! What would be decided, and by which statement: for those who write policies.
+//! Simulates authorization decisions, so that policy authors can see the result and the statement that decided it.
 
 use flotilla_registry::{
     Repository,
@@ -15,7 +15,7 @@ use crate::{Caller, Permit, ServiceError};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Simulated {
     pub decision: SimulatedDecision,
-    /// The one that decided, if a statement did.
+    /// The policy statement that decided, if any.
     pub ruling: Option<Ruling>,
     pub text: String,
     pub hint: Option<&'static str>,
@@ -29,18 +29,18 @@ pub enum SimulatedDecision {
 }
 
 impl Access {
-    /// Whether the caller could not set another policy if `repository` were as it is here.
+    /// Returns whether the policy in `repository` would prevent the caller from setting another policy.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub(crate) fn shuts_out(&self, permit: Permit<'_>, repository: &Repository) -> Result<bool, ServiceError> {
         Ok(!self.policy.viewer(permit.caller())?.may(Action("ecr:SetRepositoryPolicy"), repository)?)
     }
 
-    /// Decides as if `who` asked, and does nothing.
+    /// Returns the decision that `caller` would get for this action, without side effects.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn simulate(
         &self,
         _: Permit<'_>,
@@ -48,7 +48,7 @@ impl Access {
         action: Action,
         on: &Resource,
     ) -> Result<Simulated, ServiceError> {
-        // Nobody asks for this by itself.
+        // An import is never requested directly, only as part of a pull.
         let cause = if action.0 == IMPORT { Cause::Pull } else { Cause::Call };
         let viewer = self.policy.viewer(who)?;
         let simulated = viewer.decide(&[action], cause, on, &NO_TAGS, |_, decided| Some(told(decided)))?;
@@ -63,7 +63,7 @@ fn told(decided: Result<Ground<'_>, Denial>) -> Simulated {
             let text = format!("statement '{}' of the {} allows it", ruling.statement, ruling.policy);
             return allowed(Some(ruling.clone()), text);
         }
-        Ok(Ground::Root) => "root may do what no policy denies",
+        Ok(Ground::Root) => "root may do anything that no policy denies",
         Ok(Ground::Rule) => {
             "everybody who may pull through the cache rule may import, too (PULL_THROUGH_IMPORT_PERMISSION)"
         }

@@ -1,8 +1,7 @@
-//! Sign-ins that were found good a moment ago, so that a client who pulls an image with forty requests costs the
-//! unsealing of one.
+//! Caches successful sign-ins, so that the forty requests of one image pull need only one decryption.
 //!
-//! Invariant: an entry counts only while the state is the one that it was found good under. A key that is disabled,
-//! changed or removed is a change of the state, and is acknowledged only after the view that has it is published.
+//! Invariant: an entry is valid only at the log index at which it was verified. Disabling, changing or deleting a key
+//! advances the index, and is acknowledged only after the new view is published.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,19 +10,20 @@ use flotilla_runtime::{Entropy, Recent};
 
 use super::{Credential, Scope, SignedIn};
 
-/// More clients than pull within the same minute from one node.
+/// Capacity of the cache, more than the number of clients that pull from one node within a minute.
 const ENTRIES: usize = 4096;
 
-/// The state changes about once in it even where nothing happens.
+/// How long an entry is kept. Any state change invalidates it, and even an idle cluster changes state about this often.
 const LIFE: Duration = Duration::from_secs(60);
 
-/// Tokens for more are rare, and their names would make the table large.
+/// Tokens with more grants than this are not cached. They are rare, and their names would take a lot of memory.
 const GRANTS_MAX: usize = 2;
 
 type Mark = [u8; 32];
 
 pub(super) struct Verified {
-    /// Of this process alone: what is kept gives no credential away, and nobody can aim at an entry.
+    /// A random hash key, private to this process. The cache therefore reveals no credentials, and attackers cannot
+    /// craft collisions.
     key: [u8; 32],
     found: Recent<Mark, Arc<Found>>,
 }
@@ -39,7 +39,7 @@ impl Verified {
         Self { key: entropy.bytes(), found: Recent::new(ENTRIES) }
     }
 
-    /// `None` for those who send none: there is nothing to verify.
+    /// Returns the cache key for a credential, or `None` if there is no credential to verify.
     pub(super) fn mark(&self, credential: Credential<'_>) -> Option<Mark> {
         let (kind, first, second) = match credential {
             Credential::None => return None,
@@ -47,7 +47,7 @@ impl Verified {
             Credential::Bearer(token) => (2, token, ""),
         };
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
-        // With its length, or a letter could move from the one to the other.
+        // Include the length, so that different splits of the same bytes hash differently.
         hasher.update(&[kind]).update(&(first.len() as u64).to_be_bytes());
         hasher.update(first.as_bytes()).update(second.as_bytes());
         Some(*hasher.finalize().as_bytes())
@@ -59,7 +59,7 @@ impl Verified {
         counts.then(|| found.signed_in.clone())
     }
 
-    /// `under` was read before anything was looked up.
+    /// Caches a sign-in. `applied` must have been read before the credential was looked up.
     pub(super) fn put(&self, mark: Mark, under: LogIndex, signed_in: &SignedIn) {
         if matches!(&signed_in.scope, Scope::Only(grants) if grants.len() > GRANTS_MAX) {
             return;

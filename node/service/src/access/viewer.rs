@@ -1,4 +1,4 @@
-//! One caller under one state: who he is, and what the policies say about what he asks.
+//! Evaluates the policies for one caller against one view of the state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,13 +18,14 @@ use super::{
 };
 use crate::Caller;
 
-/// Requests whose judgement is remembered: a fleet pulls the same images again and again.
+/// Maximum number of cached policy evaluations. Caching helps because a fleet pulls the same images repeatedly.
 pub(super) const JUDGED: usize = 16_384;
 
-/// The state changes about once in it even where nothing happens.
+/// How long a policy evaluation stays cached.
 const JUDGED_KNOWN: Duration = Duration::from_secs(60);
 
-/// With which root mends a policy that shuts everybody out, itself too.
+/// Actions for which root ignores repository and registry policies, so that it can repair a policy that locks everybody
+/// out.
 const MENDING: [&str; 6] = [
     "ecr:GetRegistryPolicy",
     "ecr:PutRegistryPolicy",
@@ -34,12 +35,12 @@ const MENDING: [&str; 6] = [
     "ecr:DeleteRepositoryPolicy",
 ];
 
-/// Only who asks for it decides who may (`ecr-api.md` §5.5).
+/// The action that only identity policies can allow or deny, as in ECR.
 const OF_IDENTITY: &str = "ecr:GetAuthorizationToken";
 
 pub(super) const SEE: Action = Action("ecr:DescribeRepositories");
 
-/// A principal as the state knows it.
+/// The caller's principal, resolved against the state.
 pub(super) enum Known {
     Root,
     Member(Arc<Member>),
@@ -48,14 +49,14 @@ pub(super) enum Known {
     Unknown,
 }
 
-/// What was judged, and under what.
+/// The policy results for a list of actions, with the state versions for which they are valid.
 pub(super) struct Judged {
     shelf: u64,
     repositories_since: LogIndex,
     verdicts: Vec<Verdict>,
 }
 
-/// What one caller may do under one state.
+/// Decides what one caller may do under one view of the state.
 pub(crate) struct Viewer<'a> {
     pub(super) policy: &'a Policy,
     pub(super) view: Arc<View>,
@@ -64,7 +65,7 @@ pub(crate) struct Viewer<'a> {
     pub(super) caller: &'a Caller,
 }
 
-/// What a request is about, as policies see it.
+/// The resource of a request, in the form that policies are evaluated against.
 struct About<'a> {
     arn: String,
     tags: Option<&'a Tags>,
@@ -73,20 +74,20 @@ struct About<'a> {
 }
 
 impl Viewer<'_> {
-    /// Whether few things, if any, are hidden from him.
+    /// Returns whether the caller can see all or nearly all repositories.
     pub(crate) fn sees_most(&self) -> bool {
         matches!(self.known, Known::Root)
     }
 
-    /// Whether the caller may know of the repository.
+    /// Returns whether the caller may see the repository in listings.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub(crate) fn sees(&self, repository: &Repository) -> Result<bool, StoreError> {
         self.may(SEE, repository)
     }
 
-    /// Decides by the repository as it is given, not as it is held.
+    /// Returns whether `action` is allowed, using the given `repository` record instead of the stored one.
     pub(super) fn may(&self, action: Action, repository: &Repository) -> Result<bool, StoreError> {
         let on = Resource::Repository(repository.name.clone());
         let about = self.about_repository(&repository.name, Some(repository));
@@ -94,7 +95,8 @@ impl Viewer<'_> {
         self.with(Some(&repository.name), |who| decide(who, &said, &self.asked(action.0, Cause::Call, &on)).is_ok())
     }
 
-    /// `about` is told of each action why it is allowed or not, in their order, until it returns something.
+    /// Decides each action in order and passes the result to the callback. Stops at the first `Some` that the callback
+    /// returns.
     pub(super) fn decide<T>(
         &self,
         actions: &[Action],
@@ -131,7 +133,8 @@ impl Viewer<'_> {
         let secret;
         let account_id = &self.shelf.settings().account_id;
         let nothing = |reach| About { arn: "*".into(), tags: Some(&NO_TAGS), policy: None, reach };
-        // A secret's tags and end of its name are changed without a trace in the view.
+        // Results for secrets are not cached: their tags and ARN suffix can change without changing the versions that
+        // the cache checks.
         let mut is_steady = !matches!(on, Resource::Secret(_));
         let about = match on {
             Resource::Repository(name) => {
@@ -148,7 +151,7 @@ impl Viewer<'_> {
                     ..nothing(Reach::One)
                 }
             }
-            // A list is cut to what he may see.
+            // Listing needs access to only some repositories, because the list is filtered afterwards.
             Resource::Registry if actions == [SEE] => {
                 let arn = format!("arn:aws:ecr::{account_id}:repository/*");
                 About { arn, tags: None, ..nothing(Reach::Some) }
@@ -168,7 +171,8 @@ impl Viewer<'_> {
         Ok(judged)
     }
 
-    /// What is asked, in short; nobody can aim at another's.
+    /// Returns the cache key for a request. The hash is keyed, so a caller cannot craft a collision with another
+    /// caller's request.
     fn mark(&self, actions: &[Action], on: &Resource) -> [u8; 32] {
         let (kind, name) = match on {
             Resource::Registry => (0, ""),
@@ -176,7 +180,7 @@ impl Viewer<'_> {
             Resource::Repository(name) => (2, name.as_str()),
             Resource::Secret(name) => (3, name.as_str()),
         };
-        // A name may become that of somebody else while the documents stay the same.
+        // Include the kind of principal: a name can pass to a different principal without any document changing.
         let who = match &self.known {
             Known::Root => 0,
             Known::Member(_) => 1,
@@ -189,7 +193,7 @@ impl Viewer<'_> {
         let session = self.caller.session_policy.as_deref().unwrap_or_default();
         let actions = actions.iter().map(|action| action.0);
         for text in [self.caller.principal.0.as_str(), name, session].into_iter().chain(actions) {
-            // With its length, or a letter could move from the one to the other.
+            // Include the length, so that different splits of the same bytes hash differently.
             hasher.update(&(text.len() as u64).to_be_bytes()).update(text.as_bytes());
         }
         *hasher.finalize().as_bytes()
@@ -258,7 +262,7 @@ impl Viewer<'_> {
         voices.judge(&Request { subject, action, resource: &about.arn, facts }, about.reach)
     }
 
-    /// `about` with the caller's facts, as far as they concern `name`.
+    /// Calls the callback with the facts about the caller that matter for repository `name`.
     fn with<T>(&self, name: Option<&Name>, about: impl FnOnce(&Who<'_>) -> T) -> Result<T, StoreError> {
         Ok(match &self.known {
             Known::Root => about(&Who::Root),
@@ -284,7 +288,7 @@ impl Viewer<'_> {
             anonymous_allowed: rules.options(&rule.prefix).anonymous_allowed,
         });
         let tables = self.view.tables();
-        // Most nodes let them create: then nobody asks.
+        // Skip the lookup if anonymous callers may create repositories, which is the common case.
         let exists = config.create_repositories || tables.repository(name)?.is_some();
         Ok(AnonymousFacts { rule, is_private: tables.is_private(name)?, exists, ..facts })
     }

@@ -1,4 +1,4 @@
-//! The files of the log.
+//! Writes and rotates the files of the audit log.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -8,7 +8,7 @@ use flotilla_runtime::{Disk, LineLimits, Lines, LinesRead};
 use super::{AuditOutcome, AuditRecord};
 
 const DAY_MS: u64 = 86_400_000;
-/// Files that share what a log may take: as much of it goes at once.
+/// Number of files that each log's size limit is divided into. Rotation deletes one whole file at a time.
 const FILES_EACH: u64 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Log {
         }
     }
 
-    /// Quarters of what all may take.
+    /// Returns this log's share of the total size limit, in quarters.
     fn share(self) -> u64 {
         if self == Self::Changes { 2 } else { 1 }
     }
@@ -38,7 +38,7 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unwritten {
     pub lines: u64,
-    /// Earlier ones whose loss was to be told.
+    /// Records that were lost earlier, and whose `Lost` line could not be written either.
     pub told: u64,
 }
 
@@ -53,12 +53,12 @@ impl Unwritten {
     }
 }
 
-/// Called where work on the disk is done.
+/// The files of the three logs. The methods block, so call them on the blocking pool.
 pub(super) struct Logs {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     max: ByteLen,
-    /// Opened when they are needed, in the order of [`Log::ALL`].
+    /// The files, opened on first use, in the order of [`Log::ALL`].
     open: Option<Open>,
     is_told: bool,
 }
@@ -68,7 +68,7 @@ struct Open {
     next_number: u64,
 }
 
-/// A log, and the day of its last line: each has files of its own.
+/// One log and the day of its last line. Each day starts a new file.
 struct Day {
     lines: Lines,
     day: Option<u64>,
@@ -79,7 +79,7 @@ impl Logs {
         Self { disk, dir, max, open: None, is_told: false }
     }
 
-    /// Gives the records their numbers, in their order. Returns what was not written.
+    /// Numbers the records in order and writes them. Returns how many could not be written.
     pub(super) fn write(&mut self, mut records: Vec<(Log, AuditRecord)>) -> Unwritten {
         let count = records.len() as u64;
         let first = self.open().map(|open| {
@@ -99,7 +99,7 @@ impl Logs {
             }
         }
         if let Some(error) = trouble.as_ref().filter(|_| !self.is_told) {
-            tracing::error!(dir = %self.dir.display(), %error, "the audit log cannot be written");
+            tracing::error!(dir = %self.dir.display(), %error, "failed to write the audit log");
         }
         self.is_told = trouble.is_some();
         unwritten
@@ -145,7 +145,7 @@ impl Logs {
             let files = [open(Log::ALL[0])?, open(Log::ALL[1])?, open(Log::ALL[2])?];
             self.open = Some(Open { files, next_number });
         }
-        self.open.as_mut().ok_or_else(|| io::Error::other("it was opened just now"))
+        self.open.as_mut().ok_or_else(|| io::Error::other("the audit log is not open"))
     }
 }
 

@@ -21,12 +21,12 @@ impl Metrics {
         let metrics = Self { noted: Family::default(), lost: Counter::default() };
         registry.register(
             "flotilla_audit_records",
-            "Changes and refusals noted in the audit log, by outcome",
+            "Changes and refusals recorded in the audit log, by outcome",
             metrics.noted.clone(),
         );
         registry.register(
             "flotilla_audit_lost",
-            "Lines of the audit log that the disk did not take in time; a line tells their number",
+            "Audit records dropped because they could not be written in time; the log reports their number",
             metrics.lost.clone(),
         );
         metrics

@@ -3,15 +3,16 @@ use std::net::IpAddr;
 use flotilla_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A line of the log. Lines outlive programs: members are only added, and may be missing.
+/// One line of the audit log. Other releases read these lines, so fields may only be added, and any field may be
+/// missing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AuditRecord {
     #[serde(with = "rfc3339")]
     pub time: Timestamp,
-    /// The name of the node that noted it.
+    /// The name of the node that wrote the record.
     pub node: String,
-    /// One more with each line of this node: where one is missing and no `LOST` says so, somebody took it away.
+    /// The line's sequence number on this node. A gap that no `LOST` line explains means that a line was removed.
     pub number: u64,
     pub outcome: AuditOutcome,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -20,14 +21,14 @@ pub struct AuditRecord {
     pub access_key_id: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub action: String,
-    /// `repository/team/app`, `user/ci`, …
+    /// The affected resource, such as `repository/team/app` or `user/ci`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub resource: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_ip: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// It stands for so many more that have no line of their own.
+    /// On a summary line, the number of records that it stands for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
 }
@@ -35,15 +36,15 @@ pub struct AuditRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum AuditOutcome {
-    /// The change is made.
+    /// The change was applied.
     Done,
-    /// The change was asked for, and nobody was told what became of it.
+    /// The change was proposed, but its outcome is not known.
     #[default]
     Unknown,
     Denied,
-    /// No such key, or another secret than its own.
+    /// The access key does not exist, or the secret was wrong.
     WrongKey,
-    /// The disk was too slow, or full.
+    /// Records were dropped because the disk was too slow or full.
     Lost,
 }
 
@@ -69,7 +70,7 @@ mod rfc3339 {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
         let text = String::deserialize(deserializer)?;
-        Timestamp::from_rfc3339(&text).ok_or_else(|| D::Error::custom("not an instant"))
+        Timestamp::from_rfc3339(&text).ok_or_else(|| D::Error::custom("not an RFC 3339 timestamp"))
     }
 }
 

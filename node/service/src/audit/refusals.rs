@@ -1,18 +1,19 @@
-//! How much of the log one caller may fill with what he is refused.
+//! Limits how many refusal lines one caller can add to the audit log.
 
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv6Addr},
 };
 
-/// Lines of one caller in a round.
+/// Maximum number of refusal lines per caller in one window.
 const LINES_EACH: u64 = 20;
-/// Callers that are told apart in a round.
+/// Maximum number of callers that are tracked separately in one window.
 const WHO_MOST: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Who {
-    /// Of IPv6 the first address of its /64: a machine has as many as it likes.
+    /// The caller's address. IPv6 addresses are reduced to their /64 network, because one machine can use any address
+    /// in it.
     pub source: Option<IpAddr>,
     pub principal: String,
 }
@@ -31,17 +32,17 @@ impl Who {
 }
 
 impl Refusals {
-    /// Whether this one has a line of its own.
+    /// Counts a refusal, and returns whether it gets a line of its own.
     pub(super) fn admits(&mut self, who: Who) -> bool {
         let Self(seen) = self;
-        // Together those beyond have as much as any of them.
+        // When the table is full, all further callers share a single quota.
         let who = if seen.len() < WHO_MOST || seen.contains_key(&who) { who } else { Who::default() };
         let count = seen.entry(who).or_default();
         *count += 1;
         *count <= LINES_EACH
     }
 
-    /// Who had more than lines, and how much more. Everybody begins anew.
+    /// Resets all quotas. Returns the callers that exceeded theirs, each with its number of unlogged refusals.
     pub(super) fn end_round(&mut self) -> Vec<(Who, u64)> {
         let seen = std::mem::take(&mut self.0).into_iter();
         seen.filter(|(_, count)| *count > LINES_EACH).map(|(who, count)| (who, count - LINES_EACH)).collect()

@@ -1,6 +1,7 @@
-//! Looks for lines, here and on the other nodes; the newest first.
+//! Searches the audit logs of this node and the other nodes, newest first.
 //!
-//! Lines have an order over all nodes, so that a page goes on exactly behind the one before, whatever was written meanwhile.
+//! Lines are totally ordered across nodes, so each page continues exactly where the previous one ended, even if lines
+//! were written in between.
 
 use std::{cell::RefCell, collections::BTreeMap, fmt, io, str::FromStr, sync::Arc, time::Duration};
 
@@ -14,13 +15,14 @@ use tokio::task::JoinSet;
 use super::{Audit, AuditOutcome, AuditRecord, lock};
 use crate::{Permit, ServiceError};
 
-/// A thousand lines are far below it.
+/// Maximum size of another node's response. A thousand lines need far less.
 const ANSWER_LIMIT_BYTES: usize = 8 << 20;
 
-/// How much later than its lines a file may have been written, or earlier, by another clock of the machine.
+/// Allowed difference between a file's modification time and the timestamps of its lines, which come from different
+/// clocks.
 const SLACK: Duration = Duration::from_secs(60);
 
-/// What is looked for; a text may be a part of what it is held against.
+/// A filter for audit records. The text fields match substrings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditQuery {
     pub principal: Option<String>,
@@ -28,14 +30,14 @@ pub struct AuditQuery {
     pub resource: Option<String>,
     pub since: Option<Timestamp>,
     pub until: Option<Timestamp>,
-    /// Only what was refused.
+    /// Whether to return only denied requests and failed sign-ins.
     pub denied: bool,
-    /// Only what comes behind this line, which is older.
+    /// The position to continue from: only older lines are returned.
     pub after: Option<AuditPosition>,
     pub limit: u64,
 }
 
-/// A line among those of all nodes.
+/// The position of a line in the total order across all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AuditPosition {
     time: Timestamp,
@@ -45,19 +47,19 @@ pub struct AuditPosition {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditPage {
-    /// The newest first.
+    /// The matching records, newest first.
     pub records: Vec<AuditRecord>,
-    /// Names of the nodes whose lines are missing.
+    /// Names of the nodes that did not respond, and whose lines are therefore missing.
     pub unheard: Vec<String>,
 }
 
-/// Asks a node for lines of its log: those of the answer's body.
+/// Peer request for the matching lines of a node's audit log. The lines are sent in the response body.
 pub struct AskAudit;
 
 impl Protocol for AskAudit {
     const KIND: Kind = Kind(0x0304);
     const CLASS: Class = Class::Control;
-    /// It reads up to the whole log.
+    /// The node may have to read its entire log.
     const DEADLINE: Duration = Duration::from_secs(10);
     const AFTER_SEEN: bool = false;
     type Request = AuditQuery;
@@ -80,10 +82,10 @@ impl Serve<AskAudit> for Audit {
 }
 
 impl Audit {
-    /// Lines of all nodes, or of the one that `node` names; at most `query.limit`.
+    /// Returns at most `query.limit` matching records from all nodes, or only from `node` if given.
     ///
     /// # Errors
-    /// `NoNode`, and `Unexpected` when this node's own log cannot be read.
+    /// `NoNode`, or `Unexpected` if this node's own log cannot be read.
     pub async fn list(&self, _: Permit<'_>, query: AuditQuery, node: Option<&str>) -> Result<AuditPage, ServiceError> {
         let mut others = JoinSet::new();
         let (mut page, mut found, mut asks_self) = (AuditPage::default(), Found::new(), false);
@@ -105,12 +107,12 @@ impl Audit {
         }
         if asks_self {
             found = self.search(query.clone()).await.map_err(|error| {
-                tracing::error!(%error, "the audit log cannot be read");
+                tracing::error!(%error, "failed to read the audit log");
                 ServiceError::Unexpected("reading the audit log")
             })?;
         }
         while let Some(answered) = others.join_next().await {
-            // A task of ours neither panics nor is aborted.
+            // These tasks do not panic and are never aborted, so the join does not fail.
             let Ok((name, lines)) = answered else { continue };
             match lines {
                 Some(lines) => found.extend(lines.split(|byte| *byte == b'\n').filter_map(read)),
@@ -136,7 +138,7 @@ impl Audit {
         }
     }
 
-    /// In this node's files, with what was noted to this moment.
+    /// Searches this node's log, after flushing the queued records.
     async fn search(&self, query: AuditQuery) -> io::Result<Found> {
         self.flush().await;
         let Some(logs) = self.logs.clone() else { return Ok(Found::new()) };
@@ -150,7 +152,7 @@ impl Audit {
     }
 }
 
-/// Keeps the newest lines that are looked for, at most as many as are wanted.
+/// Adds the matching lines to `found`, keeping only the newest `query.limit`.
 fn search(lines: &LinesRead, query: &AuditQuery, found: &RefCell<Found>) -> io::Result<()> {
     let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
     let may_have_some = |written: Timestamp| {
@@ -171,7 +173,7 @@ fn search(lines: &LinesRead, query: &AuditQuery, found: &RefCell<Found>) -> io::
     })
 }
 
-/// `None` for what is no line of ours.
+/// Parses a line. Returns `None` if it is not a valid audit record.
 fn read(line: &[u8]) -> Option<(AuditPosition, AuditRecord)> {
     let record: AuditRecord = serde_json::from_slice(line).ok()?;
     Some((AuditPosition::of(&record), record))
@@ -226,5 +228,5 @@ impl FromStr for AuditPosition {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a place in the audit log")]
+#[error("invalid audit log position")]
 pub struct InvalidPosition;

@@ -1,4 +1,4 @@
-//! What a change is about, in a word that people search for.
+//! Derives the searchable resource name that an audit record carries.
 
 use flotilla_oci::{Name, Tag};
 use flotilla_registry::access::Resource;
@@ -6,7 +6,8 @@ use flotilla_state::Op;
 
 use super::logs::Log;
 
-/// `repository/team/app`, `cache-rule/hub`, …; empty for what is about the whole cluster.
+/// Returns the resource that `op` changes, such as `repository/team/app` or `cache-rule/hub`. The name is empty for
+/// cluster-wide changes.
 pub fn of(op: &Op) -> String {
     let tagged = |name: &Name, tag: Option<&Tag>| match tag {
         Some(tag) => format!("repository/{name}:{tag}"),
@@ -64,8 +65,8 @@ pub fn of(op: &Op) -> String {
     }
 }
 
-/// What a node proposes by itself and people want to know of: whose log, and what it is called. The rest is counters, links
-/// and parts of what is here.
+/// Returns the log and the action name for an operation that the node itself proposes. Returns `None` for bookkeeping
+/// such as counters, links and manifest parts, which is not audited.
 pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     match op {
         Op::ImportImage(_) | Op::ImportNewTag { .. } => Some((Log::Imports, "ecr:BatchImportUpstreamImage")),
@@ -75,7 +76,7 @@ pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     }
 }
 
-/// What was asked for and refused.
+/// Returns the resource name for the record of a denied request.
 pub(super) fn of_resource(resource: &Resource) -> String {
     match resource {
         Resource::Repository(name) => format!("repository/{name}"),

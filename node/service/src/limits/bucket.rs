@@ -1,18 +1,19 @@
-//! A token bucket as one number: when it will be full again. Pure; the time is handed in.
+//! A token bucket stored as a single number: the time at which it will be full again. The caller passes in the current
+//! time.
 
 use std::time::Duration;
 
 use super::Rate;
 
-/// A bucket holds what comes in this time: so much may be taken at once. Nanoseconds.
+/// The time that an empty bucket takes to refill, in nanoseconds. The burst size is therefore one minute's allowance.
 const WINDOW: u64 = 60_000_000_000;
 
-/// How long what was owed may keep a caller waiting: a blob of any size is paid for in this time.
+/// Maximum debt, as refill time in nanoseconds. A blob of any size is paid off within this time.
 const DEBT_MOST: u64 = 10 * WINDOW;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bucket {
-    /// In nanoseconds; at or before now it is full.
+    /// When the bucket will be full, in nanoseconds. A time in the past means that it is full.
     full_at: u64,
 }
 
@@ -21,7 +22,7 @@ impl Bucket {
         self.full_at <= now
     }
 
-    /// Takes `amount` if so much is in it; else how long until it is.
+    /// Takes `amount` tokens if they are available. Otherwise returns how long to wait for them.
     pub(super) fn take(&mut self, rate: Rate, amount: u64, now: u64) -> Result<(), Duration> {
         let Rate::PerMinute(rate) = rate else { return Ok(()) };
         let Some(cost) = cost(rate, amount) else { return Err(Duration::from_nanos(WINDOW)) };
@@ -33,14 +34,14 @@ impl Bucket {
         Ok(())
     }
 
-    /// Takes `amount` though it may not be there.
+    /// Takes `amount` tokens unconditionally, going into debt if necessary.
     pub(super) fn owe(&mut self, rate: Rate, amount: u64, now: u64) {
         let Rate::PerMinute(rate) = rate else { return };
         let cost = cost(rate, amount).unwrap_or(DEBT_MOST);
         self.full_at = now + self.missing(now).saturating_add(cost).min(DEBT_MOST);
     }
 
-    /// Whether anything is left; else how long until there is.
+    /// Checks that the bucket is not empty or in debt. Otherwise returns how long to wait.
     pub(super) fn settled(&self, rate: Rate, now: u64) -> Result<(), Duration> {
         match rate {
             Rate::Unlimited => Ok(()),
@@ -63,10 +64,10 @@ impl Bucket {
     }
 }
 
-/// The time in which `amount` comes; `None` when it never does.
+/// Returns the nanoseconds needed to refill `amount` tokens, or `None` if the rate is zero.
 fn cost(rate: u64, amount: u64) -> Option<u64> {
     let window = u128::from(WINDOW) * u128::from(amount);
-    // Up: what costs nothing would not be limited.
+    // Round up, because a cost of zero would escape the limit.
     let cost = window.checked_add(u128::from(rate.checked_sub(1)?))? / u128::from(rate);
     Some(u64::try_from(cost).unwrap_or(u64::MAX))
 }

@@ -1,43 +1,46 @@
 use flotilla_base::ByteLen;
 use serde::{Deserialize, Deserializer, de};
 
-/// `[limits]` of the configuration: what callers may cause upstream. What is held is never limited.
+/// The `[limits]` section of the configuration: rate limits on the upstream work that callers cause. Cached content is
+/// never limited.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// Leading bits of an IPv4 address that make one source: 24, since one customer rarely has more neighbours.
+    /// The prefix length by which IPv4 callers are grouped into one source. Default: 24, since one customer rarely has
+    /// a larger network.
     #[serde(deserialize_with = "prefix::<_, 32>")]
     pub ipv4_prefix: u8,
-    /// As `ipv4_prefix`, for IPv6: 56, which is what one customer is given.
+    /// The prefix length by which IPv6 callers are grouped into one source. Default: 56, the usual allocation for one
+    /// customer.
     #[serde(deserialize_with = "prefix::<_, 128>")]
     pub ipv6_prefix: u8,
-    /// For each source network of callers without credentials.
+    /// The limits for each source network of anonymous callers.
     pub anonymous: CallerLimits,
-    /// For each principal.
+    /// The limits for each authenticated principal.
     #[serde(deserialize_with = "principal")]
     pub principal: CallerLimits,
 }
 
-/// What one caller may cause in a minute; so much also at once.
+/// The per-minute limits of one caller. Each value is also the burst size.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CallerLimits {
-    /// Manifests and blobs that an upstream has to be asked for. Two hundred images that a new cluster pulls are about
-    /// 2,500, and only the first of all who want one causes it.
+    /// Manifests and blobs that have to be requested from an upstream. Pulling 200 images into a new cluster causes
+    /// about 2,500. Only the first caller who requests an item is charged.
     pub misses_per_minute: Rate,
-    /// Names pulled for the first time that are no repository yet.
+    /// Pulls from repositories that do not exist yet.
     pub new_repositories_per_minute: Rate,
-    /// Tags that are due and that a pull validates. Beyond it the held image is served as it is.
+    /// Checks of cached tags against their upstream. Above this limit, the cached image is served without a check.
     pub revalidations_per_minute: Rate,
-    /// Bytes of blobs that upstreams send. Far more than a link of 10 Gbit/s brings.
+    /// Bytes of blobs fetched from upstreams. The default exceeds what a 10 Gbit/s link can deliver.
     pub upstream_bytes_per_minute: Rate,
 }
 
-/// How much in a minute.
+/// An allowance per minute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rate {
     Unlimited,
-    /// 0 is nothing at all.
+    /// This many per minute. Zero allows nothing.
     PerMinute(u64),
 }
 
@@ -49,7 +52,7 @@ impl LimitsConfig {
         upstream_bytes_per_minute: Rate::PerMinute(120 << 30),
     };
 
-    /// One principal may be a whole fleet.
+    /// The defaults for principals. They are higher, because an entire fleet may share one principal.
     const PRINCIPAL: CallerLimits = CallerLimits {
         misses_per_minute: Rate::PerMinute(60_000),
         new_repositories_per_minute: Rate::PerMinute(6_000),
@@ -99,7 +102,7 @@ fn prefix<'de, D: Deserializer<'de>, const MOST: u8>(deserializer: D) -> Result<
     Ok(prefix)
 }
 
-/// What the table of principals leaves out is as it is for principals.
+/// Deserializes `[limits.principal]`. Missing keys get the defaults for principals, not those for anonymous callers.
 fn principal<'de, D: Deserializer<'de>>(deserializer: D) -> Result<CallerLimits, D::Error> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]

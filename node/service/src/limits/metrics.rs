@@ -6,7 +6,8 @@ use prometheus_client::{
 
 use super::Limit;
 
-/// `who` is `anonymous` or `principal`: networks and names are for the log.
+/// Labels of `flotilla_limited`. `who` is `anonymous` or `principal`; the actual network or name appears only in the
+/// log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct LimitedLabels {
     what: &'static str,
@@ -28,12 +29,12 @@ impl Metrics {
         let metrics = Self { limited: Family::default(), entries: Family::default() };
         registry.register(
             "flotilla_limited",
-            "Work for callers that was refused or put off because they have had their share, by limit",
+            "Requests that were refused or deferred because the caller reached a rate limit, by limit",
             metrics.limited.clone(),
         );
         registry.register(
             "flotilla_limit_entries",
-            "Callers whose use of the limits is remembered",
+            "Callers whose rate limit usage is being tracked",
             metrics.entries.clone(),
         );
         metrics

@@ -10,10 +10,10 @@ use flotilla_registry::access::PrincipalArn;
 use super::LimitsConfig;
 use crate::Caller;
 
-/// Keys that nobody outside knows: callers cannot choose whose bucket they hit.
+/// A randomly keyed hasher, so that callers cannot choose which bucket they map to.
 static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Who pays for a miss: a principal, or the network from which an anonymous caller comes.
+/// The party that is charged for upstream work: a principal, or the source network of an anonymous caller.
 #[derive(Clone, Debug)]
 pub(crate) struct Payer {
     who: Who,
@@ -22,9 +22,9 @@ pub(crate) struct Payer {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Who {
-    /// Its first address and the length of its prefix.
+    /// A network, as its first address and prefix length.
     Network(IpAddr, u8),
-    /// Without an address: all such callers are one.
+    /// All anonymous callers without a known address, which share one set of buckets.
     Nowhere,
     Principal(PrincipalArn),
 }

@@ -7,23 +7,24 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use super::{Bucket, Limit};
 
-/// Buckets of one caller, by [`Limit`].
+/// The buckets of one caller, indexed by [`Limit`].
 pub(super) type Buckets = [Bucket; Limit::ALL.len()];
 
-/// Callers of different shards do not wait for each other.
+/// Number of shards, each with its own lock.
 const SHARDS: usize = 16;
 
-/// Buckets that callers share for whom there is no room, in each shard.
+/// Number of overflow bucket sets per shard, shared by the callers that do not fit into the table.
 const SHARED: usize = 16;
 
-/// Buckets that are full by now are dropped so often; and when there is no room, but then not with every call.
+/// How often full buckets are dropped, in nanoseconds. A shard without free space is swept at the shorter interval
+/// below.
 const SWEEP_EVERY: u64 = 60_000_000_000;
 const SWEEP_WHEN_CROWDED: u64 = 100_000_000;
 
-/// Buckets of as many callers as there is room for.
+/// A bounded table of token buckets, by caller.
 ///
-/// Invariant: a bucket that is not full is never dropped. Who comes when there is no room shares a bucket with others:
-/// a flood of new callers hurts those who are as new, and nobody gets a fresh bucket by it.
+/// Invariant: a bucket that is not full is never dropped. When the table has no room, new callers share overflow
+/// buckets. A flood of new callers therefore only affects other new callers, and resets no bucket.
 pub(super) struct Table {
     shards: Vec<Mutex<Shard>>,
     room: usize,
@@ -43,8 +44,8 @@ impl Table {
         Self { shards, room: most.div_ceil(SHARDS), entries }
     }
 
-    /// Looks at, and changes, the buckets of `key`, which is a hash that callers cannot choose. Waits for nobody longer
-    /// than a sweep of one shard takes.
+    /// Calls `change` with the buckets of `key`, which must be a hash that callers cannot choose. Blocks at most for
+    /// the sweep of one shard.
     pub(super) fn with<T>(&self, key: u64, now: u64, change: impl FnOnce(&mut Buckets) -> T) -> T {
         let mut shard = self.lock(key);
         let shard = &mut *shard;
@@ -64,7 +65,7 @@ impl Table {
         }
         let mut buckets = Buckets::default();
         let changed = change(&mut buckets);
-        // Full ones are worth nothing.
+        // Full buckets are the same as new ones, so they need no entry.
         if !is_full(&buckets, now) {
             shard.own.insert(key, buckets);
             self.entries.inc();
@@ -74,7 +75,7 @@ impl Table {
 
     fn lock(&self, key: u64) -> MutexGuard<'_, Shard> {
         let shard = usize::try_from(key).unwrap_or(0) % self.shards.len();
-        // Whole after a panic: a bucket is one number.
+        // Poisoning is harmless, because each bucket is a single number.
         self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -83,7 +84,7 @@ impl Table {
         (0..self.shards.len() as u64).map(|shard| self.lock(shard).own.len()).sum()
     }
 
-    /// Bytes of all that is kept; a byte of control for each place of a hash table.
+    /// Estimates the table's memory use, counting one control byte per hash table slot.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         let of = |shard: MutexGuard<'_, Shard>| {

@@ -13,10 +13,11 @@ use flotilla_registry::cache_rule::Target;
 use super::{Prefetch, Unfinished};
 use crate::Caller;
 
-/// The requests that were admitted and have no response yet. Neither the store nor the limits count their bytes.
+/// Tracks the requests that were admitted but have no response yet. The blob store and the rate limits do not count
+/// their bytes yet.
 #[derive(Default)]
 pub(super) struct Admission {
-    /// Requests are judged one at a time, so that one which is refused never counts against another.
+    /// Serializes the checks, so that a request that ends up refused never counts against another one.
     judging: tokio::sync::Mutex<()>,
     by_payer: Mutex<HashMap<u64, Cost>>,
 }
@@ -62,7 +63,8 @@ impl Drop for Admitted<'_> {
 }
 
 impl Prefetch {
-    /// `size` is the manifest's claim, and may be any number.
+    /// Admits one request if both the disk and the caller's rate limits have room for it. `size` comes from a manifest
+    /// and is not trusted.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -72,7 +74,8 @@ impl Prefetch {
     ) -> Result<Admitted<'_>, Unfinished> {
         let (admission, limits) = (&self.admission, self.pull.limits());
         let _judging = admission.judging.lock().await;
-        // A blob that has begun to arrive needs no more room, but an added host has to send it again as its proof.
+        // A blob that has started to arrive needs no additional disk space. An untrusted host still has to send it
+        // again, as proof that it has the blob.
         let has_begun = self.blobs.arrived(digest) > ByteLen(0);
         let is_trusted = target.origin.as_ref().is_some_and(|origin| self.transfer.is_trusted(origin, digest));
         let cost = Cost {

@@ -1,4 +1,4 @@
-//! Tells whether an image could be pulled without its upstream.
+//! Checks whether an image could be pulled without its upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +8,12 @@ use flotilla_oci::{Descriptor, Digest, Name, Platform};
 use super::{Prefetch, options};
 use crate::{Permit, ServiceError};
 
-/// Most children of one index that are prefetched, and most manifests that are read to judge one image.
+/// Maximum number of children of one index that are prefetched, and of manifests that are read to check one image.
 const MAX_MANIFESTS: usize = 256;
 
-/// The parts that one manifest names.
+/// The blobs and child manifests that one manifest references.
 pub(super) struct Contents {
-    /// Each blob once.
+    /// The blobs, without duplicates.
     pub blobs: Vec<Descriptor>,
     children: Vec<Digest>,
     /// The children that the repository's rule prefetches.

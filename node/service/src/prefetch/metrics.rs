@@ -41,7 +41,7 @@ impl Metrics {
         self.images.get_or_create(&[("state", "incomplete")]).set(incomplete);
     }
 
-    /// Removes the counts, so that a sum over all nodes has only the leader's.
+    /// Removes the image counts, so that a sum over all nodes includes only the leader's.
     pub(super) fn stop_counting(&self) {
         self.images.clear();
     }

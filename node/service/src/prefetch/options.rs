@@ -1,4 +1,4 @@
-//! A rule's prefetch option, and the platforms that its clients pull.
+//! Stores each cache rule's prefetch mode and the platforms that its clients pull.
 
 use flotilla_oci::{Digest, Name, Platform};
 use flotilla_registry::{
@@ -10,10 +10,10 @@ use flotilla_state::{Op, View};
 use super::Prefetch;
 use crate::{Permit, ServiceError};
 
-/// How often a change starts again after it met another change of the same document.
+/// Maximum attempts to change the document while it is being changed concurrently.
 const ATTEMPTS: usize = 4;
 
-/// Returns the rule's document, or the defaults.
+/// Returns the rule's prefetch document, or the defaults.
 pub(super) fn of_rule(view: &View, rule: &Prefix) -> CacheRulePrefetch {
     view.documents.get(rule.as_str()).cloned().unwrap_or_else(|| CacheRulePrefetch::new(rule.clone()))
 }
@@ -52,7 +52,8 @@ impl Prefetch {
         self.change(None, &rule.prefix, |document| document.note_pull(platform, self.host.clock.now())).await
     }
 
-    /// Proposes the changed document in the name of the permit's caller, or of the node.
+    /// Applies `change` to the rule's document and proposes the result, on behalf of the permit's caller or else as the
+    /// node.
     async fn change(
         &self,
         permit: Option<Permit<'_>>,

@@ -17,16 +17,17 @@ use crate::ServiceError;
 /// The shortest pause between two sweeps. A long sweep is followed by a pause of [`PAUSE_FACTOR`] times its duration.
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
-/// The leader leaves a younger image to the node that imported it, which charges the right caller.
+/// The leader does not resume images younger than this. They are left to the importing node, which knows which caller
+/// to charge.
 const LEFT_TO_IMPORTER: Duration = Duration::from_secs(600);
 /// An image that was neither imported nor pulled within this time is not worth the upstream's bandwidth.
 const IN_USE: Duration = Duration::from_secs(24 * 3600);
-/// Repositories or images that are read at once.
+/// Number of repositories or images read from the state at a time.
 const PAGE: usize = 256;
 
 impl Prefetch {
     pub(super) async fn keep_sweeping(self: Arc<Self>, consensus: Arc<Consensus>) {
-        // The state on this node's disk may lack the last imports.
+        // Catch up first: the state on this node's disk may lack the latest imports.
         while self.proposer.barrier().await.is_err() {
             sleep(Duration::from_secs(1)).await;
         }
@@ -79,7 +80,7 @@ impl Prefetch {
         let now = self.host.clock.now();
         let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
         let is_due = now.since(image.pushed_at) >= min_age && now.since(used_at) < IN_USE;
-        // Half of the room is kept for new imports.
+        // Reserve half of the prefetch slots for new imports.
         let has_room = self.running.len() < MAX_IMAGES / 2;
         if is_due
             && has_room

@@ -1,4 +1,5 @@
-//! Documents of the replicated state on behalf of a caller: found, made, changed from the revision that was read.
+//! Finds, creates, changes and deletes documents on behalf of a caller. Changes are conditional on the revision that
+//! was read.
 
 use flotilla_base::{Timestamp, codec};
 use flotilla_registry::{
@@ -10,7 +11,7 @@ use flotilla_state::{Op, Outcome, View};
 
 use crate::{Permit, ServiceError, proposer::Proposer};
 
-/// A change is made from the revision that was read; so often it is read again.
+/// Maximum attempts to change a document that is being changed concurrently.
 const ATTEMPTS: u32 = 8;
 
 #[derive(Clone)]
@@ -19,7 +20,7 @@ pub(super) struct Filing {
     proposer: Proposer,
 }
 
-/// A document with its dates.
+/// A document with its creation and modification times.
 #[derive(Clone, Debug)]
 pub struct Entry<T> {
     pub held: T,
@@ -40,8 +41,10 @@ impl Filing {
         Self { view, proposer }
     }
 
+    /// Finds a document by name.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`, told after a barrier.
+    /// `Refused(NoDocument)`, after a read barrier.
     pub(super) async fn find<T: Filed + Clone>(&self, name: &str) -> Result<Entry<T>, ServiceError> {
         let id = DocumentId::of::<T>(name);
         let lookup = || self.view.load().documents.record(&id).and_then(|record| Entry::of(record));
@@ -53,7 +56,7 @@ impl Filing {
         found.ok_or_else(|| Refusal::NoDocument(id).into())
     }
 
-    /// In the order of their names.
+    /// Returns all documents of type `T`, ordered by name.
     pub(super) fn all<T: Filed + Clone>(&self) -> Vec<Entry<T>> {
         self.view.load().documents.all::<T>().filter_map(|(record, _)| Entry::of(record)).collect()
     }
@@ -67,10 +70,10 @@ impl Filing {
         self.put(permit, 0, held).await
     }
 
-    /// What `change` leaves as it was is not proposed.
+    /// Applies `change` to a document and stores the result. Nothing is proposed if the document stays the same.
     ///
     /// # Errors
-    /// Those of `change`, `Refused(NoDocument | Limit | Moved)`.
+    /// The errors of `change`, and `Refused(NoDocument | Limit | Moved)`.
     pub(super) async fn change<T>(
         &self,
         permit: Permit<'_>,
@@ -95,10 +98,10 @@ impl Filing {
         Err(Refusal::Moved.into())
     }
 
-    /// Deletes what `check` lets go.
+    /// Deletes a document if `check` allows it.
     ///
     /// # Errors
-    /// Those of `check`, `Refused(NoDocument | InUse | Moved)`.
+    /// The errors of `check`, and `Refused(NoDocument | InUse | Moved)`.
     pub(super) async fn delete<T>(
         &self,
         permit: Permit<'_>,

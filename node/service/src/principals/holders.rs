@@ -1,4 +1,4 @@
-//! Who has policies and tags: users, roles, and policies themselves, which have tags alone.
+//! Manages the inline policies, attached policies and tags of users and roles. Managed policies have only tags.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use flotilla_registry::{
 use super::{Entry, Principals};
 use crate::{Permit, ServiceError};
 
-/// As many as AWS lets attach.
+/// Maximum number of managed policies attached to one user or role, as in AWS.
 const ATTACHED_MAX: usize = 20;
 const TAGS_MAX: usize = 50;
 
@@ -20,7 +20,7 @@ pub trait Tagged: Filed + Clone + PartialEq + Into<Document> + Send + Sync {
     fn tags_mut(&mut self) -> &mut BTreeMap<String, String>;
 }
 
-/// Somebody who has policies.
+/// A user or role: a document that has policies.
 pub trait Holder: Tagged {
     fn policies(&self) -> &PolicySet;
     fn policies_mut(&mut self) -> &mut PolicySet;
@@ -50,12 +50,12 @@ impl Principals {
         self.filing.find(name).await
     }
 
-    /// In the order of their names.
+    /// Returns all documents of type `T`, ordered by name.
     pub fn all<T: Filed + Clone>(&self, _: Permit<'_>) -> Vec<Entry<T>> {
         self.filing.all()
     }
 
-    /// Gives an inline policy, in place of one of the same name. The text is checked by who asks.
+    /// Adds or replaces an inline policy. The caller must have validated `text`.
     ///
     /// # Errors
     /// `Refused(NoDocument | Limit)`.
@@ -73,8 +73,10 @@ impl Principals {
         self.filing.change(permit, holder, put).await.map(drop)
     }
 
+    /// Removes an inline policy.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`, of the holder or of the policy.
+    /// `Refused(NoDocument)` if the user or role, or the policy, does not exist.
     pub async fn remove_policy<T: Holder>(
         &self,
         permit: Permit<'_>,
@@ -88,7 +90,7 @@ impl Principals {
         self.filing.change(permit, holder, remove).await.map(drop)
     }
 
-    /// The text of an inline policy.
+    /// Returns the text of an inline policy.
     ///
     /// # Errors
     /// As [`Principals::remove_policy`].
@@ -102,7 +104,7 @@ impl Principals {
         entry.held.policies().inline.get(name).cloned().ok_or_else(|| no_policy(name))
     }
 
-    /// Attaches a managed policy: one of ours, or one of AWS's own that means something here.
+    /// Attaches a managed policy: either one created in this cluster, or a supported AWS-managed policy.
     ///
     /// # Errors
     /// `Refused(NoDocument | Limit)`.
@@ -129,7 +131,7 @@ impl Principals {
         self.filing.change(permit, holder, detach).await.map(drop)
     }
 
-    /// Takes tags away, then puts others.
+    /// Removes the tags in `remove`, and then sets the tags in `put`.
     ///
     /// # Errors
     /// `Refused(NoDocument | Limit)`.
@@ -155,7 +157,7 @@ pub(super) fn no_policy(name: &str) -> ServiceError {
     Refusal::NoDocument(DocumentId::of::<ManagedPolicy>(name)).into()
 }
 
-/// AWS deletes nobody who still has a policy.
+/// Checks that a user or role has no policies left. AWS requires this before a deletion.
 pub(super) fn check_bare<T: Holder>(holder: &T) -> Result<(), ServiceError> {
     let PolicySet { inline, attached } = holder.policies();
     let policy = inline.keys().chain(attached).next();

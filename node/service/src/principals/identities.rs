@@ -15,20 +15,21 @@ use super::{
 };
 use crate::{Permit, ServiceError};
 
-/// As AWS: to make another one, one has to go.
+/// Maximum number of versions of a managed policy, as in AWS. At the limit, a version must be deleted before another is
+/// added.
 const VERSIONS_MAX: usize = 5;
 
-/// What is absent stays as it is.
+/// A change to a role. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, Default)]
 pub struct RoleUpdate {
     pub description: Option<String>,
     pub max_session: Option<Duration>,
-    /// Who may take it.
+    /// The trust policy, which says who may assume the role.
     pub trust: Option<String>,
 }
 
 impl Principals {
-    /// One that this node knows of.
+    /// Returns a document from this node's current view, without a read barrier.
     pub fn known<T: Filed + Clone>(&self, name: &str) -> Option<T> {
         self.view.load().documents.get::<T>(name).cloned()
     }
@@ -41,7 +42,7 @@ impl Principals {
     }
 
     /// # Errors
-    /// `Refused(NoDocument | InUse)`: its keys and policies go first.
+    /// `Refused(NoDocument)`, or `Refused(InUse)` while the user still has keys or policies.
     pub async fn delete_user(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
         self.filing.delete(permit, name, check_bare::<User>).await
     }
@@ -74,15 +75,15 @@ impl Principals {
         self.filing.change(permit, name, change).await
     }
 
-    /// Its sessions end.
+    /// Deletes a role, which ends its sessions.
     ///
     /// # Errors
-    /// `Refused(NoDocument | InUse)`: its policies go first.
+    /// `Refused(NoDocument)`, or `Refused(InUse)` while the role still has policies.
     pub async fn delete_role(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
         self.filing.delete(permit, name, check_bare::<Role>).await
     }
 
-    /// With `text` as its first version.
+    /// Creates a managed policy with `text` as its first version.
     ///
     /// # Errors
     /// `Refused(DocumentExists | Limit)`.
@@ -98,7 +99,7 @@ impl Principals {
         self.filing.create(permit, policy).await
     }
 
-    /// One of ours, by its whole ARN.
+    /// Returns a managed policy that was created in this cluster, by its full ARN.
     ///
     /// # Errors
     /// `Refused(NoDocument)`.
@@ -107,7 +108,7 @@ impl Principals {
     }
 
     /// # Errors
-    /// `Refused(NoDocument)`, of the policy or of the version.
+    /// `Refused(NoDocument)` if the policy or the version does not exist.
     pub async fn policy_version(
         &self,
         _: Permit<'_>,
@@ -119,7 +120,7 @@ impl Principals {
         Ok((policy, version))
     }
 
-    /// To how many users and roles it is attached.
+    /// Returns the number of users and roles to which the policy is attached.
     pub fn attachments(&self, arn: &str) -> usize {
         let view = self.view.load();
         let users = view.documents.all::<User>().filter(|(_, user)| user.policies.attached.contains(arn));
@@ -150,12 +151,12 @@ impl Principals {
             Ok(())
         };
         let policy = self.change_policy(permit, arn, add).await?;
-        let version = policy.versions.last().cloned().ok_or(ServiceError::Unexpected("a policy without a version"))?;
+        let version = policy.versions.last().cloned().ok_or(ServiceError::Unexpected("adding a policy version"))?;
         Ok((policy, version))
     }
 
     /// # Errors
-    /// `Refused(NoDocument)`, of the policy or of the version.
+    /// `Refused(NoDocument)` if the policy or the version does not exist.
     pub async fn set_default_version(&self, permit: Permit<'_>, arn: &str, number: u32) -> Result<(), ServiceError> {
         let set = |policy: &mut ManagedPolicy| {
             policy.default_version = version(policy, number)?.number;
@@ -165,7 +166,7 @@ impl Principals {
     }
 
     /// # Errors
-    /// As [`Principals::set_default_version`]; `Refused(InUse)` for the one that counts.
+    /// As [`Principals::set_default_version`]; `Refused(InUse)` for the default version.
     pub async fn delete_version(&self, permit: Permit<'_>, arn: &str, number: u32) -> Result<(), ServiceError> {
         let delete = |policy: &mut ManagedPolicy| {
             version(policy, number)?;
@@ -180,7 +181,7 @@ impl Principals {
     }
 
     /// # Errors
-    /// `Refused(NoDocument)`; `Refused(InUse)` while it is attached, or has versions beside its default one.
+    /// `Refused(NoDocument)`; `Refused(InUse)` while the policy is attached or has versions other than the default.
     pub async fn delete_policy(&self, permit: Permit<'_>, arn: &str) -> Result<(), ServiceError> {
         let name = self.own_policy(arn).await?.held.name;
         let check = |policy: &ManagedPolicy| match policy.versions.len() {
@@ -211,7 +212,7 @@ impl Principals {
     }
 
     /// # Errors
-    /// `Refused(NoDocument)` for a policy that means nothing here.
+    /// `Refused(NoDocument)` if the ARN is neither a policy of this cluster nor a supported AWS-managed policy.
     pub(super) async fn check_attachable(&self, arn: &str) -> Result<(), ServiceError> {
         match managed::text(arn) {
             Some(_) => Ok(()),
@@ -219,7 +220,7 @@ impl Principals {
         }
     }
 
-    /// The principal that a name of IAM's means: a user, or a robot.
+    /// Resolves an IAM user name to the ARN of the user or robot with that name.
     ///
     /// # Errors
     /// `Refused(NoDocument)`.

@@ -1,4 +1,4 @@
-//! Whether somebody who has a key is still there.
+//! Checks whether the principal of an access key still exists and has not expired.
 
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_registry::{access::PrincipalArn, document::User};
@@ -10,11 +10,13 @@ pub(crate) struct Standing {
     pub(crate) ends_at: Option<Timestamp>,
 }
 
-/// `None`: he is gone, or his time is over. Keys come and go in one step with their robot, and a user goes after his keys;
-/// so who is missing is gone.
+/// Returns `None` if the principal was deleted or has expired.
+///
+/// No read barrier is needed. A robot is created and deleted together with its keys, and a user can only be deleted
+/// after its keys. If a key's principal is missing, it is therefore really gone.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub(crate) fn standing(view: &View, who: &PrincipalArn, now: Timestamp) -> Result<Option<Standing>, StoreError> {
     let account_id = &view.settings.account_id;
     let Some(path_and_name) = who.user_of(account_id) else {

@@ -1,5 +1,5 @@
-//! When keys were used last, on its way into the replicated state, where nobody waits for it: one round a minute. A crash
-//! loses the last round.
+//! Collects the last use of each access key, and writes the uses to the replicated state in the background, once a
+//! minute. A crash loses the last minute.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,23 +12,23 @@ use crate::{
     proposer::Proposer,
 };
 
-/// At most one round per node and minute.
+/// How often this node writes the collected uses.
 const ROUND: Duration = Duration::from_secs(60);
 
-/// Most keys of one round; what is beyond is not recorded.
+/// Maximum number of keys per flush. Uses of further keys are not recorded.
 const ROUND_MOST: usize = 4_096;
 
-/// Keys of one command: at their longest they fit into an entry of the log with its head.
+/// Maximum number of keys per command, chosen so that the largest possible command fits into one log entry.
 const AT_ONCE: usize = 256;
 
-/// The longest name of a region that a signature may carry.
+/// Maximum length of the region name in a signature.
 const REGION_BYTES: usize = 25;
 
 #[derive(Default)]
 pub struct KeyUses(Batch<String, KeyUse, ROUND_MOST>);
 
 impl KeyUses {
-    /// Records what is noted until the node stops.
+    /// Spawns the task that flushes the collected uses until the node stops.
     pub(crate) fn start(host: &Host, proposer: Proposer) -> Arc<Self> {
         let uses = Arc::new(Self::default());
         let (drain, recorder) = (host.tasks.drain(), uses.clone());
@@ -38,7 +38,7 @@ impl KeyUses {
         uses
     }
 
-    /// `id` was found good for a call of `service`.
+    /// Notes that key `id` successfully authenticated a call to `service`.
     pub fn note(&self, id: &str, service: &str, region: &str, at: Timestamp) {
         let first_use = || KeyUse { at, service: service.to_owned(), region: region.to_owned() };
         self.0.update_or_insert(
@@ -48,12 +48,12 @@ impl KeyUses {
         );
     }
 
-    /// What cannot be proposed is dropped: the next use says more.
+    /// Proposes the collected uses. On failure they are dropped, because the next use of a key supersedes them anyway.
     pub(crate) async fn flush(&self, proposer: &Proposer) {
         let round: Vec<_> = self.0.take().into_iter().collect();
         for uses in round.chunks(AT_ONCE) {
             if let Err(error) = proposer.propose_as_node(Op::RecordKeyUses(uses.to_vec())).await {
-                tracing::debug!(%error, "uses of keys not recorded");
+                tracing::debug!(%error, "failed to record access key uses");
                 return;
             }
         }

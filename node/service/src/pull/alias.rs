@@ -13,7 +13,8 @@ use super::{Pull, context::shares};
 use crate::{ServiceError, Sought};
 
 impl Pull {
-    /// Returns the alias as a target without an upstream, if it holds `sought` and the repository itself does not.
+    /// Returns the alias as a target without an upstream, if the alias has the requested content and the repository
+    /// itself does not.
     pub(super) fn alias_holding(&self, target: &Target, sought: Sought<'_>) -> Result<Option<Target>, StoreError> {
         let Some(alias) = self.context.alias(target) else { return Ok(None) };
         let (view, own) = (self.context.view.load(), &target.repository);
@@ -37,7 +38,8 @@ impl Pull {
         Ok(only_alias_holds.then(local))
     }
 
-    /// Runs the pull `own`, and the pull `of_alias` if the upstream fails or is slow. The import that `own` began continues.
+    /// Runs the pull `own`, and falls back to the pull `of_alias` if the upstream fails or is slow. An import that
+    /// `own` started continues.
     pub(super) async fn own_or_alias<T>(
         &self,
         target: &Target,
@@ -47,7 +49,7 @@ impl Pull {
         let is_down = target.origin.as_ref().is_some_and(|origin| self.context.is_circuit_open(origin));
         let wait = Duration::from_secs(if is_down { 0 } else { self.context.config.revalidate_wait_seconds });
         let mut own = std::pin::pin!(own);
-        // The first poll checks the blocks of the repository, however short the wait is.
+        // `timeout` polls `own` at least once even if `wait` is zero, so the repository's blocks are always checked.
         let failure = match tokio::time::timeout(wait, &mut own).await {
             Ok(Err(error)) if is_outage(&error) => Some(error),
             Ok(outcome) => return outcome,
@@ -62,7 +64,7 @@ impl Pull {
     }
 }
 
-/// Tells whether the pull would have succeeded if the repository held the content.
+/// Returns whether the pull would have succeeded if the content had been cached.
 fn is_outage(error: &ServiceError) -> bool {
     matches!(
         error,

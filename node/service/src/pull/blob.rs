@@ -1,4 +1,5 @@
-//! Blobs: through a link, or through a proof that becomes one.
+//! Serves blobs. A repository needs a link to the blob, or a proof that its own upstream has the blob. A proof is then
+//! recorded as a link.
 
 mod delivery;
 mod links;
@@ -24,38 +25,39 @@ use super::{
 };
 use crate::{Caller, Parts, ServiceError, limits::Payer};
 
-/// How long a proof counts before its link must be there: longer than the fill of a large blob.
+/// How long a proof stays valid without a link. This is longer than the fill of a large blob takes.
 const PROVEN: Duration = Duration::from_secs(3600);
 
-/// How long a length that an upstream told is believed without asking again.
+/// How long a blob length reported by an upstream is cached.
 const LEN_KNOWN: Duration = Duration::from_secs(60);
 
-/// How often a pull starts again that met a fill or a proof in its last moment.
+/// Maximum attempts of a pull that keeps joining a fill or proof just as it ends.
 const ATTEMPTS: usize = 4;
 
-/// How long the end of a node waits for links: a blob that is whole needs a sync of the disk and a proposal.
+/// How long shutdown waits for pending links. Each needs a disk sync of its blob and one proposal.
 pub(super) const SETTLE: Duration = Duration::from_secs(5);
 
-/// A blob may be served through a repository that has no link to it yet.
+/// A proof that lets a repository serve a blob before its link exists. It is valid only for this origin and rule
+/// version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Proven {
     origin: Origin,
     rule_version: u64,
 }
 
-/// What the one who proves tells the others who wait for the same blob in the same repository.
+/// The result of a proof, shared with all requests that wait for the same blob in the same repository.
 #[derive(Clone, Debug)]
 enum Verdict {
-    /// The upstream has it, and is believed.
+    /// The upstream is trusted, and confirmed that it has the blob.
     Has,
-    /// The host is not believed without its bytes, and is sending them from this origin to a fill.
+    /// The host is untrusted, so it must send the bytes. A fill from this origin is receiving them.
     Delivers(Origin),
-    /// The host is not believed, and there is no fill with its bytes: one download has to pass through first.
+    /// The host is untrusted, and no fill is receiving its bytes. One download has to pass through to a client first.
     MustDeliver,
     Not(Failure),
 }
 
-/// What a proof is about, and for whom.
+/// The parameters of one proof.
 struct Proving<'a> {
     caller: &'a Caller,
     target: &'a Target,
@@ -72,16 +74,16 @@ pub(super) struct BlobProver {
     proofs: SingleFlight<(Name, Digest), Verdict>,
     /// The upstream priority of each flight in `proofs`.
     proof_turns: Turns<(Name, Digest)>,
-    /// Blobs that are proven by their bytes, until the last of them has come.
+    /// Links that are waiting for their blob's last byte and digest check.
     links: SingleFlight<(Name, Digest), ()>,
-    /// Blobs that an added host is proving by sending them to this node, by host.
+    /// Blobs that an untrusted host is proving by sending them to this node, by host.
     deliveries: SingleFlight<(String, Digest), ()>,
-    /// Below level 6: links that an image of their repository was found to name.
+    /// Links that an image of their repository is known to reference. Only used below level 6.
     named_links: Recent<(Name, Digest), ()>,
     proven: Recent<(Name, Digest), Proven>,
-    /// Lengths, with the rule under which they were told.
+    /// Blob lengths that upstreams reported, each with the origin and rule version it applies to.
     lens: Recent<(Name, Digest), (Proven, ByteLen)>,
-    /// Links that wait for their blob to be sealed, or for their record.
+    /// Number of links that are waiting for their blob to complete or for their proposal to commit.
     linking: watch::Sender<usize>,
 }
 
@@ -106,7 +108,7 @@ impl BlobProver {
     pub(super) async fn wait_for_links(&self) {
         let mut linking = self.linking.subscribe();
         if tokio::time::timeout(SETTLE, linking.wait_for(|linking| *linking == 0)).await.is_err() {
-            tracing::info!("blobs are still being sealed; the next pull proves them again");
+            tracing::info!("shutting down with blob links still pending; the next pull will prove those blobs again");
         }
     }
 
@@ -136,7 +138,8 @@ impl BlobProver {
                 return self.open_linked(caller, &wanted).await;
             }
             let Some(origin) = &target.origin else { break };
-            // On the heap: most pulls find a link, and each request is as large as its largest way.
+            // Box the future. Most pulls find a link, and an unboxed future would make every request's state this
+            // large.
             let failure = match Box::pin(self.open_by_proof(caller, target, origin, &wanted)).await {
                 Ok(Some(blob)) => return Ok(blob),
                 Ok(None) => continue,
@@ -154,7 +157,8 @@ impl BlobProver {
         self.open_linked(caller, &wanted).await
     }
 
-    /// What no link tells of yet: through a proof, once for all who wait for it. `None` when it is to be looked for again.
+    /// Opens a blob that has no link yet by proving it. Concurrent requests share one proof. Returns `None` if the
+    /// caller should check for a link again and retry.
     async fn open_by_proof(
         self: &Arc<Self>,
         caller: &Caller,
@@ -183,16 +187,19 @@ impl BlobProver {
         };
         let verdict = flight.wait_for(Option::is_some).await.ok().and_then(|verdict| verdict.clone());
         match verdict {
-            // Under another rule, or another credential, it proves nothing: the next round asks again.
+            // The proof was made under a different rule or credential, so it does not count. The next attempt proves
+            // again.
             Some(Verdict::Has) if !self.is_proven(target, origin, digest) => {}
             Some(Verdict::Has) => return self.open(caller, wanted).await.map(Some),
             Some(Verdict::MustDeliver) => {
                 self.context.limits.miss(&self.context.limits.payer(caller), false)?;
                 return self.must_deliver(caller, target, origin, wanted).await;
             }
-            // Joined too late to raise it; the next round proves for this caller.
+            // The proof failed because of its low priority, and this caller joined too late to raise it. The next
+            // attempt uses this caller's priority.
             Some(Verdict::Not(failure)) if failure.is_of_its_class() && wanted.class > Class::Anonymous => {}
-            // What the other's request came through, or claims to have, says nothing about this one.
+            // The proof failed because the other request came through a loop of caches, or claimed to. That does not
+            // apply to this request.
             Some(Verdict::Not(failure)) if failure.is_circle() => {}
             Some(Verdict::Not(failure)) => return Err(failure),
             Some(Verdict::Delivers(source)) => {
@@ -206,16 +213,17 @@ impl BlobProver {
                     self.owe_for_passing(caller, &blob);
                     return Ok(Some(blob));
                 }
-                // Sealed by now, and on its way to be linked.
+                // The fill has already completed, so wait for its link.
                 self.link_made(target, digest).await;
             }
-            // The prover left; the next one proves.
+            // The proof ended without a result, so the next attempt starts over.
             None => {}
         }
         Ok(None)
     }
 
-    /// What is linked was here. That it is not now is no absence unless its own upstream says so.
+    /// Opens a linked blob. If no node has it any more, it is reported as absent only if its upstream says so, and
+    /// otherwise as lost.
     async fn open_linked(&self, caller: &Caller, wanted: &Wanted) -> Result<Blob, Failure> {
         let mut opened = self.open(caller, wanted).await;
         let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
@@ -230,7 +238,8 @@ impl BlobProver {
         }
     }
 
-    /// What is linked or proven. Who has an upstream asked for it pays, and nobody else.
+    /// Opens a linked or proven blob. Only the caller that starts a fetch is charged a miss; callers that join it are
+    /// not.
     async fn open(&self, caller: &Caller, wanted: &Wanted) -> Result<Blob, Failure> {
         if let Some(blob) = self.context.transfer.open_begun(wanted).await? {
             self.owe_for_passing(caller, &blob);
@@ -243,7 +252,7 @@ impl BlobProver {
         Ok(blob)
     }
 
-    /// The bytes that upstream sends from now on for who began this.
+    /// Charges the caller that started a fetch for the blob's bytes, unless the blob is already complete.
     fn owe(&self, payer: &Payer, blob: &Blob) {
         match blob {
             Blob::Local(reader) if reader.sealing().is_none() => {}
@@ -251,16 +260,17 @@ impl BlobProver {
         }
     }
 
-    /// For who joined: only what upstream sends to him alone.
+    /// Charges a caller that joined a fetch, but only if the blob is passed through from the upstream to that caller
+    /// alone.
     fn owe_for_passing(&self, caller: &Caller, blob: &Blob) {
         if let Blob::Through { len, .. } = blob {
             self.context.limits.owe(&self.context.limits.payer(caller), *len);
         }
     }
 
-    /// Proves that the repository's own upstream has the blob, for all who wait; asking for the blob is the proof, and
-    /// where it is here already a HEAD is. The proof goes on when the client leaves: what was begun for it shall count.
-    /// `None`: the link came meanwhile.
+    /// Proves that the repository's own upstream has the blob, on behalf of all waiting requests. Fetching the blob is
+    /// the proof; if it is already stored, a HEAD request is enough. The proof runs in its own task, so it completes
+    /// even if the client disconnects. Returns `None` if a link appeared in the meantime.
     async fn prove(
         self: &Arc<Self>,
         task: Proving<'_>,
@@ -282,7 +292,7 @@ impl BlobProver {
                 Err(failure) => lead.publish(Verdict::Not(failure.clone())),
             }
             drop(lead);
-            // Who asked may have left.
+            // The client may have disconnected.
             let _ = tell.send(proof);
         });
         match told.await.unwrap_or_else(|_| Err(Failure::abandoned()))? {
@@ -293,7 +303,7 @@ impl BlobProver {
         }
     }
 
-    /// The verdict, and the blob when proving it has opened it.
+    /// Performs the proof. Returns its result, and the blob if the proof opened it.
     async fn proof(
         self: &Arc<Self>,
         target: &Target,
@@ -301,7 +311,7 @@ impl BlobProver {
         wanted: &Wanted,
         standing: &Standing<(Name, Digest)>,
     ) -> Result<Option<(Verdict, Option<Blob>)>, Failure> {
-        // Between the look for a link and the lead another proof may have ended.
+        // Another proof may have finished between the check for a link and claiming this one.
         if self.link(&target.repository, &wanted.digest)?.is_some() || self.is_proven(target, origin, &wanted.digest) {
             return Ok(None);
         }
@@ -335,7 +345,8 @@ impl BlobProver {
         Ok(Some((Verdict::Has, Some(blob))))
     }
 
-    /// Opens the fill that proves a blob, and raises its priority when a better caller starts to wait for the proof.
+    /// Opens the fill that proves a blob, and raises its priority when a higher-priority caller starts to wait for the
+    /// proof.
     async fn open_as_proof(
         &self,
         wanted: &Wanted,
@@ -388,8 +399,8 @@ impl BlobProver {
                 return if linked { self.link(&target.repository, digest)?.ok_or(failure) } else { Err(failure) };
             }
         };
-        // How long it is may be known here though that host does not tell. Not for one that is not believed: that it has
-        // the blob is not proven, and the answer would tell it what others hold.
+        // If the host reports no length, use the recorded one, but only for a trusted host. An untrusted host has not
+        // proven that it has the blob, and the answer would reveal what other repositories store.
         let known = || self.context.view.load().tables().blob(digest).map(|blob| blob.and_then(|blob| blob.size));
         let known = if told.is_none() && self.context.transfer.is_trusted(origin, digest) { known()? } else { None };
         let len = told.or(known).ok_or_else(|| {

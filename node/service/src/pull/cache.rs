@@ -6,25 +6,25 @@ use std::{
 use bytes::Bytes;
 use flotilla_oci::Digest;
 
-/// Bytes of manifests that are kept: the manifests of about ten thousand images.
+/// Maximum total size of the cached manifests, enough for about ten thousand images.
 const CAPACITY_BYTES: usize = 32 << 20;
 
-/// Bytes of manifests by digest, which never change. Whether a repository may serve one, and as what, is asked of the
-/// state each time.
+/// An in-memory cache of manifest bytes by digest, which never change. Whether a repository may serve a manifest, and
+/// with which media type, is read from the state each time.
 #[derive(Default)]
 pub(super) struct ManifestCache(RwLock<Kept>);
 
 #[derive(Default)]
 struct Kept {
     manifests: HashMap<Digest, Bytes>,
-    /// Oldest first.
+    /// The digests in insertion order, oldest first.
     order: VecDeque<Digest>,
     bytes: usize,
 }
 
 impl ManifestCache {
     pub(super) fn get(&self, digest: &Digest) -> Option<Bytes> {
-        // Whole after a panic: a half-done `put` costs room, no correctness.
+        // Poisoning is harmless: an interrupted `put` only wastes some capacity.
         self.0.read().unwrap_or_else(PoisonError::into_inner).manifests.get(digest).cloned()
     }
 

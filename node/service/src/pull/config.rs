@@ -1,31 +1,32 @@
 use serde::Deserialize;
 
-/// `[pull]` of the configuration.
+/// The `[pull]` section of the configuration.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PullConfig {
-    /// Seconds after which a tag is validated against its upstream again, unless its rule says otherwise. Spread by
-    /// ±10 % per tag, so that a fleet's tags do not fall due together.
+    /// Seconds after which a cached tag is revalidated against its upstream, unless its rule overrides this. Varied by
+    /// ±10 % per tag, so that tags pulled together do not expire together.
     pub revalidate_after_seconds: u64,
-    /// Longest wait for an upstream's answer about a tag that is held; then the held image is served and the check ends
-    /// in the background.
+    /// Maximum seconds that a pull waits for the revalidation of a cached tag. After that, the cached image is served
+    /// and the check finishes in the background.
     pub revalidate_wait_seconds: u64,
-    /// How long "not found upstream" is remembered.
+    /// Seconds for which an upstream's "not found" is cached.
     pub negative_seconds: u64,
-    /// Count pulls by repository, too: one series for each that is pulled.
+    /// Whether to also count pulls per repository, which adds one metric series for each pulled repository.
     pub repository_metrics: bool,
-    /// What becomes of pulls while this node hears no leader.
+    /// How to handle pulls while this node has no contact with a leader.
     pub isolated_pulls: IsolatedPulls,
 }
 
-/// A node that has heard no leader for 10 s may have missed that something was taken away (`protocols.md` §3.1).
+/// How an isolated node handles pulls. A node that has not heard from a leader for 10 s may have missed a deletion or a
+/// revoked permission.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum IsolatedPulls {
-    /// What is held is served, old as it may be.
+    /// Serve stored content, even though it may be stale.
     #[default]
     Serve,
-    /// Nothing is, so that clients go to another node.
+    /// Refuse all pulls, so that clients switch to another node.
     Refuse,
 }
 

@@ -23,7 +23,7 @@ pub(super) use self::alias::shares;
 use super::{PullConfig, failure::Failure, metrics::Metrics};
 use crate::{Parts, ServiceError, access::CREATE, blocks::Blocks, limits::Limits, proposer::Proposer};
 
-/// How far the state's time may be ahead of this node's clock (design, invariant 19).
+/// How far the state's time may be ahead of this node's clock (invariant 19).
 pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 pub(super) struct PullContext {
@@ -37,7 +37,7 @@ pub(super) struct PullContext {
     pub limits: Limits,
     pub metrics: Metrics,
     upstreams: Upstreams,
-    /// It has heard what was taken away while it was off or isolated. Only looked at where isolated pulls are refused.
+    /// Whether this node has caught up since it started or was last isolated. Only used if isolated pulls are refused.
     is_current: AtomicBool,
 }
 
@@ -79,7 +79,8 @@ impl PullContext {
         rule.map_or(0, |rule| rule.version)
     }
 
-    /// Spread by ±10 % with the tag's name, so that tags that came together do not fall due together.
+    /// Returns how long a tag stays fresh. The TTL varies by ±10 % with the tag's name, so that tags pulled together do
+    /// not expire together.
     pub(super) fn ttl(&self, view: &View, origin: &Origin, repository: &Name, tag: &Tag) -> Duration {
         let rule = view.rules.get(&origin.rule).and_then(|rule| rule.revalidate_after);
         let ttl = rule.unwrap_or(Duration::from_secs(self.config.revalidate_after_seconds));
@@ -91,7 +92,7 @@ impl PullContext {
         view.rules.get(&origin.rule).is_some_and(|rule| self.upstreams.circuit_open(&rule.upstream_host))
     }
 
-    /// Whether nobody may pull it, whatever policies say.
+    /// Checks that the repository, tag or digest is not blocked. Blocks apply regardless of policies.
     ///
     /// # Errors
     /// `Blocked`.
@@ -100,8 +101,8 @@ impl PullContext {
         self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
     }
 
-    /// Says why something is missing: a rule keeps its name from the upstream; or it can come from nowhere, and there is no such
-    /// repository; or it is just not there.
+    /// Makes a "not found" error more specific where possible: the rule is offline or filters the name, the repository
+    /// does not exist, or the caller may not import.
     pub(super) fn missing(&self, target: &Target, absence: ServiceError) -> ServiceError {
         let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
         let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
@@ -112,7 +113,8 @@ impl PullContext {
             _ if !is_absence || target.origin.is_some() => return absence,
             _ => {}
         }
-        // Who may create it and lacks another permission is told that there is no such image (`ecr-api.md` §5.1).
+        // As in ECR, a caller who may create the repository but lacks another permission gets "no such image" rather
+        // than "no such repository".
         let withheld = target.withheld.as_ref();
         let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
         let absence = match self.view.load().tables().repository(&target.repository) {
@@ -126,7 +128,8 @@ impl PullContext {
         }
     }
 
-    /// Why the upstream of `rule` is not asked for what is not here.
+    /// Returns the error that explains why the upstream of `rule` is not contacted: the rule is offline, or it filters
+    /// the name.
     pub(super) fn kept_away(&self, target: &Target, rule: &Prefix) -> ServiceError {
         let (repository, rule) = (target.repository.clone(), rule.clone());
         match self.view.load().is_offline(&rule) {
@@ -136,7 +139,7 @@ impl PullContext {
     }
 }
 
-/// Nobody who holds the target of a rule that is offline can ask its upstream.
+/// Removes the origin from a target whose cache rule is offline, so that no later step can contact the upstream.
 pub(super) fn unless_offline(view: &View, target: Target) -> Target {
     let rule = target.origin.as_ref().map(|origin| &origin.rule).filter(|rule| view.is_offline(rule)).cloned();
     match rule {
@@ -145,7 +148,7 @@ pub(super) fn unless_offline(view: &View, target: Target) -> Target {
     }
 }
 
-/// 0.9 to 1.1, the same for a tag on every node.
+/// Returns a factor between 0.9 and 1.1, which is the same for a given tag on every node.
 fn spread(repository: &Name, tag: &Tag) -> f64 {
     let mut hasher = blake3::Hasher::new();
     for part in [repository.as_str(), ":", tag.as_str()] {

@@ -1,4 +1,4 @@
-//! What the steps of a pull would find now, for `explain`.
+//! Evaluates the individual steps of a pull for `explain`, without side effects.
 
 use flotilla_base::causes;
 use flotilla_oci::{Manifest, Reference};
@@ -13,12 +13,12 @@ use crate::{
     explain::{BlobState, Explained, ExplainedBlob, ExplainedStep, Step},
 };
 
-/// What is held for a reference.
+/// The cache state of a reference.
 enum Held {
     Nothing,
-    /// Upstream need not be asked.
+    /// The manifest is cached and needs no revalidation.
     Fresh(ServedManifest),
-    /// Upstream is asked first, and this is served whatever it says.
+    /// The manifest is cached, but a pull would revalidate it first. It is still served if the upstream fails.
     Due(ServedManifest),
 }
 
@@ -32,7 +32,7 @@ impl Held {
 }
 
 impl Pull {
-    /// Every step but the mapping and the decision.
+    /// Evaluates all steps except the name mapping and the permission check.
     pub(crate) async fn examine(
         &self,
         target: &Target,
@@ -54,19 +54,19 @@ impl Pull {
                 blobs = self.blobs_of(target, manifest).await?;
                 examine_blobs(&blobs)
             }
-            None => ExplainedStep::skipped(Step::Blobs, "no manifest is held that would name them"),
+            None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
         });
         let digest = held.manifest().map(|manifest| manifest.digest);
         Ok(Explained { steps, blobs, digest, ..Explained::default() })
     }
 
-    /// Whether something is served for it without an upstream.
+    /// Returns whether the reference can be served without the upstream.
     pub(crate) fn holds(&self, target: &Target, reference: &Reference) -> Result<bool, ServiceError> {
         let held = self.held_for(&self.context.view.load(), target, reference).map_err(Failure::into_error)?;
         Ok(held.manifest().is_some())
     }
 
-    /// Whether what a pull would be given now is blocked.
+    /// Checks that neither the reference nor the stored manifest it resolves to is blocked.
     ///
     /// # Errors
     /// `Blocked`.
@@ -114,7 +114,7 @@ impl Pull {
             let text = format!("the filters of rule '{rule}' exclude this name");
             let hint = format!("`flotilla rule set {rule} --allow … --deny …` changes its filters");
             return match is_held {
-                true => ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text + "; it is held") },
+                true => ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text + "; the image is stored") },
                 false => ExplainedStep::failed(Step::Rule, text, hint),
             };
         }
@@ -122,7 +122,7 @@ impl Pull {
             return ExplainedStep::ok(Step::Rule, "no cache rule covers it: only stored images are served");
         };
         let Some(rule) = view.rules.get(&origin.rule) else {
-            return ExplainedStep::failed(Step::Rule, "the rule is gone", "ask again");
+            return ExplainedStep::failed(Step::Rule, "the rule was deleted", "try again");
         };
         let account = match &rule.credential_arn {
             None => "without a credential".to_owned(),
@@ -132,7 +132,7 @@ impl Pull {
         match self.context.origins.resolve(origin) {
             Ok(_) => ExplainedStep::ok(Step::Rule, text),
             Err(error) => {
-                let hint = "`flotilla rule validate` and `flotilla secret show` say more";
+                let hint = "`flotilla rule validate` and `flotilla secret show` give details";
                 let text = format!("{text}: {}", causes(&error));
                 match is_held {
                     true => ExplainedStep { hint: Some(hint.to_owned()), ..ExplainedStep::ok(Step::Rule, text) },
@@ -144,10 +144,10 @@ impl Pull {
 
     async fn examine_upstream(&self, target: &Target, reference: &Reference, held: &Held, live: bool) -> ExplainedStep {
         let Some(origin) = &target.origin else {
-            return ExplainedStep::skipped(Step::Upstream, "there is none to ask");
+            return ExplainedStep::skipped(Step::Upstream, "the repository has no upstream");
         };
         if !live {
-            return ExplainedStep::skipped(Step::Upstream, "not asked; --live asks");
+            return ExplainedStep::skipped(Step::Upstream, "not checked; use --live to contact it");
         }
         let resolved = match self.context.origins.resolve(origin) {
             Ok(resolved) => resolved,
@@ -206,7 +206,7 @@ fn absent(target: &Target) -> BlobState {
 
 fn examine_template(view: &View, target: &Target) -> Result<ExplainedStep, ServiceError> {
     if view.tables().repository(&target.repository)?.is_some() {
-        return Ok(ExplainedStep::ok(Step::Template, "the repository exists: its own settings count"));
+        return Ok(ExplainedStep::ok(Step::Template, "the repository exists, so its own settings apply"));
     }
     if target.origin.is_none() {
         let text = format!("repository '{}' does not exist, and no rule would create it", target.repository);
@@ -215,19 +215,19 @@ fn examine_template(view: &View, target: &Target) -> Result<ExplainedStep, Servi
         return Ok(ExplainedStep::failed(Step::Template, text, hint));
     }
     Ok(match view.templates.covering(&target.repository, Scenario::PullThroughCache) {
-        Some(template) => ExplainedStep::ok(Step::Template, format!("created as template '{}' says", template.prefix)),
+        Some(template) => ExplainedStep::ok(Step::Template, format!("would be created from template '{}'", template.prefix)),
         None if view.settings.repository_creation == RepositoryCreation::TemplateRequired => ExplainedStep::failed(
             Step::Template,
             "no creation template covers it, and one is required",
             "`flotilla template add`, or account setting PULL_THROUGH_REPOSITORY_CREATION = DEFAULTS",
         ),
-        None => ExplainedStep::ok(Step::Template, "created with the defaults: no template covers it"),
+        None => ExplainedStep::ok(Step::Template, "would be created with the defaults: no template covers it"),
     })
 }
 
 fn examine_tag(target: &Target, reference: &Reference, held: &Held) -> ExplainedStep {
     match held {
-        Held::Fresh(manifest) => ExplainedStep::ok(Step::Tag, format!("held and fresh, {}", manifest.digest)),
+        Held::Fresh(manifest) => ExplainedStep::ok(Step::Tag, format!("stored and fresh, {}", manifest.digest)),
         Held::Due(manifest) => {
             ExplainedStep::ok(Step::Tag, format!("stored, and due to be checked upstream, {}", manifest.digest))
         }
@@ -239,11 +239,11 @@ fn examine_tag(target: &Target, reference: &Reference, held: &Held) -> Explained
     }
 }
 
-/// What to do about an upstream that does not have it, or does not give it to us.
+/// Returns advice for the operator on how to fix an upstream error.
 fn hint(error: &UpstreamError, rule: &Prefix) -> String {
     match error {
         UpstreamError::NotFound { .. } => {
-            "look at the name and the tag; Docker Hub's own images are library/NAME".to_owned()
+            "check the name and the tag; Docker Hub's official images are library/NAME".to_owned()
         }
         UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } => {
             format!(
@@ -251,25 +251,25 @@ fn hint(error: &UpstreamError, rule: &Prefix) -> String {
             )
         }
         UpstreamError::Throttled { .. } | UpstreamError::Reserved { .. } => {
-            format!("most registries allow more to those who sign in: `flotilla rule set-secret {rule} NAME`")
+            format!("most registries have higher limits for signed-in users: `flotilla rule set-secret {rule} NAME`")
         }
         UpstreamError::Blocked { .. } => {
-            "upstream.allow_hosts, allow_networks and realm_allow list where upstreams may lead".to_owned()
+            "upstream.allow_hosts, allow_networks and realm_allow list the allowed destinations".to_owned()
         }
-        _ => format!("`flotilla rule validate {rule}` asks it for more"),
+        _ => format!("`flotilla rule validate {rule}` gives details"),
     }
 }
 
 fn examine_blobs(blobs: &[ExplainedBlob]) -> ExplainedStep {
     let count = |state| blobs.iter().filter(|blob| blob.state == state).count();
     let (held, missing) = (count(BlobState::Held), count(BlobState::Missing));
-    let text = format!("{held} of {} are here", blobs.len());
+    let text = format!("{held} of {} are stored", blobs.len());
     match missing {
         0 => ExplainedStep::ok(Step::Blobs, text),
         _ => ExplainedStep::failed(
             Step::Blobs,
             format!("{text}; {missing} are lost, and no rule can fetch them again"),
-            "create the rule again that they came through",
+            "recreate the cache rule that fetched them",
         ),
     }
 }

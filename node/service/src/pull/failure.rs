@@ -8,15 +8,16 @@ use flotilla_upstream::UpstreamError;
 
 use crate::{ServiceError, limits::Limited};
 
-/// Why a pull failed, as all who waited for the same work are told: [`ServiceError`] without what cannot be cloned.
+/// The failure of a pull, shared with all requests that waited for the same work. It is a cloneable subset of
+/// [`ServiceError`].
 #[derive(Clone, Debug)]
 pub(super) enum Failure {
     Refused(Refusal),
-    /// Upstream said for certain that it does not have it.
+    /// The content definitely does not exist.
     Absent,
-    /// The rule's filters changed while the pull was on its way.
+    /// The rule's filters changed during the pull, and exclude the name.
     Filtered(Prefix),
-    /// What upstream has under a name that may be pulled may itself be blocked.
+    /// The requested name is allowed, but the upstream resolved it to a blocked image.
     Blocked {
         what: String,
         reason: String,
@@ -30,7 +31,7 @@ pub(super) enum Failure {
     Unexpected(&'static str),
 }
 
-/// When nothing better is known.
+/// The default retry delay.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Failure {
@@ -50,10 +51,10 @@ impl Failure {
         }
     }
 
-    /// With its causes, for operators.
+    /// Formats the failure with its chain of causes, for operators.
     pub(super) fn explain(&self) -> String {
         if let Self::Filtered(rule) = self {
-            return format!("cache rule '{rule}' does not let this name through");
+            return format!("the filters of cache rule '{rule}' exclude this name");
         }
         let error = self.clone().into_error();
         let mut text = error.to_string();
@@ -66,7 +67,7 @@ impl Failure {
         text
     }
 
-    /// What the upstream answered, if it did.
+    /// Returns the upstream's HTTP status, if it responded.
     pub(super) fn upstream_status(&self) -> Option<u16> {
         match self {
             Self::Upstream(error) => error.status(),
@@ -92,17 +93,18 @@ impl Failure {
         }
     }
 
-    /// It says how callers of that class stand, and nothing about others.
+    /// Returns whether the failure depends on the request's priority, so that a higher-priority request might succeed.
     pub(super) fn is_of_its_class(&self) -> bool {
         matches!(self, Self::Busy | Self::Upstream(UpstreamError::Reserved { .. } | UpstreamError::Busy { .. }))
     }
 
-    /// It says what the request of the one who led came through, and nothing about others.
+    /// Returns whether the request that started the work came through a loop of caches. This does not apply to other
+    /// requests that joined the work.
     pub(super) fn is_circle(&self) -> bool {
         matches!(self, Self::Upstream(UpstreamError::Loop { .. }))
     }
 
-    /// The leader of the work is gone without a word: its task was cut.
+    /// Returns the failure for shared work whose task ended without publishing a result.
     pub(super) fn abandoned() -> Self {
         Self::Unavailable(RETRY_AFTER)
     }
@@ -141,7 +143,7 @@ impl From<OriginError> for Failure {
 
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
-        tracing::error!(error = %error, "replicated state cannot be read");
+        tracing::error!(error = %error, "failed to read the replicated state");
         Self::Unexpected("a read of the replicated state")
     }
 }

@@ -1,4 +1,4 @@
-//! From a manifest that upstream gave to an image of a repository.
+//! Validates a manifest fetched from an upstream, and records it as an image of the repository.
 
 use std::sync::{
     Arc,
@@ -19,7 +19,7 @@ use flotilla_upstream::{FetchedManifest, UpstreamError};
 use super::{context::PullContext, failure::Failure};
 use crate::ServiceError;
 
-/// A manifest whose bytes are its digest's, and which is one.
+/// A valid manifest whose bytes match its digest.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
     pub digest: Digest,
@@ -27,33 +27,35 @@ pub(super) struct Image {
     pub bytes: Bytes,
 }
 
-/// What was read before upstream was asked; the import holds only while it is still so.
+/// The state that was read before the upstream was asked. The import succeeds only if this state is still current.
 #[derive(Clone)]
 pub(super) struct Read {
     pub origin: Origin,
     pub repository: Option<Repository>,
     pub tag: Option<TagRecord>,
-    /// What is counted of deletions when there is no such tag, from the level on that does so.
+    /// The tag's deletion count, read when the tag does not exist. `None` at cluster levels that do not count
+    /// deletions.
     pub deletions: Option<u64>,
     pub resolved: Resolved,
-    /// A majority had answered when it was read. Without one nothing is proposed: the client would wait for nothing.
+    /// Whether the read barrier succeeded. Without a majority the import is not proposed, because the client would only
+    /// wait for a timeout.
     pub in_touch: bool,
 }
 
-/// How an import ended.
+/// The outcome of an import.
 pub(super) enum Import {
-    /// The repository has it, and the tag names it.
+    /// The image is recorded, and the tag (if any) points to it.
     Done,
-    /// The tag is frozen on what it names.
+    /// The tag is immutable, and still points to its previous image.
     Frozen,
-    /// It could not be recorded; the bytes are right nevertheless.
+    /// The image could not be recorded. The manifest is valid and can still be served.
     NotKept,
 }
 
 /// Records manifests from an upstream in the replicated state.
 pub(super) struct Importer {
     context: Arc<PullContext>,
-    /// Said once per outage of the replicated state.
+    /// Whether imports currently cannot be recorded. Used to log only once per outage.
     keeps_nothing: AtomicBool,
 }
 
@@ -62,17 +64,19 @@ impl Importer {
         Self { context, keeps_nothing: AtomicBool::new(false) }
     }
 
+    /// Reads the state on which an import will be conditional.
+    ///
     /// # Errors
-    /// `Origin` when upstream cannot be asked.
+    /// `Origin` if the upstream cannot be resolved, and `Filtered` if the rule excludes the name.
     pub(super) fn read(&self, target: &Target, tag: Option<&Tag>) -> Result<Read, Failure> {
         let origin = target.origin.clone().ok_or(Failure::Absent)?;
         let view = self.context.view.load();
         let tables = view.tables();
-        // The target may be older than the rule's filters.
+        // The rule's filters may have changed since the target was resolved.
         if !view.rules.options(&origin.rule).admits(&origin.name) {
             return Err(Failure::Filtered(origin.rule));
         }
-        // The rule first: one that changes from here on refuses the import.
+        // Resolve the rule first. If it changes after this point, the import is refused.
         let resolved = self.context.origins.resolve(&origin)?;
         let repository = tables.repository(&target.repository)?;
         let held = match tag {
@@ -84,11 +88,13 @@ impl Importer {
         Ok(Read { origin, repository, tag: held, deletions, resolved, in_touch: true })
     }
 
+    /// Validates a fetched manifest.
+    ///
     /// # Errors
-    /// `Upstream` for bytes that are no manifest that we serve.
+    /// `Upstream` if the bytes are not a supported manifest.
     pub(super) fn judge(read: &Read, fetched: FetchedManifest) -> Result<Image, Failure> {
         let manifest = parse_fetched(&fetched).map_err(|error| {
-            tracing::warn!(host = read.resolved.host, name = %read.resolved.name, error = %error, "no manifest");
+            tracing::warn!(host = read.resolved.host, name = %read.resolved.name, error = %error, "the upstream sent an invalid manifest");
             Failure::Upstream(UpstreamError::Malformed {
                 host: read.resolved.host.as_str().into(),
                 reason: "what it gave is no manifest that is served here",
@@ -97,10 +103,10 @@ impl Importer {
         Ok(Image { digest: fetched.digest, media_type: manifest.media_type, bytes: fetched.bytes })
     }
 
-    /// Records `image`, and `tag` on it, if what was read still holds.
+    /// Records `image` and points `tag` to it, provided that the state in `read` is still current.
     ///
     /// # Errors
-    /// `Refused`; `Refused(Moved)` when something changed since; `Blocked`.
+    /// `Refused`, in particular `Refused(Moved)` if that state has changed; `Blocked`.
     pub(super) async fn import(
         &self,
         target: &Target,
@@ -128,7 +134,8 @@ impl Importer {
             bytes: (fits && !held).then(|| image.bytes.clone()),
         };
         let mut staged = fits || held;
-        // Parts may expire, and a held manifest go, between the staging and the import: then once more.
+        // Staged parts can expire, and a stored manifest can be deleted, before the import is applied. In that case,
+        // stage again and retry.
         for _ in 0..3 {
             if !staged && self.stage(image).await.is_none() {
                 return Ok(Import::NotKept);
@@ -151,7 +158,7 @@ impl Importer {
         Ok(Import::NotKept)
     }
 
-    /// Puts the manifest into the state, part by part; `None` when that cannot be done now.
+    /// Writes a large manifest to the state in parts. Returns `None` if a part cannot be committed.
     pub(super) async fn stage(&self, image: &Image) -> Option<()> {
         let part_len = usize::try_from(PART_LIMIT.0).unwrap_or(usize::MAX);
         for (index, part) in image.bytes.chunks(part_len).enumerate() {
@@ -162,14 +169,17 @@ impl Importer {
         Some(())
     }
 
-    /// `None` when there is no answer: the client is served, the image perhaps not kept. A majority has answered a moment ago,
-    /// so that what takes long now is a busy disk or an election, and both end: it is waited for as long as a proposal lives.
+    /// Proposes `op`. Returns `None` if the outcome is unknown; the client is then served although the image may not be
+    /// recorded.
+    ///
+    /// This waits for the full proposal timeout. A majority responded a moment ago, so a delay means a busy disk or an
+    /// election, and both are temporary.
     async fn propose(&self, op: Op) -> Option<Result<Outcome, Refusal>> {
         let answer = match self.context.proposer.propose_as_node(op).await {
             Ok(outcome) => Some(Ok(outcome)),
             Err(ServiceError::Refused(refusal)) => Some(Err(refusal)),
             Err(error) => {
-                tracing::debug!(error = %error, "an import was not recorded");
+                tracing::debug!(error = %error, "failed to record an import");
                 None
             }
         };
@@ -177,14 +187,15 @@ impl Importer {
         answer
     }
 
-    /// Once, not with each pull of an outage.
+    /// Logs when imports stop or resume being recorded, once per outage rather than for every pull.
     fn tell_of_records(&self, are_kept: bool) {
         if self.keeps_nothing.swap(!are_kept, Ordering::Relaxed) == are_kept {
             if are_kept {
-                tracing::info!("imports are recorded again");
+                tracing::info!("imports are being recorded again");
             } else {
                 tracing::warn!(
-                    "no majority records imports now: images pass through, and are recorded when there is one"
+                    "cannot record imports without a majority; images pass through and will be recorded \
+                     when the majority returns"
                 );
             }
         }

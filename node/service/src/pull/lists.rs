@@ -1,4 +1,4 @@
-//! Fetches lists from an upstream, once for all callers on this node, and keeps them in memory.
+//! Fetches tag and referrer lists from an upstream, once for all callers on this node, and caches them in memory.
 
 mod referrers;
 mod tag_list;
@@ -31,7 +31,7 @@ use crate::Caller;
 
 /// Maximum time to fetch all pages of a list.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// A caller who has a fallback waits at most this many times its wait for one page.
+/// The total wait of a caller with a fallback is limited to this multiple of its wait for one page.
 const MAX_PAGE_WAITS: u32 = 4;
 /// How long a list stays in memory. Whether it is fresh is decided at each use.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
@@ -42,7 +42,7 @@ pub(super) enum ListKey {
     Referrers(Name, Digest),
 }
 
-/// An upstream's complete answer.
+/// A complete list from an upstream, with all pages combined.
 #[derive(Clone, Debug)]
 struct List {
     /// Sorted tags, one on each line, or an index of referrers.
@@ -53,12 +53,12 @@ struct List {
     rule_version: u64,
 }
 
-/// The terms on which a caller waits for a list.
+/// How a list request is charged, and how long its caller waits.
 #[derive(Clone, Copy)]
 struct Terms {
-    /// The request is charged and queued as a revalidation, not as a miss.
+    /// Whether the request is charged and prioritized as a revalidation rather than as a miss.
     is_revalidation: bool,
-    /// The longest wait for the next page, if the caller has something else to answer with.
+    /// The longest wait for the next page. Set only if the caller has a fallback response.
     page_wait: Option<Duration>,
 }
 
@@ -70,14 +70,14 @@ enum Progress {
 }
 
 struct ListCache {
-    /// Each list without its bytes.
+    /// The metadata of each list, with `bytes` left empty.
     entries: Recent<ListKey, List>,
-    /// The bytes are kept apart because this cache is bounded by size, not by count.
+    /// The bytes of the lists. They are stored separately, in a cache that is bounded by size rather than by count.
     contents: ManifestCache,
     /// Recent failures, with the rule's version and their time.
     failures: Recent<ListKey, (u64, Timestamp, Failure)>,
     fetches: SingleFlight<ListKey, Progress>,
-    /// Lists of referrers on their way into the replicated state.
+    /// Referrer lists that are being written to the replicated state.
     recordings: SingleFlight<ListKey, ()>,
 }
 
@@ -134,7 +134,8 @@ impl ListFetcher {
         of_rule.unwrap_or(Duration::from_secs(self.context.config.revalidate_after_seconds))
     }
 
-    /// Tells whether `at` is less than `age` ago. A time in the future comes from a clock that has been set back since.
+    /// Returns whether `at` is less than `age` ago. A time in the future does not count, because it comes from a clock
+    /// that has since been set back.
     fn is_within(&self, at: Timestamp, age: Duration) -> bool {
         let now = self.context.host.clock.now();
         at <= now.plus(CLOCK_SKEW) && now.since(at) < age
@@ -256,7 +257,8 @@ impl ListFetcher {
     }
 }
 
-/// Tells whether the failure comes from the priority or the path of the request that started the fetch.
+/// Returns whether the failure is specific to the request that started the fetch: its priority, or a cache loop on its
+/// path.
 fn concerns_one_caller(failure: &Failure) -> bool {
     failure.is_of_its_class() || failure.is_circle()
 }

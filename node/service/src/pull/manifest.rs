@@ -1,4 +1,4 @@
-//! Manifests: from what is held, else from upstream, once for all who ask.
+//! Serves manifests from the cache, or fetches them from the upstream. Concurrent requests share one fetch.
 
 mod elsewhere;
 mod feed;
@@ -45,9 +45,9 @@ use super::{
 };
 use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
-/// What an upstream says with a manifest, or when it confirms one.
+/// The upstream's HTTP status when it sends or confirms a manifest.
 const ANSWERED: u16 = 200;
-/// Circles of other callers that one looks beyond.
+/// Maximum retries after joining a fetch that failed because another caller's request came through a loop of caches.
 const CIRCLES_MOST: usize = 3;
 
 /// Resolves tags and digests to manifests, and revalidates tags against their upstream.
@@ -56,17 +56,16 @@ pub(super) struct ManifestResolver {
     importer: Arc<Importer>,
     provisional: Arc<Provisional>,
     peers: Peers,
-    /// Who of the others lives.
+    /// The health of the other nodes.
     health: Published<Health>,
     manifests: ManifestCache,
     tags: SingleFlight<LeaseKey, Result<Checked, Failure>>,
     digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
-    /// What another node is being asked about.
+    /// The tags and manifests for which this node is waiting on another node's answer.
     asking: SingleFlight<LeaseKey, ()>,
     /// The upstream priority of each flight in `tags` and `digests`.
     turns: Turns<LeaseKey>,
-    /// What upstream did not have, or did not give us.
-    /// With the version of the rule under which it was said.
+    /// Recent "not found" and "denied" responses from upstreams, each with the version of the cache rule at the time.
     noes: Recent<(Name, Reference), (u64, Failure)>,
     checks: Checks,
     feed: Feed,
@@ -106,7 +105,7 @@ impl ManifestResolver {
         resolver
     }
 
-    /// Records the pulls and validations of the last minute now, and tells what failed.
+    /// Writes the pulls, tag validations and upstream failures collected since the last flush to the replicated state.
     pub(super) async fn flush(&self) {
         self.usage.flush(&self.context.proposer).await;
         self.unserved.flush(&self.context.proposer).await;
@@ -134,7 +133,8 @@ impl ManifestResolver {
             Reference::Digest(digest) => self.by_digest(caller, target, digest).await,
         };
         let served = served.map_err(|failure| {
-            // Docker Hub answers so for a name that is mistyped: a fleet that comes back must not cost a request each.
+            // Cache these errors like "not found". Docker Hub answers "denied" for a mistyped name, and a retrying
+            // fleet must not cause one upstream request per pull.
             if let Failure::Upstream(
                 UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } | UpstreamError::Schema1 { .. },
             ) = &failure
@@ -144,9 +144,9 @@ impl ManifestResolver {
             self.context.missing(target, failure.of_manifest(&target.repository, reference))
         })?;
         let view = self.context.view.load();
-        // Of a tag it is known only now.
+        // Check the blocks again, because the digest behind a tag is only known at this point.
         self.context.blocks.check(&view, &target.repository, reference.tag(), Some(&served.digest))?;
-        // Whatever upstream still has: who put it into the archive wants it out of the way.
+        // An archived image is not served, even if the upstream still has it.
         if view.tables().archive(&target.repository, &served.digest)?.is_some_and(|record| record.archived) {
             return Err(ServiceError::NoManifest {
                 repository: target.repository.clone(),
@@ -192,7 +192,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Due: asks upstream, but never lets a client wait long for what is held, nor fails it (4).
+    /// Revalidates a cached tag that is due. If the upstream is slow or fails, serves the cached image instead
+    /// (invariant 4).
     async fn validated(
         self: &Arc<Self>,
         caller: &Caller,
@@ -209,7 +210,8 @@ impl ManifestResolver {
             let is_gone = self.checks.is_gone(&target.repository, tag, record.version);
             return if is_gone && self.hides_missing(origin) { Err(Failure::Absent) } else { stale() };
         }
-        // An upstream that failed of late is not waited for, but asked: one of these questions finds it well again.
+        // If the circuit is open, start the check without waiting for it. Such checks detect when the upstream has
+        // recovered.
         let seconds =
             if self.context.is_circuit_open(origin) { 0 } else { self.context.config.revalidate_wait_seconds };
         let patience = Duration::from_secs(seconds);
@@ -222,7 +224,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Asks upstream about a tag, once for all who wait. The work goes on when they leave.
+    /// Checks a tag against the upstream. Concurrent requests share one check, which continues even if they all
+    /// disconnect.
     pub(super) async fn check(
         self: &Arc<Self>,
         caller: &Caller,
@@ -260,7 +263,8 @@ impl ManifestResolver {
         self.once(&self.tags, caller, &key, pay, lead).await
     }
 
-    /// What one caller leads and pays for, and all others follow.
+    /// Runs work at most once per key. The first caller is charged and starts the work; later callers wait for its
+    /// result.
     async fn once<T: Clone>(
         &self,
         flights: &SingleFlight<LeaseKey, Result<T, Failure>>,
@@ -291,16 +295,18 @@ impl ManifestResolver {
             };
             let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
             match ended.unwrap_or_else(|| Err(Failure::abandoned())) {
-                // Joined too late to raise it: what anonymous callers are refused is no answer for this one.
+                // The work failed because of its low priority, and this caller joined too late to raise it. Retry once.
                 Err(failure) if failure.is_of_its_class() && !is_last => is_last = true,
-                // Anybody can claim to come through caches that he does not come through.
+                // Retry: another caller's request caused the loop error, and any client can forge the header that lists
+                // the caches it came through.
                 Err(failure) if failure.is_circle() && !leads && circles < CIRCLES_MOST => circles += 1,
                 ended => return ended,
             }
         }
     }
 
-    /// The repository comes with the first image; whether upstream has one is not known yet.
+    /// Charges the caller for a miss. If the repository does not exist, also charges for creating it, although the
+    /// upstream may turn out not to have the image.
     fn pay_for_miss(&self, caller: &Caller, target: &Target) -> Result<(), Failure> {
         let makes_repository = self.context.view.load().tables().repository(&target.repository)?.is_none();
         Ok(self.context.limits.miss(&self.context.limits.payer(caller), makes_repository)?)
@@ -348,14 +354,15 @@ impl ManifestResolver {
         self.once(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
     }
 
-    /// The image's link to the repository is that its own upstream gives it.
+    /// Fetches a manifest by digest and imports it. The upstream's response proves that the image belongs to this
+    /// repository.
     async fn fetch_digest(
         self: &Arc<Self>,
         target: &Target,
         digest: &Digest,
         turn: &Turn,
     ) -> Result<ServedManifest, Failure> {
-        // Without a quorum we go on: upstream says what is right, and the image passes through.
+        // Continue even without a quorum. The upstream's response is then passed through without being recorded.
         let barrier = self.context.barrier().await;
         if let Some(held) = self.linked(&target.repository, digest)? {
             return Ok(held);
@@ -387,7 +394,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Upstream's "no" is one only after a barrier (13); then it is remembered for a few seconds.
+    /// Handles an upstream's "not found". It counts only if the read barrier succeeded (invariant 13), and is then
+    /// cached for a few seconds.
     fn absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
         match barrier {
             Ok(()) => {
@@ -399,14 +407,14 @@ impl ManifestResolver {
     }
 
     fn remember(&self, target: &Target, reference: Reference, no: Failure) {
-        // What is repeated from here must not live on by being repeated.
+        // Keep an existing entry, so that serving a cached failure does not extend its lifetime.
         if self.known_no(target, reference.clone()).is_none() {
             let (key, version) = ((target.repository.clone(), reference), self.context.rule_version(target));
             self.noes.put(key, (version, no), Duration::from_secs(self.context.config.negative_seconds));
         }
     }
 
-    /// What was said of late under the rule as it is: another rule, or another credential, may open what was closed.
+    /// Returns a cached failure, but only if the rule is unchanged. A different rule or credential may have access.
     fn known_no(&self, target: &Target, reference: Reference) -> Option<Failure> {
         let (version, no) = self.noes.get(&(target.repository.clone(), reference))?;
         (version == self.context.rule_version(target)).then_some(no)
@@ -420,7 +428,7 @@ impl ManifestResolver {
         ServedManifest { digest, media_type, bytes, freshness, source, upstream_status: Some(ANSWERED) }
     }
 
-    /// An image of the repository.
+    /// Returns the manifest if the repository has this image.
     fn linked(&self, repository: &Name, digest: &Digest) -> Result<Option<ServedManifest>, Failure> {
         let view = self.context.view.load();
         match self.held(&view, repository, digest, Freshness::Hit) {
@@ -429,7 +437,7 @@ impl ManifestResolver {
         }
     }
 
-    /// What the repository is known to have: a tag of it names `digest`, or an image does.
+    /// Loads the manifest of one of the repository's images. Fails with `Absent` if the repository does not have it.
     pub(super) fn held(
         &self,
         view: &View,
@@ -438,19 +446,20 @@ impl ManifestResolver {
         freshness: Freshness,
     ) -> Result<ServedManifest, Failure> {
         let tables = view.tables();
-        // Deleted since the tag was read: gone is gone.
+        // The image may have been deleted since its tag was read. It is then absent.
         let image = tables.image(repository, digest)?.ok_or(Failure::Absent)?;
         let bytes = match self.manifests.get(digest) {
             Some(bytes) => bytes,
             None => {
                 let bytes = tables.manifest_bytes(digest)?.ok_or(Failure::Absent)?;
                 self.manifests.put(*digest, bytes.clone());
-                // The first pull of it here: its blobs come next.
+                // This is the first pull of the manifest on this node. The client will request its blobs next, so
+                // locate them in advance.
                 self.look_ahead(&image.media_type, &bytes);
                 bytes
             }
         };
-        // Of all that is held, only this has just been confirmed.
+        // For a stored manifest, `Miss` means that the upstream has just confirmed it.
         let upstream_status = (freshness == Freshness::Miss).then_some(ANSWERED);
         let (media_type, source) = (image.media_type, Source::Local);
         Ok(ServedManifest { digest: *digest, media_type, bytes, freshness, source, upstream_status })

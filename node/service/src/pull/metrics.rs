@@ -1,4 +1,4 @@
-//! What pulls count; bytes and times are counted by the doors, who see them leave.
+//! Pull counters. Bytes and durations are measured in the API layer, which sends the responses.
 
 use flotilla_oci::Name;
 use flotilla_registry::Refusal;
@@ -30,10 +30,10 @@ struct RepositoryLabels {
 
 pub(super) struct Metrics {
     pulls: Family<PullLabels, Counter>,
-    /// Only where it was asked for: a series for each repository is dear where there are many.
+    /// Pulls per repository. Only present if configured, because one series per repository is expensive.
     repositories: Option<Family<RepositoryLabels, Counter>>,
     pub links_failed: Counter,
-    /// Links on their way, and what is kept until somebody can record it.
+    /// Pending links, plus the images and links kept in memory until a majority can record them.
     pub unrecorded: Gauge,
 }
 
@@ -53,7 +53,7 @@ impl Metrics {
             links_failed: Counter::default(),
             unrecorded: Gauge::default(),
         };
-        registry.register("flotilla_pulls", "Pulls of manifests and blobs, by how they ended", metrics.pulls.clone());
+        registry.register("flotilla_pulls", "Pulls of manifests and blobs, by result", metrics.pulls.clone());
         registry.register(
             "flotilla_blob_links_failed",
             "Links of pulled blobs that could not be recorded; the next pull proves them again",
@@ -67,7 +67,7 @@ impl Metrics {
         metrics
     }
 
-    /// An image was served; its blobs are not counted again.
+    /// Counts one manifest pull for the repository. Blob pulls are not counted per repository.
     pub(super) fn pulled_from(&self, repository: &Name) {
         if let Some(repositories) = &self.repositories {
             repositories.get_or_create(&RepositoryLabels { repository: repository.as_str().to_owned() }).inc();

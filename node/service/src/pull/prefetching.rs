@@ -11,7 +11,7 @@ use super::{Pull, PullEvent};
 use crate::{Caller, ServiceError, limits::Limits};
 
 impl Pull {
-    /// Returns the events from now on. Only the first subscriber gets any.
+    /// Returns a receiver for all future events. Only the first subscriber gets any.
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
         self.manifests.subscribe()
     }
@@ -20,8 +20,9 @@ impl Pull {
         &self.context.limits
     }
 
-    /// Returns the caller to charge for a prefetch whose importer is not known any more. It has the lowest limits under
-    /// which the image can have been imported, so that waiting for the sweep is no way around them.
+    /// Returns the caller to charge for a prefetch whose original importer is unknown. It has the lowest rate limits
+    /// under which the image could have been imported, so that callers cannot evade their limits by waiting for the
+    /// sweep.
     pub(crate) fn unknown_importer(&self) -> Caller {
         let principal = if self.context.limits.allows_anonymous_misses() {
             PrincipalArn::anonymous()

@@ -1,8 +1,9 @@
-//! What passed by while no majority could record it (requirements B): images, and links of blobs, kept in memory and recorded
-//! once a leader is back. Until then they are this node's alone, and no list shows them.
+//! Keeps images and blob links in memory when they were served while no majority could record them, and records them
+//! once a leader is back. Until then only this node knows them, and they appear in no listing.
 //!
-//! Invariants: an image is given from here only under the rule that brought it (6); it is recorded only onto what was read
-//! before its upstream was asked (14). A node that ends forgets them: the next pull asks upstream again.
+//! Invariants: a provisional image is served only under the rule version that fetched it (invariant 6). It is recorded
+//! only if the state that was read before the upstream was asked is still current (invariant 14). A restart loses these
+//! entries, and the next pull asks the upstream again.
 
 use std::{
     collections::VecDeque,
@@ -25,16 +26,17 @@ use crate::ServiceError;
 
 const IMAGES_MOST: usize = 1_024;
 const MANIFESTS_MOST: ByteLen = ByteLen::mib(32);
-/// A few hundred bytes each.
+/// Maximum number of provisional links. Each takes a few hundred bytes.
 const LINKS_MOST: usize = 16_384;
 
-/// Between two looks for a leader.
+/// The pause between attempts to record the entries.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// How often a record that meets a change is read again; a tag that has moved stays refused.
+/// Maximum attempts to record an image that conflicts with concurrent changes. If its tag has moved, every attempt is
+/// refused.
 const READINGS: usize = 3;
 
-/// An image that its upstream gave, as it would have been recorded.
+/// An image that was fetched from its upstream but not recorded, with everything needed to import it later.
 pub(super) struct Passed {
     target: Target,
     tag: Option<Tag>,
@@ -56,10 +58,10 @@ pub(super) struct Provisional {
 #[derive(Default)]
 struct Kept {
     images: VecDeque<Arc<Passed>>,
-    /// Of their manifests.
+    /// The total size of the manifests in `images`.
     bytes: u64,
     links: VecDeque<(LinkBlob, OnRefused)>,
-    /// A task records them.
+    /// Whether the task that records the entries is running.
     is_tended: bool,
 }
 
@@ -69,7 +71,7 @@ impl Provisional {
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        // Whole after a panic: a count that is off costs room.
+        // Poisoning is harmless: a wrong byte count only wastes some capacity.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -93,14 +95,15 @@ impl Provisional {
         self.lock().links.front().cloned()
     }
 
-    /// Whether nothing is left; then the next one needs another task.
+    /// Returns whether all entries are recorded. If so, marks the recorder task as stopped, so that the next entry
+    /// starts a new one.
     fn is_done(&self) -> bool {
         let mut kept = self.lock();
         kept.is_tended = !(kept.images.is_empty() && kept.links.is_empty());
         !kept.is_tended
     }
 
-    /// Keeps an image that a client got and no majority recorded.
+    /// Keeps an image that was served but could not be recorded. Drops it if the buffer is full.
     pub(super) fn keep_image(self: &Arc<Self>, target: &Target, tag: Option<&Tag>, read: &Read, image: &Image) {
         let at = self.context.host.clock.now();
         let passed = Passed { target: target.clone(), tag: tag.cloned(), read: read.clone(), image: image.clone(), at };
@@ -115,7 +118,7 @@ impl Provisional {
         self.tend(kept);
     }
 
-    /// Keeps the link of a blob whose proof nobody could record. `false` when there are too many.
+    /// Keeps a blob link that could not be recorded. Returns `false` if the buffer is full.
     pub(super) fn keep_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
         let mut kept = self.lock();
         if kept.links.len() >= LINKS_MOST {
@@ -127,7 +130,7 @@ impl Provisional {
         true
     }
 
-    /// Whether there is somebody who records what is kept.
+    /// Turns the recording of provisional entries on or off.
     #[cfg(test)]
     pub(super) fn set_recording(self: &Arc<Self>, is_on: bool) {
         let mut kept = self.lock();
@@ -148,7 +151,7 @@ impl Provisional {
                     tokio::time::sleep(AGAIN).await;
                 }
             };
-            // A node that stops waits for no leader.
+            // Do not wait for a leader during shutdown.
             tokio::select! {
                 () = drain.begun() => {}
                 () = recording => {}
@@ -156,7 +159,7 @@ impl Provisional {
         });
     }
 
-    /// What passed by here a while ago, as if upstream had been asked again.
+    /// Serves a provisional image, if the rule is unchanged and the tag is still fresh.
     pub(super) fn passed(&self, target: &Target, reference: &Reference) -> Option<ServedManifest> {
         let passed = self.find(&target.repository, reference)?;
         let is_its = target.origin.as_ref() == Some(&passed.read.origin);
@@ -175,7 +178,7 @@ impl Provisional {
         self.context.host.clock.now().since(passed.at) < ttl
     }
 
-    /// `false` when there is no majority, or none any more.
+    /// Records all provisional entries. Returns `false` if there is no majority.
     async fn record_kept(&self) -> bool {
         if self.first_image().is_none() && self.first_link().is_none() {
             return true;
@@ -204,18 +207,20 @@ impl Provisional {
         true
     }
 
-    /// `false` when it has to be tried again. What does not fit any more is let go.
+    /// Records one provisional image. Returns `false` if it must be retried later. An image that no longer fits the
+    /// state is dropped.
     async fn record_image(&self, passed: &Passed) -> bool {
         let (repository, digest) = (&passed.target.repository, passed.image.digest);
-        // The links of its own blobs may make the repository between the reading and the import: then it is read again.
+        // Linking the image's own blobs may create the repository between the read and the import. In that case, read
+        // again.
         for _ in 0..READINGS {
             let read = match self.read_again(passed) {
                 Ok(Some(read)) => read,
                 Ok(None) => {
-                    tracing::debug!(%repository, %digest, "its repository or rule is another one: not recorded");
+                    tracing::debug!(%repository, %digest, "dropping a provisional image: its repository or rule has changed");
                     return true;
                 }
-                // It is said where the state is read for a client.
+                // Drop the image. The read error is reported when a client's request hits it.
                 Err(_) => return true,
             };
             let tag = passed.tag.as_ref().filter(|tag| self.is_young(passed, tag));
@@ -228,22 +233,23 @@ impl Provisional {
                     }
                 }
                 Err(failure) => {
-                    tracing::debug!(%repository, %digest, ?failure, "what passed by was not recorded");
+                    tracing::debug!(%repository, %digest, ?failure, "failed to record a provisional image");
                     return true;
                 }
             }
         }
-        tracing::debug!(%repository, %digest, "what it was to be recorded onto has changed: not recorded");
+        tracing::debug!(%repository, %digest, "dropping a provisional image: it conflicts with later changes");
         true
     }
 
-    /// What was read then, if it still counts.
+    /// Updates the import basis with the current repository record. Returns `None` if that is no longer the same
+    /// repository.
     fn read_again(&self, passed: &Passed) -> Result<Option<Read>, StoreError> {
         let view = self.context.view.load();
         let repository = view.tables().repository(&passed.target.repository)?;
         let is_same = match (&passed.read.repository, &repository) {
             (Some(then), Some(now)) => then.incarnation == now.incarnation,
-            // Made meanwhile, by what was kept before this or by another pull through the same rule.
+            // The repository was created in the meantime. Accept it if the same rule created it.
             (None, Some(now)) => now.cached_by.as_ref() == Some(&passed.read.origin.rule),
             (None, None) => true,
             (Some(_), None) => false,

@@ -4,7 +4,7 @@ use flotilla_registry::cache_rule::Target;
 use super::{Pull, Refreshed, Validation, failure::Failure, lists::ListKey};
 use crate::{Caller, ServiceError};
 
-/// Tags that are read at once.
+/// Number of tags read from the state at a time.
 const PAGE: usize = 100;
 
 impl Pull {
@@ -31,7 +31,7 @@ impl Pull {
             let page = self.context.view.load().tables().tags(&target.repository, after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(refreshed) };
             after = Some(last.clone());
-            // One by one: whoever asks for all tags has time, and the upstream's limits are for pulls.
+            // Refresh one tag at a time. This is not urgent, and the upstream's rate limit should be left for pulls.
             for (tag, _) in &page {
                 refreshed.push(self.refresh_tag(caller, target, tag).await);
             }

@@ -1,11 +1,11 @@
-//! What a pull, or a refresh, ends with.
+//! The result types of pulls and refreshes.
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, MediaType, Tag};
 use flotilla_transfer::{Blob, Supplier};
 
-/// A manifest that is linked to the repository, as its upstream wrote it.
+/// A manifest of the repository, with its original bytes.
 #[derive(Clone, Debug)]
 pub struct ServedManifest {
     pub digest: Digest,
@@ -13,23 +13,23 @@ pub struct ServedManifest {
     pub bytes: Bytes,
     pub freshness: Freshness,
     pub source: Source,
-    /// What the upstream answered, if it was asked for this request and did.
+    /// The upstream's HTTP status, if it was contacted for this request and responded.
     pub upstream_status: Option<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Held, and validated within its time.
+    /// Served from the cache, with no revalidation due.
     Hit,
     /// Fetched or confirmed upstream for this request.
     Miss,
-    /// Held, and upstream could not be asked.
+    /// Served from the cache, because a due revalidation failed or was skipped.
     Stale,
-    /// Served without being kept.
+    /// Served without being stored.
     Passthrough,
 }
 
-/// Where the bytes come from; the log's and the metrics' `source`.
+/// Where the bytes of a response come from. Appears as `source` in logs and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Source {
     Local,
@@ -48,7 +48,7 @@ pub struct ServedBlob {
     pub freshness: Freshness,
 }
 
-/// What a forced refresh found.
+/// The result of a forced refresh of one tag.
 #[derive(Clone, Debug)]
 pub struct Refreshed {
     pub tag: Tag,

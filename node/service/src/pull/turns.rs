@@ -7,12 +7,13 @@ use std::{
 use flotilla_upstream::{Class, Turn};
 use tokio::sync::watch;
 
-/// The class of each piece of work that is shared: of the best of those who wait for it.
+/// Tracks the priority of each piece of shared work, which is the highest priority among the requests that have joined
+/// it.
 pub(super) struct Turns<K: Eq + Hash>(Table<K>);
 
 type Table<K> = Arc<Mutex<HashMap<K, Weak<Standing<K>>>>>;
 
-/// Held by all who wait for the work, and by the one who does it.
+/// The priority of one piece of shared work. The task that does the work and all waiting requests hold a reference.
 pub(super) struct Standing<K: Eq + Hash> {
     class: watch::Sender<Class>,
     key: K,
@@ -20,7 +21,7 @@ pub(super) struct Standing<K: Eq + Hash> {
 }
 
 fn lock<K: Eq + Hash>(table: &Table<K>) -> MutexGuard<'_, HashMap<K, Weak<Standing<K>>>> {
-    // Whole after a panic: each holder makes one change of the map.
+    // Poisoning is harmless: each critical section makes a single change to the map.
     table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -31,7 +32,8 @@ impl<K: Eq + Hash> Default for Turns<K> {
 }
 
 impl<K: Eq + Hash + Clone> Turns<K> {
-    /// To be called before the work is claimed or followed: who leads it then finds the class of all who follow.
+    /// Registers a request for `key`, raising the work's priority if necessary. Call it before claiming or following
+    /// the work, so that the task doing it sees the priority of every waiter.
     pub(super) fn join(&self, key: &K, class: Class) -> Arc<Standing<K>> {
         let mut table = lock(&self.0);
         if let Some(standing) = table.get(key).and_then(Weak::upgrade) {
@@ -53,13 +55,13 @@ impl<K: Eq + Hash> Standing<K> {
         Turn::rising(&self.class)
     }
 
-    /// Calls `raised` with the class and each further one; never ends. Cancel safe.
+    /// Calls `raised` with the current priority, and again after each increase. Never returns. Cancel safe.
     pub(super) async fn rises(&self, raised: impl Fn(Class)) {
         let mut class = self.class.subscribe();
         loop {
             raised(*class.borrow_and_update());
             if class.changed().await.is_err() {
-                // Its sender is `self`.
+                // This cannot happen, because `self` owns the sender.
                 std::future::pending::<()>().await;
             }
         }
@@ -69,7 +71,7 @@ impl<K: Eq + Hash> Standing<K> {
 impl<K: Eq + Hash> Drop for Standing<K> {
     fn drop(&mut self) {
         let mut table = lock(&self.table);
-        // Another one may have come in its place.
+        // Remove the entry only if it is dead: a new one may have replaced it.
         if table.get(&self.key).is_some_and(|standing| standing.strong_count() == 0) {
             table.remove(&self.key);
         }

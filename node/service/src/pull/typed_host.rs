@@ -9,14 +9,14 @@ use super::Pull;
 use crate::ServiceError;
 
 impl Pull {
-    /// Tells whether `host/name` is an image of another registry. `host` is canonical.
+    /// Returns whether `host/name` is an image of another registry. `host` must be canonical.
     ///
-    /// The upstream of a rule and a public registry are other registries. Any other host may be a load balancer or a DNS
-    /// name of this cluster that no node knows, so it counts as this cluster if `name` exists here or begins with a rule's
-    /// prefix.
+    /// The upstream of a rule and a public registry are other registries. Any other host may be a load balancer or a
+    /// DNS name of this cluster that no node knows, so it counts as this cluster if `name` exists here or begins with a
+    /// rule's prefix.
     ///
     /// # Errors
-    /// If the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn is_other_registry(&self, host: &str, name: &Name) -> Result<bool, ServiceError> {
         let view = self.context.view.load();
         // A cluster can take over the name of an Amazon ECR registry (`http.ecr_hosts`).

@@ -1,5 +1,5 @@
-//! Blobs that come into a repository without being sent: some node has them, of a push that is void since others went on without
-//! that node (`protocols.md` §2.6).
+//! Links blobs that are already on some node's disk to a repository, without an upload. This recovers pushes that a
+//! forced promotion discarded (see `docs/protocols.md#losing-the-majority`).
 
 use flotilla_oci::{Digest, Name};
 
@@ -7,10 +7,10 @@ use super::{Push, owner::not_secured};
 use crate::{Permit, ServiceError};
 
 impl Push {
-    /// Those of `digests` that no node has which answers. What others have is not copied for it.
+    /// Returns the digests that no reachable node has. No blobs are copied.
     ///
     /// # Errors
-    /// `Transfer` when this node's disk cannot be read.
+    /// `Transfer` if this node's disk cannot be read.
     pub async fn missing_blobs(&self, _: Permit<'_>, digests: &[Digest]) -> Result<Vec<Digest>, ServiceError> {
         let transfer = &self.owner.transfer;
         let surveyed = transfer.survey_everybody(digests).await;
@@ -23,8 +23,10 @@ impl Push {
         Ok(missing)
     }
 
-    /// Links a blob that some node has to `repository`, as a push of its bytes would; `false` when no node that answers has it.
-    /// Nobody proves that the blob is his: only for who may read all there is. What was copied is not copied again.
+    /// Links a blob that some node has to `repository`, as if it had been uploaded. Returns `false` if no reachable
+    /// node has it. Existing copies are reused.
+    ///
+    /// The caller does not prove that it has the blob, so this is only for callers who may read everything.
     ///
     /// # Errors
     /// As [`Push::finish`].

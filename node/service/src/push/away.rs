@@ -1,4 +1,4 @@
-//! The way to the node that an upload belongs to, and what its client hears while that node is away.
+//! Forwards upload requests to the node that owns the upload, and chooses the client's error while that node is down.
 
 use std::{future::pending, time::Duration};
 
@@ -14,13 +14,13 @@ use super::{
 };
 use crate::{Permit, ServiceError, access::UploadClaims};
 
-/// A node is suspect also while it changes its connection: away is only one that has said nothing for so long.
+/// How long a suspect node must be silent before it counts as down. A node is also briefly suspect while it reconnects.
 const SILENCE: Duration = Duration::from_secs(5);
-/// How long an upload waits for its node to come back (`protocols.md` §3.8).
+/// How long an upload's node may be down before the upload is reported as unknown.
 const WAITS: Duration = Duration::from_secs(120);
 
 impl Push {
-    /// One step of an upload, on the node that it belongs to.
+    /// Runs one step of an upload on the node that owns it.
     pub(super) async fn ask(
         &self,
         permit: Permit<'_>,
@@ -33,8 +33,8 @@ impl Push {
         self.send(&upload, step, body).await
     }
 
-    /// Reads an upload id, and returns it with the incarnation of its repository. An upload ends with the repository in which
-    /// it began, even if another one of the same name has been created since.
+    /// Decodes an upload id, and returns it with the incarnation of its repository. An upload becomes invalid when its
+    /// repository is deleted, even if another one of the same name has been created since.
     pub(super) async fn open(
         &self,
         permit: Permit<'_>,
@@ -77,13 +77,13 @@ impl Push {
             Ok(answer) => Ok(answer.head?),
             Err(error) if error.fault() == Some(FaultKind::Busy) => Err(PushError::Busy.into()),
             Err(error) => {
-                tracing::info!(%node, %error, "the node of an upload did not answer");
+                tracing::info!(%node, %error, "the node that owns an upload did not respond");
                 Err(self.without(node).into())
             }
         }
     }
 
-    /// Ends when the node has said nothing for so long that nobody waits for its answer. Cancel safe.
+    /// Returns once the node has been suspect and silent for [`SILENCE_TIMEOUT`]. Cancel safe.
     async fn silent(&self, node: NodeId) {
         let mut health = self.health.clone();
         while let Some(seen) = health.wait_until(|health| health.is_suspect(node)).await {
@@ -95,12 +95,12 @@ impl Push {
                 Err(_) => return,
             }
         }
-        // Nobody tells any more: the question ends by itself.
+        // The health channel is closed. Never return, and let the request finish or time out by itself.
         pending::<()>().await;
     }
 
-    /// What there is to say without the node. Its upload outlives a restart of it, and is given up with a node that left,
-    /// or that is away for too long.
+    /// Returns the error for an upload whose node does not respond. The upload survives a restart of that node, but is
+    /// given up if the node has left the cluster or has been down for too long.
     fn without(&self, node: NodeId) -> PushError {
         let is_member = self.view.load().cluster.present().any(|present| present.id() == node);
         let silence = silence(&self.health.load(), node, self.clock.now());
@@ -111,10 +111,10 @@ impl Push {
     }
 }
 
-/// How long a suspect node has said nothing; `None` of one that answers, as far as is known.
+/// Returns how long a suspect node has been silent, or `None` if the node is not suspect.
 fn silence(health: &Health, node: NodeId, now: Timestamp) -> Option<Duration> {
     let peer = health.get(node).filter(|peer| peer.suspect)?;
-    // One that this process never heard is away, and nobody knows since when.
+    // A node that this process has never heard from counts as down, although the duration is unknown.
     let heard = Some(peer.last_heard).filter(|heard| *heard > Timestamp::default());
     Some(heard.map_or(SILENCE, |heard| now.since(heard)))
 }

@@ -8,44 +8,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::ServiceError;
 
-/// Why a push did not go on; said by the node of an upload to the one that the client asked.
+/// The failure of a push. It is serializable, because the upload's node sends it to the node that the client contacted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PushError {
-    /// Finished, cancelled, left alone for too long, or another's.
+    /// The upload was finished, was cancelled, has expired, or belongs to another caller.
     #[error("the upload is not known")]
     UnknownUpload,
-    #[error("the upload goes on at byte {}", at.0)]
+    #[error("the upload continues at byte {}", at.0)]
     OutOfOrder { at: ByteLen },
     #[error("the bytes do not match the digest")]
     Mismatch,
-    /// What came is kept.
+    /// The request body ended early. The bytes received so far are kept.
     #[error("the body ended early")]
     Cut,
     #[error("no room on the disk of this node")]
     Full,
-    /// No other node could take a copy.
-    #[error("there would be one copy only")]
+    /// No other node could store a second copy.
+    #[error("no other node can store a second copy")]
     OneCopy,
-    #[error("another request works on it")]
+    #[error("another request is using the upload")]
     Busy,
     #[error("{0}")]
     BadManifest(String),
     #[error("a part that is not the last has less than 5 MiB")]
     SmallPart,
-    /// It goes with the last image that names it.
-    #[error("an image names the blob")]
+    /// An image references the blob. The blob is removed together with the last such image.
+    #[error("an image references the blob")]
     BlobInUse,
-    #[error("cache rule '{0}' takes no pushes")]
+    #[error("cache rule '{0}' does not accept pushes")]
     RuleTakesNone(Prefix),
     #[error(transparent)]
     Refused(Refusal),
     #[error("unavailable, retry")]
     Unavailable { retry_after: Duration },
-    /// For the log.
+    /// An internal error. The text is meant for the log.
     #[error("{0}")]
     Failed(String),
-    /// The upload goes on when its node is back. Said by the node that the client asked.
-    #[error("the node of the upload does not answer")]
+    /// The upload's node is down, and the upload can continue when it returns. The node that the client contacted
+    /// creates this error.
+    #[error("the node that owns the upload does not respond")]
     Away,
     #[error(transparent)]
     Apart(Apart),

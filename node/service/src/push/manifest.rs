@@ -1,4 +1,4 @@
-//! Manifests that clients send: every blob and image that they name must be in the repository.
+//! Stores pushed manifests. Every blob and image that a manifest references must already be in the repository.
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
@@ -10,34 +10,36 @@ use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage};
 use super::{Push, PushError};
 use crate::{Permit, ServiceError, warm::hold};
 
-/// Staged parts may expire before they are used.
+/// Maximum attempts to store a manifest. Staged parts may expire before they are used.
 const ATTEMPTS: usize = 3;
 
 #[derive(Clone, Debug)]
 pub struct NewManifest {
-    /// What it is put as; a digest must be its own.
+    /// The tag or digest under which the manifest is pushed. A digest must match the bytes.
     pub reference: Option<Reference>,
-    /// More tags for it.
+    /// Additional tags for the manifest.
     pub tags: Vec<Tag>,
-    /// As the client sent it.
+    /// The media type as the client sent it.
     pub media_type: Option<String>,
     pub bytes: Bytes,
 }
 
-/// A manifest that is in the repository now.
+/// The result of a manifest push.
 #[derive(Clone, Debug)]
 pub struct Pushed {
     pub digest: Digest,
     pub media_type: MediaType,
     pub subject: Option<Digest>,
-    /// It was there, and so were all its tags on it.
+    /// Whether the push changed nothing: the manifest existed, and all given tags already pointed to it.
     pub known: bool,
 }
 
 impl Push {
+    /// Stores a manifest and points its tags to it.
+    ///
     /// # Errors
-    /// [`PushError::BadManifest`], [`PushError::Mismatch`]; `Refused(Unlinked)` names what is missing,
-    /// `Refused(FrozenTag)`; `Blocked`, or what was blocked would be another image now.
+    /// [`PushError::BadManifest`], [`PushError::Mismatch`]; `Refused(Unlinked)` with the missing references;
+    /// `Refused(FrozenTag)`; `Blocked`, which also keeps a push from moving a blocked tag to another image.
     pub async fn put_manifest(
         &self,
         permit: Permit<'_>,
@@ -56,9 +58,9 @@ impl Push {
             }
             Some(Reference::Tag(tag)) => {
                 tags.insert(0, tag);
-                digest_of(Algorithm::Sha256, &bytes).ok_or(ServiceError::Unexpected("a digest"))?
+                digest_of(Algorithm::Sha256, &bytes).ok_or(ServiceError::Unexpected("computing a digest"))?
             }
-            None => digest_of(Algorithm::Sha256, &bytes).ok_or(ServiceError::Unexpected("a digest"))?,
+            None => digest_of(Algorithm::Sha256, &bytes).ok_or(ServiceError::Unexpected("computing a digest"))?,
         };
         let names = if tags.is_empty() { vec![None] } else { tags.iter().map(Some).collect() };
         for tag in names {
@@ -113,7 +115,8 @@ impl Push {
         Ok(())
     }
 
-    /// What came into the repository by pulls may be evicted; what a pushed image names may not.
+    /// Makes the manifest's blobs durable. Blobs that a pull brought into the repository can be evicted, but those of a
+    /// pushed image must not be.
     async fn keep_blobs(
         &self,
         permit: Permit<'_>,
@@ -124,22 +127,22 @@ impl Push {
         for blob in &manifest.blobs {
             let size = {
                 let view = self.view.load();
-                // What is missing is named by the refusal, all at once.
+                // Skip a missing blob here. The state machine's refusal lists all missing blobs at once.
                 let Some(link) = view.tables().link(repository, &blob.digest)? else { continue };
                 if view.tables().blob(&blob.digest)?.is_some_and(|blob| !blob.homes.is_empty()) {
                     continue;
                 }
                 link.size
             };
-            // On the heap: hardly any push has such a blob, and each request is as large as its largest way.
+            // Box the future. Few pushes get here, and an unboxed future would make every request's state this large.
             Box::pin(self.bring_back(permit, repository, &blob.digest)).await?;
             self.owner.link(repository, incarnation, &blob.digest, size, None).await?;
         }
         Ok(())
     }
 
-    /// A blob that may have been evicted since it was pulled. Its sender was told that the repository has it, and will not send
-    /// it: it comes as a pull of it would.
+    /// Pulls a cached blob again if it has been evicted. The client was told that the repository has the blob, and will
+    /// not upload it.
     async fn bring_back(&self, permit: Permit<'_>, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
         let transfer = &self.owner.transfer;
         let is_held = transfer.holds(digest).await.map_err(ServiceError::Transfer)?
@@ -151,7 +154,8 @@ impl Push {
         if hold(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
     }
 
-    /// Also what was there before: it may have come when nobody waited for the regions for disaster recovery.
+    /// Waits until the disaster recovery regions have all blobs of the manifest, if `dr.sync` is on. This includes
+    /// older blobs, which may have been stored while it was off.
     async fn sync_blobs(&self, repository: &Name, manifest: &Manifest) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !view.recovery().sync {
@@ -159,7 +163,7 @@ impl Push {
         }
         let mut blobs = Vec::with_capacity(manifest.blobs.len());
         for blob in &manifest.blobs {
-            // What is missing is named by the refusal, all at once.
+            // Skip a missing blob here. The state machine's refusal lists all missing blobs at once.
             blobs.extend(view.tables().link(repository, &blob.digest)?.map(|link| (blob.digest, link.size)));
         }
         Ok(self.owner.synced(&blobs).await?)

@@ -1,4 +1,4 @@
-//! The node of an upload: what it does with the bytes, for its own clients and for those of other nodes.
+//! Handles uploads on the node that owns them, both for its own clients and for requests that other nodes forward.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,20 +17,21 @@ use tokio::sync::Semaphore;
 use super::PushError;
 use crate::{Parts, ServiceError, proposer::Proposer};
 
-/// Bodies that are received at once; each may hold 2 MiB.
+/// Maximum number of request bodies received at once. Each may buffer 2 MiB.
 const BODIES_MOST: usize = 64;
-/// How long a body waits for its turn; its client only sees that nothing is read.
+/// How long a request waits for a free slot. Meanwhile, its body is simply not read.
 const TURN: Duration = Duration::from_secs(60);
 
-/// Least size of a part that is not the last.
+/// Minimum size of every part except the last.
 const PART_LEAST_BYTES: u64 = 5 << 20;
-/// The most parts of one layer, as in ECR.
+/// Maximum number of parts of one layer, as in ECR.
 const PARTS_MAX: u64 = 4_200;
 const PARTS_KNOWN: Duration = Duration::from_secs(3_600);
-/// For a client that asks for the end of an upload once more.
+/// How long a completed upload is remembered, in case the client repeats its final request.
 const SEALED_KNOWN: Duration = Duration::from_secs(600);
 
-/// Longest wait for a region for disaster recovery: SDKs give an answer a minute, and what was begun goes on without them.
+/// Maximum wait for the disaster recovery regions. AWS SDKs time out after a minute. Copies that have started continue
+/// after the timeout.
 const SYNCED_WITHIN: Duration = Duration::from_secs(40);
 
 pub(super) struct Upload;
@@ -41,7 +42,7 @@ pub(super) struct UploadRequest {
     pub(super) step: Step,
 }
 
-/// The body of the request comes first.
+/// One step of an upload. Any request body is appended before the rest of the step runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Step {
     Append { from: Option<u64> },
@@ -53,9 +54,9 @@ pub(super) enum Step {
 impl Protocol for Upload {
     const KIND: Kind = Kind(0x0320);
     const CLASS: Class = Class::Bulk;
-    /// A whole body, and a copy of it. Silence ends it earlier.
+    /// Long enough to receive a large body and copy it to a second node. A silent peer ends the request much earlier.
     const DEADLINE: Duration = Duration::from_secs(6 * 3_600);
-    /// What is recorded in the end is held against the newest state anyway.
+    /// The owner need not catch up first, because the final proposal is checked against the latest state anyway.
     const AFTER_SEEN: bool = false;
     type Request = UploadRequest;
     type Response = Result<ByteLen, PushError>;
@@ -70,17 +71,18 @@ pub(super) struct Owner {
     proposer: Proposer,
     bodies: Semaphore,
     parts: Recent<u128, PartSizes>,
-    /// What uploads have become.
+    /// The digest and size of recently completed uploads, by session.
     sealed: Recent<u128, (Digest, ByteLen)>,
 }
 
-/// What the parts of an upload were like; forgotten with the process, which then holds nobody to their size.
+/// Tracks the part sizes of a multipart upload. This is kept in memory only, so parts received before a restart are not
+/// checked.
 #[derive(Clone, Copy, Default)]
 struct PartSizes {
     count: u64,
-    /// The last one: right only if none follows.
+    /// Whether the latest part is below the minimum size, which is allowed only if no part follows.
     is_short: bool,
-    /// One before it.
+    /// Whether an earlier part was below the minimum size.
     breaks: bool,
 }
 
@@ -143,7 +145,8 @@ impl Owner {
                 if self.parts.get(&request.session).is_some_and(|parts| parts.breaks) {
                     return Err(PushError::SmallPart);
                 }
-                // The same blob may be on its way from another region, and nothing is sealed before that has ended.
+                // Speed up any copy of the same blob from another region, because the upload cannot complete until that
+                // copy has ended.
                 self.transfer.hurry(&digest);
                 let size = upload.publish(&digest).await?;
                 self.sealed.put(request.session, (digest, size), SEALED_KNOWN);
@@ -153,7 +156,8 @@ impl Owner {
         }
     }
 
-    /// The blob is sealed already: it could not be recorded then, or nobody heard that it was.
+    /// Handles a repeated final request for an upload that is already complete. Either recording the link failed, or
+    /// the response was lost.
     async fn finish_again(&self, request: UploadRequest, mut body: ByteStream) -> Result<ByteLen, PushError> {
         let sealed = self.sealed.get(&request.session);
         let (Step::Finish { repository, incarnation, digest, .. }, Some((known, size))) = (request.step, sealed) else {
@@ -162,7 +166,7 @@ impl Owner {
         if known != digest {
             return Err(PushError::UnknownUpload);
         }
-        // Its sender hears nothing before he has sent all of it.
+        // Drain the body, because the client does not read the response before it has sent everything.
         while let Some(Ok(_)) = body.chunk().await {}
         self.link(&repository, incarnation, &digest, size, None).await?;
         Ok(size)
@@ -182,9 +186,9 @@ impl Owner {
         while let Some(chunk) = body.chunk().await {
             match chunk {
                 Ok(bytes) => upload.write(bytes).await?,
-                // What came is written; the next request says where it goes on.
+                // The bytes received so far are kept, and the client can resume after them.
                 Err(error) => {
-                    tracing::debug!(error = causes(&error), "the body of an upload was cut");
+                    tracing::debug!(error = causes(&error), "the body of an upload ended early");
                     return Err(PushError::Cut);
                 }
             }
@@ -192,7 +196,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Records a blob that some node holds as one of `repository`, when two nodes have it.
+    /// Makes sure that two nodes store the blob, and then links it to `repository`.
     pub(super) async fn link(
         &self,
         repository: &Name,
@@ -215,17 +219,18 @@ impl Owner {
         };
         match self.proposer.propose_as_node(Op::PushBlob(Box::new(push))).await {
             Ok(_) => {
-                // What is not there by then the manifest waits for.
+                // Ignore a timeout here: the manifest push waits for these regions again.
                 let _ = self.synced(&[(*digest, size)]).await;
                 Ok(())
             }
-            // Bytes with this digest have this length; what was recorded of it is of another kind of trouble.
+            // The blob's length is fixed by its digest, so this refusal means that the recorded state conflicts in some
+            // other way.
             Err(ServiceError::Refused(Refusal::Moved)) => Err(PushError::Refused(Refusal::Moved)),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Waits until the regions for disaster recovery have these blobs, where the cluster says so (`dr.sync`).
+    /// Waits until the disaster recovery regions have these blobs, if `dr.sync` is on.
     pub(super) async fn synced(&self, blobs: &[(Digest, ByteLen)]) -> Result<(), PushError> {
         if !self.view.load().recovery().sync {
             return Ok(());

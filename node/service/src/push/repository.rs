@@ -1,4 +1,4 @@
-//! The repository that is pushed to: it takes pushes, and is there.
+//! Checks that the repository of a push accepts pushes, and creates it if necessary.
 
 use flotilla_oci::Name;
 use flotilla_registry::{
@@ -11,7 +11,8 @@ use super::{Push, PushError};
 use crate::{Permit, ServiceError, rules::content::allows_push};
 
 impl Push {
-    /// Its incarnation; made when it is missing, the caller may do that, and a template or the defaults say how.
+    /// Returns the repository's incarnation. Creates a missing repository if the caller may do so, and a template or
+    /// the defaults apply.
     pub(super) async fn repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
         let find = || -> Result<Option<u64>, ServiceError> {
             let view = self.view.load();
@@ -31,14 +32,14 @@ impl Push {
         match self.proposer.propose_unmarked(permit, op).await {
             Ok(Outcome::Repository(repository)) => Ok(repository.incarnation),
             Ok(_) => Err(ServiceError::Unexpected("CreateRepositoryOnPush")),
-            // Who pushes has not asked for a template: the repository is not there (`ecr-api.md` §7).
+            // The client did not ask for a template, so report a missing repository, as ECR does.
             Err(ServiceError::Refused(Refusal::NoTemplate(name))) => Err(Refusal::NoRepository(name).into()),
             Err(error) => Err(error),
         }
     }
 }
 
-/// What a cache rule covers takes what its upstream has, unless the rule says otherwise.
+/// Checks that the repository accepts pushes. One that a cache rule covers does so only if the rule allows it.
 pub(super) fn check_rule(view: &View, name: &Name) -> Result<(), ServiceError> {
     let Some(rule) = view.rules.rule_of(name) else { return Ok(()) };
     match allows_push(view, &rule.prefix)? {

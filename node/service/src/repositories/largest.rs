@@ -1,4 +1,4 @@
-//! What has the most content: where an operator looks first who needs room.
+//! Finds the largest repositories and cache rules, for an operator who needs to free disk space.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -10,26 +10,26 @@ use flotilla_state::View;
 use super::{Repositories, SCAN};
 use crate::{Permit, ServiceError};
 
-/// Links that are read at once.
+/// Number of links read from the state at a time.
 const PAGE: usize = 1_000;
-/// Of each kind.
+/// Number of repositories, and of rules, in the result.
 const SHOWN: usize = 3;
 
-/// By the lengths of the layers that belong to them, the largest first. A layer counts for each that has it, and a cached one also
-/// while no node holds it.
+/// The largest repositories and cache rules by total layer size, largest first. A shared layer counts for each
+/// repository that has it, and a cached layer counts even after it was evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Largest {
     pub repositories: Vec<(Name, ByteLen)>,
-    /// Cache rules, with all that their repositories have.
+    /// The cache rules, each with the total size of its repositories.
     pub rules: Vec<(Prefix, ByteLen)>,
 }
 
 impl Repositories {
-    /// Of repositories those that the caller may see, if they are among the largest few thousand. Looks through all layers: a
-    /// second or two with a million.
+    /// Returns the largest rules, and the largest repositories that the caller may see among the top few thousand. This
+    /// scans all links, which takes a second or two for a million.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub async fn largest(&self, permit: Permit<'_>) -> Result<Largest, ServiceError> {
         let view = self.view.load();
         let mut sizes = self.blocking.run(move || sizes(&view)).await?;
@@ -61,14 +61,14 @@ impl Repositories {
     }
 }
 
-/// In the order of the names.
+/// Returns the total layer size of each repository, ordered by name.
 fn sizes(view: &View) -> Result<Vec<(Name, ByteLen)>, StoreError> {
     let (tables, mut after) = (view.tables(), None);
     let mut sizes: Vec<(Name, ByteLen)> = Vec::new();
     loop {
         let page = tables.links_page(after.as_ref(), PAGE)?;
         for ((name, _), link) in &page {
-            // Links are in the order of their repositories.
+            // Links are sorted by repository, so the links of one repository are adjacent.
             match sizes.last_mut() {
                 Some((known, size)) if known == name => size.0 = size.0.saturating_add(link.size.0),
                 _ => sizes.push((name.clone(), link.size)),

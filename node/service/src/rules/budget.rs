@@ -1,4 +1,4 @@
-//! How much the cached blobs of a rule may take on each node, and which they are.
+//! Per-rule disk budgets: how much space a rule's cached blobs may take on each node, and which blobs count towards it.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use flotilla_storage::Among;
 use super::{CacheRuleContentUpdate, Rules};
 use crate::{Permit, ServiceError};
 
-/// Links that are read at once.
+/// Number of links read from the state at a time.
 const PAGE: usize = 1_000;
 
 impl Rules {
-    /// `None`: as much as there is room for.
+    /// Sets a rule's disk budget per node. `None` removes the budget.
     ///
     /// # Errors
     /// `Refused(NoRule)`.
@@ -31,22 +31,23 @@ impl Rules {
     }
 }
 
-/// What an operator lets the cached blobs of a rule take on each node.
+/// Returns the disk budget per node for a rule's cached blobs, if one is set.
 pub fn budget_of(view: &View, rule: &Prefix) -> Option<ByteLen> {
     view.documents.get::<CacheRuleContent>(rule.as_str())?.max_bytes
 }
 
-/// The cached blobs that the repositories of a rule are linked to; others may be linked to them too.
+/// Returns an enumerator of the evictable blobs that are linked to the rule's repositories. Other repositories may link
+/// to the same blobs.
 pub fn blobs_of(view: Published<View>, rule: Prefix) -> Among {
     Arc::new(move |show| {
         if let Err(error) = show_links(&view.load(), &rule, show) {
-            tracing::error!(%error, "replicated state cannot be read, blobs of a rule are left out");
+            tracing::error!(%error, "failed to read the replicated state; some blobs of a cache rule were skipped");
         }
     })
 }
 
 fn show_links(view: &View, rule: &Prefix, show: &mut dyn FnMut(&[Digest])) -> Result<(), StoreError> {
-    // Links are in the order of their repositories.
+    // Links are sorted by repository name, so start at the rule's prefix.
     let (start, mut after) = match rule {
         Prefix::Root => ("", None),
         Prefix::Below(name) => (name.as_str(), Some((name.clone(), Digest::Sha256([0; 32])))),

@@ -1,5 +1,5 @@
-//! What becomes of a rule's content: whether images may be pushed beside the cached ones, and what counts when its upstream
-//! is not asked or does not have them any more.
+//! A cache rule's content settings: whether pushes are allowed, whether the rule is offline, how to treat tags that the
+//! upstream has deleted, and the disk budget.
 
 use flotilla_base::{ByteLen, store::StoreError};
 use flotilla_registry::{
@@ -11,13 +11,13 @@ use flotilla_state::{Op, View};
 use super::{OPTIONS_ATTEMPTS, Rules};
 use crate::{Permit, ServiceError};
 
-/// What shall change; `None` leaves a member as it is, or as it is by default.
+/// A change to a rule's content settings. `None` keeps the current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheRuleContentUpdate {
     pub allow_push: Option<bool>,
     pub offline: Option<bool>,
     pub on_upstream_missing: Option<OnUpstreamMissing>,
-    /// What its cached blobs may take on each node; `Some(None)`: as much as there is room for.
+    /// The disk budget per node for the rule's cached blobs. `Some(None)` removes the budget.
     pub max_bytes: Option<Option<ByteLen>>,
 }
 
@@ -34,10 +34,10 @@ impl CacheRuleContentUpdate {
 }
 
 impl Rules {
-    /// As it is now, or by default.
+    /// Returns the rule's content settings, or the defaults.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn content(&self, _: Permit<'_>, prefix: &Prefix) -> Result<CacheRuleContent, ServiceError> {
         let held = record(&self.view.load(), prefix)?;
         Ok(content_of(held.as_ref(), prefix))
@@ -61,7 +61,7 @@ impl Rules {
             }
             let document = Box::new(Document::CacheRuleContent(updated));
             match self.proposer.propose_unmarked(permit, Op::PutDocument { expect_revision, document }).await {
-                // Somebody else has changed it: his change and this one both count.
+                // The settings were changed concurrently. Catch up, and apply this update on top of that change.
                 Err(ServiceError::Refused(Refusal::Moved | Refusal::DocumentExists(_) | Refusal::NoDocument(_))) => {
                     self.proposer.barrier().await?;
                 }

@@ -1,10 +1,11 @@
-//! What `ValidatePullThroughCacheRule` says: the step that failed, then why.
+//! Probes a rule's upstream for `ValidatePullThroughCacheRule`. A failure message names the failed step and then the
+//! cause.
 
 use flotilla_base::causes;
 use flotilla_transfer::{OriginError, Resolved};
 use flotilla_upstream::{BlockReason, HttpError, UpstreamError};
 
-/// Asks the upstream as the rule's account, with a new token.
+/// Probes the upstream with the rule's credential and a new token.
 pub(super) async fn verdict(resolved: Result<Resolved, OriginError>) -> Result<(), String> {
     let resolved = resolved.map_err(|error| match error {
         OriginError::Credential { source, .. } => format!("secret: {source}"),

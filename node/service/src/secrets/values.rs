@@ -1,4 +1,4 @@
-//! Values of secrets: sealed, opened and compared here.
+//! Encrypts, decrypts and compares the values of secrets.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::{Secrets, too_large};
 use crate::ServiceError;
 
 impl Secrets {
-    /// Whether a version was added: the same call again adds none.
+    /// Adds a version unless `token` already has one with the same value. Returns whether a version was added.
     pub(super) fn put(
         &self,
         secret: &mut Secret,
@@ -22,7 +22,7 @@ impl Secrets {
             return Ok(true);
         };
         if self.is(version, value)? {
-            // The same call again. Whatever became of its stages meanwhile, it has happened.
+            // This is a retry of a call that succeeded. Change nothing, even if the version's stages have moved since.
             return Ok(false);
         }
         let text = format!("ClientRequestToken {token} is already in use for another value of secret {}", secret.name);
@@ -42,7 +42,7 @@ impl Secrets {
         };
         let max = secret::MAX_VALUE_BYTES;
         if value.bytes().expose().len() > max {
-            let why = format!("must have at most {max} bytes: credentials of upstream registries are short");
+            let why = format!("must have at most {max} bytes: only upstream registry credentials are stored here");
             return Err(ServiceError::Invalid { member, why });
         }
         let sealed = self.keyring.seal(secret::PURPOSE, value.to_plaintext().expose());
@@ -59,6 +59,6 @@ impl Secrets {
     pub(super) fn open(&self, version: &SecretVersion) -> Result<SecretValue, ServiceError> {
         let opened = self.keyring.open(secret::PURPOSE, &version.value);
         let plaintext = opened.map_err(|error| ServiceError::Unseal(error.to_string()))?;
-        SecretValue::from_plaintext(&plaintext).ok_or_else(|| ServiceError::Unseal("it has no known form".to_owned()))
+        SecretValue::from_plaintext(&plaintext).ok_or_else(|| ServiceError::Unseal("the decrypted value has an unknown format".to_owned()))
     }
 }

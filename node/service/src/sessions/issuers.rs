@@ -1,4 +1,4 @@
-//! Who may vouch for others, and with which keys. Keys are read when a token needs them, and kept for an hour.
+//! The configured OIDC issuers and their public keys. Keys are loaded when a token needs them, and cached for an hour.
 
 use std::{
     io,
@@ -19,28 +19,28 @@ use super::{
 };
 use crate::Parts;
 
-/// A key that an issuer has withdrawn is believed for so long.
+/// How long keys are cached, and so how long a key that its issuer has withdrawn is still accepted.
 const KEPT: Duration = Duration::from_secs(3600);
-/// Anybody can name a key that is not there: an issuer is asked no more often than this.
+/// Minimum time between two loads of an issuer's keys. Any client can trigger a load by naming an unknown key.
 const ASKED_AGAIN: Duration = Duration::from_secs(10);
-/// An issuer has a handful of keys.
+/// Maximum size of a key set. An issuer has only a few keys.
 const KEYS_LIMIT: ByteLen = ByteLen::kib(256);
 
-/// `[[access.oidc]]`: an issuer of identity tokens, for which roles may be taken.
+/// An `[[access.oidc]]` entry: an issuer whose identity tokens can be used to assume roles.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OidcIssuer {
-    /// As in the claim `iss`: `https://token.actions.githubusercontent.com`.
+    /// The issuer's URL as in the `iss` claim, such as `https://token.actions.githubusercontent.com`.
     pub issuer: String,
-    /// What tokens must be made for.
+    /// The value that a token's `aud` claim must contain.
     pub audience: String,
-    /// Where its keys are: a URL, or
+    /// The URL of the issuer's key set. Exactly one of this and `jwks_file` must be set.
     pub jwks_url: Option<String>,
-    /// a file.
+    /// A file that contains the issuer's key set.
     pub jwks_file: Option<PathBuf>,
 }
 
-/// Somebody of whom an issuer's token tells.
+/// The identity asserted by a verified token.
 #[derive(Clone, Debug)]
 pub struct Provider {
     pub issuer: String,
@@ -52,7 +52,7 @@ pub(super) struct Issuers {
     all: Vec<Issuer>,
     host: Host,
     upstreams: Upstreams,
-    /// By the issuer's place.
+    /// The running key loads, by index into `all`.
     readings: SingleFlight<usize, Option<Arc<Keys>>>,
 }
 
@@ -64,13 +64,15 @@ struct Issuer {
 #[derive(Clone, Default)]
 struct Held {
     keys: Option<Arc<Keys>>,
-    /// When they were asked for last.
+    /// When the keys were last requested.
     asked_at: Option<Instant>,
 }
 
 impl OidcIssuer {
+    /// Validates this configuration entry.
+    ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the problem.
     pub fn check(&self) -> Result<(), String> {
         let is_url = |text: &str| url::Url::parse(text).is_ok_and(|url| ["http", "https"].contains(&url.scheme()));
         if !is_url(&self.issuer) {
@@ -82,7 +84,7 @@ impl OidcIssuer {
         match (&self.jwks_url, &self.jwks_file) {
             (Some(url), None) if !is_url(url) => Err(format!("jwks_url: '{url}' is not a URL")),
             (Some(_), None) | (None, Some(_)) => Ok(()),
-            _ => Err("needs its keys in jwks_url or in jwks_file, one of them".to_owned()),
+            _ => Err("exactly one of jwks_url and jwks_file must be set".to_owned()),
         }
     }
 
@@ -124,7 +126,7 @@ impl Issuers {
     pub(super) async fn verify(&self, token: &str, now: Timestamp) -> Result<Provider, WebIdentityError> {
         let token = Unverified::parse(token)?;
         let claims = &token.claims;
-        // One issuer may be there several times, with an audience each.
+        // The same issuer may be configured several times, with different audiences.
         let is_meant =
             |issuer: &Issuer| issuer.config.issuer == claims.iss && claims.aud.names(&issuer.config.audience);
         let at = self.all.iter().position(is_meant);
@@ -135,7 +137,8 @@ impl Issuers {
         Ok(Provider { issuer: issuer.clone(), audience: audience.clone(), subject: claims.sub.clone() })
     }
 
-    /// Those that are held while they are good, and have what is asked for; else as they are now.
+    /// Returns an issuer's keys. Reloads them if they have expired or lack the key `id`, but not more often than
+    /// [`MIN_RELOAD_INTERVAL`].
     async fn keys(&self, at: usize, id: Option<&str>) -> Result<Arc<Keys>, WebIdentityError> {
         let issuer = &self.all[at];
         let Held { keys, asked_at } = issuer.held().clone();
@@ -148,7 +151,7 @@ impl Issuers {
         match self.readings.claim(at) {
             Flight::Lead(lead) => {
                 let read = self.read(&issuer.config).await;
-                // An issuer that cannot be reached has not withdrawn its keys.
+                // If the load fails, keep the old keys: an unreachable issuer has not withdrawn them.
                 let keys = read.or(keys);
                 *issuer.held() = Held { keys: keys.clone(), asked_at: Some(Instant::now()) };
                 lead.publish(keys.clone());
@@ -176,19 +179,19 @@ impl Issuers {
             (None, None) => Ok(None),
         };
         let keys = match document {
-            Ok(Some(document)) => Keys::parse(&document).ok_or_else(|| "it is no set of keys".to_owned()),
-            Ok(None) => Err("it is not there".to_owned()),
+            Ok(Some(document)) => Keys::parse(&document).ok_or_else(|| "not a JSON Web Key Set".to_owned()),
+            Ok(None) => Err("the key set does not exist".to_owned()),
             Err(error) => Err(error),
         };
         keys.map(Arc::new)
-            .inspect_err(|error| tracing::warn!(issuer = config.issuer, error, "an issuer's keys cannot be read"))
+            .inspect_err(|error| tracing::warn!(issuer = config.issuer, error, "failed to load the keys of an OIDC issuer"))
             .ok()
     }
 }
 
 impl Issuer {
     fn held(&self) -> MutexGuard<'_, Held> {
-        // Whole after a panic: it is replaced as one.
+        // Poisoning is harmless, because the value is only ever replaced entirely.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! An issuer's public keys (RFC 7517), of the two kinds that issuers sign with.
+//! Parses an issuer's public keys (RFC 7517), and verifies signatures with them. RSA and P-256 keys are supported.
 
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::token::{Unverified, WebIdentityError};
 
-/// Keys of one issuer.
+/// The public keys of one issuer.
 pub(super) struct Keys(Vec<Key>);
 
 struct Key {
@@ -22,7 +22,7 @@ enum Public {
         n: Vec<u8>,
         e: Vec<u8>,
     },
-    /// As an uncompressed point.
+    /// A P-256 key, as an uncompressed point.
     P256([u8; 65]),
 }
 
@@ -48,26 +48,28 @@ enum WrittenPublic {
 }
 
 impl Keys {
-    /// Keys of other kinds are left out. `None` when it is no set of keys.
+    /// Parses a JSON Web Key Set, skipping keys of unsupported types. Returns `None` if the document is not a key set.
     pub(super) fn parse(document: &[u8]) -> Option<Self> {
         let document: Document = serde_json::from_slice(document).ok()?;
         let keys = document.keys.into_iter().filter_map(|key| Key::of(serde_json::from_value(key).ok()?));
         Some(Self(keys.collect()))
     }
 
-    /// Whether one of them may have made the signature.
+    /// Returns whether the set has a key that matches the key id `id`.
     pub(super) fn has(&self, id: Option<&str>) -> bool {
         self.named(id).next().is_some()
     }
 
+    /// Verifies the token's signature.
+    ///
     /// # Errors
-    /// [`WebIdentityError::Signature`], also for an algorithm that is not the key's own.
+    /// [`WebIdentityError::Signature`], also if the token's algorithm does not match the key type.
     pub(super) fn verify(&self, token: &Unverified<'_>) -> Result<(), WebIdentityError> {
         let is_good = self.named(token.header.kid.as_deref()).any(|key| key.verifies(token));
         if is_good { Ok(()) } else { Err(WebIdentityError::Signature) }
     }
 
-    /// A token that names no key may be of any.
+    /// Returns the keys with this id, or all keys if the token names none.
     fn named<'a>(&'a self, id: Option<&'a str>) -> impl Iterator<Item = &'a Key> {
         self.0.iter().filter(move |key| id.is_none() || key.id.as_deref() == id)
     }

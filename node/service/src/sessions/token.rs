@@ -6,19 +6,19 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::ServiceError;
 
-/// How far an issuer's clock may be ahead of ours.
+/// How many seconds an issuer's clock may be ahead of this node's.
 const SKEW_S: f64 = 60.0;
 
-/// Why nobody gets keys for an identity token.
+/// The reason why an identity token was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum WebIdentityError {
-    #[error("the token is not a JWT as OIDC issuers make them")]
+    #[error("the token is not a valid OIDC JWT")]
     Malformed,
     #[error("no issuer '{0}' is configured here, or not with this audience")]
     Issuer(String),
     #[error("the token is not signed by its issuer")]
     Signature,
-    #[error("the token has expired, or is not good yet")]
+    #[error("the token has expired or is not valid yet")]
     Expired,
     #[error("the keys of the issuer cannot be read")]
     Keys,
@@ -26,7 +26,7 @@ pub enum WebIdentityError {
     Service(#[from] ServiceError),
 }
 
-/// A token whose signature nobody has looked at.
+/// A parsed token whose signature has not been verified yet.
 pub(super) struct Unverified<'a> {
     pub(super) header: Header,
     pub(super) claims: Claims,

@@ -1,4 +1,4 @@
-//! Whether a role's trust policy lets somebody take the role.
+//! Evaluates a role's trust policy, which decides who may assume the role.
 
 use flotilla_base::Timestamp;
 use flotilla_registry::{
@@ -11,12 +11,14 @@ use flotilla_state::View;
 use super::{ASSUME_ROLE, issuers::Provider};
 use crate::{Access, Caller, ServiceError, SimulatedDecision};
 
-/// Who wants a role.
+/// The party that wants to assume a role.
 pub(super) enum Taker<'a> {
     Caller { caller: &'a Caller, external_id: Option<&'a str> },
     WebIdentity { caller: &'a Caller, provider: &'a Provider },
 }
 
+/// Checks that `requester` may assume `role`.
+///
 /// # Errors
 /// `Denied`.
 pub(super) async fn check(
@@ -27,7 +29,7 @@ pub(super) async fn check(
     now: Timestamp,
 ) -> Result<(), ServiceError> {
     let denied = || ServiceError::Denied { action: ASSUME_ROLE, resource: Resource::Cluster };
-    // It was checked when it was stored; a later program may be stricter.
+    // The policy was valid when it was stored, but a later release may parse more strictly. Deny in that case.
     let trust = Policies::one("trust", Policy::parse(&role.trust, Kind::Trust).map_err(|_| denied())?);
     let account_id = view.settings.account_id.as_str();
     match taker {
@@ -70,8 +72,9 @@ pub(super) async fn check(
             if !allows(&trust, &request(account_id)) {
                 return Err(denied());
             }
-            // Who is meant only as one of the account's needs a word of his own policies too, as with AWS. So does a session that
-            // was given less than its role may: it must not get more by another role.
+            // If the trust policy names the caller directly, only an explicit Deny stops it. As in AWS, a caller that
+            // is trusted only as a member of the account also needs an Allow in its own policies. So does a session
+            // with a session policy, which must not gain permissions through another role.
             if caller.session_policy.is_none() && allows(&trust, &request("")) {
                 let permit = access.admit(caller, ASSUME_ROLE);
                 let said = access.simulate(permit, caller, ASSUME_ROLE, &Resource::Cluster)?;
@@ -90,7 +93,7 @@ fn allows(trust: &Policies, request: &Request<'_>) -> bool {
     matches!(voices.judge(request, Reach::One).verdict, Verdict::Allowed(_))
 }
 
-/// What the state knows of a caller.
+/// The facts about a caller that a trust policy is evaluated against.
 struct Own {
     kind: SubjectKind,
     role_arn: Option<String>,

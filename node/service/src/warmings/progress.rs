@@ -1,4 +1,4 @@
-//! What becomes of a job's images after an attempt at some of them. Pure.
+//! Pure functions that update a warming job with the results of an attempt on some of its images.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,26 +7,27 @@ use flotilla_registry::document::{FailedImage, MAX_BYTES, Warming, WarmingEnd, W
 
 use crate::{ServiceError, Warmed};
 
-/// In a row, and nothing of the image came.
+/// Number of consecutive attempts without progress after which an image is given up.
 const FAILURES_MOST: u8 = 5;
-/// After the first failure; four times as long after each further one: a quarter of an hour in all.
+/// The pause after the first failure. It quadruples with each further failure, for about 15 minutes in total.
 const BACK_OFF: Duration = Duration::from_secs(10);
-/// What who asked may cause is refilled in less.
+/// The pause after an attempt was delayed by rate limits or a busy node. The requester's limits recover in less time
+/// than this.
 const HELD_UP_FOR: Duration = Duration::from_secs(15);
-/// After which nobody waits for limits any more.
+/// The job age after which delayed images are given up.
 const PATIENCE: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Of a reason, where there is room for it.
+/// Maximum length of a failure reason, if the document has room for it.
 const REASON_BYTES: usize = 300;
-/// What the record of one image grows by at most, but for its reason.
+/// Upper bound on how much one image's record can grow, excluding its failure reason.
 const NUMBERS_BYTES: usize = 32;
 
-/// What came of one image.
+/// The outcome of one attempt to warm an image.
 enum Attempt {
-    /// All of it is where it is to be; with what it takes there.
+    /// The image is on all target nodes, and takes this many bytes there.
     Held(u64),
-    /// More of it than before.
+    /// More of the image is stored than before: this many bytes.
     Grown(u64),
-    /// It has to wait, and nothing is wrong with it.
+    /// Rate limits or a busy node delayed the attempt. This does not count as a failure.
     HeldUp,
     Nothing(String),
 }
@@ -58,7 +59,8 @@ impl Attempt {
     }
 }
 
-/// The job after an attempt at those of its waiting images whose places are given; `age` is the job's own.
+/// Returns the job updated with the results in `fetched`, which are keyed by index in `warming.waiting`. `age` is the
+/// age of the job.
 pub(super) fn advance(
     mut warming: Warming,
     mut fetched: BTreeMap<usize, Result<Warmed, ServiceError>>,
@@ -104,7 +106,8 @@ pub(super) fn advance(
     warming
 }
 
-/// Of one more image that fails: so short that the job fits into a document though all others fail after it.
+/// Returns the maximum length of a failure reason, such that the job still fits into a document if all waiting images
+/// fail.
 fn reason_bytes(warming: &Warming) -> usize {
     let taken = codec::encode(0, warming).map_or(MAX_BYTES, |bytes| bytes.len());
     let share = MAX_BYTES.saturating_sub(taken) / warming.waiting.len().max(1);

@@ -1,4 +1,4 @@
-//! Links of blobs to repositories: the only thing that lets a blob be served through one.
+//! Links blobs to repositories. A repository serves a blob only if it has a link to it.
 
 use flotilla_base::NodeId;
 use flotilla_registry::{Refusal, upstream::is_built_in};
@@ -25,7 +25,7 @@ impl Applier<'_, '_> {
             (Some(repository), Some(expected), _) if repository.incarnation == expected => {
                 Destination::Existing(repository)
             }
-            // It was made meanwhile, by another pull through the same rule.
+            // Another pull through the same rule created the repository in the meantime.
             (Some(repository), None, Some(_)) => Destination::Existing(repository),
             (None, None, Some(origin)) => {
                 let settings = self.settings_from_template(&name)?;
@@ -38,8 +38,8 @@ impl Applier<'_, '_> {
         if held.as_ref().is_some_and(|blob| blob.condemned) {
             return Err(Refusal::Condemned(digest).into());
         }
-        // A digest has one size. Whoever measured another one read something else: it must look again, and nothing
-        // is recorded.
+        // A digest has exactly one size. A different size means that the proposer read other content, so record nothing
+        // and make it retry.
         if held.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
@@ -52,7 +52,8 @@ impl Applier<'_, '_> {
             let record = LinkRecord { size, linked_at: self.meta.time };
             self.put(LINKS, key, &record)?;
         }
-        // The first link through a host that is not built in is always proven by the bytes that it sent.
+        // Record that this host has delivered the blob: the first link through a host that is not built in is always
+        // proven by the bytes themselves.
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }
@@ -70,7 +71,7 @@ pub(super) fn add_copies(placement: &mut Placement, copies: Vec<NodeId>) {
         return;
     }
     match placement {
-        // Its owners have it: they need no help.
+        // The blob's owners already have it, so temporary copies need not be tracked.
         Placement::Placed => {}
         Placement::Cached => *placement = Placement::Copies(sorted(copies)),
         Placement::Copies(known) => *known = sorted([known.as_slice(), &copies].concat()),

@@ -1,4 +1,4 @@
-//! The cluster itself: its founding, nodes, access keys and settings.
+//! Cluster-wide operations: founding, the cluster version, node records, access keys and account settings.
 
 use flotilla_base::Epoch;
 use flotilla_registry::{NodeRecord, Refusal, RepositoryCreation, Settings, access::AccessKey};
@@ -11,9 +11,10 @@ use crate::{
 
 const IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
 
-/// What AWS lets an account set, and to what (`ecr-api.md` §6). They are stored and returned.
+/// The account settings that can be stored, each with its allowed values.
 const ACCOUNT_SETTINGS: [(&str, [&str; 2]); 5] = [
-    // Whether a first pull through a rule needs its caller's permission to import, or the rule is permission enough.
+    // Whether a first pull through a rule needs the caller's permission to import (`CALLER`), or only the rule
+    // (`RULE`).
     (IMPORT_PERMISSION, ["CALLER", "RULE"]),
     (Settings::OFFLINE, ["ENABLED", "DISABLED"]),
     ("BASIC_SCAN_TYPE_VERSION", ["AWS_NATIVE", "CLAIR"]),
@@ -38,7 +39,7 @@ impl Applier<'_, '_> {
         self.put_node(&node)
     }
 
-    /// Refused while a node that is not removed does not speak it.
+    /// Raises the cluster version to `to`. Refused if any node that is neither removed nor lost does not support it.
     pub(super) fn raise_cluster_version(&mut self, to: u16) -> Result<Outcome, Halt> {
         let nodes = self.tables().nodes()?;
         if nodes.iter().any(|node| !node.state.is_gone() && node.speaks < to) {
@@ -58,7 +59,7 @@ impl Applier<'_, '_> {
         if held.as_ref().is_some_and(|held| held.state.is_gone() && !node.state.is_gone()) && self.has_rings() {
             return Err(Refusal::NodeGone(node.id).into());
         }
-        // A founding's own node is its ring, and before version 3 there was no other.
+        // The ring does not change for the founding node, which forms the initial ring, or below cluster version 3.
         let is_founding = held.is_none() && self.tables().nodes()?.is_empty();
         if self.has_rings() && !is_founding {
             let member = self.tables().member(node.id)?;
@@ -72,7 +73,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Whether changes of nodes are changes of rings: what an older program applies otherwise.
+    /// Returns whether node changes also update the ring. Programs below cluster version 3 do not do that.
     fn has_rings(&self) -> bool {
         self.meta.cluster_version >= 3
     }

@@ -1,5 +1,5 @@
-//! What becomes of blobs that lie on disks: their roots, their places, their end (`protocols.md` §3.8, §3.9). Reference
-//! counts are exact, so nothing is marked and swept.
+//! Blob records over their life: BLAKE3 roots, placement and garbage collection (`docs/protocols.md#deleting-a-blob`).
+//! Reference counts are exact, so no mark and sweep is needed.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ impl Applier<'_, '_> {
             }
         }
         for (digest, root) in new {
-            // Its link may come later; if none comes, record and root go together.
+            // Create the blob's record, because its link may come later. If none comes, collection deletes the record
+            // and the root together.
             if self.tables().blob(&digest)?.is_none() {
                 self.change_blob(&digest, |_| {})?;
             }
@@ -66,7 +67,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(condemned))
     }
 
-    /// A blob that was promised to somebody once is condemned first; of a cached one there is no promise.
+    /// Deletes the records of unreferenced blobs whose grace period is over. A durable blob must have been condemned
+    /// first; a cached one need not.
     pub(super) fn forget_cached(&mut self, digests: Vec<Digest>) -> Result<Outcome, Halt> {
         check_many("blobs", digests.len(), BLOBS_MAX)?;
         let mut forgotten = Vec::new();
@@ -82,7 +84,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(forgotten))
     }
 
-    /// What a push left that never came to its manifest, and what somebody deletes.
+    /// Removes links of blobs that no image refers to: leftovers of pushes whose manifest never came, and blobs that a
+    /// client deletes.
     pub(super) fn unlink_blobs(&mut self, links: Vec<(Name, Digest)>, older_than: Duration) -> Result<Outcome, Halt> {
         check_many("blobs", links.len(), BLOBS_MAX)?;
         let mut unlinked = Vec::new();

@@ -1,4 +1,4 @@
-//! Deletion of images, item by item in the order of the request.
+//! Deletes images and tags, one by one in the order of the request.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name, Tag};
@@ -37,7 +37,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// The tag goes; with the last one the image goes, unless a list needs it: then nothing does.
+    /// Deletes a tag, and the image too if this was its last tag. If a manifest list needs that image, neither is
+    /// deleted.
     fn delete_by_tag(&mut self, name: &Name, expected: Option<&Digest>, tag: &Tag) -> Result<ImageDeletion, Halt> {
         let Some(held) = self.tables().tag(name, tag)? else { return Ok(ImageDeletion::NotFound) };
         let digest = held.digest;
@@ -98,7 +99,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Of every tag that goes: an import that did not see it come must hear of it (16).
+    /// Counts a tag's deletion. Must be called for every deleted tag, so that an import in flight notices a tag that
+    /// was created and deleted meanwhile (invariant 16).
     pub(super) fn count_deletion(&mut self, name: &Name, tag: &Tag) -> Result<(), StoreError> {
         if !self.meta.counts_deletions() {
             return Ok(());

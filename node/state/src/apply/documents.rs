@@ -1,4 +1,5 @@
-//! Documents: changed from the revision that was read, or not at all.
+//! Creates, updates and deletes documents. A change is refused unless the document still has the revision that the
+//! proposer read.
 
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ impl Applier<'_, '_> {
             self.begin_events(rule)?;
         }
         self.tell_of_block(&document, false)?;
-        // Never a number of before, not even of what was deleted.
+        // Revisions come from a global counter, so a number is never reused, even after a document is deleted.
         self.meta.last_incarnation += 1;
         let (revision, now) = (self.meta.last_incarnation, self.meta.time);
         let created_at = held.map_or(now, |held| held.created_at);
@@ -67,7 +68,7 @@ impl Applier<'_, '_> {
         self.emit(Happening::Block { what: block.what.clone(), reason: block.reason.clone(), lifted })
     }
 
-    /// Of a document that goes with something else, whatever its revision.
+    /// Deletes a document without checking its revision, when the thing that it belongs to is deleted.
     pub(super) fn forget_document(&mut self, id: &DocumentId) -> Result<(), StoreError> {
         self.remove(DOCUMENTS, document_key(id))
     }
@@ -94,7 +95,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// What is attached exists for as long as it is: a policy that is gone could not deny any more.
+    /// Checks that every attached managed policy exists. A missing policy could no longer deny anything.
     fn check_attached(&self, policies: &PolicySet) -> Result<(), Halt> {
         for name in policies.attached.iter().filter_map(|arn| ManagedPolicy::name_in(arn)) {
             let id = DocumentId::of::<ManagedPolicy>(name);
@@ -135,7 +136,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Previews are looked at for a day.
+    /// Deletes lifecycle previews that are more than a day old.
     pub(super) fn expire_previews(&mut self) -> Result<(), StoreError> {
         for record in self.tables().all_documents(Family::LifecyclePreview)? {
             if self.meta.time.since(record.created_at) >= PREVIEW_LIFE {

@@ -1,5 +1,5 @@
-//! What happened, kept for those who are told of it. The latest ten thousand are kept whether or not anybody has heard of
-//! them: a receiver that is away for longer misses the oldest, and can see that by their numbers.
+//! The event log. The latest 10,000 events are kept, whether or not they were delivered. A receiver that falls further
+//! behind misses the oldest, and can detect that from the event numbers.
 
 use flotilla_base::store::StoreError;
 use flotilla_registry::{
@@ -17,7 +17,7 @@ use crate::{
 const KEPT: u64 = 10_000;
 
 impl Applier<'_, '_> {
-    /// Every operation that changes what clients see of images tells so here.
+    /// Appends an event to the log. Every operation that visibly changes images calls this.
     pub(super) fn emit(&mut self, what: Happening) -> Result<(), StoreError> {
         if !self.meta.records_events() {
             return Ok(());
@@ -41,7 +41,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// A new rule is told of what happens from now on.
+    /// Sets a new rule's position to the end of the log, so that it receives only future events.
     pub(super) fn begin_events(&mut self, rule: &EventRule) -> Result<(), StoreError> {
         let next = self.tables().event_range()?.next;
         self.put(EVENT_POSITIONS, rule.name.clone().into_bytes(), &next)
@@ -52,7 +52,7 @@ impl Applier<'_, '_> {
         let next = self.tables().event_range()?.next;
         match self.tables().event_position(&id.name)? {
             None => Err(Refusal::NoDocument(id).into()),
-            // A leader of before, or a slow one.
+            // The report is outdated: it comes from a former or slow leader.
             Some(position) if below <= position => Ok(Outcome::Done),
             Some(_) => {
                 self.put(EVENT_POSITIONS, id.name.into_bytes(), &below.min(next))?;

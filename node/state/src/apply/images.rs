@@ -1,7 +1,9 @@
-//! Images with what hangs on them: the manifest's bytes, references to blobs, children, referrers, sizes of lists.
+//! Records and removes images together with their manifest bytes, blob references, children and referrers, and keeps
+//! the sizes of manifest lists up to date.
 //!
-//! Which blobs an image counts is not recorded: it is read from its manifest again when the image goes. The reading of
-//! [`Manifest::parse`] is therefore format, and frozen: a manifest that was accepted once names the same blobs for ever.
+//! The blobs of an image are not recorded: its manifest is parsed again when it is deleted. The behaviour of
+//! [`Manifest::parse`] is therefore part of the format and must not change: a manifest that was accepted once must
+//! always yield the same blobs.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,8 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Nothing changes when the repository has the image already, but that a cached one is a pushed one once it is pushed.
+    /// Adds an image to a repository. If it is already there, nothing changes, except that pushing a cached image turns
+    /// it into a pushed one.
     pub(super) fn record_image(
         &mut self,
         name: &Name,
@@ -80,7 +83,7 @@ impl Applier<'_, '_> {
         self.forget_deleted(name, &digest)
     }
 
-    /// The image and what it counts; its tags are the caller's to remove.
+    /// Removes an image and releases its references. The caller must remove its tags.
     pub(super) fn forget_image(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(image) = self.tables().image(name, digest)? else { return Ok(()) };
         let manifest = self.manifest_held(&image)?;
@@ -110,13 +113,15 @@ impl Applier<'_, '_> {
     pub(super) fn manifest_held(&self, image: &ImageRecord) -> Result<Manifest, StoreError> {
         let digest = &image.digest;
         let bytes = self.tables().manifest_bytes(digest)?;
-        let bytes = bytes.ok_or_else(|| corrupt(MANIFEST_BYTES, format_args!("{digest} has an image and no bytes")))?;
+        let bytes = bytes.ok_or_else(|| corrupt(MANIFEST_BYTES, format_args!("image {digest} has no manifest bytes")))?;
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Of a blob that no image of any repository names any more. While one does, another of this repository may. What was
-    /// pushed stays in the repository for a while, as if it had just come: a push that is under way counts on it, and
-    /// collection takes it out when no manifest comes.
+    /// Unlinks a blob if no image in any repository refers to it any more. While one does, the link stays, because that
+    /// image may be in this repository.
+    ///
+    /// A pushed blob gets a fresh link time instead, because a push in progress may rely on it. Collection removes the
+    /// link if no manifest follows.
     fn unlink_unnamed(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_named = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
         let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_named(blob));
@@ -148,7 +153,7 @@ impl Applier<'_, '_> {
         self.end_manifest(digest)
     }
 
-    /// Unless an image points at it, or a deleted one that can be restored.
+    /// Deletes a manifest unless an image, or a restorable deleted image, refers to it.
     pub(super) fn end_manifest(&mut self, digest: &Digest) -> Result<(), StoreError> {
         let is_referred_to = self.tables().manifest(digest)?.is_some_and(|manifest| manifest.references > 0);
         if is_referred_to || self.tables().deleted_with(digest)? > 0 {
@@ -158,8 +163,8 @@ impl Applier<'_, '_> {
         self.remove(MANIFEST_BYTES, digest.key())
     }
 
-    /// Lists are as large as the largest of their children that are here, and lists may name lists. It ends: each list
-    /// grows to `size` once.
+    /// Propagates a child's size to the manifest lists that contain it, directly or through nested lists. A list's size
+    /// is that of its largest stored child. Terminates because each list grows to `size` only once.
     fn raise_lists(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
         let mut raised = vec![child];
         while let Some(child) = raised.pop() {
@@ -176,7 +181,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Every change of a blob's counts goes through here: it keeps the time since when nothing holds the blob.
+    /// Updates a blob's record. Every change to its counts must go through here, to keep `unreferenced_since` correct.
     pub(super) fn change_blob(
         &mut self,
         digest: &Digest,
@@ -190,14 +195,15 @@ impl Applier<'_, '_> {
             self.overlay.note_blob(digest);
         }
         let unheld_since = blob.unreferenced_since.unwrap_or(self.meta.time);
-        // Wanted again: whoever removed its bytes meanwhile asks upstream for them.
+        // A blob that is referenced again is no longer condemned. A node that has already deleted its bytes fetches
+        // them from the upstream.
         blob.condemned &= !blob.is_held();
         blob.unreferenced_since = if blob.is_held() { None } else { Some(unheld_since) };
         self.put(BLOBS, digest.key(), &blob)
     }
 }
 
-/// A manifest may name a blob twice (an empty layer, say); it counts once.
+/// Returns the distinct digests. A manifest may list a blob twice, such as an empty layer, but it counts once.
 pub(super) fn distinct(descriptors: &[Descriptor]) -> BTreeSet<Digest> {
     descriptors.iter().map(|descriptor| descriptor.digest).collect()
 }

@@ -1,5 +1,5 @@
-//! Imports: an image from upstream, moved in only if what was read before upstream was asked still holds
-//! (`protocols.md` §3.4).
+//! Imports images from upstreams. An import is applied only if the rule, repository and tag are unchanged since the
+//! proposer read them, before it asked the upstream.
 
 use std::time::Duration;
 
@@ -22,19 +22,19 @@ use crate::{
     records::StagedPart,
 };
 
-/// Long enough to send 4 MiB over the slowest link that we promise anything for, twice.
+/// How long a staged manifest part is kept: enough to send 4 MiB twice over the slowest supported link.
 const PART_TTL: Duration = Duration::from_secs(10 * 60);
 
-/// Parts of the longest manifest.
+/// Number of parts in a manifest of the maximum size.
 const PARTS_MAX: u64 = MANIFEST_LIMIT.0.div_ceil(PART_LIMIT.0);
 
-/// Rows that expiry reads at once: each may be as long as a part.
+/// Staged parts read per page. Small, because each row can be as large as a part.
 const PAGE: usize = 16;
 
-/// Where an import or a link goes.
+/// The repository that an import or a link goes into.
 pub(super) enum Destination {
     Existing(Repository),
-    /// Made once nothing can be refused any more.
+    /// A repository that is created only after all checks have passed.
     New(Origin, RepositorySettings),
 }
 
@@ -51,7 +51,8 @@ impl Applier<'_, '_> {
 
     pub(super) fn import_image(&mut self, import: ImportImage) -> Result<Outcome, Halt> {
         let ImportImage { repository: name, expect_incarnation, origin, .. } = &import;
-        // Not by its prefix alone: a longer one may have come, and the repository be another upstream's by now.
+        // Resolve the rule again instead of looking it up by prefix: a rule with a longer prefix may now map the
+        // repository to another upstream.
         let rule = self.tables().covering_rule(name)?;
         let is_read = |rule: &&CacheRule| rule.prefix == origin.rule && rule.version == import.expect_rule_version;
         if rule.as_ref().filter(is_read).is_none() {
@@ -99,7 +100,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Imported { created_repository, incarnation: repository.incarnation, tag_version, moved: true })
     }
 
-    /// Whoever read that there is no such tag has to read again when one may have come and gone since.
+    /// Imports a tag that did not exist when the proposer looked. Refused if such a tag may have been created and
+    /// deleted since.
     pub(super) fn import_new_tag(&mut self, import: ImportImage, expect_deletions: u64) -> Result<Outcome, Halt> {
         if let Some(update) = &import.tag
             && self.tables().deletions(&import.repository, &update.tag)? != expect_deletions
@@ -109,7 +111,7 @@ impl Applier<'_, '_> {
         self.import_image(import)
     }
 
-    /// The repository of `destination`, made now if it is a new one.
+    /// Returns the repository of `destination`, creating it if it is new.
     pub(super) fn settle(&mut self, destination: Destination, name: &Name) -> Result<Repository, StoreError> {
         match destination {
             Destination::Existing(repository) => Ok(repository),
@@ -117,7 +119,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// The outcome when the tag names `digest` already or is frozen on another: only its validation moves.
+    /// Handles an import that does not move the tag, because the tag already points to `digest` or is immutable.
+    /// Updates only its validation time and returns the outcome. Returns `None` if the import must go ahead.
     fn stays(
         &mut self,
         destination: &Destination,
@@ -153,8 +156,8 @@ impl Applier<'_, '_> {
         Ok(version)
     }
 
-    /// From the command, from what is held under this digest already, or from its staged parts; always the bytes that
-    /// the digest names.
+    /// Returns the manifest's bytes, verified against `digest`. They come from the command, from a stored manifest with
+    /// this digest, or from staged parts.
     pub(super) fn manifest_of(&self, digest: &Digest, len: ByteLen, sent: Option<&Bytes>) -> Result<Bytes, Halt> {
         let bad = || Halt::from(Refusal::BadManifest(*digest));
         if len > MANIFEST_LIMIT {
@@ -173,7 +176,7 @@ impl Applier<'_, '_> {
         Ok(bytes)
     }
 
-    /// The parts from the first one on, until `len` is reached.
+    /// Concatenates the staged parts in order, until `len` bytes are reached.
     fn assemble(&self, digest: &Digest, len: ByteLen) -> Result<Bytes, Halt> {
         let mut bytes = BytesMut::new();
         for index in 0..=u16::MAX {
@@ -202,7 +205,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Drops at most `limit` of them.
+    /// Deletes up to `limit` expired staged parts.
     pub(super) fn expire_parts(&mut self, limit: usize) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         let mut dropped = 0;
@@ -222,7 +225,7 @@ impl Applier<'_, '_> {
     }
 }
 
-/// Whether `digest` is that of `bytes`.
+/// Returns whether `bytes` hash to `digest`.
 fn names(digest: &Digest, bytes: &[u8]) -> bool {
     let algorithm = match digest.algorithm() {
         Algorithm::Sha256 => &SHA256,

@@ -1,4 +1,5 @@
-//! How a node gets in: authorities, tokens, requests, joins (`protocols.md` §2.5, §4.1).
+//! Admits nodes to the cluster: certificate authorities, join tokens, join requests and joins
+//! (`docs/protocols.md#joining`).
 
 use std::time::Duration;
 
@@ -14,21 +15,22 @@ use crate::{
     format::{AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, MEMBERS, NODES, PROCESSES, node_key, number_key},
 };
 
-/// Nodes that take part; well above what is tested.
+/// Maximum number of nodes that are neither removed nor lost; well above the tested size.
 const NODES_MAX: usize = 128;
 
-/// Nodes that are gone and remembered. A forgotten one has no pin: it cannot come back without a token either.
+/// Maximum number of removed or lost nodes that are remembered. A forgotten node has no recorded key, so it still
+/// cannot return without a token.
 const GONE_MAX: usize = 1_024;
 
 const AUTHORITIES_MAX: usize = 16;
 const TOKENS_MAX: usize = 256;
 const REQUESTS_MAX: usize = 256;
 
-/// A certificate request is about a kilobyte.
+/// Maximum size of a certificate request. A typical one is about 1 KiB.
 const CERTIFICATE_REQUEST_BYTES_MAX: usize = 8 << 10;
 const NAME_BYTES_MAX: usize = 64;
 
-/// How long a used or expired token can still be told from one that never was.
+/// How long a token is kept after it expires, so that it can be reported as expired rather than unknown.
 const TOKEN_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const REQUEST_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
@@ -40,7 +42,7 @@ impl Applier<'_, '_> {
         }
         let (retired, held): (Vec<_>, Vec<_>) = held.into_iter().partition(|held| held.retired);
         check_limit("authorities", held.len(), AUTHORITIES_MAX)?;
-        // They only show what was: the oldest make room, and those whose time is over anyhow go.
+        // Retired authorities are only history. Delete the expired ones, and the oldest ones if space is needed.
         let room = AUTHORITIES_MAX - held.len() - 1;
         let surplus = retired.len().saturating_sub(room);
         for (at, retired) in retired.into_iter().enumerate() {
@@ -52,7 +54,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Not the last one: nobody would be trusted.
+    /// Retires an authority. Refused for the last active one, because no node would be trusted any more.
     pub(super) fn retire_authority(&mut self, id: u64) -> Result<Outcome, Halt> {
         let authority = self.tables().authority(id)?.ok_or(Refusal::NoAuthority(id))?;
         let others = self.tables().authorities()?;
@@ -117,7 +119,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// The same key pair again gets the same answer and uses nothing up: its first answer may have been lost.
+    /// Admits a new node. A repeated join with the same key pair gets the same reply and uses no token, because the
+    /// first reply may have been lost.
     pub(super) fn join(&mut self, join: Join) -> Result<Outcome, Halt> {
         let Join { token, record, member } = join;
         if let Some(node) = self.with_key_pair(&member.spki)? {
@@ -144,14 +147,15 @@ impl Applier<'_, '_> {
         self.admit(record, member)
     }
 
-    /// A lost node may come back by this, too; a removed one may not. Its weight and region's purpose stay what they were.
+    /// Replaces node `old` with a new id that has the same key pair. A lost node may return this way, but a removed one
+    /// may not. The node keeps its weight and its disaster recovery flag.
     pub(super) fn rejoin(&mut self, old: NodeId, record: NodeRecord, member: Member) -> Result<Outcome, Halt> {
         let held = self.tables().node(old)?.ok_or(Refusal::NoNode(old))?;
         let pin = self.tables().member(old)?.map(|member| member.spki);
         if pin != Some(member.spki) {
             return Err(Refusal::OtherKeyPair(old).into());
         }
-        // The same once more: its first answer may have been lost.
+        // This is a retry of a rejoin whose reply may have been lost.
         if let Some(node) = self.with_key_pair(&member.spki)?.filter(|node| node.id() != old) {
             return Ok(Outcome::Joined(Box::new(node)));
         }
@@ -173,7 +177,7 @@ impl Applier<'_, '_> {
         self.admit(record, member)
     }
 
-    /// Whether a node may come, in the place of `old` if there is one.
+    /// Checks that a node may join, replacing `old` if given.
     fn check_newcomer(&self, record: &NodeRecord, member: &Member, old: Option<NodeId>) -> Result<(), Halt> {
         check_names([&record.name, &record.region, &record.zone])?;
         check_addresses(&member.peer_addresses)?;
@@ -199,7 +203,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Without a share until it is active.
+    /// Records a node as joining. It gets no share of the ring until it is active.
     fn admit(&mut self, record: NodeRecord, member: Member) -> Result<Outcome, Halt> {
         let record = NodeRecord { state: NodeState::Joining, joined_at: self.meta.time, ..record };
         let member = Member { placed: 0, maintenance_until: None, ..member };

@@ -1,4 +1,5 @@
-//! What a repository's lifecycle policy does. It was evaluated on some node a moment ago: what has changed since stays.
+//! Applies the result of a lifecycle policy, which some node evaluated a moment ago. Images that have changed since are
+//! skipped.
 
 use flotilla_oci::Name;
 use flotilla_registry::Refusal;
@@ -34,7 +35,7 @@ impl Applier<'_, '_> {
         Ok(is_here && tags_mark(&self.tables().tags_of(name, &image.digest)?) == image.tags)
     }
 
-    /// `false` for what a list still names.
+    /// Archives or deletes an image. Returns `false` if it cannot be deleted because a manifest list refers to it.
     fn retire(&mut self, name: &Name, image: &DueImage) -> Result<bool, Halt> {
         if image.archive {
             self.archive_image(name, &image.digest, true)?;

@@ -1,5 +1,7 @@
-//! The life of a node after it joined: joining → active → draining → removed, and lost from anywhere; both ends are for
-//! good (`protocols.md` §3.7). And who of them should vote (§3.3).
+//! Changes to nodes after they have joined, and to the set of desired voters.
+//!
+//! A node goes from joining to active to draining to removed, and can become lost at any point before that. A lost or
+//! removed node never becomes active again.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +15,10 @@ use crate::{
     format::{KEY_VOTERS, MEMBERS, NODES, VOTERS, node_key},
 };
 
-/// Consensus is for one, three or five; one more on each side while they change.
+/// Maximum number of voters. A cluster has 1, 3 or 5, plus headroom while they change.
 const VOTERS_MAX: usize = 7;
 
-/// Addresses of one kind, and bytes of each.
+/// Maximum number of peer addresses of a node, and of its HTTP addresses.
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 256;
 
@@ -42,7 +44,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Writes a node and what follows from it for the ring.
+    /// Writes a node's records, and updates the ring accordingly.
     pub(super) fn change_node(&mut self, node: &ClusterNode) -> Result<(), Halt> {
         let ring = self.ring_with(node)?;
         self.put(NODES, node_key(node.id()), &node.record)?;
@@ -111,7 +113,7 @@ impl Applier<'_, '_> {
         }
         for id in &set {
             match self.tables().node(*id)?.map(|record| record.state) {
-                // Lost: it stays until somebody can take its place.
+                // A lost node may stay a voter until another node can replace it.
                 Some(NodeState::Active | NodeState::Draining | NodeState::Lost) => {}
                 Some(NodeState::Removed) => return Err(Refusal::NodeGone(*id).into()),
                 Some(NodeState::Joining) | None => return Err(Refusal::NoNode(*id).into()),
@@ -130,7 +132,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// A node that takes part.
+    /// Returns the node's record. Refused if the node is unknown, removed or lost.
     pub(super) fn present(&self, id: NodeId) -> Result<NodeRecord, Halt> {
         let record = self.tables().node(id)?.ok_or(Refusal::NoNode(id))?;
         if record.state.is_gone() {
@@ -139,7 +141,7 @@ impl Applier<'_, '_> {
         Ok(record)
     }
 
-    /// What is recorded, or what is true of a node that was founded alone.
+    /// Returns the node's member record, or the defaults for a founding node that has none yet.
     pub(super) fn member_or_new(&self, node: NodeId) -> Result<Member, Halt> {
         let held = self.tables().member(node)?;
         Ok(held.unwrap_or_else(|| Member {
@@ -157,7 +159,7 @@ impl Applier<'_, '_> {
         }))
     }
 
-    /// A node must be able to apply what the cluster has agreed on already.
+    /// Checks that a node supports the cluster's current version, so that it can apply the log.
     pub(super) fn check_speaks(&self, speaks: u16) -> Result<(), Refusal> {
         if speaks < self.meta.cluster_version {
             return Err(Refusal::BadSetting("cluster_version".into()));

@@ -1,4 +1,5 @@
-//! Each operation happens once, however often it is sent: by its id, and by its client's own mark (`protocols.md` §3.2).
+//! Applies each operation at most once, however often it is sent. Retries by a node are recognised by operation id, and
+//! retries by a client by its idempotency key.
 
 use std::time::Duration;
 
@@ -19,29 +20,32 @@ use crate::{
     records::{KeptOutcome, Process},
 };
 
-/// Replies that are kept per process; its proposer has no more operations under way.
+/// Maximum number of replies kept per proposing process. A proposer never has more operations in flight.
 const REPLIES_MAX: u64 = 1_024;
 
-/// A process that proposed nothing for so long waits for no reply.
+/// How long the replies of an idle process are kept. After this long it no longer waits for any.
 const REPLIES_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// AWS SDKs give up far earlier.
+/// How long the outcome for an idempotency key is kept. AWS SDKs stop retrying much earlier.
 const OUTCOME_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// Bounds the table; reached only by a client that floods, whose own marks are then mostly the oldest.
+/// Maximum number of stored idempotency outcomes. Only a flooding client reaches it, and the oldest outcomes, which are
+/// evicted, are then mostly its own.
 const OUTCOMES_MAX: u64 = 100_000;
 
-/// Rows that expiry reads at once.
+/// Rows read per page.
 const PAGE: usize = 256;
 
-/// What one client's mark of one call is kept under.
+/// Returns the key under which the outcome of a client's call is stored: a hash of the principal and its idempotency
+/// key.
 pub(super) fn mark(by: &PrincipalArn, key: &IdempotencyKey) -> [u8; 32] {
-    let bytes = codec::encode(1, &(by, key)).expect("no Serialize of ours refuses");
+    let bytes = codec::encode(1, &(by, key)).expect("serializing these types cannot fail");
     blake3::hash(&bytes).into()
 }
 
 impl Applier<'_, '_> {
-    /// The reply that `id` has had, or must have because its time is over; `None` when it is new.
+    /// Returns the stored reply if operation `id` was already applied, or `StaleOperation` if it is too old to tell.
+    /// Returns `None` for a new operation, after dropping the replies below `acked_below`.
     pub(super) fn reply_of_before(&mut self, id: OpId, acked_below: u64) -> Result<Option<Reply>, StoreError> {
         let fresh = Process { boot: id.boot, floor: 0, kept: 0, last_at: self.meta.time };
         let mut process = match self.process(id.node)? {
@@ -59,7 +63,7 @@ impl Applier<'_, '_> {
         if id.seq < process.floor {
             return Ok(Some(Err(Refusal::StaleOperation)));
         }
-        // Its own reply is not acknowledged yet, whatever it says.
+        // An operation cannot acknowledge its own reply, whatever `acked_below` says.
         let acked_below = acked_below.min(id.seq);
         if acked_below > process.floor {
             process = self.raise_floor(id.node, process, Some(acked_below))?;
@@ -80,8 +84,8 @@ impl Applier<'_, '_> {
         self.put(PROCESSES, node_key(id.node), &process)
     }
 
-    /// Drops the replies of a process below a number, or all of them, and raises the floor so that what was forgotten
-    /// cannot happen again.
+    /// Deletes a process's replies below sequence number `to`, or all of them, and raises its `floor` so that those
+    /// operations cannot be applied again.
     fn raise_floor(&mut self, node: NodeId, mut process: Process, to: Option<u64>) -> Result<Process, StoreError> {
         loop {
             let kept = self.kept_from(node, &process)?;
@@ -98,8 +102,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// A page of the operations whose replies are kept. Below the floor there are none: no time is lost on rows that
-    /// are gone.
+    /// Returns one page of the sequence numbers whose replies are stored. Starts at `floor`, to avoid scanning over
+    /// deleted rows.
     fn kept_from(&self, node: NodeId, process: &Process) -> Result<Vec<u64>, StoreError> {
         let mut prefix = reply_key(OpId { node, boot: process.boot, seq: 0 });
         prefix.truncate(prefix.len() - size_of::<u64>());
@@ -108,7 +112,7 @@ impl Applier<'_, '_> {
         page.iter().map(|(seq, _)| read_number(REPLIES, seq)).collect()
     }
 
-    /// Drops the replies of one silent process: they are as many as a batch should drop.
+    /// Deletes the replies of at most one idle process, which is enough work for one batch.
     pub(super) fn expire_replies(&mut self) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
@@ -124,7 +128,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Drops every reply of a node's process.
+    /// Deletes all stored replies of a node's process.
     pub(super) fn forget_replies(&mut self, node: NodeId) -> Result<(), StoreError> {
         let Some(process) = self.process(node)? else { return Ok(()) };
         let process = self.raise_floor(node, process, None)?;
@@ -135,7 +139,7 @@ impl Applier<'_, '_> {
         self.tables().row(PROCESSES, &node_key(node))
     }
 
-    /// What the same call of the same principal got within the last 15 minutes.
+    /// Returns the outcome of the same call by the same principal, if it succeeded within the last 15 minutes.
     pub(super) fn outcome_of_before(&self, mark: Option<&[u8; 32]>) -> Result<Option<Outcome>, StoreError> {
         let Some(mark) = mark else { return Ok(None) };
         let kept = self.tables().row::<KeptOutcome>(IDEMPOTENCY, mark)?;
@@ -160,7 +164,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Drops those that expired first, at most `limit`.
+    /// Deletes up to `limit` expired outcomes, oldest first.
     pub(super) fn expire_outcomes(&mut self, limit: usize) -> Result<(), StoreError> {
         for (key, _) in self.tables().under(IDEMPOTENCY_BY_TIME, &[], None, limit)? {
             if self.meta.time.since(Timestamp(read_number(IDEMPOTENCY_BY_TIME, &key)?)) < OUTCOME_TTL {
@@ -180,7 +184,7 @@ impl Applier<'_, '_> {
     }
 }
 
-/// The number that a key begins with.
+/// Reads the big-endian number at the start of a key.
 fn read_number(table: Table, key: &[u8]) -> Result<u64, StoreError> {
     let number = key.first_chunk().ok_or_else(|| corrupt(table, "a key is too short for its number"))?;
     Ok(u64::from_be_bytes(*number))

@@ -1,4 +1,5 @@
-//! The first command of an epoch: one node goes on without the others (`protocols.md` §2.6).
+//! Applies a promotion, the first command of a new epoch, in which one node continues without the others
+//! (`docs/protocols.md#losing-the-majority`).
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,9 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Whoever else takes part is lost from now on, and may come back as another one with the key that is pinned. Once in
-    /// an epoch (15). Nothing of the node itself stands in the way: there is no other to go on with.
+    /// Makes the promoted node the only active node and voter. All others become lost, and may rejoin under new ids
+    /// with their recorded keys. An epoch has only one promotion (invariant 15). The promoted node's own state and
+    /// weight are not checked, because no other node could continue instead.
     pub(super) fn promote(&mut self, promotion: &Promotion) -> Result<Outcome, Halt> {
         let next = Epoch(self.meta.cluster_epoch.0.saturating_add(1));
         if self.meta.cluster != Some(promotion.cluster) || promotion.epoch != next {

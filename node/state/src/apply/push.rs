@@ -1,5 +1,5 @@
-//! Pushes: what a client sent, and what he may rest it on. Nothing of a manifest's content is taken on its word: it must be
-//! in the repository already.
+//! Applies pushes of blobs and images. A pushed manifest is not trusted: everything that it refers to must already be
+//! in the repository.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Manifest, Name};
@@ -13,7 +13,7 @@ use flotilla_registry::{
 use super::{Applier, Halt, blobs::add_copies, images::distinct};
 use crate::{ArchiveRecord, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagUpdate, format::*};
 
-/// Missing blobs and images that a refusal names.
+/// Maximum number of missing blobs and images listed in a refusal.
 pub(super) const LISTED_MAX: usize = 100;
 
 impl Applier<'_, '_> {
@@ -43,26 +43,27 @@ impl Applier<'_, '_> {
         if let Some(from) = &from
             && self.tables().is_private(from)?
         {
-            // What came through a credential stays closed to anonymous callers wherever it goes.
+            // Content that was fetched with a credential stays hidden from anonymous callers, even in a repository that
+            // mounts it.
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }
         let is_new = self.tables().link(&name, &digest)?.is_none();
-        // Young again: its manifest comes now.
+        // Reset the link's time, so that it is not collected before its manifest arrives.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
             if std::mem::take(&mut blob.condemned) {
-                // Its former copies go, or are gone; these were just made.
+                // Forget the old placement: those copies are being deleted, and `copies` were just made.
                 blob.placement = Placement::Cached;
             }
             blob.size = Some(size);
             blob.links = blob.links.saturating_add(u64::from(is_new));
-            // The first one stays the first: it is where the blob was acknowledged.
+            // Append, because the first home must remain the region in which the blob was acknowledged.
             if !blob.homes.contains(&home) {
                 blob.homes.push(home);
             }
             add_copies(&mut blob.placement, copies);
         })?;
-        // A push that changes no record may bring back a blob of which all copies were lost.
+        // Notify repair even if no record changed: the push may restore a blob whose copies were all lost.
         self.overlay.note_blob(&digest);
         Ok(Outcome::Linked { incarnation })
     }
@@ -155,7 +156,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// What is pushed again comes out of the archive.
+    /// Takes an image out of the archive when it is pushed again.
     fn restore(&mut self, name: &Name, digest: &Digest) -> Result<(), Halt> {
         if self.is_archived(name, digest)? {
             self.archive_image(name, digest, false)?;

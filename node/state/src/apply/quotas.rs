@@ -9,7 +9,7 @@ use super::{Applier, Halt};
 use crate::format::PUSHED_IMAGES;
 
 impl Applier<'_, '_> {
-    /// Whether there may be one more than `held`.
+    /// Checks that the quota allows one more item, in addition to those already `stored`.
     pub(super) fn check_quota(&self, quota: Quota, held: u64) -> Result<(), Halt> {
         let set = self.tables().document(&DocumentId::of::<Quotas>(""))?;
         let limit = match set.map(|record| record.document) {
@@ -19,7 +19,8 @@ impl Applier<'_, '_> {
         if held < limit { Ok(()) } else { Err(Refusal::Limit { what: quota.what().into(), limit }.into()) }
     }
 
-    /// Of every image that becomes a pushed one, and of every pushed one that goes.
+    /// Updates a repository's count of pushed images. Must be called whenever an image becomes a pushed one, or a
+    /// pushed image is deleted.
     pub(super) fn count_pushed(&mut self, name: &Name, change: impl FnOnce(u64) -> u64) -> Result<(), StoreError> {
         let key = name.as_str().as_bytes().to_vec();
         match change(self.tables().pushed_images(name)?) {

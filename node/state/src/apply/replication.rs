@@ -1,7 +1,7 @@
-//! Images on their way to other regions. Which are to be where is decided when they come; how far they are, the nodes of the
-//! region tell.
+//! Tracks the replication of images to other regions. The target regions are decided when an image is recorded; the
+//! nodes of each region then report their progress.
 //!
-//! Invariant: the queue of a region holds its records that are not complete, and no others.
+//! Invariant: a region's queue contains exactly its replication records that are not complete.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,25 +25,26 @@ use crate::{
     replication::wanted_regions,
 };
 
-/// Between two attempts; doubled each time.
+/// Delay before the first retry. It doubles with each attempt.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
 const RETRY_MOST: Duration = Duration::from_secs(600);
-/// Who cannot be reached is back any moment, and asking costs little.
+/// Maximum retry delay after a `NotYet` report. Short, because an unreachable node may return at any moment and
+/// retrying is cheap.
 const RETRY_REACH: Duration = Duration::from_secs(60);
-/// A backfill counts an image as failed after so many attempts: two minutes and a half.
+/// Attempts after which a backfill counts an image as failed; about two and a half minutes.
 const BACKFILL_TRIES: u32 = 5;
-/// AWS's.
+/// Maximum number of running backfills, the same as in AWS.
 const BACKFILLS_RUNNING: usize = 10;
-/// Of all, those that are over among them.
+/// Maximum number of stored backfills, including finished ones.
 const BACKFILLS_KNOWN: usize = 1_000;
 const BACKFILL_KEPT: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Results that one tick forgets.
+/// Maximum number of backfill results that one tick deletes.
 const FORGOTTEN_ROWS: usize = 512;
 
-/// Where an image is to be.
+/// A region to which an image is replicated.
 struct Region {
     name: String,
-    /// Somebody there can keep a promise.
+    /// Whether the region has a node that can store durable copies.
     has_nodes: bool,
 }
 
@@ -52,7 +53,7 @@ fn keeps_copies(region: &str, nodes: &BTreeMap<NodeId, ClusterNode>) -> bool {
 }
 
 impl Applier<'_, '_> {
-    /// Of an image that came, or came back: it is to be where rules want it from now on, and a list brings its children.
+    /// Queues a new or restored image for every region that should have it. A manifest list also queues its children.
     pub(super) fn replicate(&mut self, name: &Name, digest: &Digest, manifest: &Manifest) -> Result<(), StoreError> {
         if !self.meta.replicates() {
             return Ok(());
@@ -90,7 +91,8 @@ impl Applier<'_, '_> {
         for region in regions {
             self.want(&region, name, &image, manifest, None)?;
             let mut brought = distinct(&manifest.children);
-            // Of each a manifest is read here. What is more, the region's nodes ask for ([`Applier::replicate_listed`]).
+            // Limit the children queued here, because each needs its manifest read. The region's nodes request the rest
+            // through `replicate_listed`.
             let mut left = REPLICATIONS_MAX;
             while left > 0
                 && let Some(child) = brought.pop_first()
@@ -104,7 +106,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Some more of what a list brings, while it waits itself.
+    /// Queues further children of a manifest list, if the list itself is still waiting for the region.
     pub(super) fn replicate_listed(&mut self, listed: ListedImages) -> Result<Outcome, Halt> {
         let ListedImages { region, list, incarnation, images } = listed;
         check_many("images", images.len(), REPLICATIONS_MAX)?;
@@ -129,7 +131,8 @@ impl Applier<'_, '_> {
         Ok(wanted.into_iter().map(|name| Region { has_nodes: keeps_copies(&name, &nodes), name }).collect())
     }
 
-    /// Of an image that is here; its manifest. `None`: it is not, or came under a rule, and is on its way with its children.
+    /// Queues an image for a region and returns its manifest. Returns `None` if the image does not exist, or if it
+    /// already has a replication record, which covers its children too.
     fn want_too(
         &mut self,
         region: &Region,
@@ -164,14 +167,14 @@ impl Applier<'_, '_> {
             state: ReplicationState::Waiting,
             wanted_at: now,
             attempts: 0,
-            // Of a cached one the layers are being pulled just now.
+            // Delay the first attempt for a cached image, because its layers are still being pulled.
             retry_at: if is_cached { now.plus(RETRY_FIRST) } else { now },
             backfill: backfill.or(held.and_then(|held| held.backfill)),
         };
         self.put_replication(name, &image.digest, &region.name, Some(&record))
     }
 
-    /// What was pushed is kept in the region from now on, whatever becomes of the rule.
+    /// Makes the region a home of the manifest's blobs. It keeps them from then on, even if the rule is removed.
     fn promise(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| {
@@ -183,7 +186,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// The one way to write a record: keeps the queue true.
+    /// Writes or deletes a replication record. All writes must go through here, to keep the region's queue consistent.
     fn put_replication(
         &mut self,
         name: &Name,
@@ -214,7 +217,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// With the image.
+    /// Deletes the replication records of an image that is being deleted.
     pub(super) fn forget_replications(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         for (region, record) in self.tables().replications(name, digest)? {
             self.put_replication(name, digest, &region, None)?;
@@ -231,8 +234,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// The record that somebody read, while it waits. None of an image that is gone, or of an earlier push: what is told of
-    /// these is no news.
+    /// Returns the replication record that a report refers to, if it is still waiting. Returns `None` for an outdated
+    /// report: the image was deleted or pushed again.
     fn awaited(
         &self,
         region: &str,
@@ -280,7 +283,7 @@ impl Applier<'_, '_> {
         self.emit(Happening::Replication { repository: name, digest, tag, region, failure })
     }
 
-    /// Returns the tag that the event of a replication names: the newest one, because it started the replication.
+    /// Returns the tag for a replication event: the newest one, because it started the replication.
     fn event_tag(&self, name: &Name, digest: &Digest) -> Result<Option<Tag>, StoreError> {
         let tags = self.tables().tags_of(name, digest)?;
         if !self.meta.replicates_new_tags() {
@@ -293,7 +296,8 @@ impl Applier<'_, '_> {
         Ok(newest.map(|(_, tag)| tag))
     }
 
-    /// The region may have had no node when the image came.
+    /// Makes the region a home of a pushed image's blobs once replication completes. The region may have had no nodes
+    /// when the image was queued.
     fn promise_now(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
@@ -349,7 +353,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Backfill(Box::new(self.put_backfill(backfill)?)))
     }
 
-    /// What it has brought stays; the rest is taken from the queue by who would bring it.
+    /// Stops a backfill. Images already replicated stay; the nodes that process the queue drop the rest from it.
     pub(super) fn stop_backfill(&mut self, number: u64) -> Result<Outcome, Halt> {
         let Some(held) = self.tables().backfill(number)? else { return Err(Refusal::NoBackfill.into()) };
         if held.is_over() {
@@ -359,7 +363,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Backfill(Box::new(self.put_backfill(stopping)?)))
     }
 
-    /// Images that are there already, or on their way, are not the backfill's.
+    /// Adds a page of images to a backfill. Images that are already replicated or queued do not count towards it.
     pub(super) fn extend_backfill(&mut self, page: BackfillPage) -> Result<Outcome, Halt> {
         check_many("images", page.images.len(), REPLICATIONS_MAX)?;
         let held = self.tables().backfill(page.number)?;
@@ -381,7 +385,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// As it is then: with nothing left to wait for it is over.
+    /// Stores a backfill and returns it, first marking it as finished if no images are outstanding.
     fn put_backfill(&mut self, mut backfill: Backfill) -> Result<Backfill, StoreError> {
         if let Some(end) = backfill.end() {
             backfill.status = end;
@@ -418,14 +422,14 @@ impl Applier<'_, '_> {
         self.put_backfill(backfill).map(drop)
     }
 
-    /// Of a record that is no more: its backfill waits for one image less.
+    /// Decrements the total of the backfill, if any, that was waiting for a deleted record.
     fn leave_backfill(&mut self, record: &ReplicationRecord) -> Result<(), StoreError> {
         let Some(backfill) = self.backfill_of(record)? else { return Ok(()) };
         let total = backfill.total.saturating_sub(1);
         self.put_backfill(Backfill { total, ..backfill }).map(drop)
     }
 
-    /// Of those that are over for long, with their results; some with each tick.
+    /// Deletes backfills that finished long ago, with their results, a bounded amount per tick.
     pub(super) fn expire_backfills(&mut self) -> Result<(), StoreError> {
         let now = self.meta.time;
         let is_old = |backfill: &Backfill| backfill.ended_at.is_some_and(|at| now.since(at) >= BACKFILL_KEPT);

@@ -1,4 +1,4 @@
-//! Repositories: made by a caller or by a first pull, changed, deleted with all that is theirs.
+//! Creates repositories (explicitly or on a first pull), changes them, and deletes them with all their content.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +21,10 @@ use crate::{
     },
 };
 
-/// AWS's own limit on the resource tags of anything.
+/// Maximum number of resource tags on one resource, the same as in AWS.
 const RESOURCE_TAGS_MAX: usize = 50;
 
-/// Rows that a deletion reads at once.
+/// Rows read per page when deleting a repository.
 const PAGE: usize = 256;
 
 impl Applier<'_, '_> {
@@ -40,7 +40,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Repository(Box::new(repository)))
     }
 
-    /// What a repository that a pull through `rule` makes is made of; nothing is written.
+    /// Returns the settings for a repository that a pull would create, from the matching template. Writes nothing.
     pub(super) fn settings_from_template(&self, name: &Name) -> Result<RepositorySettings, Halt> {
         let creation = self.tables().settings()?.repository_creation;
         Ok(self.tables().templates()?.settings_for(name, Scenario::PullThroughCache, creation)?)
@@ -60,8 +60,9 @@ impl Applier<'_, '_> {
         Ok(repository)
     }
 
-    /// What came through a credential stays what only that account may see, whatever becomes of the rule: said of the
-    /// repository, because a rule can be deleted, replaced, or covered by a longer one.
+    /// Marks a repository as private if `rule` has a credential, so that its content stays hidden from anonymous
+    /// callers. The mark is on the repository, because the rule can be deleted, replaced or shadowed by a longer
+    /// prefix.
     pub(super) fn mark_private(&mut self, name: &Name, rule: Option<&CacheRule>) -> Result<(), StoreError> {
         let sealed = rule.is_some_and(|rule| rule.credential_arn.is_some());
         if sealed && !self.tables().is_private(name)? {
@@ -101,7 +102,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Repository(Box::new(repository)))
     }
 
-    /// Calls `each` with the whole key and with what follows the repository in it.
+    /// Calls `each` for every row of the repository in `table`, with the full key and with the part after the
+    /// repository's prefix.
     pub(super) fn each_row(
         &mut self,
         table: Table,
@@ -142,12 +144,13 @@ impl Applier<'_, '_> {
     pub(super) fn put_lifecycle(&mut self, name: Name, policy: Option<String>) -> Result<Outcome, Halt> {
         let (missing, run) = (Refusal::NoLifecyclePolicy(name.clone()), name.as_str().as_bytes().to_vec());
         let outcome = self.put_text(name, policy, missing, |settings| &mut settings.lifecycle)?;
-        // Another policy has not been obeyed yet.
+        // Clear the time of the last run, because the new policy has not run yet.
         self.remove(LIFECYCLE_RUNS, run)?;
         Ok(outcome)
     }
 
-    /// The repository as it is with a new text, or as it was with the one that is taken away.
+    /// Sets or removes one of a repository's policy texts. Returns the repository after setting a text, or as it was
+    /// before removing one.
     fn put_text(
         &mut self,
         name: Name,

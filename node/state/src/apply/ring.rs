@@ -1,8 +1,8 @@
-//! The rings that count, one row per ring epoch: the last settled one and all that came after it. An epoch is settled
-//! when everybody with a share has placed what he owns by it (`protocols.md` §3.7).
+//! Maintains the rings in use, one row per ring epoch: the last settled ring and all later ones. An epoch is settled
+//! when every node with a share has all the blobs that it owns in that ring (`docs/protocols.md#the-ring`).
 //!
-//! Invariant: the newest row, if there is one, holds the nodes that have a share; until the first change of the founding's
-//! ring there is none, so that a state of cluster version 2 has the same rows as ever.
+//! Invariant: the newest row, if any, lists the nodes that have a share. There is no row until the founding ring first
+//! changes, so that a state of cluster version 2 keeps the same rows.
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;
@@ -14,24 +14,25 @@ use crate::{
     format::{MEMBERS, RINGS, node_key, number_key},
 };
 
-/// Epochs that wait to be settled: each one adds nodes that a reader has to ask.
+/// Maximum number of unsettled ring epochs. Each one adds nodes that a reader has to ask.
 pub const UNSETTLED_MAX: usize = 8;
 
-/// What a changed node does to the ring, decided before anything is written.
+/// The effect of a node change on the ring, computed before anything is written.
 #[must_use]
 pub(super) struct RingChange(Option<NextRing>);
 
 struct NextRing {
-    /// The founding's ring, which has no row yet.
+    /// The founding ring, if it has no row yet.
     base: Option<(u64, Vec<RingNode>)>,
-    /// The epoch that the next one takes the place of.
+    /// The epoch that the new one replaces.
     merged: Option<u64>,
     nodes: Vec<RingNode>,
 }
 
 impl Applier<'_, '_> {
-    /// Refused while too many epochs are not settled, unless a node `is_gone`: its keys must have owners, so the newest
-    /// epoch is replaced. Whoever owned a key by that one and is still here is among the first candidates of the next.
+    /// Computes the ring that results from a node change. Refused while too many epochs are unsettled, unless the node
+    /// is removed or lost. Its keys need new owners, so the newest epoch is then replaced. The remaining owners of a
+    /// key in that epoch are among its first candidates in the new one.
     pub(super) fn ring_with(&self, changed: &ClusterNode) -> Result<RingChange, Halt> {
         let mut nodes = self.tables().cluster_nodes()?;
         let rings = self.tables().rings()?;
@@ -58,7 +59,7 @@ impl Applier<'_, '_> {
         Ok(RingChange(Some(NextRing { base, merged, nodes: next })))
     }
 
-    /// After the changed node was written.
+    /// Writes a ring change. Call this after writing the changed node.
     pub(super) fn change_ring(&mut self, change: RingChange) -> Result<(), StoreError> {
         let Some(NextRing { base, merged, nodes }) = change.0 else { return self.settle_rings() };
         if let Some((epoch, nodes)) = base {
@@ -84,7 +85,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// One node has everything, or nobody does: the rings of before are of nodes that are gone.
+    /// Replaces all rings with one that contains only `node`, after a promotion. The other nodes of the old rings are
+    /// gone.
     pub(super) fn begin_ring(&mut self, node: &ClusterNode) -> Result<(), StoreError> {
         for (epoch, _) in self.tables().rings()? {
             self.remove(RINGS, number_key(epoch))?;
@@ -94,7 +96,7 @@ impl Applier<'_, '_> {
         self.put(RINGS, number_key(self.meta.ring_epoch), &nodes)
     }
 
-    /// Drops the rings that nobody's data lies by any more.
+    /// Deletes the rings older than the newest settled one, because no data is placed by them any more.
     fn settle_rings(&mut self) -> Result<(), StoreError> {
         let nodes = self.tables().cluster_nodes()?;
         let sharing = nodes.values().filter(|node| node.record.state == NodeState::Active && node.weight() > 0);

@@ -1,4 +1,4 @@
-//! Principals that may only pull, and the keys of all.
+//! Robots (principals that may only pull), and the access keys of all principals.
 
 use flotilla_base::store::StoreError;
 use flotilla_registry::{
@@ -15,13 +15,13 @@ use crate::{
 
 const ROBOTS_MAX: usize = 1000;
 
-/// As many as AWS gives a user: the one in use, and the one that takes its place.
+/// Maximum keys per robot or user, as in AWS: the one in use and its replacement.
 const ROBOT_KEYS_MAX: usize = 2;
 
-/// Root's are used by machines of the operator's own, too.
+/// Maximum keys of the root principal. Higher, because the operator's own machines use them too.
 const ROOT_KEYS_MAX: usize = 10;
 
-/// Keys that are looked through for those of one principal: robots have one each, and root a few.
+/// Access keys read per page when searching for the keys of one principal.
 const KEYS_MAX: usize = 1000;
 
 impl Applier<'_, '_> {
@@ -42,8 +42,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Robot(Box::new(robot)))
     }
 
-    /// A new key has generation 1; a change names the next one, so that a change of what is gone or was changed meanwhile
-    /// brings nothing back.
+    /// Creates or updates an access key. A new key has generation 1, and an update must carry the next generation, so
+    /// that a stale update cannot bring back a deleted or changed key.
     pub(super) fn change_access_key(&mut self, key: AccessKey) -> Result<Outcome, Halt> {
         let root = PrincipalArn::root(&self.tables().settings()?.account_id);
         let held = self.tables().access_key(&key.id)?;
@@ -64,7 +64,8 @@ impl Applier<'_, '_> {
         self.put_access_key(&AccessKey { created_at, ..key })
     }
 
-    /// For a new key of `principal`, which must be root, or a user or robot that is there.
+    /// Checks that `principal` may get another key: it must be root or an existing user or robot, and be below its key
+    /// limit.
     fn make_room(&self, principal: &PrincipalArn, root: &PrincipalArn) -> Result<(), Halt> {
         let limit = match principal.user_name() {
             Some(name) if self.tables().robot(name)?.is_none() && !self.is_user(principal)? => {
@@ -88,7 +89,7 @@ impl Applier<'_, '_> {
         Ok(user.is_some_and(|user| user.arn(&account_id) == principal.0))
     }
 
-    /// Whether `principal` could sign in without the key `id`.
+    /// Returns whether `principal` has an enabled key other than `id`.
     fn has_another(&self, principal: &PrincipalArn, id: &str) -> Result<bool, Halt> {
         Ok(self.keys_of(principal)?.iter().any(|other| other.id != id && other.enabled))
     }
@@ -103,7 +104,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Robot(Box::new(robot)))
     }
 
-    /// Never the last one that root can use: nobody could give it another.
+    /// Deletes an access key. Refused for root's last enabled key, because root could then not sign in to create
+    /// another.
     pub(super) fn delete_access_key(&mut self, id: String) -> Result<Outcome, Halt> {
         let Some(key) = self.tables().access_key(&id)? else { return Err(Refusal::NoAccessKey(id).into()) };
         let root = PrincipalArn::root(&self.tables().settings()?.account_id);

@@ -1,4 +1,4 @@
-//! Cache rules. Images that came through one stay when it goes.
+//! Cache rules. Deleting a rule keeps the images that were pulled through it.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// A default rule gives way to one that a caller makes, not to another default: `flotilla dev` may make its own at
-    /// every start.
+    /// Creates a cache rule. A caller's rule replaces a default rule with the same prefix. Another default rule does
+    /// not, because `flotilla dev` may try to create its defaults at every start.
     pub(super) fn create_rule(&mut self, rule: CacheRule, options: Option<CacheRuleOptions>) -> Result<Outcome, Halt> {
         let existing = self.rule(&rule.prefix)?;
         match &existing {
@@ -61,7 +61,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Rule(Box::new(rule)))
     }
 
-    /// Whoever read a rule that has changed since would undo what he has not seen.
+    /// Replaces a rule's options. Refused if the rule has changed since the proposer read it, so that no concurrent
+    /// change is overwritten.
     pub(super) fn put_rule_options(
         &mut self,
         prefix: Prefix,
@@ -82,7 +83,7 @@ impl Applier<'_, '_> {
         self.renew_rule(CacheRule { updated_at: self.meta.time, ..rule })
     }
 
-    /// Another version of a rule that nobody has changed.
+    /// Stores a rule under a new version, without changing its `updated_at`.
     pub(super) fn renew_rule(&mut self, rule: CacheRule) -> Result<Outcome, Halt> {
         self.meta.last_rule_version += 1;
         let rule = CacheRule { version: self.meta.last_rule_version, ..rule };
@@ -101,7 +102,7 @@ impl Applier<'_, '_> {
     }
 }
 
-/// `ROOT` is no repository's name, so the text is unambiguous.
+/// Returns the row key for a prefix. It is unambiguous, because `ROOT` is not a valid repository name.
 fn key(prefix: &Prefix) -> Vec<u8> {
     prefix.as_str().as_bytes().to_vec()
 }

@@ -1,5 +1,5 @@
-//! Upstream credentials. What a change means is decided where it was asked for; here it is made from the revision that
-//! was read, or not at all.
+//! Secrets, which hold upstream credentials. The proposer computes the new secret; it is stored only if the revision
+//! that the proposer read is still current.
 
 use flotilla_base::store::StoreError;
 use flotilla_registry::{
@@ -11,7 +11,7 @@ use flotilla_registry::{
 use super::{Applier, Halt};
 use crate::{Outcome, format::SECRETS};
 
-/// All of them are looked through at each tick.
+/// Maximum number of secrets. Every tick scans all of them.
 const SECRETS_MAX: usize = 1000;
 
 impl Applier<'_, '_> {
@@ -22,7 +22,7 @@ impl Applier<'_, '_> {
                 Err(Refusal::Moved.into())
             }
             Some(existing) => {
-                // Which upstream it belongs to is the rules' to say, and only once.
+                // Keep the pinned host: only a cache rule sets it, and only once.
                 let pinned_host = existing.pinned_host.clone();
                 let (created_at, changed_at) = (existing.created_at, self.meta.time);
                 if existing.current() != secret.current() || existing.is_deleted() != secret.is_deleted() {
@@ -51,7 +51,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Secret(Box::new(secret)))
     }
 
-    /// A rule names a secret: it must be there, and belong to no other upstream.
+    /// Pins a secret to the upstream `host` of a rule that uses it. Refused if the secret is missing, deleted, or
+    /// pinned to another host.
     pub(super) fn pin_secret(&mut self, id: &str, host: &str) -> Result<(), Halt> {
         let Some(secret) = self.tables().secret_by_id(id)? else { return Err(Refusal::NoSecret(id.to_owned()).into()) };
         if secret.is_deleted() {
@@ -67,7 +68,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// What was asked, refused or proven with the account of before is asked again.
+    /// Gives every rule that uses `secret` a new version, which invalidates the results and proofs obtained with the
+    /// old credential.
     fn renew_rules(&mut self, secret: &Secret) -> Result<(), Halt> {
         for rule in self.tables().rules()?.iter() {
             let names = |id: &String| SecretId::readings(id).iter().any(|reading| reading.is(secret));
@@ -78,7 +80,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// What was deleted longer ago than its recovery window.
+    /// Removes the deleted secrets whose recovery window has passed.
     pub(super) fn purge_secrets(&mut self) -> Result<(), StoreError> {
         let now = self.meta.time;
         for secret in self.tables().secrets(None, SECRETS_MAX)? {

@@ -1,4 +1,4 @@
-//! Repository creation templates. Repositories that exist never change with them.
+//! Repository creation templates. Changing a template never affects existing repositories.
 
 use flotilla_base::store::StoreError;
 use flotilla_registry::{Prefix, Quota, Refusal, template::Template};

@@ -1,12 +1,11 @@
-//! Deleted images that can be restored for a while (`requirements.md` E): those that were pushed to a repository that
-//! replication rules cover, unless one of the rules wants deletions replicated.
+//! Keeps deleted images restorable for a while. This applies to images pushed to a repository that replication rules
+//! cover, unless one of those rules replicates deletions.
 //!
-//! Such an image is gone for everybody, as any that is deleted: its record, its tags, its count, in the end the links of its
-//! blobs. What is kept is what it takes to make all that anew: a record elsewhere, its manifest, and a hold on each of its
-//! blobs, which counts as one more link. The other way, to leave the links and the references where they are, would let
-//! its layers be pulled for the whole time.
+//! To clients, such an image is deleted like any other: its record, its tags and eventually its blob links are removed.
+//! What remains is enough to recreate them: a `DeletedImage` record, the manifest, and one extra link count on each
+//! blob. Leaving the real links in place instead would keep the layers pullable the entire time.
 //!
-//! Invariant: an image is in its repository or among the deleted ones, never both.
+//! Invariant: an image is either in its repository or among the deleted images, never both.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +28,10 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Of an image that is deleted next, with the tags that it had: so nothing of it is without a hold in between.
+    /// Records an image as restorable, with the tags that it had. Call this before removing the image, so that its
+    /// manifest and blobs are never unreferenced in between.
     pub(super) fn keep_deleted(&mut self, name: &Name, digest: &Digest, tags: &[Tag]) -> Result<(), StoreError> {
-        // What came from an upstream can be had there again.
+        // Only pushed images are kept. A cached image can be fetched from its upstream again.
         let pushed = self.tables().image(name, digest)?.filter(|image| image.provenance == Provenance::Pushed);
         let Some(image) = pushed else { return Ok(()) };
         let replication = self.tables().document(&DocumentId::of::<Replication>(""))?;
@@ -48,7 +48,8 @@ impl Applier<'_, '_> {
         self.put(DELETED_IMAGES, digest_key(name, digest), &DeletedImage { image, tags: tags.to_vec(), deleted_at })
     }
 
-    /// For good; or it is in its repository again, and holds by itself what it is made of.
+    /// Removes the restorable record of an image and releases its references, because it has expired or the image is
+    /// back in its repository.
     pub(super) fn forget_deleted(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         for blob in distinct(&self.manifest_held(&deleted.image)?.blobs) {
@@ -63,10 +64,10 @@ impl Applier<'_, '_> {
         self.end_manifest(digest)
     }
 
-    /// Those whose time is over, the oldest first; with each tick as many as a lifecycle policy takes away at once.
+    /// Permanently removes expired deleted images, oldest first, and at most `MAX_LIFECYCLE_IMAGES` per tick.
     pub(super) fn expire_deleted(&mut self) -> Result<(), StoreError> {
         for (key, _) in self.tables().under(DELETED_BY_TIME, &[], None, LIFECYCLE_MAX)? {
-            let (at, image) = key.split_first_chunk::<8>().ok_or_else(|| corrupt(DELETED_BY_TIME, "no time"))?;
+            let (at, image) = key.split_first_chunk::<8>().ok_or_else(|| corrupt(DELETED_BY_TIME, "key is too short for its timestamp"))?;
             if self.meta.time.since(Timestamp(u64::from_be_bytes(*at))) < UNDELETE_WINDOW {
                 break;
             }
@@ -76,8 +77,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// As if it was pushed again now, with what it names as far as that was deleted, too. With the time of its first push a
-    /// lifecycle policy that took it away would do so again within the hour.
+    /// Restores a deleted image, and its deleted children, as if they were pushed now. With the original push time, a
+    /// lifecycle policy that deleted the image would do so again within the hour.
     pub(super) fn restore_image(&mut self, name: Name, digest: Digest, tag: Option<Tag>) -> Result<Outcome, Halt> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if let Some(tag) = &tag
@@ -96,7 +97,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(images))
     }
 
-    /// The image first, and then what it names that is not in the repository.
+    /// Returns the images to restore: `digest` first, then its descendants that are not in the repository. Refused if
+    /// one of them cannot be restored.
     fn deleted_together(&self, name: &Name, digest: Digest) -> Result<Vec<Digest>, Halt> {
         let Some(deleted) = self.tables().deleted_image(name, &digest)? else {
             return Err(Refusal::NoImage { repository: name.clone(), digest: Some(digest), tag: None }.into());
@@ -123,7 +125,7 @@ impl Applier<'_, '_> {
         Err(Refusal::Unlinked { repository: name.clone(), digests }.into())
     }
 
-    /// With the tag that is wanted for it, or with those of before that name nothing by now.
+    /// Restores one image, with the tag `wanted` if given, or else with those of its old tags that are not in use.
     fn bring_back(&mut self, name: &Name, digest: &Digest, wanted: Option<&Tag>) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         let manifest = self.manifest_held(&deleted.image)?;
@@ -157,10 +159,10 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// The links of its blobs went with the image, or a while later.
+    /// Recreates the links of an image's blobs, which were removed with the image or soon after.
     fn link_again(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
-            // It is known of whatever was linked once.
+            // The size is known for every blob that was ever linked.
             let size = self.tables().blob(&blob)?.and_then(|blob| blob.size);
             if let Some(size) = size
                 && self.tables().link(name, &blob)?.is_none()

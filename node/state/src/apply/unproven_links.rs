@@ -1,9 +1,9 @@
-//! The migration to level 6: removes the blob links that a redirect may have proven.
+//! The migration to level 6: removes the blob links whose only proof may have been a redirect.
 //!
-//! Below level 6 a node took an upstream's redirect as proof that the upstream has a blob. Some registries redirect every
-//! request, so a client could link any blob of the cluster, a private one too, to a pull-through repository. A link does not
-//! say how it was proven. The links that an image of their repository names stay, so that cached images survive an outage;
-//! the next pull proves any other again.
+//! Below level 6, a node took an upstream's redirect as proof that the upstream has a blob. Some registries redirect
+//! every request, so a client could link any blob of the cluster, even a private one, to a pull-through repository. A
+//! link does not record how it was proven. Links that an image of their repository refers to are kept, so that cached
+//! images survive an outage; any other link is proven again by the next pull.
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name};
@@ -49,15 +49,15 @@ impl Applier<'_, '_> {
 }
 
 impl Tables<'_> {
-    /// Returns whether a link from below level 6 may rest on a redirect: it is in a pull-through repository, and is not an
-    /// upload that waits for its manifest.
+    /// Returns whether a link created below level 6 may be based on a redirect: it is in a pull-through repository, and
+    /// is not an upload waiting for its manifest.
     pub fn may_be_unproven(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         let is_cached = self.repository(name)?.is_some_and(|repository| repository.cached_by.is_some());
         let Some(rule) = self.covering_rule(name)? else { return Ok(is_cached) };
         let content = self.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()))?;
         let content = content.as_ref().and_then(|record| CacheRuleContent::of(&record.document));
         let takes_pushes = !is_cached || content.is_some_and(|content| content.allow_push);
-        // A pushed blob that no other repository has cannot have leaked from one.
+        // A pushed blob that is linked to no other repository cannot have leaked from one.
         let is_upload = self.blob(digest)?.is_some_and(|blob| blob.links == 1 && !blob.homes.is_empty());
         Ok(!(takes_pushes && is_upload))
     }

@@ -1,4 +1,4 @@
-//! Validations and pulls: clocks that only move forward, and only on what is still the same.
+//! Records when tags were last validated and images last pulled. These times only move forward.
 
 use super::{Applier, Halt};
 use crate::{
@@ -7,7 +7,8 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// What is unknown by now is left out. No node's clock gets ahead of state time.
+    /// Records validations and pulls, skipping tags that have moved and images that no longer exist. Times are capped
+    /// at state time, in case a node's clock is ahead.
     pub(super) fn record_use(&mut self, uses: Use) -> Result<Outcome, Halt> {
         for (name, tag, version, at) in uses.validated {
             match self.tables().tag(&name, &tag)? {

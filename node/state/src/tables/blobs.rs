@@ -14,16 +14,16 @@ use crate::{
 };
 
 impl Tables<'_> {
-    /// All there are, page by page, behind `after`; fewer than `most` (and than 1,000) only at the end.
+    /// Returns a page of blob records after `after`. Returns fewer than `limit` (capped at 1,000) only at the end.
     pub fn blobs_page(&self, after: Option<&Digest>, most: usize) -> Result<Vec<(Digest, BlobRecord)>, StoreError> {
         let after = after.map(Digest::key);
         let rows = self.under(BLOBS, &[], after.as_deref(), most.min(PAGE_ROWS))?;
         rows.iter().map(|(key, row)| Ok((read_digest(BLOBS, key)?, decode_row(BLOBS, row)?))).collect()
     }
 
-    /// Which blobs are in which repositories, page by page, behind `after`; fewer than `most` (and than 1,000) only at the
-    /// end.
-    #[expect(clippy::type_complexity, reason = "rows with their keys, as in every page")]
+    /// Returns a page of links between repositories and blobs after `after`. Returns fewer than `limit` (capped at
+    /// 1,000) only at the end.
+    #[expect(clippy::type_complexity, reason = "a page is a list of rows with their keys")]
     pub fn links_page(
         &self,
         after: Option<&(Name, Digest)>,
@@ -35,7 +35,7 @@ impl Tables<'_> {
         rows.iter().map(read).collect()
     }
 
-    /// Images of the repository whose subject is `subject`, in the order of their digests, behind `after`.
+    /// Returns a page of the repository's images whose subject is `subject`, in digest order, after `after`.
     pub fn referrers(
         &self,
         repository: &Name,
@@ -52,7 +52,7 @@ impl Tables<'_> {
         Ok(referrers)
     }
 
-    /// Returns whether the added upstream `host` has delivered the blob's bytes to some node.
+    /// Returns whether the operator-added upstream `host` has delivered the blob's bytes to any node.
     pub fn was_delivered_by(&self, digest: &Digest, host: &str) -> Result<bool, StoreError> {
         Ok(self.0.get(BLOB_HOSTS, &blob_host_key(digest, host))?.is_some())
     }
@@ -63,7 +63,7 @@ impl Tables<'_> {
         Ok(bytes.and_then(|bytes| Manifest::parse(Some(&image.media_type.0), &bytes).ok()))
     }
 
-    /// Collects the blobs that the repository's images name. This reads every manifest of the repository.
+    /// Collects the blobs that the repository's images refer to. This reads every manifest of the repository.
     pub fn named_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
         let mut named = BTreeSet::new();
         self.each_manifest(repository, |_, manifest| {
@@ -73,8 +73,8 @@ impl Tables<'_> {
         Ok(named)
     }
 
-    /// Finds up to `most` repositories of each blob, and in each of them up to `most` images that contain it, as `name:tag` or
-    /// `name@digest`. No index leads from a blob to its images, so this reads all links and all manifests of those
+    /// Finds up to `limit` repositories for each blob, and in each up to `limit` images that contain it, as `name:tag`
+    /// or `name@digest`. There is no index from blobs to images, so this reads all links, and all manifests of those
     /// repositories.
     pub fn images_with_blobs(
         &self,
@@ -135,7 +135,7 @@ impl Tables<'_> {
         self.row(REFERRER_LISTS, &digest_key(repository, subject))
     }
 
-    /// BLAKE3 root of the whole blob, once somebody sealed it.
+    /// Returns the BLAKE3 root of a blob, once a node has completed the blob and recorded it.
     pub fn blob_root(&self, digest: &Digest) -> Result<Option<[u8; 32]>, StoreError> {
         self.row(BLOB_ROOTS, &digest.key())
     }

@@ -30,7 +30,7 @@ impl Tables<'_> {
         self.all(AUTHORITIES)
     }
 
-    /// By the SHA-256 of its secret; also one that has expired or is used up.
+    /// Returns a join token by the SHA-256 of its secret, even if it is expired or used up.
     pub fn join_token(&self, hash: &[u8; 32]) -> Result<Option<JoinToken>, StoreError> {
         self.row(JOIN_TOKENS, hash)
     }
@@ -47,7 +47,7 @@ impl Tables<'_> {
         self.all(JOIN_REQUESTS)
     }
 
-    /// The last one; `None` in a cluster that never lost its majority.
+    /// Returns the latest promotion, or `None` if the cluster never lost its majority.
     pub fn promotion(&self) -> Result<Option<Promotion>, StoreError> {
         self.row(META, KEY_PROMOTION)
     }
@@ -56,7 +56,7 @@ impl Tables<'_> {
         Ok(self.row(VOTERS, KEY_VOTERS)?.unwrap_or_default())
     }
 
-    /// Parsed; rings that are the same as in `before` are shared with it.
+    /// Reads the cluster's membership. Rings that are unchanged from `before` are shared with it.
     pub fn cluster(&self, before: &Cluster) -> Result<Cluster, StoreError> {
         let nodes = self.cluster_nodes()?;
         let map = self.cluster_map(&before.map, &nodes)?;
@@ -73,12 +73,12 @@ impl Tables<'_> {
         Ok(nodes.collect())
     }
 
-    /// The rings that count, oldest first: the last settled one and all that are not settled. Empty until the first
-    /// change of the ring of the founding.
+    /// Returns the rings in use, oldest first: the last settled one and all unsettled ones. Empty until the founding
+    /// ring first changes.
     pub(crate) fn rings(&self) -> Result<Vec<(u64, Vec<RingNode>)>, StoreError> {
         let rows = self.under(RINGS, &[], None, usize::MAX)?;
         let ring = |(key, row): &(bytes::Bytes, bytes::Bytes)| {
-            let epoch = key.as_ref().try_into().map_err(|_| corrupt(RINGS, "no ring epoch"))?;
+            let epoch = key.as_ref().try_into().map_err(|_| corrupt(RINGS, "key is not a ring epoch"))?;
             Ok((u64::from_be_bytes(epoch), decode_row(RINGS, row)?))
         };
         rows.iter().map(ring).collect()
@@ -96,7 +96,7 @@ impl Tables<'_> {
         let present = || nodes.values().filter(|node| !node.record.state.is_gone()).map(ClusterNode::ring_node);
         let mut rings = self.rings()?;
         match rings.last_mut() {
-            // Whoever has no share has no place in the row, and yet a region.
+            // Nodes without a share are not in the row. Add them with weight 0, so that their region is known.
             Some((_, ring)) => {
                 let without = present().filter(|node| ring.iter().all(|sharing| sharing.id != node.id));
                 let without: Vec<RingNode> = without.map(|node| RingNode { weight: 0, ..node }).collect();

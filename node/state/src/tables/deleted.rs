@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl Tables<'_> {
-    /// Deleted images of the repository that can be restored, in the order of their digests, behind `after`.
+    /// Returns a page of the repository's restorable deleted images, in digest order, after `after`.
     pub fn deleted_images(
         &self,
         repository: &Name,
@@ -24,7 +24,7 @@ impl Tables<'_> {
         self.row(DELETED_IMAGES, &digest_key(repository, digest))
     }
 
-    /// How many deleted images need the manifest, in all repositories.
+    /// Returns how many deleted images, in all repositories, need this manifest.
     pub(crate) fn deleted_with(&self, manifest: &Digest) -> Result<u64, StoreError> {
         Ok(self.row(DELETED_MANIFESTS, &manifest.key())?.unwrap_or_default())
     }

@@ -15,7 +15,7 @@ impl Tables<'_> {
         self.row(DOCUMENTS, &document_key(id))
     }
 
-    /// Those of one family, in the order of their names.
+    /// Returns a page of the documents of one family, in name order.
     pub fn documents(
         &self,
         family: Family,
@@ -46,17 +46,17 @@ impl Tables<'_> {
         }
     }
 
-    /// `None`: it was never in the archive.
+    /// Returns an image's archive record, or `None` if it was never archived.
     pub fn archive(&self, repository: &Name, digest: &Digest) -> Result<Option<ArchiveRecord>, StoreError> {
         self.row(ARCHIVED_IMAGES, &digest_key(repository, digest))
     }
 
-    /// Whether an image of the repository is archived, or once was.
+    /// Returns whether any image of the repository is or was archived.
     pub fn has_archive_records(&self, repository: &Name) -> Result<bool, StoreError> {
         Ok(!self.under(ARCHIVED_IMAGES, &in_repository(repository), None, 1)?.is_empty())
     }
 
-    /// When the lifecycle policy of a repository was last evaluated and obeyed.
+    /// Returns when the repository's lifecycle policy last ran.
     pub fn lifecycle_run(&self, repository: &Name) -> Result<Option<Timestamp>, StoreError> {
         self.row(LIFECYCLE_RUNS, repository.as_str().as_bytes())
     }

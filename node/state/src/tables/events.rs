@@ -12,7 +12,8 @@ impl Tables<'_> {
         Ok(self.row(META, KEY_EVENTS)?.unwrap_or_default())
     }
 
-    /// Events with their numbers, from `from` on. Numbers have no gaps, but the first ones may be gone.
+    /// Returns events with their numbers, starting at `from`. Numbers have no gaps, but the oldest events may have been
+    /// deleted.
     pub fn events(&self, from: u64, limit: usize) -> Result<Vec<(u64, Event)>, StoreError> {
         let Some(before) = from.checked_sub(1) else { return self.events_after(None, limit) };
         self.events_after(Some(&number_key(before)), limit)
@@ -27,7 +28,7 @@ impl Tables<'_> {
         rows.iter().map(read).collect()
     }
 
-    /// The number of the event that the receiver of a rule waits for.
+    /// Returns the number of the next event to deliver for an event rule.
     pub fn event_position(&self, rule: &str) -> Result<Option<u64>, StoreError> {
         self.row(EVENT_POSITIONS, rule.as_bytes())
     }

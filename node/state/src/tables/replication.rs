@@ -15,7 +15,8 @@ use crate::{
 };
 
 impl Tables<'_> {
-    /// `None`: it is not to be there, or came before there was a rule that says so.
+    /// Returns an image's replication record for a region. `None` if no rule replicates it there, or it predates the
+    /// rule.
     pub fn replication(
         &self,
         repository: &Name,
@@ -25,7 +26,7 @@ impl Tables<'_> {
         self.row(REPLICATIONS, &replication_key(repository, digest, region))
     }
 
-    /// Of one image, in the order of the regions.
+    /// Returns all replication records of an image, ordered by region.
     pub(crate) fn replications(
         &self,
         repository: &Name,
@@ -35,11 +36,11 @@ impl Tables<'_> {
         rows.iter().map(|(region, row)| Ok((read_region(region)?, decode_row(REPLICATIONS, row)?))).collect()
     }
 
-    /// Those for which images wait.
+    /// Returns the regions whose replication queues are not empty.
     pub fn waiting_regions(&self) -> Result<Vec<String>, StoreError> {
         let mut regions: Vec<String> = Vec::new();
         loop {
-            // Behind all rows of the last one.
+            // Skip past all rows of the last region found.
             let after = regions.last().map(|region| [region.as_bytes(), &[1]].concat());
             let next = self.under(REPLICATION_QUEUE, &[], after.as_deref(), 1)?.pop();
             let Some((key, _)) = next else { return Ok(regions) };
@@ -47,8 +48,8 @@ impl Tables<'_> {
         }
     }
 
-    /// Images that wait for a region, the oldest first, behind `after`, with the bytes of their blobs; fewer than `most`
-    /// (and than 1,000) only at the end.
+    /// Returns a page of a region's replication queue after `after`, oldest first, with the total size of each image's
+    /// blobs. Returns fewer than `limit` (capped at 1,001) only at the end.
     pub fn waiting_page(
         &self,
         region: &str,
@@ -59,7 +60,7 @@ impl Tables<'_> {
         let after = after.map(|after| waiting_key(region, after).split_off(prefix.len()));
         let rows = self.under(REPLICATION_QUEUE, &prefix, after.as_deref(), most)?;
         let read = |(key, row): &Row| {
-            let (at, image) = key.split_first_chunk::<8>().ok_or_else(|| corrupt(REPLICATION_QUEUE, "no time"))?;
+            let (at, image) = key.split_first_chunk::<8>().ok_or_else(|| corrupt(REPLICATION_QUEUE, "key is too short for its timestamp"))?;
             let (repository, digest) = read_digest_key(REPLICATION_QUEUE, image)?;
             let wanted_at = Timestamp(u64::from_be_bytes(*at));
             Ok((WaitingImage { wanted_at, repository, digest }, decode_row(REPLICATION_QUEUE, row)?))
@@ -71,12 +72,12 @@ impl Tables<'_> {
         self.row(BACKFILLS, &number_key(number))
     }
 
-    /// In the order in which they were started.
+    /// Returns all backfills, in the order in which they were started.
     pub fn backfills(&self) -> Result<Vec<Backfill>, StoreError> {
         self.all(BACKFILLS)
     }
 
-    /// Images that a backfill has done with, and why it failed to bring them, behind `after`.
+    /// Returns a page of the images that a backfill has finished, after `after`, each with its failure if it had one.
     pub fn backfill_results(
         &self,
         number: u64,

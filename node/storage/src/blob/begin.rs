@@ -1,4 +1,5 @@
-//! How a blob begins to grow: room for it, its partial, and what an earlier writer left of that.
+//! Starts writing a blob: reserves space, opens the partial file, and resumes from the bytes that an earlier writer
+//! left.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::{
 };
 
 impl Inner {
-    /// Counts the blob, makes room for it, and takes up what an earlier writer left.
+    /// Makes room for the blob, reserves its length, and returns a writer that resumes any earlier partial file.
     pub(super) fn begin(self: &Arc<Self>, digest: Digest, len: u64) -> Result<PartialWriter, StorageError> {
         {
             let _stripe = self.stripe(&digest);
@@ -49,7 +50,7 @@ impl Inner {
                 space.promised_bytes = space.promised_bytes.saturating_sub(len);
                 space.unwritten_bytes = space.unwritten_bytes.saturating_sub(len);
                 match former {
-                    // What is left of it is taken up another time, or makes room.
+                    // The earlier partial file stays idle, so that it can be resumed or evicted later.
                     Some(held) => drop(space.idle.insert(digest, held)),
                     None => {
                         drop(space);
@@ -68,7 +69,7 @@ impl Inner {
         self.table().insert(blob.clone());
         let tenure = Arc::new(Tenure::new(self.clone(), blob.clone(), paths, journal, comes_back, ended));
         drop(stripe);
-        // From here on the tenure settles the account, whatever happens.
+        // From here on, dropping the write guard releases the reserved space on every path.
         let prefix = resume::take_up(&*blob.file, &*tenure.journal, &tenure.paths, &digest, len, &content);
         let prefix = prefix.map_err(|error| tenure.spoil(error))?;
         *blob.sums() = prefix.sums;
@@ -77,7 +78,7 @@ impl Inner {
         Ok(PartialWriter::new(tenure, prefix.hash, prefix.bytes, prefix.hashes))
     }
 
-    #[expect(clippy::type_complexity, reason = "two files and a content, taken apart at once")]
+    #[expect(clippy::type_complexity, reason = "the only caller destructures the tuple at once")]
     fn open_partial(
         &self,
         paths: &Paths,
@@ -93,15 +94,15 @@ impl Inner {
         let data = disk.create(&paths.data).map_err(io_error("create", &paths.data))?;
         let journal = disk.create(&paths.pieces).map_err(io_error("create", &paths.pieces))?;
         let folder = self.layout.partials();
-        // The names, so that what is synced early can be resumed after a loss of power.
+        // Sync the directory entries, so that data synced in the background can be resumed after a power loss.
         disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
         Ok((data, journal, Vec::new()))
     }
 
-    /// Under the stripe.
+    /// Checks that the blob is absent and may be written. The caller must hold the blob's stripe lock.
     ///
     /// # Errors
-    /// It is sealed, or somebody writes it.
+    /// Fails if the blob is already complete, is being written, or is hidden for deletion.
     pub(super) fn wanting(&self, digest: &Digest) -> Result<(), StorageError> {
         let digest = *digest;
         if self.is_leaving(&digest) {

@@ -1,6 +1,8 @@
-//! Memory of what readers hand out. Buffers of one piece are used again: a fresh mebibyte costs 256 page faults, which is
-//! more than reading it. And they are lent from a budget: a client that stops reading keeps its chunk for as long as it
-//! likes.
+//! Manages the memory of the chunks that readers return.
+//!
+//! Piece-sized buffers are pooled, because allocating a fresh mebibyte costs 256 page faults, which is slower than
+//! reading it. Large chunks are also charged to a shared budget, because a stalled client can hold its chunk
+//! indefinitely.
 
 use std::{
     ops::Range,
@@ -14,16 +16,18 @@ use bytes::Bytes;
 
 use super::pieces::PIECE_BYTES;
 
-/// What a reader may have without asking: every reader goes on with that, whatever others hold.
+/// Largest chunk that is not charged to the budget. Every reader can make progress with chunks of this size, even when
+/// the budget is exhausted.
 pub(super) const SMALL_BYTES: u64 = 32 << 10;
-/// All larger chunks that are handed out or read ahead. Some sixty clients at full speed; more of them share the wire
-/// anyway, and lose little with small chunks.
+/// Budget for all large chunks that clients hold or that were read ahead. It covers about sixty clients at full speed.
+/// More clients than that share the network anyway, and lose little by getting small chunks.
 const BUDGET_BYTES: usize = 128 << 20;
-/// What growing blobs keep of their last bytes for those who follow them.
+/// Budget for the most recent bytes of all partial blobs, which are cached for readers that follow the writer.
 const TAILS_BYTES: usize = 32 << 20;
-/// Idle buffers that are kept: as many as a reader over QUIC has under way, which come back at once.
+/// Maximum number of idle buffers in the pool. A QUIC reader has about this many in flight, and returns them all at
+/// once.
 const IDLE_BUFFERS: usize = 24;
-/// Shorter reads get a buffer of their own length.
+/// Reads longer than this use a pooled buffer. Shorter reads allocate a buffer of their own length.
 const POOLED_FROM_BYTES: usize = 256 << 10;
 
 #[derive(Clone)]
@@ -35,7 +39,7 @@ struct Shared {
     tails: Budget,
 }
 
-/// Bytes that are left.
+/// A shared count of the bytes that can still be reserved.
 #[derive(Clone)]
 struct Budget(Arc<AtomicUsize>);
 
@@ -57,7 +61,7 @@ impl Default for Buffers {
     }
 }
 
-/// A part of a budget.
+/// Bytes reserved from a [`Budget`]. Dropping the reservation returns them.
 pub(super) struct Loan {
     bytes: usize,
     home: Budget,
@@ -69,7 +73,7 @@ impl Drop for Loan {
     }
 }
 
-/// Chunks of one reader that live: those that its connection has not taken yet, and what is read ahead.
+/// Counts one reader's live chunks: those that its connection has not consumed yet, and the one that was read ahead.
 #[derive(Default)]
 pub(super) struct Out(Arc<AtomicUsize>);
 
@@ -84,7 +88,7 @@ impl Out {
     }
 }
 
-/// What ends with a chunk.
+/// Lives as long as one chunk. Dropping it lowers the reader's chunk count and releases the chunk's reservation.
 pub(super) struct Hold {
     out: Arc<AtomicUsize>,
     _loan: Option<Loan>,
@@ -97,9 +101,9 @@ impl Drop for Hold {
 }
 
 impl Hold {
-    /// `bytes` of somebody else, held as a chunk of this reader's.
+    /// Attaches this guard to shared `bytes`, so that they count as one of this reader's chunks.
     pub(super) fn over(self, bytes: Bytes) -> Bytes {
-        struct Held(Bytes, #[expect(dead_code, reason = "it ends with the bytes")] Hold);
+        struct Held(Bytes, #[expect(dead_code, reason = "only held to be dropped with the bytes")] Hold);
         impl AsRef<[u8]> for Held {
             fn as_ref(&self) -> &[u8] {
                 &self.0
@@ -109,7 +113,7 @@ impl Hold {
     }
 }
 
-/// Goes back when it, or the last `Bytes` over it, is dropped.
+/// A read buffer. A pooled buffer returns to the pool when it, or the last `Bytes` that refers to it, is dropped.
 pub(super) struct Buffer {
     bytes: Vec<u8>,
     part: Range<usize>,
@@ -118,19 +122,20 @@ pub(super) struct Buffer {
 }
 
 impl Buffers {
-    /// Room for a chunk of `len` bytes and more than [`SMALL_BYTES`]; `None` when others hold too much.
+    /// Reserves budget for a chunk of `len` bytes, where `len` exceeds [`SMALL_BYTES`]. Returns `None` if the budget is
+    /// exhausted.
     pub(super) fn lend(&self, len: u64) -> Option<Loan> {
         let bytes = usize::try_from(len).ok()?;
         let bytes = if bytes > POOLED_FROM_BYTES { PIECE_BYTES as usize } else { bytes };
         self.0.chunks.lend(bytes)
     }
 
-    /// Room for `len` bytes of a growing blob's end.
+    /// Reserves budget for caching `len` recently written bytes of a partial blob.
     pub(super) fn lend_tail(&self, len: usize) -> Option<Loan> {
         self.0.tails.lend(len)
     }
 
-    /// `len` bytes, at most a piece, of any content.
+    /// Returns a buffer of `len` bytes with arbitrary content. `len` must not exceed one piece.
     pub(super) fn get(&self, len: usize) -> Buffer {
         let pooled = len > POOLED_FROM_BYTES;
         let mut bytes = pooled.then(|| self.idle().pop()).flatten().unwrap_or_default();
@@ -150,10 +155,10 @@ impl Buffer {
         &mut self.bytes[self.part.clone()]
     }
 
-    /// The `part` of it, which lies within. `hold` ends with the last `Bytes` over that.
+    /// Converts the range `part` of this buffer into `Bytes`. `guard` is dropped with the last clone of the result.
     pub(super) fn hand_out(mut self, part: Range<usize>, hold: Hold) -> Bytes {
         if self.is_pooled() && part.len() <= POOLED_FROM_BYTES {
-            // A few bytes must not keep a whole piece.
+            // Copy a short range, so that it does not keep a piece-sized buffer alive.
             let mut short = self.home.get(part.len());
             short.as_mut().copy_from_slice(&self.bytes[part.clone()]);
             return short.hand_out(0..part.len(), hold);

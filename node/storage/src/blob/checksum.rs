@@ -2,11 +2,11 @@ use flotilla_oci::Digest;
 
 use super::partial::HashWork;
 
-/// Holds a blob's bytes that lie outside of any store against the digest that names them.
+/// Checks a stream of bytes against a digest, without needing a blob store.
 pub struct Checksum(HashWork);
 
 impl Checksum {
-    /// For bytes that shall be what `digest` names.
+    /// Creates a hasher for the algorithm of `digest`.
     pub fn of(digest: &Digest) -> Self {
         Self(HashWork::new(digest.algorithm()))
     }
@@ -15,7 +15,7 @@ impl Checksum {
         self.0.0.update(bytes);
     }
 
-    /// Whether all that came is what `digest` names.
+    /// Returns whether the bytes hashed so far match `digest`.
     pub fn matches(self, digest: &Digest) -> bool {
         self.0.matches(digest)
     }

@@ -1,5 +1,5 @@
-//! What somebody asks who takes copies here for others' sake, or removes them: what is here, and is there room that nobody
-//! misses.
+//! Queries for replication, repair and garbage collection: which blobs this node stores, and whether there is spare
+//! room for another replica.
 
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
@@ -7,25 +7,30 @@ use flotilla_oci::Digest;
 use super::{BlobStore, Found, StorageError, store::Inner};
 
 impl BlobStore {
-    /// Sealed blobs in the places from `from` on (0 is the first), at most `most`, and where the next page begins; `None` at
-    /// the end. In no order: what is sealed during a walk may be missed, what stays is seen once. Reads no disk.
+    /// Returns the complete blobs in at most `limit` slots of the index, starting at slot `from` (0 for the first
+    /// page). Also returns the start of the next page, or `None` after the last page.
+    ///
+    /// The blobs are unordered. A blob that exists throughout the iteration is returned once, and a blob completed
+    /// meanwhile may be missed. Does not access the disk.
     pub fn sealed_page(&self, from: usize, most: usize) -> (Vec<Digest>, Option<usize>) {
         let (held, next) = self.0.uses().page(from, most);
         (held.into_iter().map(|held| held.digest).collect(), next)
     }
 
-    /// As [`BlobStore::sealed_page`], with their lengths.
+    /// Like [`BlobStore::digests_page`], but also returns each blob's length.
     pub fn sizes_page(&self, from: usize, most: usize) -> (Vec<(Digest, ByteLen)>, Option<usize>) {
         let (held, next) = self.0.uses().page(from, most);
         (held.into_iter().map(|held| (held.digest, ByteLen(held.len))).collect(), next)
     }
 
-    /// Returns the length with which a sealed blob was counted; `None` if it is not here or not counted yet. Reads no disk.
+    /// Returns a complete blob's length from the in-memory index, or `None` if the blob is absent or the startup scan
+    /// has not reached it. Does not access the disk.
     pub fn counted_len(&self, digest: &Digest) -> Option<ByteLen> {
         self.0.uses().held(digest).map(|held| ByteLen(held.len))
     }
 
-    /// How much of a blob is here: all of it, or what has come of one that grows. Reads no disk.
+    /// Returns how many bytes of a blob are available: its length if it is complete, or the readable prefix if it is
+    /// being written. Does not access the disk.
     pub fn arrived(&self, digest: &Digest) -> ByteLen {
         if let Some(held) = self.0.uses().held(digest) {
             return ByteLen(held.len);
@@ -34,10 +39,11 @@ impl BlobStore {
         ByteLen(table.get(digest).map_or(0, |blob| blob.readable()))
     }
 
-    /// Whether the blob lies here whole; opens nothing when it does, and counts no use.
+    /// Returns whether the blob is complete on this node. Does not count as a use, and opens no file if the blob is in
+    /// the index.
     ///
     /// # Errors
-    /// As [`BlobStore::look`].
+    /// Same as [`BlobStore::peek`].
     pub async fn is_sealed(&self, digest: &Digest) -> Result<bool, StorageError> {
         let is_hidden = {
             let table = self.0.table();
@@ -49,8 +55,9 @@ impl BlobStore {
         Ok(matches!(self.look(digest).await?, Found::Sealed(_)))
     }
 
-    /// The length of each one's file, where it lies here sealed and is neither about to go nor known to be damaged. Asks the file
-    /// system, but opens nothing and counts no use; a file that cannot be looked at is not there.
+    /// Returns the file length of each blob. The result is `None` for a blob that is not complete, is hidden for
+    /// deletion, is known to be damaged, or whose file cannot be examined. Calls `stat`, but opens no file and does not
+    /// count as a use.
     pub async fn sealed_lens(&self, digests: Vec<Digest>) -> Vec<Option<ByteLen>> {
         let inner = self.0.clone();
         let len_of = move |digest: &Digest| {
@@ -61,11 +68,12 @@ impl BlobStore {
         self.0.host.blocking.run(move || digests.iter().map(len_of).collect()).await
     }
 
-    /// Its length when the blob lies here whole; it is young from now on, so that it is not collected before somebody who
-    /// counts on it has said so.
+    /// Updates a complete blob's modification time and returns its length, or returns `None` if the blob is absent.
+    /// This restarts the grace period, so that the blob is not garbage-collected before the caller has recorded a
+    /// reference to it.
     ///
     /// # Errors
-    /// [`StorageError::Busy`]: it is about to go, or on its way.
+    /// [`StorageError::Busy`] if the blob is being written or is hidden for deletion.
     pub async fn keep(&self, digest: &Digest) -> Result<Option<ByteLen>, StorageError> {
         let (inner, digest) = (self.0.clone(), *digest);
         let keep = move || {
@@ -79,11 +87,11 @@ impl BlobStore {
         self.0.host.blocking.run(keep).await
     }
 
-    /// Whether a copy of `len` bytes finds room that nobody misses: free, or taken by what others keep, with a part of the
-    /// budget left for what clients ask for.
+    /// Returns whether a replica of `len` bytes fits into free space plus the space of evictable edge copies. Part of
+    /// the capacity is left free for client requests.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn has_room_for_copy(&self, len: ByteLen) -> Result<bool, StorageError> {
         let inner = self.0.clone();
         let fits = move || {
@@ -96,12 +104,13 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Under the stripe.
+    /// Sets a complete blob's modification time to now and returns its length. The caller must hold the blob's stripe
+    /// lock.
     pub(super) fn keep(&self, digest: &Digest) -> Option<ByteLen> {
         let path = self.layout.sealed(digest).data;
         let len_bytes = self.host.disk.stat(&path).ok()?.len_bytes;
         if let Err(error) = self.host.disk.set_modified(&path, self.host.clock.now()) {
-            tracing::debug!(%digest, %error, "a blob that is counted on was not marked");
+            tracing::debug!(%digest, %error, "failed to update the modification time of a blob");
         }
         Some(ByteLen(len_bytes))
     }

@@ -1,8 +1,8 @@
-//! What lies among the sealed blobs when a store is opened. To look at a million of them takes ten seconds and more, which
-//! nobody has to wait for: whether one blob is here, the disk says.
+//! Scans the complete blobs when the store is opened, to count them and build the LRU index. Scanning a million blobs
+//! takes ten seconds or more, but requests need not wait for it: a lookup of a single blob checks the disk.
 //!
-//! Invariant: a folder is looked at under the stripe of its blobs, where nothing comes or goes. What came and went before is as it
-//! is found then; from then on it is counted when it comes and when it goes.
+//! Invariant: each folder is scanned under its stripe lock, so no blob in it is added or removed meanwhile. The scan
+//! accounts for all earlier changes to that folder. Later changes update the counts themselves.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -22,19 +22,20 @@ use super::{
 };
 use crate::metrics::Metrics;
 
-/// How long [`BlobStore::open_soon`] waits: ten thousand blobs are counted by then, and a million would not be in any case.
+/// How long [`BlobStore::open_with_background_scan`] waits for the scan. This is enough for ten thousand blobs, and no
+/// reasonable wait would be enough for a million.
 const PATIENCE: Duration = Duration::from_millis(200);
-/// Fewer are waited for on any disk.
+/// Opening keeps waiting for the scan, however slow the disk is, until more than this many blobs have been counted.
 const FEW: u64 = 1_000;
-/// Blobs that are shown to whoever makes room under one lock.
+/// Number of scanned blobs added to the LRU index per lock acquisition.
 const SHOWN_AT_ONCE: usize = 4_096;
 
 impl BlobStore {
-    /// Makes the folders, counts what is there, removes what a crash left without use. Partials stay for resuming.
-    /// `evictable` is asked before a blob goes to make room for another.
+    /// Opens the store: creates the folders, counts the blobs, and removes files orphaned by a crash. Partial blobs are
+    /// kept for resuming. The store consults `evictable` before it evicts a blob.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn open(
         host: Host,
         config: BlobConfig,
@@ -48,11 +49,12 @@ impl BlobStore {
         Ok(store)
     }
 
-    /// As [`BlobStore::open`], but goes on with very many blobs while the store is in use. Until all are counted, those of before
-    /// make no room for others, and [`BlobStore::usage`] and the pages of what is held know a part of them.
+    /// Like [`BlobStore::open`], but finishes the scan in the background if there are many blobs. Until the scan ends,
+    /// blobs from before the start cannot be evicted, and [`BlobStore::usage`] and the page queries cover only some of
+    /// them.
     ///
     /// # Errors
-    /// Those of the disk, but for folders of sealed blobs: what it does not show is left out, and noted in the log.
+    /// Fails on a disk error. An unreadable folder of complete blobs is only logged and skipped.
     pub async fn open_soon(
         host: Host,
         config: BlobConfig,
@@ -65,14 +67,14 @@ impl BlobStore {
         let inner = store.0.clone();
         tasks.spawn("blob count", async move {
             if let Err(error) = blocking.run(move || inner.count_all(&drain)).await {
-                tracing::error!(error = causes(&error), "some of the blobs on the disk could not be counted");
+                tracing::error!(error = causes(&error), "failed to count some of the blobs on disk");
             }
-            // Nobody may wait for it any more.
+            // The caller may have stopped waiting.
             let _ = tell.send(());
         });
         while tokio::time::timeout(PATIENCE, &mut told).await.is_err() {
             if store.usage().blobs > FEW {
-                tracing::info!("there are many blobs: they are counted while the node serves");
+                tracing::info!("many blobs on disk: counting them in the background");
                 break;
             }
         }
@@ -95,10 +97,10 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Ends early when the node does.
+    /// Scans all folders of complete blobs. Returns early if the node is shutting down.
     ///
     /// # Errors
-    /// The first trouble with the disk; the other folders are counted all the same.
+    /// Returns the first disk error, after scanning the remaining folders.
     fn count_all(&self, drain: &Drain) -> Result<(), StorageError> {
         let (mut found, mut outcome) = (Vec::new(), Ok(()));
         for byte in 0..=u8::MAX {
@@ -114,7 +116,7 @@ impl Inner {
         outcome
     }
 
-    /// The blobs of one folder, which `space` knows from now on.
+    /// Scans one folder, adds its blobs to the space accounting, and returns them.
     pub(super) fn count_folder(&self, byte: u8) -> Result<Vec<Lying>, StorageError> {
         let _stripe = self.stripe_of(byte);
         let found = self.layout.sealed_below(&*self.host.disk, byte)?;
@@ -133,9 +135,9 @@ impl Inner {
         Ok(found.collect())
     }
 
-    /// Shows them to whoever makes room, those first that were used last.
+    /// Adds the scanned blobs to the LRU index, most recently used first.
     pub(super) fn show_all(&self, mut found: Vec<Lying>) {
-        // Whoever chose among a part of them would take what was used last.
+        // Block eviction meanwhile. With an incomplete index it would evict the most recently used blobs.
         let _making = self.making_room();
         found.sort_by_key(|(_, _, _, used_s)| *used_s);
         for last in found.rchunks(SHOWN_AT_ONCE) {
@@ -149,7 +151,8 @@ impl Inner {
         self.metrics.set_protected(protected_bytes);
     }
 
-    /// The files of a sealed blob have got their names. Under the stripe.
+    /// Adds a blob to the space accounting after its files were renamed into place. The caller must hold the blob's
+    /// stripe lock.
     pub(super) fn count_sealed(&self, digest: &Digest, len: u64) {
         if self.is_counted(digest) {
             let mut space = self.space();
@@ -158,7 +161,8 @@ impl Inner {
         }
     }
 
-    /// A sealed blob is in its place no more. Under the stripe.
+    /// Removes a complete blob from the space accounting after its file was deleted or moved. The caller must hold the
+    /// blob's stripe lock.
     pub(super) fn count_gone(&self, digest: &Digest, len: u64) {
         if self.is_counted(digest) {
             let mut space = self.space();
@@ -167,7 +171,7 @@ impl Inner {
         }
     }
 
-    /// Else it will be, as it is found then.
+    /// Returns whether the blob's folder has been scanned. If not, the scan will account for the blob.
     fn is_counted(&self, digest: &Digest) -> bool {
         self.counted[usize::from(first_byte(digest))].load(Ordering::Relaxed)
     }

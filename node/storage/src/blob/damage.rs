@@ -1,5 +1,5 @@
-//! Handles damage on the disk: a damaged blob is quarantined, a missing one is forgotten, and both are reported for repair. A
-//! lost outboard is written again.
+//! Handles damage on the disk. A damaged blob is quarantined, a missing blob is dropped from the index, and both are
+//! reported for repair. A lost outboard (the file of piece hashes) is rebuilt.
 
 use std::{io::ErrorKind, path::Path, sync::Arc};
 
@@ -15,17 +15,17 @@ use super::{
     store::Inner,
 };
 
-/// Most damaged files that are kept for an operator to look at. A further one replaces one whose blob has been repaired, or
-/// else is deleted: a failing disk must not fill up with them.
+/// Maximum number of damaged files kept for an operator to inspect. Beyond that, a new file replaces one whose blob has
+/// been repaired, or is deleted, so that a failing disk does not fill up with quarantined files.
 const QUARANTINE_BLOBS: u64 = 8;
-/// Most reports of damage that wait to be taken.
+/// Maximum number of damaged digests queued for [`BlobStore::take_damaged`].
 const MAX_REPORTS: usize = 16_384;
 
 /// The blobs that were found damaged or missing since the last [`BlobStore::take_damaged`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct DamagedBlobs {
     pub digests: Vec<Digest>,
-    /// The number of further ones, for which the list had no room.
+    /// Number of additional damaged blobs that did not fit into `digests`.
     pub unlisted: u64,
 }
 
@@ -41,8 +41,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// The outboard of a sealed blob that lost it, from the bytes; `None`, and the blob set aside, when they do not
-    /// match the digest. Under the stripe.
+    /// Rebuilds a complete blob's outboard from its data and returns the piece hashes. If the data does not match the
+    /// digest, quarantines the blob and returns `None`. The caller must hold the blob's stripe lock.
     pub(super) fn rebuild(
         &self,
         digest: &Digest,
@@ -56,7 +56,7 @@ impl Inner {
             Err(error) => return Err(io_error("read", &paths.data)(error)),
         };
         let Some(whole) = read else {
-            // A blob that stays is absent all the same.
+            // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
             let _ = self.set_aside(digest, len, "outboard is damaged and bytes do not match the digest");
             return Ok(None);
         };
@@ -64,17 +64,17 @@ impl Inner {
         Ok(Some(whole))
     }
 
-    /// Under the stripe.
+    /// Replaces a complete blob's outboard, and only logs a failure. The caller must hold the blob's stripe lock.
     pub(super) fn write_outboard(&self, digest: &Digest, content: &[u8]) {
         match write_file(&*self.host.disk, &self.layout.sealed(digest).pieces, content) {
-            Ok(()) => tracing::info!(%digest, "outboard made again"),
-            // The bytes are right, and a disk that takes no writes can still be read.
-            Err(error) => tracing::warn!(%digest, %error, "outboard could not be made again"),
+            Ok(()) => tracing::info!(%digest, "rebuilt the outboard of a blob"),
+            // This is not fatal: the data is correct, and a read-only disk can still serve it.
+            Err(error) => tracing::warn!(%digest, %error, "failed to write the rebuilt outboard of a blob"),
         }
     }
 
-    /// Compares the file of a blob that counts as sealed with what is known of it, without reading it. If the file is gone or
-    /// has another length, the blob is absent from now on. Under the stripe.
+    /// Checks that a complete blob's file still exists and has the expected length, without reading it. If not, the
+    /// blob is treated as absent from then on. The caller must hold the blob's stripe lock.
     pub(super) fn check_file(&self, digest: &Digest) {
         let open = self.table().get(digest).filter(|blob| blob.is_sealed()).cloned();
         let held = self.uses().held(digest).map(|held| held.len);
@@ -84,9 +84,9 @@ impl Inner {
             Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",
             _ => return,
         };
-        // Readers of the open file go on until they meet a wrong byte.
+        // Existing readers keep their open file, and fail only when they reach a damaged byte.
         self.table().remove(digest);
-        // A blob that stays is absent all the same.
+        // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
         let _ = self.set_aside(digest, len, cause);
     }
 
@@ -100,7 +100,8 @@ impl Inner {
         self.damage_found.notify_one();
     }
 
-    /// Returns whether the quarantine has room for one more file, after deleting one whose blob has been repaired.
+    /// Returns whether the quarantine has room for one more file. If it is full, first tries to delete a file whose
+    /// blob has been repaired.
     fn make_room_in_quarantine(&self) -> bool {
         if self.space().quarantined < QUARANTINE_BLOBS {
             return true;
@@ -118,30 +119,32 @@ impl Inner {
         true
     }
 
-    /// Sets a sealed blob aside after a bad piece. Once: later calls for the same blob change nothing.
+    /// Quarantines an open, complete blob that failed verification. Repeated calls for the same blob do nothing.
     pub(super) fn quarantine(&self, blob: &Arc<Blob>, cause: &str) {
         let _stripe = self.stripe(&blob.digest);
-        // Only what the table shows is what lies on the disk: another may have been sealed since.
+        // Move the file only if this is still the table's entry. A new, intact copy may have replaced it on disk.
         let current = self.table().remove_this(blob);
         if blob.fail(StorageError::Quarantined { digest: blob.digest }) && current {
-            // A blob that stays is absent all the same.
+            // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
             let _ = self.set_aside(&blob.digest, blob.len, cause);
         }
     }
 
-    /// Tries again to set aside a blob that is known as damaged; whether it was. Under the stripe.
+    /// Retries quarantining a blob that is marked as damaged, and returns whether it was marked. The caller must hold
+    /// the blob's stripe lock.
     ///
     /// # Errors
-    /// It still cannot be set aside.
+    /// Fails if the file still cannot be moved.
     pub(super) fn set_aside_known(&self, digest: &Digest) -> Result<bool, StorageError> {
         let bad = self.table().bad.get(digest).copied();
         bad.map(|len| self.set_aside(digest, len, "found damaged before")).transpose().map(|done| done.is_some())
     }
 
-    /// Under the stripe.
+    /// Moves a damaged blob's file to the quarantine folder, or deletes it if the quarantine is full, and reports the
+    /// damage. The caller must hold the blob's stripe lock.
     ///
     /// # Errors
-    /// The blob is still in its place, and remembered as bad.
+    /// Fails if the file cannot be moved or deleted. The blob is then marked as damaged in the table.
     pub(super) fn set_aside(&self, digest: &Digest, len: u64, cause: &str) -> Result<(), StorageError> {
         let disk = &*self.host.disk;
         let (from, to) = (self.layout.sealed(digest), self.layout.quarantined(digest));
@@ -149,7 +152,7 @@ impl Inner {
         let found = disk.stat(&from.data).ok();
         let keep = found.is_some() && (earlier.is_some() || self.make_room_in_quarantine());
         let moved = if keep { disk.rename(&from.data, &to) } else { disk.remove(&from.data) };
-        // Somebody else may have removed it.
+        // The file may have been deleted from outside the store.
         let gone = disk.stat(&from.data).is_err_and(|error| error.kind() == ErrorKind::NotFound);
         let kept = keep && moved.is_ok();
         if let Err(error) = moved
@@ -159,10 +162,10 @@ impl Inner {
                 tracing::error!(%digest, cause, %error, "damaged blob could not be quarantined");
                 self.report_damage(digest);
             }
-            return Err(io_error("set aside", &from.data)(error));
+            return Err(io_error("quarantine", &from.data)(error));
         }
         let was_reported = self.table().bad.remove(digest).is_some();
-        // The file may have been cut or extended since it was counted.
+        // Use the indexed length, because the file may have been truncated or extended since it was counted.
         let counted_len = self.uses().held(digest).map_or(len, |held| held.len);
         self.uses().remove(digest);
         if found.is_some() {
@@ -175,8 +178,8 @@ impl Inner {
         let tidied =
             layout::remove(disk, &from.pieces).and_then(|_| disk.sync_dir(&shard).map_err(io_error("sync", &shard)));
         if let Err(error) = tidied {
-            // Found damaged again after a loss of power.
-            tracing::warn!(%digest, %error, "quarantine of a blob is not durable");
+            // If a power loss restores the file, the damage will be detected again.
+            tracing::warn!(%digest, %error, "failed to make the quarantine of a blob durable");
         }
         self.count_gone(digest, counted_len);
         if !was_reported {

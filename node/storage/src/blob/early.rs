@@ -1,6 +1,8 @@
-//! Syncs that run beside whoever writes a file, so that the last one, for which somebody waits, has little left to do.
+//! Syncs a file in the background while it is being written, so that the final sync, which the caller waits for, has
+//! little left to do.
 //!
-//! Invariant: after one that failed all fail. The kernel tells of a failure once, and does not write those pages again.
+//! Invariant: once one sync has failed, all later syncs fail. The kernel reports a write-back error only once, and does
+//! not write the affected pages again.
 
 use std::sync::{
     Mutex, PoisonError,
@@ -9,27 +11,28 @@ use std::sync::{
 
 use super::StorageError;
 
-/// Bytes between two early syncs. The layers of an image come side by side and end together, on two nodes maybe with one disk:
-/// what each has left then adds up.
+/// Bytes written between two background syncs. It is small because an image's layers arrive in parallel and finish
+/// together, possibly on two nodes that share a disk, so their unsynced bytes add up.
 pub(super) const EVERY_BYTES: u64 = 8 << 20;
 
 #[derive(Default)]
 pub(super) struct EarlySync {
-    /// Held while a sync runs; what one failed with.
+    /// The error of the first failed sync. The lock is held while a sync runs.
     failed: Mutex<Option<StorageError>>,
     is_begun: AtomicBool,
 }
 
 impl EarlySync {
-    /// Whether none is under way: then the caller sees to it that one runs.
+    /// Marks a sync as scheduled. Returns `true` if none was scheduled yet, in which case the caller must arrange for
+    /// [`Self::run`] to be called.
     pub(super) fn begin(&self) -> bool {
         !self.is_begun.swap(true, Ordering::AcqRel)
     }
 
-    /// Runs `sync`, behind the one that is under way. Blocks.
+    /// Runs `sync` after any sync in progress has finished. Blocks.
     ///
     /// # Errors
-    /// Also when an earlier one failed.
+    /// Fails if this sync or an earlier one failed.
     pub(super) fn run(&self, sync: impl FnOnce() -> Result<(), StorageError>) -> Result<(), StorageError> {
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         if failed.is_none() {

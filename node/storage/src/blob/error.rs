@@ -4,42 +4,44 @@ use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use rustix::io::Errno;
 
-/// Why a blob could not be read or written. Cheap to clone: every reader of a partial that fails gets the same one.
+/// An error from reading or writing a blob. It is cheap to clone, because every reader of a failed partial blob
+/// receives it.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The finished bytes have another digest than they were promised under; nothing was published.
+    /// The written bytes do not match the expected digest. The blob was not published.
     #[error("bytes do not match {digest}")]
     Mismatch { digest: Digest },
-    /// `publish` before all bytes were there; the partial is kept.
-    #[error("{have} of {len} written of {digest}")]
+    /// `publish` was called before all bytes were written. The partial file is kept.
+    #[error("only {have} of {len} written for {digest}")]
     Incomplete { digest: Digest, have: ByteLen, len: ByteLen },
-    /// More bytes than the length that was announced; the partial is deleted.
-    #[error("more than {len} came for {digest}")]
+    /// The writer received more bytes than the announced length. The partial file is deleted.
+    #[error("received more than the announced {len} for {digest}")]
     TooLong { digest: Digest, len: ByteLen },
-    /// The blob does not fit the configured size, the reserve of the file system, or the file system itself.
+    /// The blob would exceed the configured size limit, cut into the reserved free space, or not fit on the file
+    /// system.
     #[error("no room for {digest}")]
     Full { digest: Digest },
-    /// Another writer of this blob lives in this process.
+    /// Another writer in this process is writing the blob, or the blob is hidden for deletion.
     #[error("{digest} is being written")]
     Busy { digest: Digest },
-    /// There is nothing to write: the blob is sealed.
-    #[error("{digest} is sealed already")]
+    /// The blob is already complete, so there is nothing to write.
+    #[error("{digest} is already stored")]
     Sealed { digest: Digest },
-    /// Readers hold the blob.
+    /// The blob cannot be removed while it is being read.
     #[error("{digest} is being read")]
     Pinned { digest: Digest },
-    /// The writer went away before the blob was whole; what it wrote is kept for the next one.
-    #[error("writer of {digest} is gone")]
+    /// The writer stopped before the blob was complete. The bytes written so far are kept for the next writer.
+    #[error("the writer of {digest} stopped before finishing")]
     Abandoned { digest: Digest },
-    /// A piece did not match its BLAKE3: the blob was moved aside and is absent from now on.
+    /// A piece did not match its BLAKE3 hash. The blob was quarantined and is treated as absent.
     #[error("{digest} is damaged and was quarantined")]
     Quarantined { digest: Digest },
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: Arc<io::Error> },
 }
 
-/// Whether this says that the bytes are lost, not that they cannot be had just now. What file systems with checksums
-/// answer is among it.
+/// Returns whether `error` means that the data is lost, rather than temporarily unavailable. This includes the errors
+/// that checksumming file systems report for corrupt data.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     let lost = [Errno::IO, Errno::BADMSG, Errno::UCLEAN];
     error.kind() == io::ErrorKind::InvalidData || Errno::from_io_error(error).is_some_and(|errno| lost.contains(&errno))

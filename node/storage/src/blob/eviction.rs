@@ -1,8 +1,12 @@
-//! Eviction before a fill has to wait for it: down to a part of what blobs may take, first the copies that others keep too,
-//! then what was used once, then the rest; of each those not used longest.
+//! Evicts cached blobs. This module evicts ahead of demand, so that fills rarely wait for space. `on_demand` evicts for
+//! a fill that does not fit, and `lru` tracks usage.
 //!
-//! Invariant: as for a fill (`room`): nothing goes that is read, written, young, or could not be fetched again. Fills go on
-//! meanwhile: room is made by one at a time, but a batch after the other. Memory is bounded by what goes in one round.
+//! Edge copies are evicted first, then blobs used once, then the rest. Within each group the least recently used blob
+//! is first.
+//!
+//! Invariant: a blob is never evicted while it is being read or written, just after it was used, or if it could not be
+//! fetched again. Fills continue meanwhile, because the eviction lock is released between batches. Memory is bounded by
+//! the candidates of one round.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,17 +22,17 @@ use super::{
     uses::{Class, Held, YOUNG_S},
 };
 
-/// Blobs that are looked at under one lock.
+/// Number of index slots read per lock acquisition.
 const PAGE: usize = 1_024;
-/// Blobs of one round, about 10 MiB; what is beyond takes another walk.
+/// Maximum number of candidates per round, which take about 10 MiB. Evicting more takes another pass over the index.
 const LEAVERS_MOST: usize = 65_536;
 
-/// When cached blobs go that nobody waits for the room of, in percent of what blobs may take.
+/// Thresholds for background eviction, in percent of the store's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watermarks {
-    /// Above it eviction begins. 100: only when a fill finds no room.
+    /// Usage above which eviction starts. With 100, blobs are evicted only when a fill does not fit.
     pub high_percent: u8,
-    /// Where it ends. Copies that are taken for others' sake leave free what is above.
+    /// Usage at which eviction stops. Replication of cached blobs does not fill the store beyond it.
     pub low_percent: u8,
 }
 
@@ -39,34 +43,35 @@ impl Default for Watermarks {
 }
 
 impl Watermarks {
-    /// Nothing goes before a fill needs its room.
+    /// Disables background eviction: blobs are evicted only when a fill needs the space.
     pub const NONE: Self = Self { high_percent: 100, low_percent: 100 };
 }
 
-/// Shows the blobs that an eviction is about, page by page. Called in the blocking pool, maybe more than once.
+/// Selects a set of blobs by passing their digests, page by page, to a callback. It is called in the blocking pool,
+/// possibly more than once.
 pub type Among = Arc<dyn Fn(&mut dyn FnMut(&[Digest])) + Send + Sync>;
 
-/// What an eviction is to come to.
+/// The parameters of one call of [`BlobStore::evict`].
 pub struct Eviction {
     pub goal: EvictionGoal,
-    /// `None`: all blobs.
+    /// The blobs that may be evicted, or `None` for all blobs.
     pub among: Option<Among>,
-    /// Nothing goes; the answer is what would.
+    /// Whether to only report what would be evicted, without deleting anything.
     pub is_rehearsal: bool,
-    /// What was used twice stays while anything that was used once is here, also what is too young to go: a flood of new
-    /// blobs displaces itself.
+    /// Whether to spare blobs that were used twice as long as any blob used once remains, even one that is too recent
+    /// to evict. A flood of new blobs then only displaces other new blobs.
     pub is_patient: bool,
-    /// After which it ends, wherever it is; the first few go in any case.
+    /// Time after which eviction stops even if the goal is not reached. The first batch is always processed.
     pub within: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionGoal {
-    /// No more than this part of what blobs may take is taken.
+    /// Evict until usage is at most this percentage of the capacity.
     Percent(u8),
-    /// This much is free that was not.
+    /// Evict until this many bytes have been freed.
     Freed(ByteLen),
-    /// All is gone that may go.
+    /// Evict every blob that may be evicted.
     Everything,
 }
 
@@ -76,12 +81,12 @@ pub struct Amount {
     pub bytes: u64,
 }
 
-/// What an eviction came to.
+/// The result of [`BlobStore::evict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOutcome {
-    /// Copies that other nodes keep too.
+    /// Evicted copies of blobs that other nodes are responsible for keeping.
     pub edge_copies: Amount,
-    /// Those that the cluster counted on; the next pull fetches them again.
+    /// Evicted copies that this node was responsible for keeping. The next pull fetches them again.
     pub replicas: Amount,
     pub end: EvictionEnd,
 }
@@ -89,9 +94,9 @@ pub struct EvictionOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionEnd {
     Reached,
-    /// What is left is pushed, promised, in use, or could not be fetched again.
+    /// The remaining blobs were pushed, are durable, are in use, or could not be fetched again.
     NothingLeft,
-    /// Another one with the same goal goes on from here.
+    /// The goal was not reached in time. Another eviction with the same goal continues the work.
     OutOfTime,
 }
 
@@ -117,19 +122,19 @@ impl BlobStore {
         self.0.config.watermarks
     }
 
-    /// Whether blobs take more than the high watermark allows. Asks the file system.
+    /// Returns whether usage is above the high watermark. Queries the file system.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn is_above_high_watermark(&self) -> Result<bool, StorageError> {
         let inner = self.0.clone();
         self.0.host.blocking.run(move || inner.is_above_high_watermark()).await
     }
 
-    /// Returns whether `len` more bytes fit without reaching the high watermark, so that nothing is evicted for them.
+    /// Returns whether `len` more bytes fit below the high watermark, so that storing them causes no eviction.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn fits_below_high_watermark(&self, len: ByteLen) -> Result<bool, StorageError> {
         let inner = self.0.clone();
         let fits = move || {
@@ -139,23 +144,24 @@ impl BlobStore {
         self.0.host.blocking.run(fits).await
     }
 
-    /// What is here of some blobs, each counted once however often it is shown. Memory: a bit for each blob that is held.
+    /// Returns the number and total size of the selected blobs that are stored here, ignoring duplicates. Uses one bit
+    /// of memory per stored blob.
     pub async fn count(&self, among: Among) -> Amount {
         let inner = self.0.clone();
         self.0.host.blocking.run(move || inner.count(&among)).await
     }
 
-    /// Evicts cached blobs. Goes on to its end when it is dropped.
+    /// Evicts cached blobs. The eviction runs to completion even if the future is dropped.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn evict(&self, eviction: Eviction) -> Result<EvictionOutcome, StorageError> {
         let inner = self.0.clone();
         self.0.host.blocking.run(move || inner.carry_out(&eviction)).await
     }
 }
 
-/// Who goes before whom.
+/// The sort key for eviction. Blobs with a lower rank are evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_replica: bool,
@@ -164,7 +170,7 @@ struct Rank {
     digest: Digest,
 }
 
-/// The first to go of all that were offered: as many as are needed, and no more than `most`.
+/// Collects the lowest-ranked blobs among those offered: just enough to free `need_bytes`, and at most `limit`.
 struct Leavers {
     need_bytes: u64,
     most: usize,
@@ -222,7 +228,7 @@ impl Inner {
     }
 
     fn carry_out(&self, eviction: &Eviction) -> Result<EvictionOutcome, StorageError> {
-        // What lay here at the start is shown all at once (`count`).
+        // If the startup scan is loading its blobs into the index, wait until it has loaded them all.
         drop(self.making_room());
         let ends = Instant::now() + eviction.within;
         let need_bytes = match eviction.goal {
@@ -254,7 +260,7 @@ impl Inner {
             behind = Some(*last);
             for batch in leavers.chunks(ASKED_AT_ONCE) {
                 self.dismiss(batch, eviction.is_rehearsal, &mut evicted);
-                // After each, so that every go gets somewhere.
+                // Check the deadline only after a batch, so that every call makes progress.
                 if Instant::now() >= ends && evicted.bytes() < need_bytes {
                     evicted.end = EvictionEnd::OutOfTime;
                     return Ok(evicted);
@@ -267,11 +273,11 @@ impl Inner {
         Ok(evicted)
     }
 
-    /// Those of a batch that may go, do.
+    /// Evicts the blobs of `batch` that may be evicted, and adds them to `evicted`.
     fn dismiss(&self, batch: &[(Rank, u64)], is_rehearsal: bool, evicted: &mut EvictionOutcome) {
         let digests: Vec<Digest> = batch.iter().map(|(rank, _)| rank.digest).collect();
         let may_go = self.may_be_evicted(&digests);
-        // Who makes room for a fill counts on what he has chosen.
+        // Take the eviction lock, because a fill that is making room relies on the victims that it has chosen.
         let _making = self.making_room();
         for (at, (rank, len)) in batch.iter().enumerate() {
             if may_go.get(at) != Some(&true) {
@@ -290,7 +296,8 @@ impl Inner {
         }
     }
 
-    /// Who goes next, in order, behind the one that was the last of the round before.
+    /// Returns the next blobs to evict, in order. Only blobs ranked above `resume_after`, the last candidate of the
+    /// previous round, are considered.
     fn leavers(
         &self,
         need_bytes: u64,

@@ -1,18 +1,21 @@
-//! Blobs that are not here and were asked for lately: evicted ones, and those that passed by for want of room.
+//! The LRU's ghost list: recently requested blobs that are not stored, because they were evicted or were passed through
+//! for lack of space.
 
 use std::collections::{HashMap, VecDeque};
 
 use flotilla_oci::Digest;
 
-/// About what a cache of a few terabytes turns over in a day; less than 1 MiB.
+/// Maximum number of entries, which take less than 1 MiB. A cache of a few terabytes turns over about this many blobs a
+/// day.
 const CAPACITY: usize = 16_384;
 
-/// When each was asked for first, or used last before it went. Two digests that share eight bytes are taken for one:
-/// the price is a blob that is admitted a pull too early.
+/// Records when each blob was first requested, or when it was last used before its eviction. Entries are keyed by the
+/// first eight bytes of the hash. A collision only causes a blob to be admitted one pull too early.
 #[derive(Default)]
 pub(super) struct Ghosts {
     asked_s: HashMap<u64, u32>,
-    /// Oldest first. May name what is gone from `asked_s`; that costs another ghost some of its time, no more.
+    /// Keys in insertion order, oldest first. A key may already have been removed from `requested_s`. Such a stale key
+    /// only makes another entry expire early.
     order: VecDeque<u64>,
 }
 
@@ -27,7 +30,8 @@ impl Ghosts {
         self.asked_s.get(&key(digest)).copied()
     }
 
-    /// The first time counts: whoever asks again and again does not put it off.
+    /// Adds a blob unless it is already listed. The first time is kept, so that repeated requests do not postpone the
+    /// blob's admission.
     pub(super) fn add(&mut self, digest: &Digest, asked_s: u32) {
         let key = key(digest);
         if self.asked_s.contains_key(&key) {

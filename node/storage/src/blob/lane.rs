@@ -1,6 +1,7 @@
-//! A bounded queue of bytes with one worker behind it that runs in the blocking pool while there is something to do.
-//! A partial has two over the same bytes, one that writes and one that hashes, so that neither waits for the other and
-//! both wait for the disk rather than the client for either.
+//! A bounded queue of bytes with a single worker, which runs in the blocking pool while the queue is not empty.
+//!
+//! A blob writer feeds the same bytes into two queues: one writes them and one hashes them. Writing and hashing thus
+//! run in parallel, and the caller waits only when a queue is full.
 
 use std::{
     collections::VecDeque,
@@ -12,17 +13,20 @@ use tokio::sync::Notify;
 
 use super::{StorageError, pieces::Part};
 
-/// The lanes of a partial hold the same bytes, so this bounds its writer: 64 MiB for 32 fills at once. Half of it lets
-/// the writer sleep while a piece's worth is hashed.
+/// Maximum bytes in a queue. A writer's two queues share their bytes, so this also bounds the writer's memory: 64 MiB
+/// for 32 concurrent fills. The writer is woken when the queue is half empty, so it can sleep while one piece is
+/// hashed.
 const QUEUE_BYTES: usize = 2 << 20;
-/// A tiny slice may hold a large buffer of the connection it came from.
+/// Maximum number of chunks in a queue. Even a tiny chunk may keep a large network buffer alive.
 const QUEUE_PARTS: usize = 256;
-/// Longer input is cut: one part may exceed an empty queue's bound.
+/// Maximum length of one queued chunk. Callers split longer input, which could otherwise exceed the bound of the queue.
 pub(super) const PART_BYTES: usize = 256 << 10;
 
 pub(super) trait Work: Send + 'static {
+    /// Processes one chunk.
+    ///
     /// # Errors
-    /// The lane then takes nothing more.
+    /// After an error the queue accepts no more chunks.
     fn take(&mut self, part: &Part) -> Result<(), StorageError>;
 }
 
@@ -33,12 +37,12 @@ pub(super) struct Lane<W> {
 
 struct Shared<W> {
     state: Mutex<State<W>>,
-    /// The writer waits alone: a stored permit is never lost.
+    /// Wakes the writer. It is the only waiter, so a stored permit is never lost.
     moved: Notify,
     lost: StorageError,
 }
 
-/// Fails the lane when it is dropped by a panic: the writer must not wait for a worker that is no more.
+/// Fails the queue if it is dropped during a panic, so that the writer does not wait forever for a dead worker.
 struct Alarm<W>(Arc<Shared<W>>);
 
 impl<W> Drop for Alarm<W> {
@@ -52,12 +56,12 @@ impl<W> Drop for Alarm<W> {
 
 struct State<W> {
     queue: VecDeque<Part>,
-    /// Queued, and in work.
+    /// Bytes that are queued or being processed.
     bytes: usize,
-    /// `None` while it runs.
+    /// The idle worker, or `None` while it is running.
     worker: Option<W>,
     failed: Option<StorageError>,
-    /// The writer is gone: what is queued will not be wanted.
+    /// Whether the writer has closed the queue, so that remaining chunks are discarded.
     closed: bool,
 }
 
@@ -68,16 +72,16 @@ impl<W> Shared<W> {
 }
 
 impl<W: Work> Lane<W> {
-    /// `lost` is what the lane fails with when its worker panics.
+    /// Creates an empty queue. It fails with `panic_error` if the worker panics.
     pub(super) fn new(host: Host, worker: W, lost: StorageError) -> Self {
         let state = State { queue: VecDeque::new(), bytes: 0, worker: Some(worker), failed: None, closed: false };
         Self { shared: Arc::new(Shared { state: Mutex::new(state), moved: Notify::new(), lost }), host }
     }
 
-    /// Waits until a part fits. Cancel safe.
+    /// Waits until the queue has room for one chunk. Cancel safe.
     ///
     /// # Errors
-    /// What the worker failed with.
+    /// Returns the worker's error if it has failed.
     pub(super) async fn room(&self) -> Result<(), StorageError> {
         loop {
             {
@@ -94,7 +98,8 @@ impl<W: Work> Lane<W> {
         }
     }
 
-    /// After [`Lane::room`], with at most `PART_BYTES`.
+    /// Queues a chunk of at most `MAX_CHUNK_BYTES`, and starts the worker if it is idle. Call
+    /// [`WorkQueue::wait_for_room`] first.
     pub(super) fn push(&self, part: Part) {
         let worker = {
             let mut state = self.shared.lock();
@@ -115,10 +120,10 @@ impl<W: Work> Lane<W> {
         });
     }
 
-    /// Waits until all is done. Cancel safe.
+    /// Waits until all queued chunks are processed. Cancel safe.
     ///
     /// # Errors
-    /// What the worker failed with.
+    /// Returns the worker's error if it has failed.
     pub(super) async fn rest(&self) -> Result<(), StorageError> {
         loop {
             {
@@ -134,10 +139,11 @@ impl<W: Work> Lane<W> {
         }
     }
 
-    /// As [`Lane::rest`], and takes the worker out: at once when it rests.
+    /// Waits until all queued chunks are processed, then takes the worker out of the queue. Does not yield if the
+    /// worker is already idle.
     ///
     /// # Errors
-    /// As [`Lane::rest`].
+    /// Same as [`WorkQueue::wait_idle`].
     pub(super) async fn finish(&self) -> Result<W, StorageError> {
         loop {
             self.rest().await?;
@@ -147,7 +153,7 @@ impl<W: Work> Lane<W> {
         }
     }
 
-    /// Drops what is queued; a worker that runs stops after the part it has.
+    /// Discards the queued chunks. A running worker stops after its current chunk.
     pub(super) fn close(&self) {
         let idle = {
             let mut state = self.shared.lock();
@@ -155,13 +161,13 @@ impl<W: Work> Lane<W> {
             state.queue.clear();
             state.worker.take()
         };
-        // Outside the lock: what the worker holds may do more than free memory.
+        // Drop the worker outside the lock, because its destructor may do more than free memory.
         drop(idle);
     }
 }
 
 impl<W: Work> Shared<W> {
-    /// The worker rests here until there is more; more may have come since it looked.
+    /// Puts the worker back as idle, after processing any chunks that arrived since it last checked the queue.
     fn home(&self, worker: W) {
         let mut worker = Some(worker);
         loop {
@@ -184,16 +190,16 @@ impl<W: Work> Shared<W> {
     }
 }
 
-/// Works the queue off; `false` when it failed.
+/// Processes chunks until the queue is empty. Returns `false` if the worker failed.
 fn drain<W: Work>(shared: &Shared<W>, worker: &mut W) -> bool {
     loop {
-        // Its own statement: the lock is not held while the worker works.
+        // Pop in a separate statement, so that the lock is released before the chunk is processed.
         let part = shared.lock().queue.pop_front();
         let Some(part) = part else { return true };
         let outcome = worker.take(&part);
         let mut state = shared.lock();
         state.bytes -= part.bytes().len().min(state.bytes);
-        // Not for each part: a change of threads costs as much as hashing some kilobytes.
+        // Do not wake the writer for every chunk: a thread switch costs as much as hashing several kilobytes.
         let wake = state.bytes <= QUEUE_BYTES / 2;
         if let Err(error) = outcome {
             state.queue.clear();

@@ -1,5 +1,8 @@
-//! Where things lie: `sealed/<2 hex digits>/<algorithm>-<hex>` with the outboard beside it as `….pieces`, the same
-//! names flat in `partial/` and `quarantine/`, `uploads/<id>` for what clients send. 256 folders keep a million blobs at 8,000 names each.
+//! The store's directory layout:
+//! - `sealed/<2 hex digits>/<algorithm>-<hex>` is a complete blob. Its outboard (the piece hashes) has the same name
+//!   plus `.pieces`. With 256 folders, a million blobs make about 8,000 files per folder.
+//! - `partial/` and `quarantine/` use the same file names, without subfolders.
+//! - `uploads/<id>` holds an upload from a client.
 
 use std::{
     collections::BTreeSet,
@@ -19,14 +22,14 @@ pub(super) struct Layout {
     dir: PathBuf,
 }
 
-/// The two files of a blob.
+/// The paths of a blob's data file and of its file of piece hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Paths {
     pub(super) data: PathBuf,
     pub(super) pieces: PathBuf,
 }
 
-/// What lies on the disk at a start, beside sealed blobs.
+/// The partial blobs, quarantined files and uploads that were found on disk at startup.
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) partials: Vec<(Digest, u64)>,
@@ -56,10 +59,10 @@ pub(super) fn parse(path: &Path) -> Option<Digest> {
     path.file_name()?.to_str()?.replacen('-', ":", 1).parse().ok()
 }
 
-/// Whether there was something to remove.
+/// Removes a file, and returns whether it existed.
 ///
 /// # Errors
-/// Those of the disk, but for an absent file.
+/// Fails on any disk error other than a missing file.
 pub(super) fn remove(disk: &dyn Disk, path: &Path) -> Result<bool, StorageError> {
     match disk.remove(path) {
         Ok(()) => Ok(true),
@@ -112,12 +115,13 @@ impl Layout {
         self.quarantine().join(name(digest))
     }
 
-    /// Makes the folders, sums what is there beside sealed blobs, and removes what a crash left of it without use: half of a
-    /// partial, a temporary file.
+    /// Creates the folders, and lists the partial blobs, quarantined files and uploads. Removes files orphaned by a
+    /// crash: temporary files, and partial blobs that lack one of their two files.
     pub(super) fn open(&self, disk: &dyn Disk) -> Result<Inventory, StorageError> {
         let mut inventory = Inventory::default();
         let len = |path: &Path| examine(disk, path).map(|stat| stat.len_bytes);
-        // The folders of `sealed` come with their first blob: 256 of them, each synced, would slow a first start.
+        // The subfolders of `sealed` are created on first use. Creating and syncing all 256 would slow down the first
+        // start.
         for folder in [self.dir.join("sealed"), self.partials(), self.quarantine(), self.uploads()] {
             disk.create_dir(&folder).map_err(io_error("create", &folder))?;
         }
@@ -131,23 +135,24 @@ impl Layout {
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
             match path.file_name().and_then(|name| name.to_str()?.parse().ok()) {
                 Some(id) => inventory.uploads.push((id, len(&path)?)),
-                // The outboard of one that was about to be sealed.
+                // This is the leftover outboard of an upload that was about to be committed.
                 None => drop(remove(disk, &path)?),
             }
         }
         Ok(inventory)
     }
 
-    /// The sealed blobs whose hash begins with `byte`: those of one folder. What a crash left there without use is removed: an
-    /// outboard without its blob, a temporary file.
+    /// Lists the complete blobs whose hash begins with `byte`, which share one folder. Removes files orphaned by a
+    /// crash: temporary files, and outboards without a blob.
     pub(super) fn sealed_below(&self, disk: &dyn Disk, byte: u8) -> Result<Vec<(Digest, Stat)>, StorageError> {
         let folder = self.dir.join("sealed").join(format!("{byte:02x}"));
         let blobs = self.whole_blobs(disk, &folder, false)?.into_iter();
         blobs.map(|(digest, path)| Ok((digest, examine(disk, &path)?))).collect()
     }
 
-    /// The blobs in `folder`; what belongs to none is removed, and blobs without pieces too when they `need` them: a
-    /// sealed one gets its outboard back from its bytes, a partial is nothing without its journal.
+    /// Lists the blobs in `folder`, and removes files that belong to no blob. With `need_pieces`, also removes data
+    /// files that have no `.pieces` file. A partial blob cannot be resumed without that file, whereas a complete blob's
+    /// can be rebuilt from its data.
     fn whole_blobs(
         &self,
         disk: &dyn Disk,

@@ -1,5 +1,6 @@
-//! How a blob goes for good (`protocols.md` §3.9): it is hidden first, so that whoever asks from now on finds nothing and
-//! counts on nothing; then somebody makes sure that it may go; then its files go, or it is shown again.
+//! Deletes a blob in two phases (see `docs/protocols.md#deleting-a-blob`). First the blob is hidden, so that new
+//! lookups do not find it and cannot come to rely on it. The caller then checks that deletion is safe, and either
+//! removes the files or makes the blob visible again.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -8,7 +9,7 @@ use flotilla_oci::Digest;
 
 use super::{BlobStore, StorageError, store::Inner};
 
-/// A sealed blob that is hidden. Shown again when this is dropped.
+/// A complete blob that is hidden from lookups, pending deletion. Dropping this value makes the blob visible again.
 pub struct Leaving {
     inner: Arc<Inner>,
     digest: Digest,
@@ -16,8 +17,8 @@ pub struct Leaving {
 }
 
 impl BlobStore {
-    /// Keeps these blobs from being evicted, instead of those that were named before; and tells whoever removes what has no use.
-    /// What is not here may be among them. Forgotten with the process.
+    /// Replaces the set of retained blobs. They are never evicted, and garbage collection checks them with
+    /// [`BlobStore::is_retained`]. The set may include absent blobs, and is kept only in memory.
     pub fn guard(&self, digests: HashSet<Digest>) {
         self.0.table().guarded = digests;
     }
@@ -26,10 +27,10 @@ impl BlobStore {
         self.0.table().guarded.contains(digest)
     }
 
-    /// Hides a sealed blob; `None` when there is none, or it is leaving already.
+    /// Hides a complete blob from lookups. Returns `None` if the blob is absent or already hidden.
     ///
     /// # Errors
-    /// [`StorageError::Pinned`] while somebody reads it, [`StorageError::Busy`] while it grows.
+    /// [`StorageError::Pinned`] while the blob is being read, and [`StorageError::Busy`] while it is being written.
     pub async fn leave(&self, digest: &Digest) -> Result<Option<Leaving>, StorageError> {
         let (inner, digest) = (self.0.clone(), *digest);
         self.0.host.blocking.run(move || inner.leave(&digest)).await
@@ -41,15 +42,16 @@ impl Leaving {
         &self.digest
     }
 
-    /// When it was sealed, or used again, about; survives a restart.
+    /// Returns approximately when the blob was completed or last reused. This is the file's modification time, so it
+    /// survives a restart.
     pub fn used_at(&self) -> Timestamp {
         self.used_at
     }
 
-    /// Removes its files. Durable on return.
+    /// Removes the blob's files. The removal is durable on return.
     ///
     /// # Errors
-    /// Those of the disk; it is shown again.
+    /// Fails on a disk error, in which case the blob becomes visible again.
     pub async fn remove(self) -> Result<(), StorageError> {
         let blocking = self.inner.host.blocking;
         blocking.run(move || self.inner.remove(&self.digest)).await
@@ -67,7 +69,7 @@ impl Inner {
         self.table().leaving.contains(digest)
     }
 
-    /// Which of them may go to make room; one answer per digest, in their order.
+    /// Returns, for each digest in order, whether the blob may be evicted.
     pub(super) fn may_be_evicted(&self, digests: &[Digest]) -> Vec<bool> {
         let mut answers = self.evictable.evictable(digests);
         let table = self.table();

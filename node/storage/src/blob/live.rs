@@ -1,4 +1,4 @@
-//! A blob that is open in this process: growing under its one writer, or sealed; and the pins that readers hold on it.
+//! The in-memory state of an open blob, which is either being written or complete, and the pins that its readers hold.
 
 use std::sync::{
     Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -13,33 +13,36 @@ use super::{StorageError, pieces::Hash, sums::BlockSums, tail::Tail};
 
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
-    /// Bytes before `readable` may be handed out. The last piece is not among them before the digest matched.
+    /// The blob is being written. Readers may read the first `readable` bytes, which exclude the last piece until the
+    /// digest has matched.
     Growing {
         readable: u64,
     },
     Sealed,
-    /// Readers are cut with this.
+    /// The blob has failed, and its readers receive this error.
     Failed(StorageError),
 }
 
 pub(super) struct Blob {
     pub(super) digest: Digest,
     pub(super) len: u64,
-    /// The same file while it grows and after it was sealed: a rename keeps the descriptor.
+    /// The data file. The descriptor stays valid when the file is renamed on completion.
     pub(super) file: Arc<dyn File>,
     pub(super) phase: watch::Sender<Phase>,
-    /// What its writer wrote last, while there is one.
+    /// The most recently written bytes, cached while the blob has a writer.
     pub(super) tail: Tail,
-    /// The hashes of its pieces; set before the phase becomes `Sealed`.
+    /// The piece hashes. They are set before the phase becomes `Complete`.
     pub(super) pieces: OnceLock<Vec<Hash>>,
     sums: Mutex<BlockSums>,
-    /// Closed when nothing of the writer can touch the files any more.
+    /// A channel that closes when the writer and its workers can no longer touch the files. `None` for a blob that was
+    /// opened complete.
     pub(super) tenure: Option<watch::Receiver<()>>,
-    /// Changes only under the table's lock, or upwards from a pin.
+    /// Number of pins. It rises only under the table's lock, or when an existing pin is cloned.
     pins: AtomicUsize,
-    /// When it was last looked up, in lookups.
+    /// The table's lookup counter at the time of this blob's last lookup.
     pub(super) touched: AtomicU64,
-    /// When its last use was counted, as [`super::uses::Uses`] knows it: a look that spares the lock. 0 until known.
+    /// The time of the last counted use, copied from the LRU index so that it can be checked without locking. 0 until
+    /// it is known.
     pub(super) used_s: AtomicU32,
 }
 
@@ -84,7 +87,7 @@ impl Blob {
         }
     }
 
-    /// Bytes that may be handed out now.
+    /// Returns how many bytes from the start can be read now.
     pub(super) fn readable(&self) -> u64 {
         match *self.phase.borrow() {
             Phase::Growing { readable } => readable,
@@ -103,7 +106,7 @@ impl Blob {
         });
     }
 
-    /// Cuts the readers; the first failure stays. `false` when it had failed before.
+    /// Fails all readers with `error`. If the blob has already failed, keeps the first error and returns `false`.
     pub(super) fn fail(&self, error: StorageError) -> bool {
         self.phase.send_if_modified(|phase| {
             let first = !matches!(phase, Phase::Failed(_));
@@ -115,11 +118,11 @@ impl Blob {
     }
 }
 
-/// Keeps a blob from being removed or its descriptor from being closed.
+/// Prevents a blob from being removed and its file from being closed.
 pub(super) struct Pin(Arc<Blob>);
 
 impl Pin {
-    /// Under the table's lock, or while another pin lives.
+    /// Pins `blob`. The caller must hold the table's lock or another pin of this blob.
     pub(super) fn new(blob: &Arc<Blob>) -> Self {
         blob.pins.fetch_add(1, Ordering::Relaxed);
         Self(blob.clone())

@@ -1,8 +1,8 @@
-//! What a restart remembers of uses: the time of the last change of a blob's data file, which nothing else needs.
+//! Persists each blob's LRU state across restarts, in the modification time of its data file.
 //!
-//! A file that was sealed and used no more has the time of its fill. One that was used twice has the minute of its last
-//! counted use and, in it, exactly [`TWICE_MS`]. A loss of power may take a mark, and what copies files without their
-//! times takes all of them: those blobs are on probation again.
+//! A blob that was used only once keeps the time of its fill. A blob that was used twice is *marked*: its time is set
+//! to the minute of its last counted use plus exactly [`USED_TWICE_OFFSET_MS`]. A power loss may lose a mark, and
+//! copying the files without their times loses all marks. Those blobs return to probation.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -13,17 +13,19 @@ use flotilla_runtime::Stat;
 use super::{live::Blob, store::Inner};
 
 const MINUTE_MS: u64 = 60_000;
-/// A file system that keeps whole seconds has this by chance once in a minute of fills: a blob too many is protected.
+/// The offset within a minute that marks a blob as used twice. On a file system with one-second resolution, one fill in
+/// sixty gets this offset by chance, which only protects that blob needlessly.
 const TWICE_MS: u64 = 2_000;
-/// Marks that wait for the disk; more are forgotten, at the price of a blob on probation after a restart.
+/// Maximum number of marks waiting to be written. Further marks are dropped, which only puts those blobs on probation
+/// after a restart.
 const PENDING_MOST: usize = 4_096;
-/// Where the store's clock of uses begins, so that what was used before the start has a time on it.
+/// The value of the LRU clock when the store is opened. It is large so that uses before the start can be represented.
 const START_S: u32 = 1 << 30;
 
 #[derive(Default)]
 pub(super) struct Marks {
     pending: Vec<Digest>,
-    /// A task is on its way through them.
+    /// Whether a task is writing the pending marks.
     writing: bool,
 }
 
@@ -31,7 +33,8 @@ fn twice(at: Timestamp) -> Timestamp {
     Timestamp(at.0 - at.0 % MINUTE_MS + TWICE_MS)
 }
 
-/// Whether the blob was used twice, and when last on the store's clock of uses.
+/// Decodes a file's modification time into whether the blob was used twice, and the time of its last use on the LRU
+/// clock.
 pub(super) fn read(stat: Stat, now: Timestamp) -> (bool, u32) {
     let age_s = now.0.saturating_sub(stat.modified.0) / 1000;
     let used_s = START_S.saturating_sub(u32::try_from(age_s).unwrap_or(u32::MAX));
@@ -39,12 +42,13 @@ pub(super) fn read(stat: Stat, now: Timestamp) -> (bool, u32) {
 }
 
 impl Inner {
-    /// Seconds; only differences of it mean something.
+    /// Returns the LRU clock in seconds. Only differences between its values are meaningful.
     pub(super) fn uses_now_s(&self) -> u32 {
         START_S.saturating_add(self.now_s())
     }
 
-    /// Under no lock, in the blocking pool.
+    /// Adds a newly completed blob to the LRU index, and marks its file if the blob was requested before. Call it in
+    /// the blocking pool, without holding the index's lock.
     pub(super) fn note_sealed(&self, blob: &Arc<Blob>, comes_back: bool) {
         let now_s = self.uses_now_s();
         let protected_bytes = {
@@ -59,7 +63,8 @@ impl Inner {
         }
     }
 
-    /// Somebody opened a reader of a sealed blob. Takes no lock when that is part of a use that was counted.
+    /// Records that a reader of a complete blob was opened. Takes no lock if the last counted use is within the reuse
+    /// window.
     pub(super) fn note_use(self: &Arc<Self>, blob: &Arc<Blob>) {
         let now_s = self.uses_now_s();
         let counted_s = blob.used_s.load(Ordering::Relaxed);
@@ -110,8 +115,8 @@ impl Inner {
     fn write_mark(&self, digest: &Digest) {
         let path = self.layout.sealed(digest).data;
         if let Err(error) = self.host.disk.set_modified(&path, twice(self.host.clock.now())) {
-            // Evicted meanwhile, or a disk that takes no writes.
-            tracing::debug!(%digest, %error, "use of a blob was not marked");
+            // The blob was evicted meanwhile, or the disk is read-only.
+            tracing::debug!(%digest, %error, "failed to record the use of a blob in its modification time");
         }
     }
 }

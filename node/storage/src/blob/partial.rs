@@ -18,42 +18,42 @@ use super::{
     store::Inner,
 };
 
-/// The one writer of a growing blob. Dropping it cuts its readers with an error and keeps what is on disk; the next
-/// writer goes on from there.
+/// The single writer of a partial blob. Dropping it fails the blob's readers, but keeps the bytes on disk so that the
+/// next writer can resume.
 pub struct PartialWriter {
     pub(super) tenure: Arc<Tenure>,
     pub(super) disk: Lane<DiskWork>,
     pub(super) hash: Lane<HashWork>,
-    /// Bytes taken, those of an earlier writer included.
+    /// Bytes accepted so far, including those resumed from an earlier writer.
     taken: u64,
-    /// BLAKE3 of the whole blob, when that is what its bytes are held against in the end, and not its digest.
+    /// The expected BLAKE3 hash of the blob. If set, the blob is verified against this instead of its digest.
     pub(super) root: Option<Hash>,
     pub(super) finished: bool,
 }
 
-/// The right to touch the files of a partial. Held by the writer and by whatever works for it; with the last holder
-/// the digest is free for another writer.
+/// Exclusive access to a partial blob's files, shared by the writer and its workers. When the last of them drops it,
+/// the reserved space is released and another writer may start.
 pub(super) struct Tenure {
     pub(super) inner: Arc<Inner>,
     pub(super) blob: Arc<Blob>,
     pub(super) paths: Paths,
     pub(super) journal: Arc<dyn File>,
-    /// The blob was asked for before its fill began.
+    /// Whether the blob had already been requested before the request that started this fill.
     pub(super) comes_back: bool,
     early: EarlySync,
     pub(super) account: Mutex<Account>,
     _ended: watch::Sender<()>,
 }
 
-/// What the tenure owes the store's bookkeeping.
+/// The state that a write guard needs to update the space accounting when it is dropped.
 #[derive(Default)]
 pub(super) struct Account {
     pub(super) written: u64,
-    /// The files are gone, or belong to the sealed blob.
+    /// Whether the partial files no longer exist, because they were deleted or became the complete blob.
     pub(super) settled: bool,
 }
 
-/// Writes, and hashes pieces.
+/// The worker that writes chunks to the data file, and piece hashes to the journal.
 pub(super) struct DiskWork {
     tenure: Arc<Tenure>,
     hasher: PieceHasher,
@@ -62,7 +62,7 @@ pub(super) struct DiskWork {
     synced: u64,
 }
 
-/// Hashes the blob.
+/// The worker that computes the blob's digest.
 #[derive(Clone)]
 pub(super) struct HashWork(pub(super) digest::Context);
 
@@ -125,12 +125,12 @@ impl DiskWork {
         let is_due = self.offset - self.synced >= EVERY_BYTES && self.offset < blob.len;
         if is_due && tenure.early.begin() {
             self.synced = self.offset;
-            // Whoever gives the partial up meanwhile does not wait for this.
+            // Use a weak reference, so that abandoning the blob does not have to wait for a sync that has not started.
             let (host, weak) = (&tenure.inner.host, Arc::downgrade(tenure));
             let blocking = host.blocking;
             let syncing = move || {
                 if let Some(tenure) = weak.upgrade() {
-                    // The last one fails, too.
+                    // The error is remembered, and the final sync reports it.
                     let _ = tenure.sync();
                 }
             };
@@ -139,7 +139,8 @@ impl DiskWork {
         Ok(())
     }
 
-    /// Takes bytes of the piece that ends at `end`; its hash when these are its last. What is known is not made again.
+    /// Hashes `bytes` of the piece that ends at `end`, and returns the piece's hash if they complete it. If `part`
+    /// already carries a verified hash, that is reused instead.
     fn hash_of(&mut self, tenure: &Tenure, part: &Part, bytes: &[u8], end: u64) -> Result<Option<Hash>, StorageError> {
         let begin = self.offset - self.offset % pieces::PIECE_BYTES;
         if let Some(hash) = part.hash_at(self.offset)
@@ -151,7 +152,8 @@ impl DiskWork {
             }
             return Ok(is_last.then_some(hash));
         }
-        // What somebody else goes on with was not hashed as long as its hash was known.
+        // Earlier bytes of this piece were skipped because they came with a verified hash. These bytes have none, so
+        // read the skipped bytes back and hash them.
         let unseen = usize::try_from(self.offset - self.hasher.offset()).unwrap_or(usize::MAX);
         if unseen > 0 {
             let mut before = vec![0; unseen];
@@ -167,7 +169,7 @@ impl DiskWork {
     }
 }
 
-/// Where the piece begins that readers get only after the digest matched.
+/// Returns the offset of the last piece, which is withheld from readers until the digest has matched.
 pub(super) fn held_back_from(len: u64) -> u64 {
     pieces::count(len).saturating_sub(1).saturating_mul(pieces::PIECE_BYTES)
 }
@@ -189,15 +191,17 @@ impl Tenure {
         self.account.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `held` bytes are there, `new` of them since the last call.
+    /// Records that the file has `total` bytes, of which `new` were added since the last call.
     pub(super) fn wrote(&self, held: u64, new: u64) {
         self.account().written = held;
         let mut space = self.inner.space();
         space.unwritten_bytes = space.unwritten_bytes.saturating_sub(new);
     }
 
+    /// Syncs the data file, then the journal.
+    ///
     /// # Errors
-    /// Also when an early sync failed.
+    /// Fails if this sync or an earlier background sync failed.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         self.early.run(|| {
             self.blob.file.sync().map_err(io_error("sync", &self.paths.data))?;
@@ -205,7 +209,8 @@ impl Tenure {
         })
     }
 
-    /// Cuts the readers with `error` and deletes the partial: nothing will come of its bytes. Blocks.
+    /// Fails the readers with `error` and deletes the partial files. Returns the error, with a full disk converted to
+    /// [`StorageError::Full`]. Blocks.
     pub(super) fn spoil(&self, error: StorageError) -> StorageError {
         let full = error.is_disk_full();
         let error = if full { StorageError::Full { digest: self.blob.digest } } else { error };
@@ -253,12 +258,12 @@ impl PartialWriter {
         }
     }
 
-    /// First byte that is missing: where an interrupted fill resumes.
+    /// Returns the offset of the first missing byte, where an interrupted fill resumes.
     pub fn resume_at(&self) -> u64 {
         self.taken
     }
 
-    /// Of the whole blob, as announced.
+    /// Returns the announced length of the complete blob.
     pub fn len(&self) -> ByteLen {
         ByteLen(self.tenure.blob.len)
     }
@@ -268,29 +273,30 @@ impl PartialWriter {
     }
 
     pub fn reader(&self) -> BlobReader {
-        // The entry cannot leave the table while the tenure lives.
+        // Pinning without the table's lock is safe, because the entry stays in the table while the write guard exists.
         BlobReader::new(self.tenure.inner.clone(), Pin::new(&self.tenure.blob))
     }
 
-    /// From now on the blob is what has this BLAKE3: whoever recorded it had held the bytes against their digest, which is
-    /// not made again.
+    /// Verifies the blob against the BLAKE3 hash `root` instead of computing its digest. The node that recorded `root`
+    /// must have checked the same bytes against the digest.
     pub fn seal_by(&mut self, root: [u8; 32]) {
         self.root = Some(root);
     }
 
-    /// Appends. Returns when the bytes are queued within a fixed bound; readers see them soon after. After a cut
-    /// [`PartialWriter::resume_at`] says how many were taken.
+    /// Appends bytes, waiting only until they fit into the bounded queues. Readers see them shortly afterwards. If the
+    /// future is cancelled, [`PartialWriter::resume_at`] tells how many bytes were accepted.
     ///
     /// # Errors
-    /// [`StorageError::TooLong`], [`StorageError::Full`], [`StorageError::Io`]: the partial is deleted, readers are cut.
+    /// [`StorageError::TooLong`], [`StorageError::Full`] or [`StorageError::Io`]. The partial file is then deleted and
+    /// the readers fail.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         self.take(bytes.into()).await
     }
 
-    /// As [`PartialWriter::write`], for what may have been checked on its way.
+    /// Like [`PartialWriter::write`], for a chunk that may already have been verified against its piece hash.
     ///
     /// # Errors
-    /// As [`PartialWriter::write`].
+    /// Same as [`PartialWriter::write`].
     pub async fn take(&mut self, mut part: Part) -> Result<(), StorageError> {
         let blob = &self.tenure.blob;
         if part.bytes().len() as u64 > blob.len.saturating_sub(self.taken) {
@@ -302,7 +308,7 @@ impl PartialWriter {
             if self.root.is_none() {
                 self.hash.room().await?;
             }
-            // No await from here on: all lanes take the part, or none.
+            // There is no await below, so cancellation cannot leave the chunk in only one of the queues.
             let part = part.split_to(part.bytes().len().min(PART_BYTES));
             self.taken += part.bytes().len() as u64;
             if self.root.is_none() {
@@ -313,33 +319,35 @@ impl PartialWriter {
         Ok(())
     }
 
-    /// Seals the blob once its digest (or its root, see [`PartialWriter::seal_by`]) and its length match. Goes on to its end
-    /// when the future is dropped.
+    /// Completes the blob if its length and digest match (or its BLAKE3 hash, see [`PartialWriter::verify_by_root`]).
+    /// Runs to completion even if the future is dropped.
     ///
     /// # Errors
-    /// [`StorageError::Mismatch`]: partial deleted, readers cut. [`StorageError::Incomplete`]: partial kept.
+    /// - [`StorageError::Mismatch`]: the partial file is deleted and the readers fail.
+    /// - [`StorageError::Incomplete`]: the partial file is kept.
     pub async fn publish(self) -> Result<BlobReader, StorageError> {
         let digest = self.tenure.blob.digest;
         let (tell, told) = tokio::sync::oneshot::channel();
         let tasks = self.tenure.inner.host.tasks.clone();
         tasks.spawn("blob publish", async move {
-            // Nobody may wait for it any more.
+            // The caller may have stopped waiting.
             let _ = tell.send(self.seal().await);
         });
         told.await.unwrap_or(Err(StorageError::Abandoned { digest }))
     }
 
-    /// Syncs what is written, so that a later [`super::BlobStore::begin`] resumes there even after loss of power.
+    /// Stops writing and syncs the bytes written so far, so that a later [`BlobStore::begin`](crate::BlobStore::begin)
+    /// can resume from them even after a power loss.
     pub async fn abandon(self) {
         if let Ok(work) = self.disk.finish().await {
             let outcome = self.blocking().run(move || work.tenure.sync()).await;
             if let Err(error) = outcome {
-                tracing::debug!(%error, "partial was not synced");
+                tracing::debug!(%error, "failed to sync a partial blob");
             }
         }
     }
 
-    /// Cuts the readers and deletes the partial: nobody else shall go on from these bytes.
+    /// Fails the readers and deletes the partial file, so that no later writer resumes from these bytes.
     pub async fn discard(self) {
         self.spoil(StorageError::Abandoned { digest: self.tenure.blob.digest }).await;
     }

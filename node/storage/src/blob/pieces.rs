@@ -1,7 +1,11 @@
-//! Pieces of a blob and the file that lists their hashes: the journal of a partial, the outboard of a sealed blob.
+//! Hashes a blob in 1 MiB *pieces*, and encodes the file that lists the hashes. That file is called the *journal* while
+//! the blob is partial, and the *outboard* once it is complete.
 //!
-//! A piece is hashed as the BLAKE3 subtree that it is, so that the list merges to the BLAKE3 hash of the whole blob,
-//! its root. The file: `FLOTPCS`, format byte, length of the blob, root (zero until it is sealed), then the hashes.
+//! Each piece is hashed as a BLAKE3 subtree, so the piece hashes merge into the BLAKE3 hash of the entire blob, its
+//! *root*.
+//!
+//! File format: `FLOTPCS`, a version byte, the blob's length, the root (zero until the blob is complete), then the
+//! piece hashes.
 
 use std::sync::Arc;
 
@@ -12,7 +16,8 @@ use blake3::{
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 
-/// What is verified at once. Large enough that the hashes are 1/32768 of the blob, small enough to hold in memory.
+/// The size of a piece, the unit of verification. It is large enough that the hashes take only 1/32768 of the blob's
+/// size, and small enough to hold in memory.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
 
 pub(super) type Hash = [u8; 32];
@@ -26,7 +31,7 @@ pub(super) fn count(len: u64) -> u64 {
     len.div_ceil(PIECE_BYTES)
 }
 
-/// Where the piece after the one at `offset` begins, or the blob ends.
+/// Returns the end of the piece that contains `offset`, in a blob of `len` bytes.
 pub(super) fn end_of(offset: u64, len: u64) -> u64 {
     len.min((offset / PIECE_BYTES + 1).saturating_mul(PIECE_BYTES))
 }
@@ -39,7 +44,7 @@ pub(super) fn header(len: u64, root: Option<&Hash>) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// Hashes one piece after the other as their bytes come.
+/// Hashes consecutive pieces incrementally.
 pub(super) struct PieceHasher {
     hasher: Hasher,
     offset: u64,
@@ -47,17 +52,17 @@ pub(super) struct PieceHasher {
 }
 
 impl PieceHasher {
-    /// For a blob of `len` bytes, from the piece that begins at `offset` on.
+    /// Creates a hasher for a blob of `len` bytes, starting with the piece that begins at `offset`.
     pub(super) fn new(offset: u64, len: u64) -> Self {
         let mut hasher = Hasher::new();
-        // At the end of the blob, which need not be a place where BLAKE3 can begin, nothing will come.
+        // The end of the blob may not be a valid BLAKE3 input offset, and no more bytes follow there anyway.
         if offset < len {
             hasher.set_input_offset(offset);
         }
         Self { hasher, offset, len }
     }
 
-    /// Takes bytes of one piece only; returns its hash when they end it.
+    /// Hashes `bytes`, which must not cross a piece boundary. Returns the piece's hash if they complete it.
     pub(super) fn update(&mut self, bytes: &[u8]) -> Option<Hash> {
         let end = end_of(self.offset, self.len);
         self.hasher.update(bytes);
@@ -71,18 +76,18 @@ impl PieceHasher {
         Some(hash)
     }
 
-    /// First byte that it has not taken.
+    /// Returns the offset of the first byte that has not been hashed.
     pub(super) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// The piece at `offset` of a blob of `len` bytes at once.
+    /// Hashes the entire piece at `offset` of a blob of `len` bytes.
     pub(super) fn whole(offset: u64, len: u64, piece: &[u8]) -> Option<Hash> {
         Self::new(offset, len).update(piece)
     }
 }
 
-/// The BLAKE3 hash of the blob whose pieces have `hashes`.
+/// Merges piece hashes into the BLAKE3 hash of the entire blob.
 pub(super) fn root(hashes: &[Hash]) -> Hash {
     fn subtree(hashes: &[Hash]) -> Hash {
         match hashes {
@@ -93,7 +98,7 @@ pub(super) fn root(hashes: &[Hash]) -> Hash {
             }
         }
     }
-    // The left subtree is the largest power of two that leaves something to the right.
+    // The left subtree gets the largest power of two of pieces that leaves the right subtree non-empty.
     fn split(hashes: &[Hash]) -> (&[Hash], &[Hash]) {
         hashes.split_at(hashes.len().next_power_of_two() / 2)
     }
@@ -107,7 +112,8 @@ pub(super) fn root(hashes: &[Hash]) -> Hash {
     }
 }
 
-/// The hashes in a journal of a blob of `len` bytes: as many as are there; `None` when it is no such journal.
+/// Returns the piece hashes that a journal contains so far. Returns `None` if `content` is not the journal of a blob of
+/// `len` bytes.
 pub(super) fn parse_journal(content: &[u8], len: u64) -> Option<Vec<Hash>> {
     let (head, rest) = content.split_at_checked(HEADER_BYTES)?;
     if head[..16] != header(len, None)[..16] {
@@ -117,30 +123,30 @@ pub(super) fn parse_journal(content: &[u8], len: u64) -> Option<Vec<Hash>> {
     Some(hashes.iter().copied().take(usize::try_from(count(len)).ok()?).collect())
 }
 
-/// The hashes of a sealed blob; `None` when the outboard is damaged.
+/// Returns the piece hashes in a complete blob's outboard, or `None` if the outboard is damaged.
 pub(super) fn parse_outboard(content: &[u8], len: u64) -> Option<Vec<Hash>> {
     let hashes = parse_journal(content, len)?;
     let whole = hashes.len() as u64 == count(len);
     (whole && content[..HEADER_BYTES] == header(len, Some(&root(&hashes)))).then_some(hashes)
 }
 
-/// Returns the content of the outboard of a sealed blob.
+/// Encodes the outboard of a complete blob.
 pub(super) fn outboard(len: u64, hashes: &[Hash]) -> Vec<u8> {
     [header(len, Some(&root(hashes))).as_slice(), hashes.as_flattened()].concat()
 }
 
-/// Returns whether `piece` is the one at `offset` of a blob of `len` bytes whose pieces have `hashes`.
+/// Returns whether `piece` matches the entry of `hashes` for `offset`, in a blob of `len` bytes.
 pub(super) fn matches(hashes: &[Hash], offset: u64, len: u64, piece: &[u8]) -> bool {
     let expected = usize::try_from(offset / PIECE_BYTES).ok().and_then(|number| hashes.get(number));
     expected.is_some() && PieceHasher::whole(offset, len, piece).as_ref() == expected
 }
 
-/// Bytes on their way into a blob, and whether they were held against the hashes of its pieces: then nobody hashes them
-/// again for the pieces' sake.
+/// Bytes to be written to a blob. If they were already verified, they carry the piece hashes, so that the writer need
+/// not hash them again.
 #[derive(Clone, Debug)]
 pub struct Part {
     bytes: Bytes,
-    /// Of all pieces, when these bytes are of one that was found right as a whole.
+    /// The hashes of all of the blob's pieces. Set only if these bytes belong to a piece that was fully verified.
     hashes: Option<Arc<[Hash]>>,
 }
 
@@ -149,12 +155,13 @@ impl Part {
         &self.bytes
     }
 
-    /// Takes the first `len` bytes off.
+    /// Splits off and returns the first `len` bytes.
     pub(super) fn split_to(&mut self, len: usize) -> Self {
         Self { bytes: self.bytes.split_to(len), hashes: self.hashes.clone() }
     }
 
-    /// Of the piece that the byte at `offset` of the blob belongs to; `None` when it has to be made.
+    /// Returns the verified hash of the piece that contains blob offset `offset`, or `None` if the caller has to
+    /// compute it.
     pub(super) fn hash_at(&self, offset: u64) -> Option<Hash> {
         self.hashes.as_ref()?.get(usize::try_from(offset / PIECE_BYTES).ok()?).copied()
     }
@@ -172,8 +179,9 @@ impl From<Part> for Bytes {
     }
 }
 
-/// Holds bytes that come from elsewhere against the hashes of a blob's pieces. Nothing of a piece is let through before
-/// all of it was found right; a first piece that is not whole passes unseen, for whoever checks the digest.
+/// Verifies a stream of bytes from another node against a blob's piece hashes. Each piece is buffered until all of it
+/// has been verified. If the stream starts in the middle of a piece, that piece passes unverified, and only the final
+/// digest check covers it.
 pub struct PieceCheck {
     hashes: Arc<[Hash]>,
     hasher: Option<PieceHasher>,
@@ -182,13 +190,14 @@ pub struct PieceCheck {
     held: Vec<Bytes>,
 }
 
-/// A piece that is not what its hash says.
+/// The error for a piece that does not match its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a piece does not match its hash")]
 pub struct WrongPiece;
 
 impl PieceCheck {
-    /// For what comes from byte `from` on of a blob of `len` bytes; `None` when the hashes cannot be its.
+    /// Creates a verifier for a stream that starts at offset `from` of a blob of `len` bytes. Returns `None` if the
+    /// number of hashes does not fit that length.
     pub fn new(len: ByteLen, from: u64, hashes: Vec<Hash>) -> Option<Self> {
         let len = len.0;
         (hashes.len() as u64 == count(len)).then(|| {
@@ -197,25 +206,26 @@ impl PieceCheck {
         })
     }
 
-    /// As [`PieceCheck::new`], but from the start of the piece that holds the byte `at`, so that nothing passes unchecked.
+    /// Like [`PieceVerifier::new`], but starts at the beginning of the piece that contains offset `at`, so that every
+    /// byte is verified.
     pub fn around(len: ByteLen, at: u64, hashes: Vec<Hash>) -> Option<Self> {
         Self::new(len, at - at % PIECE_BYTES, hashes)
     }
 
-    /// Returns the position in the blob of the next byte that it expects.
+    /// Returns the blob offset of the next expected byte.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// BLAKE3 of the blob whose pieces these are.
+    /// Returns the BLAKE3 hash of the entire blob, computed from the piece hashes.
     pub fn root(&self) -> Hash {
         root(&self.hashes)
     }
 
-    /// Takes what came next; gives what is known to be right by now to `out`.
+    /// Consumes the next bytes of the stream, and appends the chunks of each verified piece to `out`.
     ///
     /// # Errors
-    /// [`WrongPiece`], also for bytes beyond the end.
+    /// [`PieceMismatch`] if a piece does not match its hash, or the bytes extend past the end of the blob.
     pub fn pass(&mut self, mut bytes: Bytes, out: &mut impl Extend<Part>) -> Result<(), WrongPiece> {
         while !bytes.is_empty() {
             let room = end_of(self.offset, self.len).saturating_sub(self.offset);

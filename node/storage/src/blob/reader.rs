@@ -19,31 +19,35 @@ use super::{
     sums::{Expected, PieceSums},
 };
 
-/// Chunk of a blob that grows: what arrives is passed on in smaller parts, and many fills at once stay in less memory.
+/// Maximum chunk size when reading a partial blob. Smaller chunks are forwarded sooner, and use less memory when many
+/// fills run at once.
 const GROWING_CHUNK_BYTES: u64 = 256 << 10;
-/// Up to here a read of cached bytes is cheaper than a change of threads.
+/// Maximum size of a read that is tried on the async thread. Up to this size, reading from the page cache is cheaper
+/// than a thread switch.
 const INLINE_BYTES: u64 = 64 << 10;
 
-/// Reads a blob, sealed or growing, and verifies every byte that it reads from the disk. Holds a pin: the blob is not removed
-/// while it lives.
+/// Reads a complete or partial blob, and verifies every byte that it reads from the disk. The reader pins the blob,
+/// which prevents its removal.
 ///
-/// One chunk is read ahead for somebody who takes what is handed out: who drops it before asking for more. Anybody else,
-/// and everybody while all readers together hold too much, gets small chunks and nothing ahead.
+/// If the consumer drops each chunk before asking for the next, the reader returns large chunks and reads one ahead. A
+/// slower consumer gets small chunks without read-ahead, as do all consumers while the shared memory budget is
+/// exhausted.
 pub struct BlobReader {
     inner: Arc<Inner>,
     pin: Pin,
-    /// Next byte to hand out.
+    /// Offset of the next byte to return.
     next: u64,
-    /// Next byte to read: `next`, or the end of what is read ahead.
+    /// Offset of the next byte to read from the file: `next`, or the end of the read-ahead chunk.
     asked: u64,
     end: u64,
     ahead: Option<Ahead>,
     growth: Option<BoxFuture<'static, ()>>,
     out: Out,
-    /// A chunk was handed out.
+    /// Whether a chunk has been returned yet.
     begun: bool,
-    /// The file of the growing blob is damaged. Once the blob is sealed, the same read sets it aside, and the hashes of its
-    /// pieces are known, with which the rest can be taken from another copy.
+    /// Whether a read of the partial file found damage, so that the reader waits for the blob to complete. Repeating
+    /// the read then quarantines the blob. By that time the piece hashes are known, which the caller needs to continue
+    /// from another node's copy.
     awaits_seal: bool,
 }
 
@@ -70,7 +74,7 @@ impl BlobReader {
         &self.blob().digest
     }
 
-    /// Of the whole blob, whatever the range.
+    /// Returns the length of the entire blob, regardless of the selected range.
     pub fn len(&self) -> ByteLen {
         ByteLen(self.blob().len)
     }
@@ -79,22 +83,23 @@ impl BlobReader {
         self.blob().len == 0
     }
 
-    /// Next byte to be handed out: where another source takes over after an error.
+    /// Returns the offset of the next byte to be returned. After an error, another source can continue from there.
     pub fn position(&self) -> u64 {
         self.next
     }
 
-    /// BLAKE3 of each piece of a blob that is sealed, or was until it turned out to be damaged; `None` while it grows.
+    /// Returns the BLAKE3 hash of each piece, or `None` while the blob is partial. The hashes remain available if a
+    /// complete blob turns out to be damaged.
     pub fn pieces(&self) -> Option<&[[u8; 32]]> {
         self.blob().pieces.get().map(Vec::as_slice)
     }
 
-    /// BLAKE3 of the whole sealed blob; `None` while it grows.
+    /// Returns the BLAKE3 hash of the entire blob, or `None` while the blob is partial.
     pub fn root(&self) -> Option<[u8; 32]> {
         self.pieces().map(pieces::root)
     }
 
-    /// How many bytes from the beginning can be read now.
+    /// Returns how many bytes from the start can be read now.
     pub fn readable(&self) -> ByteLen {
         match &*self.blob().phase.borrow() {
             Phase::Growing { readable } => ByteLen(*readable),
@@ -103,12 +108,13 @@ impl BlobReader {
         }
     }
 
-    /// The digest has matched at some time: whatever was handed out is right.
+    /// Returns whether the blob has matched its digest, which means that all bytes returned so far were correct.
     pub fn is_proven(&self) -> bool {
         self.blob().pieces.get().is_some()
     }
 
-    /// What the blob's file has there, whatever became of the blob: to be held against the right bytes, and for nobody.
+    /// Reads `range` from the blob's file without verification, even if the blob has failed. Use the result only for
+    /// comparison with correct bytes, and never serve it.
     pub fn unproven(&self, range: ByteRange) -> BoxFuture<'static, Result<Bytes, StorageError>> {
         let (inner, blob, out) = (self.inner.clone(), self.blob().clone(), Out::default());
         let read = move || {
@@ -121,19 +127,20 @@ impl BlobReader {
         Box::pin(self.inner.host.blocking.run(read))
     }
 
-    /// Resolves when the digest has matched, before the disk has made the blob durable; `false` when it did not, or its
-    /// writer gave up.
+    /// Resolves to `true` as soon as the digest has matched, which is before the blob is durable. Resolves to `false`
+    /// if the digest did not match or the writer gave up.
     pub fn matched(&self) -> BoxFuture<'static, bool> {
         let blob = self.blob().clone();
         Box::pin(async move {
             let mut phase = blob.phase.subscribe();
-            // The last piece is readable from then on; an empty blob has none.
+            // The last piece becomes readable when the digest matches. An empty blob has no piece, so wait for its
+            // phase to change.
             let grows = |phase: &Phase| matches!(phase, Phase::Growing { readable } if *readable < blob.len.max(1));
             phase.wait_for(|phase| !grows(phase)).await.is_ok_and(|phase| !matches!(*phase, Phase::Failed(_)))
         })
     }
 
-    /// Narrows to `range`, cut to the blob's length. Reading begins anew there.
+    /// Restricts the reader to `range`, clamped to the blob's length, and moves it to the start of that range.
     #[must_use]
     pub fn range(mut self, range: ByteRange) -> Self {
         self.end = range.end.min(self.blob().len);
@@ -144,7 +151,7 @@ impl BlobReader {
         self
     }
 
-    /// Another reader of the same blob, over all of it.
+    /// Returns a new reader of the entire blob.
     #[must_use]
     pub fn again(&self) -> Self {
         Self::new(self.inner.clone(), self.pin.clone())
@@ -154,9 +161,9 @@ impl BlobReader {
         self.pin.blob()
     }
 
-    /// The next bytes; `None` at the end of the range. After an error there is nothing more.
+    /// Polls for the next chunk. Returns `None` at the end of the range, and after an error.
     ///
-    /// Yields [`StorageError::Quarantined`] for a bad piece, and what its writer failed with for a partial.
+    /// Yields [`StorageError::Quarantined`] for a damaged piece, and the writer's error if a partial blob fails.
     pub fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, StorageError>>> {
         loop {
             match self.ahead.take() {
@@ -191,7 +198,7 @@ impl BlobReader {
         }
     }
 
-    /// Cancel safe.
+    /// Returns the next chunk, as [`Self::poll_chunk`] does. Cancel safe.
     pub async fn chunk(&mut self) -> Option<Result<Bytes, StorageError>> {
         std::future::poll_fn(|cx| self.poll_chunk(cx)).await
     }
@@ -223,7 +230,7 @@ impl BlobReader {
             Box::pin(async move {
                 let mut phase = blob.phase.subscribe();
                 let moved = |phase: &Phase| !matches!(phase, Phase::Growing { readable } if *readable <= asked);
-                // The sender is in the blob, which this future holds.
+                // This cannot fail, because the future holds the blob, which owns the sender.
                 let _ = phase.wait_for(moved).await;
             })
         });
@@ -232,7 +239,8 @@ impl BlobReader {
         Poll::Ready(())
     }
 
-    /// When all that is out is the chunk that leaves now: those before it were taken, so it will be too.
+    /// Starts reading the next chunk if the consumer keeps up, that is, if it has dropped all chunks before the one
+    /// being returned.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let is_taken = std::mem::replace(&mut self.begun, true) && self.out.count() == 1;
         if is_taken
@@ -274,7 +282,7 @@ impl BlobReader {
             true => read_sealed(&inner, &blob, from, upto, hold),
             false => read_growing(&inner, &blob, from, upto, hold),
         }));
-        // Begins it: the pool hears of the work at the first poll.
+        // Poll once to start the read: the work is submitted to the blocking pool on the first poll.
         self.ahead = Some(match reading.as_mut().poll(cx) {
             Poll::Ready(read) => Ahead::Read(read),
             Poll::Pending => Ahead::Reading(reading),
@@ -294,23 +302,25 @@ fn read_exact(blob: &Blob, from: u64, into: &mut [u8]) -> std::io::Result<()> {
     if read_at(&*blob.file, from, into)? < into.len() { Err(cut_short()) } else { Ok(()) }
 }
 
-/// Ends a small chunk at the end of a checksum's block, so that the next chunk does not read that block again.
+/// Returns the end of a small chunk that starts at `from`. It is aligned to a checksum block, so that the next chunk
+/// does not read that block again.
 fn small_end(from: u64) -> u64 {
     (from / SMALL_BYTES + 1) * SMALL_BYTES
 }
 
-/// Returns the checksums for a read of a sealed blob; `None` if its piece has to be hashed with BLAKE3.
+/// Returns the block checksums for a read of a complete blob, or `None` if the piece has to be verified with BLAKE3.
 fn expected(inner: &Inner, blob: &Blob, from: u64, upto: u64) -> Option<Expected> {
     let hashed_since_s = inner.now_s().saturating_sub(inner.verify_interval_s()).saturating_add(1);
     blob.sums().expected(from, upto, hashed_since_s)
 }
 
-/// Cuts `from..upto` out of a buffer that begins at byte `start` of the blob.
+/// Returns the blob range `from..upto` from a buffer that begins at blob offset `start`.
 fn hand_out(buffer: Buffer, start: u64, from: u64, upto: u64, hold: Hold) -> Bytes {
     buffer.hand_out((from - start) as usize..(upto - start) as usize, hold)
 }
 
-/// Reads on the spot what is short, in the page cache, and matches its checksums. Gives back `hold` otherwise.
+/// Reads on the current thread if the range is short, is in the page cache, and matches its checksums. Otherwise
+/// returns `guard` unused.
 fn read_inline(inner: &Inner, blob: &Blob, from: u64, upto: u64, hold: Hold) -> Result<Bytes, Hold> {
     let expected = (upto - from <= INLINE_BYTES).then(|| expected(inner, blob, from, upto));
     let Some(expected) = expected.flatten() else { return Err(hold) };
@@ -329,7 +339,7 @@ fn read_blocks(inner: &Inner, blob: &Blob, expected: &Expected) -> std::io::Resu
     if expected.matches(buffer.as_ref()) { Ok(buffer) } else { Err(wrong_bytes()) }
 }
 
-/// Reads the piece at `start`, checks its BLAKE3 hash, and keeps its checksums for the reads that follow.
+/// Reads the piece at `start`, checks its BLAKE3 hash, and caches its block checksums for later reads.
 fn read_piece(inner: &Inner, blob: &Blob, start: u64) -> std::io::Result<Buffer> {
     let mut buffer = inner.buffers.get((pieces::end_of(start, blob.len) - start) as usize);
     read_exact(blob, start, buffer.as_mut())?;
@@ -341,7 +351,7 @@ fn read_piece(inner: &Inner, blob: &Blob, start: u64) -> std::io::Result<Buffer>
     Ok(buffer)
 }
 
-/// `from..upto` lies within one piece.
+/// Reads and verifies `from..upto` of a partial blob. The range must lie within one piece.
 fn read_growing(inner: &Inner, blob: &Blob, from: u64, upto: u64, hold: Hold) -> Result<Bytes, StorageError> {
     let damaged = StorageError::Quarantined { digest: blob.digest };
     let Some(expected) = blob.sums().expected(from, upto, 0) else { return Err(damaged) };
@@ -352,14 +362,15 @@ fn read_growing(inner: &Inner, blob: &Blob, from: u64, upto: u64, hold: Hold) ->
     }
 }
 
-/// `from..upto` lies within one piece.
+/// Reads and verifies `from..upto` of a complete blob, and quarantines the blob if that fails. The range must lie
+/// within one piece.
 fn read_sealed(inner: &Arc<Inner>, blob: &Arc<Blob>, from: u64, upto: u64, hold: Hold) -> Result<Bytes, StorageError> {
     let piece_start = from - from % pieces::PIECE_BYTES;
     let (start, read) = match expected(inner, blob, from, upto) {
         Some(expected) => (expected.start, read_blocks(inner, blob, &expected)),
         None => (piece_start, read_piece(inner, blob, piece_start)),
     };
-    // A piece that cannot be read is as bad as one with wrong bytes.
+    // An unreadable piece is treated like a corrupt one.
     let buffer = read.map_err(|cause| {
         inner.quarantine(blob, &cause.to_string());
         blob.failure().unwrap_or(StorageError::Quarantined { digest: blob.digest })

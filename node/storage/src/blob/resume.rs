@@ -1,4 +1,4 @@
-//! What an earlier writer left: nothing of it is believed that was not hashed again.
+//! Resumes a partial file left by an earlier writer. Only bytes that are hashed again and match the journal are kept.
 
 use flotilla_oci::Digest;
 use flotilla_runtime::{Disk, File, read_file};
@@ -12,7 +12,7 @@ use super::{
     sums::BlockSums,
 };
 
-/// A prefix whose pieces match the journal, with the digest's hash over it.
+/// The verified prefix of a file, with the hash state needed to continue after it.
 pub(super) struct Prefix {
     pub(super) bytes: u64,
     pub(super) hashes: Vec<Hash>,
@@ -20,10 +20,10 @@ pub(super) struct Prefix {
     pub(super) sums: BlockSums,
 }
 
-/// Longest outboard or journal that is read: that of a blob of 16 TiB.
+/// Maximum size of an outboard or journal that is read. It corresponds to a blob of 16 TiB.
 const JOURNAL_LIMIT_BYTES: u64 = 512 << 20;
 
-/// As much of `into` as the file has from `offset` on.
+/// Reads from `offset` until `into` is full or the file ends, and returns the number of bytes read.
 pub(super) fn read_at(file: &dyn File, offset: u64, into: &mut [u8]) -> std::io::Result<usize> {
     let mut filled = 0;
     while filled < into.len() {
@@ -35,10 +35,10 @@ pub(super) fn read_at(file: &dyn File, offset: u64, into: &mut [u8]) -> std::io:
     Ok(filled)
 }
 
-/// Hashes `file` piece by piece, until it ends or `expected` says otherwise.
+/// Hashes `file` piece by piece, until the file ends or a piece differs from `expected`.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub(super) fn hash_prefix(
     file: &dyn File,
     digest: &Digest,
@@ -65,24 +65,25 @@ pub(super) fn hash_prefix(
     Ok(prefix)
 }
 
-/// Reads an outboard or a journal; `None` when it is absent, or damaged so that it cannot be read: both are made again.
+/// Reads an outboard or a journal. Returns `None` if the file is missing or unreadable because of damage, in which case
+/// the caller recreates it.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on any other disk error.
 pub(super) fn read_pieces(disk: &dyn Disk, paths: &Paths) -> Result<Option<Vec<u8>>, StorageError> {
     match read_file(disk, &paths.pieces, JOURNAL_LIMIT_BYTES) {
         Err(error) if is_damage(&error) => {
-            tracing::warn!(path = %paths.pieces.display(), %error, "hashes of a blob's pieces cannot be read");
+            tracing::warn!(path = %paths.pieces.display(), %error, "failed to read the piece hashes of a blob");
             Ok(None)
         }
         read => read.map_err(io_error("read", &paths.pieces)),
     }
 }
 
-/// Takes up the partial in `data` and cuts it and its journal to what matches.
+/// Verifies the partial file `data` against the journal `content`, and truncates both files to the prefix that matches.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub(super) fn take_up(
     data: &dyn File,
     journal: &dyn File,

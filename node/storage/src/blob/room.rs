@@ -1,9 +1,12 @@
-//! Making room for a fill: partials without a writer first, then cached blobs, in the order that `uses` says. `eviction` sees
-//! to it that this is seldom needed.
+//! Makes room for a fill that does not fit. Partial blobs without a writer are deleted first, then cached blobs in LRU
+//! order. Background eviction (the parent module) makes this rare.
 //!
-//! Invariant: what nobody could fetch again stays ([`Evictable`]), and so does what is read or written. Nothing goes
-//! unless enough can go; a crash in between leaves whole blobs, or an outboard without a blob, which the next start
-//! removes. No folder is synced: a blob whose removal a loss of power undoes is one that is held.
+//! Invariants:
+//! - A blob that could not be fetched again ([`Evictable`]), or is being read or written, is never evicted.
+//! - Nothing is evicted unless enough space can be freed.
+//! - A crash leaves complete blobs, or an outboard without a blob, which the next start removes.
+//!
+//! Folders are not synced. If a power loss undoes an eviction, the blob is simply cached again.
 
 use std::{collections::HashSet, sync::MutexGuard, time::Duration};
 
@@ -20,37 +23,39 @@ use super::{
     uses::{Class, Need, Victim},
 };
 
-/// Blobs that one fill removes, or asks about, at most: what is beyond is the next one's work, and this one's passes by.
+/// Maximum number of blobs that one fill evicts or checks for evictability. If that is not enough, this fill's blob is
+/// passed through without being stored, and the next fill continues evicting.
 const VICTIMS_MOST: usize = 4_096;
-/// Blobs that are asked about at once.
+/// Number of digests passed to [`Evictable`] per call.
 pub(super) const ASKED_AT_ONCE: usize = 256;
-/// Blobs among which one fill looks for those that others keep too.
+/// Number of least recently used blobs that one fill searches for edge copies.
 const SPARES_LOOKED_AT: usize = 1_024;
-/// The file system may give back less than a blob's length, and readers may come: so often it is looked again.
+/// Maximum rounds of choosing and evicting victims. One may not be enough, because a victim may gain a reader, or free
+/// less space than its length.
 const ROUNDS: usize = 2;
-/// After which blobs that could not be fetched again are asked about again.
+/// How long blobs stay classified as unevictable before they are checked again.
 const KEPT_FOR: Duration = Duration::from_secs(600);
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
-/// Says which blobs could be had again from where they came. Asked in the blocking pool.
+/// Decides which blobs may be evicted because they could be fetched again. It is called in the blocking pool.
 pub trait Evictable: Send + Sync + 'static {
-    /// One answer per digest, in their order; what is not answered for stays.
+    /// Returns, for each digest in order, whether the blob may be evicted. A missing answer counts as `false`.
     fn evictable(&self, digests: &[Digest]) -> Vec<bool>;
 
-    /// Which of them others keep, so that they go before all else; one answer per digest. `None` when there is nobody
-    /// else, whatever is asked about.
+    /// Returns, for each digest in order, whether the blob is an edge copy. Other nodes keep such blobs, so they are
+    /// evicted first. Returns `None`, for any input, if there are no other nodes.
     fn spare(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
     }
 
-    /// Returns whether blobs that were refused are being checked, and may become evictable shortly. The implementer calls
-    /// [`BlobStore::reconsider_kept`] when they do.
+    /// Returns whether blobs reported as unevictable are still being checked, and may become evictable shortly. The
+    /// implementer calls [`BlobStore::reconsider_unevictable`] when they do.
     fn is_deciding(&self) -> bool {
         false
     }
 }
 
-/// Nothing here is the only copy.
+/// An [`Evictable`] that allows every blob to be evicted.
 pub struct Everything;
 
 impl Evictable for Everything {
@@ -59,17 +64,18 @@ impl Evictable for Everything {
     }
 }
 
-/// What making room came to.
+/// The result of trying to make room.
 pub(super) struct Room<'a> {
-    /// Of the file system, now.
+    /// The file system's usage after any eviction.
     pub(super) usage: Usage,
-    /// It would have fitted in place of what is protected.
+    /// Whether the blob was refused although it would have fitted by evicting protected blobs.
     pub(super) refused: bool,
-    /// Held until the room is promised, so that nobody else who makes room takes it.
+    /// The eviction lock. The caller holds it until it has reserved the freed space, so that another fill's eviction
+    /// does not count on that space.
     pub(super) _making: Option<MutexGuard<'a, ()>>,
 }
 
-/// What was evicted since it was last told.
+/// The evictions since the last log message about them.
 #[derive(Default)]
 pub(super) struct Evicted {
     told: Option<Instant>,
@@ -85,15 +91,15 @@ struct Search {
 }
 
 impl BlobStore {
-    /// Makes the next eviction ask again about the blobs that were not evictable when it last asked.
+    /// Makes the next eviction check again the blobs that were classified as unevictable.
     pub fn reconsider_kept(&self) {
         self.0.uses().look_at_kept_again();
     }
 
-    /// Removes what writers left unfinished and nobody has gone on with since `before`; how many.
+    /// Removes partial blobs that have no writer and were last written before `before`. Returns how many were removed.
     ///
     /// # Errors
-    /// Those of the disk: the rest stays.
+    /// Stops at the first disk error.
     pub async fn remove_left(&self, before: Timestamp) -> Result<u64, StorageError> {
         let inner = self.0.clone();
         let remove = move || {
@@ -109,7 +115,7 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Removes what may go until a partial of `len` bytes fits beside the rest; nothing when it would not fit even so.
+    /// Evicts until a new blob of `len` bytes fits. Evicts nothing for the blob if it would not fit even then.
     pub(super) fn make_room(
         &self,
         digest: Option<&Digest>,
@@ -156,8 +162,8 @@ impl Inner {
         Ok(Room { usage, refused: false, _making: making })
     }
 
-    /// Back to the budget, which a lower `max_bytes` or a removal that a loss of power undid exceeds: whoever asks now,
-    /// what was used twice goes too.
+    /// Evicts until usage is within `max_bytes`, including protected blobs if necessary. Usage can exceed the limit
+    /// after it was lowered, or after a power loss undid evictions.
     fn shrink(&self) {
         let (over, held_bytes) = {
             let space = self.space();
@@ -179,8 +185,8 @@ impl Inner {
         self.host.disk.usage(dir).map_err(io_error("measure", dir))
     }
 
-    /// Enough that may go, what others keep first; `None` when there is not enough. Those that reach the bound of one
-    /// fill go in any case.
+    /// Chooses enough victims to meet the need, edge copies first. Returns `None` if there are not enough. If the
+    /// search reaches [`MAX_VICTIMS`], returns the victims found so far even if they are not enough.
     fn search(&self, search: &Search) -> Option<Vec<Victim>> {
         if search.need.is_none() {
             return Some(Vec::new());
@@ -199,7 +205,7 @@ impl Inner {
         Some(victims)
     }
 
-    /// What others keep, of those that would go soon: as many as are needed, or as there are.
+    /// Chooses evictable edge copies among the least recently used blobs, until the need is met or none are left.
     fn search_spare(&self, search: &Search, pinned: &HashSet<Digest>) -> Vec<Victim> {
         if self.evictable.spare(&[]).is_none() {
             return Vec::new();
@@ -229,7 +235,7 @@ impl Inner {
         spares
     }
 
-    /// Whether what others keep is enough; nothing goes.
+    /// Returns whether evicting only edge copies would meet `need`. Evicts nothing.
     pub(super) fn is_met_by_spares(&self, need: Need) -> bool {
         if need.is_none() {
             return true;
@@ -282,7 +288,8 @@ impl Inner {
         uses.victims(search.need, search.comes_back, search.held_bytes, &pinned, now_s, VICTIMS_MOST).1
     }
 
-    /// Whether it was time to.
+    /// Returns unevictable blobs to their LRU lists if [`UNEVICTABLE_RECHECK_INTERVAL`] has passed. Returns whether it
+    /// did.
     pub(super) fn look_at_kept_again(&self) -> bool {
         let mut looked = self.looked_at_kept();
         let due = looked.elapsed() >= KEPT_FOR;
@@ -293,7 +300,7 @@ impl Inner {
         due
     }
 
-    /// Deletes partials without a writer one by one, until it fits.
+    /// Deletes partial blobs without a writer, other than `digest`, until `fits` returns true.
     fn remove_idle(
         &self,
         digest: Option<&Digest>,
@@ -312,11 +319,12 @@ impl Inner {
         Ok(usage)
     }
 
-    /// Whether it was there without a writer, and had no byte since `before`.
+    /// Deletes a partial blob if it has no writer and, if `before` is given, was last written before then. Returns
+    /// whether it was deleted.
     fn remove_partial(&self, digest: &Digest, before: Option<Timestamp>) -> Result<bool, StorageError> {
         let _stripe = self.stripe(digest);
         let (disk, paths) = (&*self.host.disk, self.layout.partial(digest));
-        // A disk that knows no times says 0.
+        // A disk without timestamps reports 0, which must not count as old.
         let is_old =
             |before: Timestamp| disk.stat(&paths.data).is_ok_and(|found| (1..before.0).contains(&found.modified.0));
         if before.is_some_and(|before| !is_old(before)) {
@@ -331,10 +339,11 @@ impl Inner {
         Ok(true)
     }
 
-    /// The bytes that are free now, if it was still what it was when it was chosen: of that class, and read by nobody.
+    /// Evicts a blob if it is still in `class` and has no reader or writer. Returns the bytes freed, or `None` if the
+    /// blob was not evicted.
     pub(super) fn evict(&self, digest: &Digest, class: Class) -> Option<u64> {
         let _stripe = self.stripe(digest);
-        // Used, read, removed or set aside since it was chosen.
+        // The blob may have been used, removed or quarantined since it was chosen.
         if self.uses().class(digest) != Some(class) {
             return None;
         }

@@ -1,4 +1,4 @@
-//! From the last byte to a sealed blob: see `store` for the order and what each step buys.
+//! Verifies a fully written blob and commits it as complete. `blob/store.rs` explains the order of the steps.
 
 use std::sync::Arc;
 
@@ -23,14 +23,14 @@ impl PartialWriter {
             return Err(StorageError::Incomplete { digest, have: ByteLen(disk.offset()), len });
         }
         let is_right = match self.root {
-            // What the other lane has is of no use.
+            // The digest is not computed in this mode, so the hash queue is ignored.
             Some(root) => pieces::root(&disk.hashes) == root,
             None => self.hash.finish().await?.matches(&digest),
         };
         if !is_right {
             return Err(self.spoil(StorageError::Mismatch { digest }).await);
         }
-        // The bytes are proven, whatever the disk makes of them now: readers need not wait for it.
+        // The bytes are verified, so readers can have the last piece without waiting for the sync.
         blob.set_readable(blob.len);
         let tenure = self.tenure.clone();
         let outcome = self.blocking().run(move || tenure.publish(disk.hashes)).await;
@@ -66,10 +66,11 @@ impl Tenure {
 }
 
 impl Inner {
-    /// Gives a blob and its outboard, both synced, their names. Under the stripe.
+    /// Renames a blob's outboard and data file into place, and syncs their folder. Both files must already be synced,
+    /// and the caller must hold the blob's stripe lock.
     ///
     /// # Errors
-    /// Those of the disk; the files are gone.
+    /// Fails on a disk error, after removing any file that was already renamed.
     pub(super) fn place(&self, from: &Paths, digest: &Digest) -> Result<(), StorageError> {
         let disk = &*self.host.disk;
         let (to, shard) = (self.layout.sealed(digest), self.layout.shard(digest));
@@ -80,10 +81,10 @@ impl Inner {
             disk.sync_dir(&shard).map_err(io_error("sync", &shard))
         })();
         if placed.is_err() {
-            // Whatever of it is there, nobody was told: the next fill begins anew.
+            // The blob was never reported as complete, so it is safe to remove its files. The next fill starts over.
             for path in [&to.data, &to.pieces] {
                 if let Err(error) = layout::remove(disk, path) {
-                    tracing::warn!(path = %path.display(), %error, "unpublished blob was not deleted");
+                    tracing::warn!(path = %path.display(), %error, "failed to delete a blob that could not be committed");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! How much is used, promised and free.
+//! Accounts for the store's used, reserved and free space.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use flotilla_runtime::Usage;
 use super::{BlobConfig, layout::Inventory, uses::Need};
 use crate::metrics::Metrics;
 
-/// Files that must remain creatable on the file system: the store is not its only user.
+/// Number of inodes left free for other users of the file system.
 const RESERVED_INODES: u64 = 1_024;
-/// Of what blobs may take: copies for other nodes' sake leave the rest free, whatever the watermarks are.
+/// Maximum percentage of the capacity that replication of cached blobs may fill, regardless of the watermarks.
 const COPIES_PERCENT: u8 = 95;
-/// Data and its pieces.
+/// Inodes per blob: one for the data and one for the piece hashes.
 const INODES_OF_BLOB: u64 = 2;
 
 #[derive(Clone, Copy, Debug)]
@@ -26,15 +26,16 @@ pub(crate) enum StorageClass {
 pub(super) struct Space {
     pub(super) blobs: u64,
     pub(super) sealed_bytes: u64,
-    /// What partials without a writer hold. Whoever takes one out of this map owns its files.
+    /// The size of each partial blob that has no writer. Removing an entry transfers ownership of its files to the
+    /// caller.
     pub(super) idle: BTreeMap<Digest, u64>,
-    /// Lengths announced to living writers.
+    /// Bytes reserved for active writers and uploads.
     pub(super) promised_bytes: u64,
-    /// The part of them that is not written yet.
+    /// The part of `reserved_bytes` that has not been written yet.
     pub(super) unwritten_bytes: u64,
     pub(super) quarantined: u64,
     pub(super) quarantined_bytes: u64,
-    /// When the file system was last asked.
+    /// Free bytes on the file system when it was last queried.
     pub(super) free_bytes: u64,
 }
 
@@ -62,13 +63,13 @@ impl Space {
         self.idle.values().fold(self.promised_bytes, |sum, bytes| sum.saturating_add(*bytes))
     }
 
-    /// Whether a partial of `len` bytes fits, of which `held` are there already.
+    /// Returns whether a blob of `len` bytes fits, given that `existing_bytes` of it are already on disk.
     pub(super) fn fits(&self, config: &BlobConfig, usage: Usage, len: u64, held: u64) -> bool {
         self.lacks_beside(self.used_bytes(), config, usage, len, held).is_none()
     }
 
-    /// What sealed blobs would have to give for a partial of `digest`, when no other partial without a writer were
-    /// there.
+    /// Returns how much would have to be evicted from the complete blobs to fit `digest`, assuming that all other idle
+    /// partial blobs are deleted first.
     pub(super) fn lacks_without_idle(
         &self,
         config: &BlobConfig,
@@ -93,8 +94,8 @@ impl Space {
         self.lacks_beside(self.used_bytes().saturating_sub(freed_bytes), config, usage, len, held)
     }
 
-    /// What would have to go for a copy of `len` bytes, when a part of the room is to stay free for what clients ask for: at
-    /// least that above the low watermark, or eviction and repair would undo each other's work.
+    /// Returns how much would have to be evicted to fit a replica of `len` bytes while leaving room for client
+    /// requests. Usage must stay below the low watermark, or eviction and repair would undo each other's work.
     pub(super) fn lacks_for_copy(&self, config: &BlobConfig, usage: Usage, len: u64) -> Need {
         let need = self.lacks_beside(self.used_bytes(), config, usage, len, 0);
         let room = part(self.capacity_bytes(config, usage), config.watermarks.low_percent.min(COPIES_PERCENT));
@@ -102,7 +103,7 @@ impl Space {
         Need { bytes: need.bytes.max(over), ..need }
     }
 
-    /// Bytes that blobs may take now: the budget, or what the file system has for them when that is less.
+    /// Returns the store's current capacity: `max_bytes`, or less if the file system cannot provide that much.
     pub(super) fn capacity_bytes(&self, config: &BlobConfig, usage: Usage) -> u64 {
         let of_disk = self.used_bytes().saturating_add(usage.free_bytes);
         let kept = config.reserve.0.saturating_add(self.unwritten_bytes);
@@ -114,7 +115,7 @@ impl Space {
         part(self.capacity_bytes(config, usage), percent).saturating_sub(self.used_bytes())
     }
 
-    /// What blobs take beyond `percent` of what they may.
+    /// Returns the bytes by which usage exceeds `percent` of the capacity.
     pub(super) fn over(&self, percent: u8, config: &BlobConfig, usage: Usage) -> u64 {
         self.used_bytes().saturating_sub(part(self.capacity_bytes(config, usage), percent))
     }

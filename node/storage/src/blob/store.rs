@@ -1,30 +1,33 @@
-//! The store of blobs, and the rules that all of it keeps.
+//! The blob store, and the rules that all of its modules follow.
 //!
-//! A blob is **absent**, **growing** (one writer in this process, its bytes in `partial/`), or **sealed** (in
-//! `sealed/`). What the disk says is the truth; the table in memory is a cache of open files and the place where
-//! readers meet the writer.
+//! A blob is **absent**, **growing** (it has one writer in this process, and its bytes are in `partial/`), or
+//! **complete** (in `sealed/`). The disk is the source of truth. The in-memory table caches open files, and is where
+//! readers find the writer.
 //!
-//! Two digests: OCI asks for sha256 (or sha512), which is known only when the last byte came; pieces are verified by
-//! BLAKE3. Invariant: the last piece of a growing blob is not readable before the digest and the length matched; for a copy
-//! of what the cluster has the BLAKE3 of, that matched in the digest's place. On mismatch readers are cut short, never
-//! ended cleanly, and the partial is deleted.
+//! Two hashes are used. OCI requires sha256 (or sha512), which is known only after the last byte. Pieces are verified
+//! with BLAKE3. Invariant: the last piece of a growing blob is not readable until the digest and the length have
+//! matched. For a copy of a blob whose BLAKE3 hash the cluster has recorded, that hash is checked instead of the
+//! digest. On a mismatch, readers get an error, never a clean end, and the partial file is deleted.
 //!
 //! Publishing, in this order:
-//! 1. digest and length match: the last piece is released, the bytes are right whatever happens to the disk;
-//! 2. the root goes into the journal, which is the outboard from then on;
-//! 3. data, then outboard are synced: no name may lead to bytes that a loss of power takes away;
-//! 4. the outboard is renamed, then the data, whose name alone says "sealed". A crash in between leaves an outboard
-//!    without blob, which the next start removes, or (the disk may order renames as it likes) a blob without outboard,
-//!    which is made again from bytes that match the digest;
-//! 5. the folder is synced: from here on a caller may count on the blob.
+//! 1. The digest and the length match. The last piece is released: the bytes are correct whatever happens to the disk.
+//! 2. The BLAKE3 root is written into the journal, which is the outboard from then on.
+//! 3. The data, then the outboard, are synced: no file name may lead to bytes that a power loss could take away.
+//! 4. The outboard is renamed, then the data. The name of the data file alone means "complete". A crash in between
+//!    leaves an outboard without a blob, which the next start removes. The disk may also reorder the renames and leave
+//!    a blob without an outboard, which is then rebuilt from bytes that match the digest.
+//! 5. The folder is synced. From here on a caller may rely on the blob.
 //!
-//! A crash before 5 leaves a partial that is resumed after each piece was hashed again, the sealed blob, or nothing.
-//! Removing goes the other way: data first.
+//! A crash before step 5 leaves a partial blob that is resumed after each piece was hashed again, the complete blob, or
+//! nothing. Removal uses the reverse order: the data first.
 //!
-//! Locks, all of them short or held in the blocking pool only: a *stripe* of the digest orders what changes its files
-//! (load, begin, rename, quarantine, remove); inside it the *table*; inside that nothing. A find that hits the table
-//! takes no stripe. Writers' long work (re-hashing a prefix) runs outside of both, under their tenure. Making room is
-//! done by one at a time, outside of all stripes; what `space` and `uses` lock is one change each, inside anything.
+//! Locks are held either briefly or only in the blocking pool:
+//! - A digest's *stripe lock* orders the operations on its files (load, begin, rename, quarantine, remove).
+//! - The *table* lock may be taken inside a stripe lock, and no lock inside the table lock. A lookup that hits the
+//!   table takes no stripe lock.
+//! - A writer's slow work (rehashing a prefix) runs outside both, under its `WriteGuard`.
+//! - The eviction lock lets one thread at a time make room. It is taken outside all stripe locks.
+//! - `space` and `lru` are locked for one change at a time, inside any other lock.
 
 use std::{
     path::PathBuf,
@@ -58,54 +61,54 @@ use super::{
 };
 use crate::metrics::Metrics;
 
-/// Digests that change at once without waiting for each other by chance.
+/// Number of stripe locks. Operations on blobs in different stripes do not wait for each other.
 const STRIPES: usize = 64;
-/// How long a new writer waits for the last write or sync of an old one: a busy disk needs seconds for it, and whoever
-/// wants the blob would be turned away.
+/// How long a new writer waits for the previous writer's last write or sync. That can take seconds on a busy disk, and
+/// giving up fails the request for the blob.
 const TENURE_END: Duration = Duration::from_secs(30);
-/// How long it waits for a blob that is leaving.
+/// How long a new writer waits for a hidden blob to be deleted or become visible again.
 const LEAVING_MOST: Duration = Duration::from_secs(5);
-/// Between two looks at a blob that is leaving.
+/// How often a new writer checks whether the blob is still hidden.
 const LEAVING_EVERY: Duration = Duration::from_millis(50);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct BlobConfig {
-    /// Folder of the blobs; made when absent.
+    /// The store's root folder. It is created if it is missing.
     pub dir: PathBuf,
-    /// Most bytes of blobs: sealed, partial and quarantined.
+    /// Maximum total size of complete, partial and quarantined blobs.
     pub max_bytes: ByteLen,
-    /// Free space of the file system that is left to others.
+    /// Free space that the store leaves on the file system for other users.
     pub reserve: ByteLen,
     /// How long reads of a piece are verified by checksums alone, before its BLAKE3 hash is checked again.
     pub verify_interval: Duration,
-    /// Uses of a blob within this time are one.
+    /// Window within which repeated reads of a blob count as a single use.
     pub reuse_after: Duration,
     pub watermarks: Watermarks,
 }
 
-/// What this node's disk says about a blob.
+/// The result of looking up a blob on this node.
 pub enum Found {
     Sealed(BlobReader),
-    /// A writer of it lives in this process.
+    /// The blob is being written by this process.
     Partial(BlobReader),
     Absent,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlobUsage {
-    /// Sealed, partial and quarantined, with what living writers still may write.
+    /// Total size of complete, partial and quarantined blobs, including the space reserved for active writers.
     pub used: ByteLen,
     pub max: ByteLen,
-    /// Free on the file system when it was last asked: at each begin, publish and remove.
+    /// Free space on the file system, as measured when a blob was last started, published or removed.
     pub free: ByteLen,
-    /// Sealed blobs.
+    /// Number of complete blobs.
     pub blobs: u64,
-    /// Blobs set aside because a piece was bad.
+    /// Number of damaged files in the quarantine folder.
     pub quarantined: u64,
 }
 
-/// Content-addressed files. Clones share one store.
+/// A content-addressed store of blob files. Clones share one store.
 #[derive(Clone)]
 pub struct BlobStore(pub(super) Arc<Inner>);
 
@@ -117,7 +120,8 @@ pub(super) struct Inner {
     pub(super) buffers: Buffers,
     table: Mutex<Table>,
     stripes: [Mutex<()>; STRIPES],
-    /// By the first byte of their hashes: sealed blobs that `space` knows of. Looked at under the stripe.
+    /// Whether the startup scan has added each folder to `space`, indexed by the first byte of the hash. Accessed under
+    /// that folder's stripe lock.
     pub(super) counted: [AtomicBool; 256],
     space: Mutex<Space>,
     uses: Mutex<Uses>,
@@ -131,7 +135,7 @@ pub(super) struct Inner {
     pub(super) damage_found: Notify,
     warned: Mutex<Option<Instant>>,
     started: Instant,
-    /// The same moment, for what the disk dates.
+    /// The wall-clock time of `started`, for comparison with file modification times.
     pub(super) started_at: Timestamp,
 }
 
@@ -148,10 +152,10 @@ fn seconds(time: Duration) -> u32 {
 }
 
 impl BlobStore {
-    /// What there is of `digest`, pinned, for somebody who will read it: a sealed blob counts as used.
+    /// Looks up a blob in order to read it, and pins it. Finding a complete blob counts as a use for eviction.
     ///
     /// # Errors
-    /// Those of the disk; a blob that is not there is [`Found::Absent`].
+    /// Fails on a disk error. A missing blob is not an error, but [`BlobLookup::Absent`].
     pub async fn find(&self, digest: &Digest) -> Result<Found, StorageError> {
         let found = self.look(digest).await?;
         if let Found::Sealed(reader) = &found {
@@ -160,10 +164,10 @@ impl BlobStore {
         Ok(found)
     }
 
-    /// As [`BlobStore::find`], for somebody who only wants to know: nothing is counted.
+    /// Like [`BlobStore::find`], but does not count as a use.
     ///
     /// # Errors
-    /// As [`BlobStore::find`].
+    /// Same as [`BlobStore::find`].
     pub async fn look(&self, digest: &Digest) -> Result<Found, StorageError> {
         if let Some(found) = self.0.lookup(digest) {
             return Ok(found);
@@ -172,20 +176,20 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.load(&digest)).await
     }
 
-    /// Starts a partial of `len` bytes, or takes up what an earlier one left, hashed again (about 1 GB/s). When there is
-    /// no room, cached blobs go that were used less than this one is asked for (see `uses`).
+    /// Starts writing a blob of `len` bytes. An earlier partial file is hashed again (at about 1 GB/s) and resumed. If
+    /// there is no room, evicts cached blobs that are in less demand than this one (see `eviction/lru.rs`).
     ///
     /// # Errors
-    /// [`StorageError::Full`], [`StorageError::Busy`], [`StorageError::Sealed`], and those of the disk.
+    /// [`StorageError::Full`], [`StorageError::Busy`], [`StorageError::AlreadyComplete`], or a disk error.
     pub async fn begin(&self, digest: &Digest, len: ByteLen) -> Result<PartialWriter, StorageError> {
-        // A writer that was dropped just now may have its last write in flight.
+        // A writer that was just dropped may still have a write in flight.
         let former = self.0.tenure_of(digest);
         if let Some(mut former) = former
             && tokio::time::timeout(TENURE_END, former.changed()).await.is_err()
         {
             return Err(StorageError::Busy { digest: *digest });
         }
-        // One that is hidden is gone soon, or shown again.
+        // A hidden blob will soon be either deleted or visible again.
         let hidden_until = Instant::now() + LEAVING_MOST;
         while self.0.is_leaving(digest) && Instant::now() < hidden_until {
             tokio::time::sleep(LEAVING_EVERY).await;
@@ -194,10 +198,10 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.begin(digest, len.0)).await
     }
 
-    /// Removes a sealed blob; nothing when there is none. Durable on return.
+    /// Removes a complete blob, if it exists. The removal is durable on return.
     ///
     /// # Errors
-    /// [`StorageError::Pinned`] while readers hold it, [`StorageError::Busy`] while it grows.
+    /// [`StorageError::Pinned`] while the blob is being read, and [`StorageError::Busy`] while it is being written.
     pub async fn remove(&self, digest: &Digest) -> Result<(), StorageError> {
         let (inner, digest) = (self.0.clone(), *digest);
         self.0.host.blocking.run(move || inner.remove(&digest)).await
@@ -216,8 +220,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Makes the folders, and removes what a crash left without use. Partials stay for resuming. Sealed blobs are still to be
-    /// counted.
+    /// Creates the folders and removes files orphaned by a crash. Partial blobs are kept for resuming. Complete blobs
+    /// are counted later, by the startup scan.
     pub(super) fn open(
         host: Host,
         config: BlobConfig,
@@ -298,12 +302,12 @@ impl Inner {
         self.stripe_of(first_byte(digest))
     }
 
-    /// Of all blobs whose hash begins with `byte`, which have a folder of their own among the sealed ones.
+    /// Locks the stripe of all blobs whose hash begins with `byte`. Those blobs share one folder.
     pub(super) fn stripe_of(&self, byte: u8) -> MutexGuard<'_, ()> {
         lock(&self.stripes[usize::from(byte) % STRIPES])
     }
 
-    /// Seconds since the store was opened, from 1 on.
+    /// Returns the seconds since the store was opened, starting at 1.
     pub(super) fn now_s(&self) -> u32 {
         seconds(self.started.elapsed()).saturating_add(1)
     }
@@ -316,13 +320,13 @@ impl Inner {
         seconds(self.config.reuse_after)
     }
 
-    /// Asks the file system, and tells the metrics.
+    /// Queries the file system's free space and updates the metrics.
     pub(super) fn refresh_free(&self) {
         let usage = self.host.disk.usage(self.layout.dir());
         let mut space = self.space();
         match usage {
             Ok(usage) => space.free_bytes = usage.free_bytes,
-            Err(error) => tracing::debug!(%error, "file system was not measured"),
+            Err(error) => tracing::debug!(%error, "failed to query the free space of the file system"),
         }
         space.report(&self.metrics);
     }
@@ -370,8 +374,8 @@ impl Inner {
             }
             Err(error) if is_damage(&error) => {
                 let len_bytes = disk.stat(&paths.data).map_or(0, |stat| stat.len_bytes);
-                // A blob that stays is absent all the same.
-                let _ = self.set_aside(digest, len_bytes, "it cannot be opened");
+                // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
+                let _ = self.set_aside(digest, len_bytes, "its file cannot be opened");
                 return Ok(Found::Absent);
             }
             Err(error) => return Err(io_error("open", &paths.data)(error)),
@@ -385,7 +389,7 @@ impl Inner {
             },
         };
         let blob = Arc::new(Blob::sealed(*digest, len, file, hashes));
-        // Pinned before it is shown: the table may close what nobody reads.
+        // Pin the blob before inserting it, because the table may close an unpinned blob at once.
         let found = self.found(&blob).unwrap_or(Found::Absent);
         self.table().insert(blob);
         Ok(found)
@@ -397,17 +401,19 @@ impl Inner {
         blob.tenure.clone()
     }
 
-    /// Deletes a partial that nobody will take up.
+    /// Deletes the files of a partial blob that will not be resumed.
     pub(super) fn discard(&self, paths: &layout::Paths) {
         for path in [&paths.data, &paths.pieces] {
             if let Err(error) = layout::remove(&*self.host.disk, path) {
-                tracing::warn!(path = %path.display(), %error, "partial was not deleted");
+                tracing::warn!(path = %path.display(), %error, "failed to delete a partial blob");
             }
         }
     }
 
+    /// Checks that the blob has no writer and no reader.
+    ///
     /// # Errors
-    /// Somebody writes it, or reads it.
+    /// [`StorageError::Busy`] if it has a writer, and [`StorageError::Pinned`] if it has a reader.
     pub(super) fn check_idle(&self, table: &Table, digest: &Digest) -> Result<(), StorageError> {
         match table.get(digest) {
             Some(blob) if blob.tenure.is_some() && !blob.is_sealed() => Err(StorageError::Busy { digest: *digest }),
@@ -433,11 +439,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes the files of a sealed blob, data first; its length, or `None` when it was not there. Under the stripe,
-    /// and when the table does not have it.
+    /// Removes a complete blob's files, data first. Returns its length, or `None` if it did not exist. The caller must
+    /// hold the blob's stripe lock, and have removed the blob from the table.
     ///
     /// # Errors
-    /// Those of the disk; the blob may be gone, and its outboard there.
+    /// Fails on a disk error, which may leave the outboard without its data file.
     pub(super) fn unlink(&self, digest: &Digest) -> Result<Option<u64>, StorageError> {
         let disk = &*self.host.disk;
         let paths = self.layout.sealed(digest);
@@ -450,7 +456,7 @@ impl Inner {
         Ok(Some(stat.len_bytes))
     }
 
-    /// The end of a writer's tenure: the entry goes, unless it is a sealed blob by now.
+    /// Updates the table when a write guard is dropped: the blob's entry is removed unless the blob was completed.
     pub(super) fn forget(&self, blob: &Arc<Blob>) {
         if blob.is_sealed() {
             self.table().trim();

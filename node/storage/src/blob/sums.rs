@@ -1,7 +1,7 @@
-//! CRC-32 checksums of the blocks of an open blob, which let every read be verified for a fraction of the cost of BLAKE3.
+//! CRC-32 checksums of the blocks of an open blob. They let every read be verified at a fraction of the cost of BLAKE3.
 //!
-//! They live in memory only. They are computed from bytes on their way to the disk, or from a piece that has just matched its
-//! BLAKE3 hash, so the files of a blob are the same with and without them.
+//! The checksums are kept only in memory, so they do not affect the file format. They are computed while the blob is
+//! written, or from a piece that has just matched its BLAKE3 hash.
 
 use crc32fast::Hasher;
 
@@ -10,21 +10,22 @@ use super::{buffers::SMALL_BYTES, pieces::PIECE_BYTES};
 /// Bytes per checksum. It equals the smallest chunk of a reader, so that even a slow reader reads each byte once.
 const BLOCK_BYTES: u64 = SMALL_BYTES;
 
-/// The checksums that are known, by piece.
+/// The known block checksums of one blob, indexed by piece.
 #[derive(Clone, Default)]
 pub(super) struct BlockSums(Vec<PieceSums>);
 
 #[derive(Clone, Default)]
 pub(super) struct PieceSums {
-    /// The last one may cover a part of its block.
+    /// One checksum per block. The last one may cover only part of its block.
     sums: Vec<u32>,
-    /// Bytes that they cover, from the start of the piece.
+    /// Number of bytes that `sums` covers, from the start of the piece.
     len: u64,
-    /// When the piece last matched its BLAKE3 hash, on the store's clock; 0 if it was written by this process.
+    /// When the piece last matched its BLAKE3 hash or the blob's digest, on the store's clock. 0 while the blob is
+    /// being written.
     hashed_s: u32,
 }
 
-/// The bytes `start..end` of a blob, which cover a read, with their checksums.
+/// The block-aligned range `start..end` that covers a read, with the checksums of its blocks.
 pub(super) struct Expected {
     pub(super) start: u64,
     pub(super) end: u64,
@@ -54,7 +55,7 @@ impl PieceSums {
 }
 
 impl BlockSums {
-    /// Adds bytes that are written at `offset`, directly after those of the previous call.
+    /// Adds the checksums of bytes written at `offset`. They must directly follow the bytes of the previous call.
     pub(super) fn append(&mut self, mut offset: u64, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(bytes.len().min((PIECE_BYTES - offset % PIECE_BYTES) as usize));
@@ -73,8 +74,8 @@ impl BlockSums {
         self.0.iter_mut().for_each(|piece| piece.hashed_s = now_s);
     }
 
-    /// Returns the blocks around `from..upto`, which lies within one piece. `None` if their checksums are not known, or the
-    /// piece was last hashed before `hashed_since_s`.
+    /// Returns the checksums of the blocks that cover `from..upto`, which must lie within one piece. Returns `None` if
+    /// they are unknown, or if the piece was last hashed before `hashed_since_s`.
     pub(super) fn expected(&self, from: u64, upto: u64, hashed_since_s: u32) -> Option<Expected> {
         let piece = self.0.get((from / PIECE_BYTES) as usize).filter(|piece| piece.hashed_s >= hashed_since_s)?;
         let base = from - from % PIECE_BYTES;

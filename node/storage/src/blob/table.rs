@@ -1,4 +1,4 @@
-//! The blobs that are open: those that grow, those that are read, and the ones asked for last.
+//! The table of open blobs: those being written or read, and the most recently requested idle ones.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -9,19 +9,21 @@ use flotilla_oci::Digest;
 
 use super::live::Blob;
 
-/// Open files kept without a reader: a quarter of the usual limit of 1,024 descriptors.
+/// Maximum number of blobs kept open without a reader: a quarter of the usual limit of 1,024 file descriptors.
 const IDLE_BLOBS: usize = 256;
-/// Pieces of which idle blobs may keep hashes and checksums: 25 MiB for 128 GiB of hot blobs.
+/// Maximum number of pieces whose hashes and checksums idle blobs keep in memory. That takes 25 MiB, and covers 128 GiB
+/// of blobs.
 const IDLE_PIECES: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct Table {
     live: HashMap<Digest, Arc<Blob>>,
-    /// Damaged blobs that could not be set aside, with their lengths: they lie among the sealed ones and are absent.
+    /// Damaged blobs that could not be moved to the quarantine, with their lengths. Their files are still in place, but
+    /// they are treated as absent.
     pub(super) bad: BTreeMap<Digest, u64>,
-    /// Hidden until it is decided whether they go.
+    /// Blobs hidden from lookups while their deletion is being decided.
     pub(super) leaving: HashSet<Digest>,
-    /// They do not go to make room.
+    /// Blobs that must not be evicted.
     pub(super) guarded: HashSet<Digest>,
     lookups: u64,
 }
@@ -31,7 +33,7 @@ impl Table {
         self.live.get(digest)
     }
 
-    /// As [`Table::get`] for someone who will use it.
+    /// Like [`BlobTable::get`], but also marks the blob as recently requested.
     pub(super) fn touch(&mut self, digest: &Digest) -> Option<&Arc<Blob>> {
         self.lookups += 1;
         let blob = self.live.get(digest)?;
@@ -49,12 +51,12 @@ impl Table {
         self.live.remove(digest);
     }
 
-    /// Blobs that somebody reads or writes.
+    /// Returns the blobs that are being read or written.
     pub(super) fn busy(&self) -> HashSet<Digest> {
         self.live.values().filter(|blob| blob.is_pinned() || !blob.is_sealed()).map(|blob| blob.digest).collect()
     }
 
-    /// Removes `blob` unless another took its place; whether it was there.
+    /// Removes `blob`'s entry unless another instance has replaced it. Returns whether it was removed.
     pub(super) fn remove_this(&mut self, blob: &Arc<Blob>) -> bool {
         let there = self.live.get(&blob.digest).is_some_and(|current| Arc::ptr_eq(current, blob));
         if there {
@@ -63,7 +65,7 @@ impl Table {
         there
     }
 
-    /// Closes the blobs that were not asked for longest, when too many are open without a reader.
+    /// Closes the least recently requested idle blobs until they are within [`MAX_IDLE_BLOBS`] and [`MAX_IDLE_PIECES`].
     pub(super) fn trim(&mut self) {
         let weigh = |blob: &Arc<Blob>| blob.pieces.get().map_or(0, Vec::len);
         let is_idle = |blob: &&Arc<Blob>| blob.is_sealed() && !blob.is_pinned();
@@ -75,7 +77,7 @@ impl Table {
         while count > IDLE_BLOBS || pieces > IDLE_PIECES {
             let idle = self.live.values().filter(is_idle);
             let oldest = idle.min_by_key(|blob| blob.touched.load(Ordering::Relaxed)).cloned();
-            // A reader may have let go of one meanwhile, or none may be left.
+            // The counts are approximate, because pins can change meanwhile, so there may be no idle blob left.
             let Some(oldest) = oldest else { break };
             self.live.remove(&oldest.digest);
             count = count.saturating_sub(1);

@@ -1,5 +1,5 @@
-//! The last bytes that a growing blob took, in memory: who follows its writer closely reads no disk for them. They are lent
-//! from a budget of their own, so that many fills at once take no more than a few.
+//! Caches the most recently written bytes of a partial blob, so that readers close behind the writer need not read the
+//! disk. All tails share one memory budget, which bounds their total size however many fills are running.
 
 use std::{
     collections::VecDeque,
@@ -10,7 +10,8 @@ use bytes::Bytes;
 
 use super::buffers::{Buffers, Loan, SMALL_BYTES};
 
-/// Of one blob: as much as its writer may have in its queue, which is how far a follower that keeps up is behind.
+/// Maximum cached bytes per blob. It equals the size of the writer's queue, which is as far as a reader that keeps up
+/// can lag.
 const TAIL_BYTES: usize = 2 << 20;
 
 #[derive(Default)]
@@ -24,12 +25,12 @@ struct Kept {
 
 impl Tail {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Kept>> {
-        // Whole after a panic: each part is right by itself, and a missing one is read from the disk.
+        // Ignoring poisoning is safe: each chunk is valid on its own, and a missing chunk is read from the disk.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps what was written at `from`, in the place of what is oldest. Small parts may hold a large buffer of the
-    /// connection that they came from.
+    /// Caches the bytes written at offset `from`, dropping the oldest chunks if necessary. Small chunks are skipped,
+    /// because they may keep a large network buffer alive.
     pub(super) fn push(&self, from: u64, bytes: &Bytes, buffers: &Buffers) {
         if (bytes.len() as u64) < SMALL_BYTES {
             return;
@@ -46,8 +47,8 @@ impl Tail {
         }
     }
 
-    /// The bytes from `from` up to `upto`, when they came as one: whoever is further behind is better off with a large
-    /// read than with many small parts.
+    /// Returns the range `from..upto` if a single cached chunk contains it. A reader that is further behind is better
+    /// served by one large disk read than by many small chunks.
     pub(super) fn get(&self, from: u64, upto: u64) -> Option<Bytes> {
         let kept = self.lock();
         let has_all = |part: &&Kept| part.from <= from && upto <= part.from + part.bytes.len() as u64;

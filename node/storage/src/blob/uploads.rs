@@ -1,11 +1,11 @@
-//! Blobs that clients send: one session per upload, its bytes in `uploads/` until their digest is known.
+//! Stores blobs that clients upload. Each upload is a session whose bytes stay in `uploads/` until the client states
+//! their digest.
 //!
-//! A session belongs to this node and outlives its process: what lies on the disk after a start is hashed again when
-//! somebody goes on with it. Bytes count as taken once [`Upload::sync`] returned. After a loss of power a file may be
-//! longer than that, and what is beyond may be wrong: the digest at the end decides, as it does for all bytes.
+//! A session belongs to this node and survives a restart: its file is hashed again when the client continues. Bytes are
+//! durable once [`Upload::sync`] has returned. After a power loss the file may be longer than that, and the extra bytes
+//! may be wrong. The final digest check catches that.
 //!
-//! Room is taken ahead in steps, as fills take theirs: a disk that fills up refuses the upload, and cached blobs make
-//! way for it.
+//! Space is reserved ahead in steps, evicting cached blobs if necessary. If the disk is full, the upload is refused.
 
 mod room;
 mod seal;
@@ -21,26 +21,28 @@ use upload::{Session, State};
 
 use super::{BlobStore, StorageError, layout::io_error, store::Inner};
 
-/// Sessions at once; each may hold a file, 2 MiB of queue and the hashes of its pieces.
+/// Maximum number of concurrent upload sessions. Each may hold an open file, 2 MiB of queued bytes, and its piece
+/// hashes.
 const SESSIONS_MOST: usize = 1_000;
-/// How long one request waits for another of the same session, which may be the rest of one that was cut.
+/// How long a request waits for another request to release the same session. The other request may have been
+/// interrupted and still be finishing.
 const TURN: Duration = Duration::from_secs(10);
 
-/// Why an upload did not go on.
+/// An error from an upload session.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum UploadError {
-    /// Never begun, finished, cancelled, or left alone for too long.
+    /// The upload never existed, or it was finished, cancelled or expired.
     #[error("there is no such upload")]
     Unknown,
-    /// Another request works on it, or on the same blob.
-    #[error("another request works on the upload")]
+    /// Another request is using this upload, or writing the same blob.
+    #[error("another request is using the upload")]
     Busy,
     #[error("too many uploads at once")]
     TooMany,
-    /// Nothing of the upload is kept.
+    /// There is no space for the upload. It has been deleted.
     #[error("no room for the upload")]
     Full,
-    /// Nothing of the upload is kept.
+    /// The bytes do not match the digest. The upload has been deleted.
     #[error("the bytes do not match the digest")]
     Mismatch,
     #[error(transparent)]
@@ -58,7 +60,7 @@ impl From<StorageError> for UploadError {
     }
 }
 
-/// Names a session on its node; the name of its file.
+/// Identifies an upload session on its node, and names the session's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UploadId(pub u128);
 
@@ -68,9 +70,9 @@ impl fmt::Display for UploadId {
     }
 }
 
-/// Text that is no [`UploadId`].
+/// The error for text that is not a valid [`UploadId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no id of an upload")]
+#[error("invalid upload id")]
 pub struct BadUploadId;
 
 impl FromStr for UploadId {
@@ -85,12 +87,12 @@ impl FromStr for UploadId {
 #[derive(Default)]
 pub(super) struct Uploads {
     sessions: BTreeMap<UploadId, Arc<Session>>,
-    /// A task looks after those that were left alone.
+    /// Whether the task that removes abandoned uploads is running.
     swept: bool,
 }
 
 impl Uploads {
-    /// Of what an earlier process left: name and length of each file.
+    /// Restores the sessions of an earlier process, given the id and length of each upload file.
     pub(super) fn load(found: Vec<(UploadId, u64)>) -> Self {
         let sessions = found.into_iter().map(|(id, len)| (id, Arc::new(Session::new(State::left(len)))));
         Self { sessions: sessions.collect(), swept: false }
@@ -98,10 +100,10 @@ impl Uploads {
 }
 
 impl BlobStore {
-    /// Begins an upload of unknown length.
+    /// Starts an upload of unknown length.
     ///
     /// # Errors
-    /// [`UploadError::TooMany`], [`UploadError::Full`], and those of the disk.
+    /// [`UploadError::TooMany`], [`UploadError::Full`], or a disk error.
     pub async fn start_upload(&self) -> Result<UploadId, UploadError> {
         if self.0.uploads().sessions.len() >= SESSIONS_MOST {
             return Err(UploadError::TooMany);
@@ -114,10 +116,10 @@ impl BlobStore {
         Ok(id)
     }
 
-    /// Takes the upload up for one request, after what an earlier one sent was written.
+    /// Locks an upload for one request, and waits until the bytes of earlier requests are written.
     ///
     /// # Errors
-    /// [`UploadError::Unknown`], [`UploadError::Busy`], and what the last write failed with.
+    /// [`UploadError::Unknown`], [`UploadError::Busy`], or the error of a failed earlier write.
     pub async fn upload(&self, id: UploadId) -> Result<Upload, UploadError> {
         let session = self.0.uploads().sessions.get(&id).cloned().ok_or(UploadError::Unknown)?;
         let turn = tokio::time::timeout(TURN, session.state.clone().lock_owned()).await;
@@ -132,7 +134,7 @@ impl Inner {
     }
 
     fn create_upload(&self, id: UploadId) -> Result<Session, UploadError> {
-        // A file that cannot be filled is not begun.
+        // Try to make room for at least one byte before creating the file.
         drop(self.make_room(None, 1, true)?);
         let path = self.upload_path(id);
         let folder = self.layout.uploads();
@@ -141,7 +143,7 @@ impl Inner {
         Ok(Session::new(State::begun(&self.host, path, file)))
     }
 
-    /// Ends a session; its file is the caller's.
+    /// Removes a session from the table. The caller is responsible for its file.
     fn forget_upload(&self, id: UploadId) {
         self.uploads().sessions.remove(&id);
     }

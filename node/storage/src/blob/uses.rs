@@ -1,16 +1,16 @@
-//! Which sealed blobs were used, and which go first when there is no room: a segmented LRU.
+//! A segmented LRU index of the complete blobs, which decides the order of eviction.
 //!
-//! A blob comes in on *probation* and is *protected* once it was used twice. A **use** is a reader that is opened, or
-//! the fill itself; whatever comes within `window_s` of the last counted use belongs to it. So the ranges of one pull,
-//! and a fleet that pulls one image at the same moment, are one use: what matters is whether a blob is wanted again
-//! later, and a burst tells nothing about that.
+//! A new blob is on *probation*, and becomes *protected* on its second use. A **use** is the fill itself, or the
+//! opening of a reader. Reads within `window_s` of the last counted use belong to that use. The range requests of one
+//! pull, or a fleet that pulls one image at once, thus count as one use: a burst does not show that a blob will be
+//! needed again later.
 //!
-//! Invariant: what was asked for once takes no room from what is protected; only what comes back does (see `ghosts`).
-//! Protected blobs beyond [`PROTECTED_PERCENT`] of what is held are on probation again, those not used longest first,
-//! so that new content always has some room to prove itself in.
+//! Invariant: a blob requested for the first time never displaces a protected blob. Only a repeat request can (see
+//! `ghosts`). If protected blobs exceed [`PROTECTED_PERCENT`] of the stored bytes, the least recently used ones return
+//! to probation, so that there is always room for new content.
 //!
-//! Everything here is memory and arithmetic; `room` does the work. About 76 bytes per blob. Times are seconds of the
-//! store's own clock; the order within a list is exact, the times are coarse.
+//! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 76 bytes per
+//! blob. Times are whole seconds on the store's LRU clock, but the order within each list is exact.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -18,20 +18,20 @@ use flotilla_oci::{Algorithm, Digest};
 
 use super::ghosts::Ghosts;
 
-/// Of what is held when room is needed.
+/// Maximum share of the stored bytes that stays protected. It is enforced when room is needed.
 const PROTECTED_PERCENT: u64 = 80;
-/// Nothing goes that was sealed or counted within this: who waited for the fill is about to open it.
+/// Blobs completed or used within this many seconds are not evicted: a waiting client is about to open them.
 pub(super) const YOUNG_S: u32 = 5;
-/// Slots that one search looks at: a crowd of pinned or young blobs does not hold up a fill.
+/// Maximum number of slots that one search examines per list, so that many pinned or recent blobs cannot stall a fill.
 const LOOKS_MOST: usize = 8_192;
-/// Ends a list.
+/// The slot index that marks the end of a list.
 const NONE: u32 = u32::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     Probation,
     Protected,
-    /// Not to be had again, so not evicted; looked at again later.
+    /// The blob could not be fetched again, so it is not evicted. It is checked again later.
     Kept,
 }
 
@@ -42,10 +42,10 @@ pub(super) struct Victim {
     pub(super) class: Class,
 }
 
-/// A sealed blob and its place among the others.
+/// A copy of one complete blob's entry in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Held {
-    /// Nobody else's while it is here.
+    /// The blob's slot number, which is unique while the blob is in the index.
     pub(super) place: u32,
     pub(super) digest: Digest,
     pub(super) len: u64,
@@ -53,7 +53,7 @@ pub(super) struct Held {
     pub(super) used_s: u32,
 }
 
-/// What has to go.
+/// The number of bytes and of blobs that have to be evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Need {
     pub(super) bytes: u64,
@@ -61,7 +61,7 @@ pub(super) struct Need {
 }
 
 struct Slot {
-    /// Of the hash; the second half of a sha512 is in `tails`.
+    /// The first 32 bytes of the hash. The second half of a SHA-512 hash is in `sha512_tails`.
     head: [u8; 32],
     len: u64,
     older: u32,
@@ -83,16 +83,18 @@ pub(super) struct Uses {
     window_s: u32,
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// By the first bytes of the hash. Of two blobs that share them the second is not known here, and stays.
+    /// Slot numbers by the first eight bytes of the hash. If two blobs share those bytes, the second is not indexed and
+    /// is never evicted.
     index: HashMap<[u8; 8], u32>,
     tails: BTreeMap<u32, [u8; 32]>,
     lists: [List; 3],
     ghosts: Ghosts,
-    /// What went while blobs of before the start may still be told of; `None` when all were.
+    /// The blobs removed while the startup scan is running, which its results must not add back. `None` once the scan
+    /// has finished.
     gone: Option<HashSet<Digest>>,
 }
 
-/// A blob that lay on the disk at the start: length, whether used twice, last use.
+/// A blob found by the startup scan: its digest, its length, whether it was used twice, and the time of its last use.
 pub(super) type Lying = (Digest, u64, bool, u32);
 
 impl Need {
@@ -125,11 +127,11 @@ impl Uses {
         }
     }
 
-    /// Blobs that lay on the disk at the start, the one last that was used last, and all before what is here: whatever came
-    /// since then was used later.
+    /// Adds blobs from the startup scan, which must be sorted from least to most recently used. They are placed at the
+    /// old end of their lists, because every existing entry was used more recently.
     pub(super) fn load(&mut self, found: &[Lying]) {
         for (digest, len, twice, used_s) in found.iter().rev() {
-            // Removed since it was found, and maybe sealed again.
+            // Skip a blob that was removed, and possibly stored again, after the scan saw it.
             if self.gone.as_ref().is_some_and(|gone| gone.contains(digest)) {
                 continue;
             }
@@ -139,20 +141,21 @@ impl Uses {
         }
     }
 
-    /// There are no more of them.
+    /// Records that all results of the startup scan have been loaded.
     pub(super) fn loaded(&mut self) {
         self.gone = None;
     }
 
-    /// `twice`: its fill was not the first time that it was asked for.
+    /// Adds a newly completed blob. It starts as protected if `used_twice` is set, meaning that it had been requested
+    /// before this fill.
     pub(super) fn sealed(&mut self, digest: &Digest, len: u64, twice: bool, now_s: u32) {
         self.ghosts.remove(digest);
         self.remove(digest);
         self.insert(digest, len, twice, now_s);
     }
 
-    /// A reader was opened. When that is another use: `Some(whether the disk should remember it)`; it remembers the
-    /// second one, and after that no more than one a minute.
+    /// Records that a reader was opened. Returns `None` if that does not count as a new use. Otherwise returns whether
+    /// to persist the use on disk, which is done for the second use and then at most once a minute.
     pub(super) fn used(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
         let at = self.find(digest)?;
         let slot = &mut self.slots[at as usize];
@@ -168,7 +171,7 @@ impl Uses {
         Some(first || since_s >= 60)
     }
 
-    /// When the last counted use was.
+    /// Returns the time of the blob's last counted use.
     pub(super) fn used_s(&self, digest: &Digest) -> Option<u32> {
         self.find(digest).map(|at| self.slots[at as usize].used_s)
     }
@@ -177,7 +180,8 @@ impl Uses {
         self.find(digest).map(|at| self.slots[at as usize].class)
     }
 
-    /// What is in the places from `from` on, `most` of them, and the first place behind them; `None` at the end.
+    /// Returns the entries in at most `limit` slots starting at `from`, and the first slot of the next page (`None`
+    /// after the last page).
     pub(super) fn page(&self, from: usize, most: usize) -> (Vec<Held>, Option<usize>) {
         let end = from.saturating_add(most).min(self.slots.len());
         let places = (from..end).filter_map(|at| Some((u32::try_from(at).ok()?, self.slots.get(at)?)));
@@ -185,7 +189,8 @@ impl Uses {
         (taken.map(|(at, slot)| self.held_at(at, slot)).collect(), (end < self.slots.len()).then_some(end))
     }
 
-    /// Something that was used once may not go yet. May say so for a moment after it went.
+    /// Returns whether any blob on probation is too recent to evict. May briefly stay `true` after such a blob was
+    /// removed.
     pub(super) fn has_young(&self, now_s: u32) -> bool {
         let is_young = |slot: &Slot| now_s.saturating_sub(slot.used_s) < YOUNG_S;
         self.slots.iter().any(|slot| slot.class == Class::Probation && is_young(slot))
@@ -203,12 +208,12 @@ impl Uses {
         self.lists[Class::Protected as usize].bytes
     }
 
-    /// It was asked for before, longer ago than the burst that it may belong to.
+    /// Returns whether this absent blob was already requested at least one reuse window ago.
     pub(super) fn comes_back(&self, digest: &Digest, now_s: u32) -> bool {
         self.ghosts.asked_s(digest).is_some_and(|asked_s| now_s.saturating_sub(asked_s) >= self.window_s)
     }
 
-    /// It found no room.
+    /// Adds a blob that found no room to the ghost list.
     pub(super) fn turned_away(&mut self, digest: &Digest, now_s: u32) {
         self.ghosts.add(digest, now_s);
     }
@@ -231,7 +236,8 @@ impl Uses {
         self.free.push(at);
     }
 
-    /// It cannot be had again: left out of all searches until [`Uses::look_at_kept_again`].
+    /// Excludes a blob that could not be fetched again from eviction, until [`SegmentedLru::reconsider_unevictable`] is
+    /// called.
     pub(super) fn keep(&mut self, digest: &Digest) {
         if let Some(at) = self.find(digest) {
             self.detach(at);
@@ -239,7 +245,7 @@ impl Uses {
         }
     }
 
-    /// Kept blobs take their places again, as the first to go of their class.
+    /// Returns all unevictable blobs to their original lists, as the first candidates for eviction.
     pub(super) fn look_at_kept_again(&mut self) {
         loop {
             let at = self.lists[Class::Kept as usize].newest;
@@ -250,9 +256,11 @@ impl Uses {
         }
     }
 
-    /// What has to go to meet `need`, the first first: of those on probation, and of the protected ones only for a
-    /// blob that `comes_back`. Less than needed when there is no more, or more than `most` would be named. `held_bytes`
-    /// is what all blobs take; `pinned` are left alone.
+    /// Returns victims in eviction order, and whether they are enough to meet `need`. Returns at most `limit` victims,
+    /// and skips `pinned` and recent blobs.
+    ///
+    /// Victims come from the probation list. Protected blobs are added only if `is_repeat_request` is set.
+    /// `stored_bytes` is the total size of all complete blobs.
     pub(super) fn victims(
         &mut self,
         need: Need,
@@ -284,7 +292,8 @@ impl Uses {
         (victims, need.is_met_by(bytes, blobs))
     }
 
-    /// Protected blobs beyond their part of what is held are on probation again.
+    /// Moves protected blobs back to probation, least recently used first, until they take at most
+    /// [`PROTECTED_PERCENT`] of `stored_bytes`.
     pub(super) fn demote(&mut self, held_bytes: u64) {
         let most = held_bytes / 100 * PROTECTED_PERCENT;
         while self.protected_bytes() > most {
@@ -303,7 +312,8 @@ impl Uses {
         }
     }
 
-    /// Its place, and the list that it has to be attached to; `None` when it is here, or could not be told from one that is.
+    /// Allocates a slot for a blob, and returns it with the list that the caller must attach it to. Returns `None` if a
+    /// blob with the same first eight hash bytes is already indexed.
     fn add(&mut self, digest: &Digest, len: u64, twice: bool, used_s: u32) -> Option<(u32, Class)> {
         let short = short(digest);
         if self.index.contains_key(&short) {
@@ -321,7 +331,7 @@ impl Uses {
                 at
             }
             None => {
-                // Four thousand million blobs are more than a file system names.
+                // A file system cannot hold four billion blobs, so this does not fail in practice.
                 let at = u32::try_from(self.slots.len()).ok()?;
                 self.slots.push(slot);
                 at

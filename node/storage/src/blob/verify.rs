@@ -1,5 +1,5 @@
-//! Checks stored blobs that nobody is reading: their files exist, and their bytes match their digests. What fails is set aside
-//! and reported as in `damage`.
+//! Verifies stored blobs independently of client reads: their files must exist, and their bytes must match their
+//! digests. Blobs that fail are quarantined and reported (see `damage`).
 
 use std::{io::ErrorKind, sync::Arc};
 
@@ -16,29 +16,30 @@ use super::{
     store::Inner,
 };
 
-/// Files that one call in the blocking pool looks at.
+/// Number of files checked per call into the blocking pool.
 const PAGE: usize = 1_024;
-/// A throttle is charged at least this much for a read, since a small file costs a disk a seek as well.
+/// Minimum bytes charged to the throttle per read, because even a small file costs a disk seek.
 const MIN_READ_BYTES: u64 = 128 << 10;
 
 impl BlobStore {
-    /// Reads a whole blob and returns whether it is here and matches its digest. It does not count as a use. Cancel safe.
+    /// Reads an entire blob, and returns whether it is present and matches its digest. Does not count as a use. Cancel
+    /// safe.
     ///
     /// # Errors
-    /// Disk errors that say nothing about the blob's bytes, such as too many open files.
+    /// Fails on disk errors that do not indicate damage, such as too many open files.
     pub async fn verify(&self, digest: &Digest) -> Result<bool, StorageError> {
         self.verify_with(digest, None).await
     }
 
-    /// As [`BlobStore::verify`], at the pace of `throttle`, and from the device rather than the page cache.
+    /// Like [`BlobStore::verify`], but limited by `throttle`, and reading from the device instead of the page cache.
     ///
     /// # Errors
-    /// As [`BlobStore::verify`].
+    /// Same as [`BlobStore::verify`].
     pub async fn scrub(&self, digest: &Digest, throttle: &Throttle) -> Result<bool, StorageError> {
         self.verify_with(digest, Some(throttle)).await
     }
 
-    /// Lists the sealed blobs whose hash begins with `byte`, in order, as the disk has them.
+    /// Lists the complete blobs on disk whose hash begins with `byte`, sorted by digest.
     ///
     /// # Errors
     /// Fails if the folder cannot be listed.
@@ -54,7 +55,8 @@ impl BlobStore {
         self.0.host.blocking.run(list).await
     }
 
-    /// Finds the blobs whose file has disappeared or changed its length. It reads none of them. Cancel safe.
+    /// Detects and reports blobs whose file has disappeared or changed its length, without reading any data. Cancel
+    /// safe.
     pub async fn check_files(&self) {
         let mut from = Some(0);
         while let Some(at) = from {
@@ -77,7 +79,7 @@ impl BlobStore {
         let blob = reader.blob().clone();
         let is_intact = self.read_through(&blob, throttle, was_open).await;
         drop(reader);
-        // A scrub must not push the blobs that clients read out of the table.
+        // Close a blob that was opened only for this check, so that a scrub does not push hot blobs out of the table.
         let mut table = self.0.table();
         if !was_open && !blob.is_pinned() {
             table.remove_this(&blob);
@@ -136,8 +138,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Opens the file by its name, because the descriptor of an open blob still reads a file that was deleted or replaced.
-    /// Returns `None` if the blob is not here any more.
+    /// Reopens a blob's file by path, because the existing descriptor would still read a file that was deleted or
+    /// replaced. Returns `None` if the blob is no longer stored.
     fn open_again(&self, blob: &Blob) -> Result<Option<Arc<dyn File>>, StorageError> {
         let _stripe = self.stripe(&blob.digest);
         self.check_file(&blob.digest);
@@ -149,7 +151,7 @@ impl Inner {
         }
     }
 
-    /// Writes the outboard again if it is missing or damaged. Returns whether the blob is still here.
+    /// Rewrites the outboard if it is missing or damaged. Returns whether the blob is still stored.
     fn mend_outboard(&self, blob: &Arc<Blob>) -> Result<bool, StorageError> {
         let _stripe = self.stripe(&blob.digest);
         let is_current = self.table().get(&blob.digest).is_some_and(|current| Arc::ptr_eq(current, blob));

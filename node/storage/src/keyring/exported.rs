@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{FILE_LIMIT, KEY_BYTES, Keys, WAITING_FILE_VERSION, WRAPPED_FILE_VERSION, wrap::Wrapped};
 
-/// The keys of a keyring on their way to another node. Whoever has them opens every secret of the cluster.
+/// A keyring's keys in plaintext, for sending to another node. They decrypt every secret of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportedKeys {
     pub sealing: u32,
@@ -15,19 +15,20 @@ pub struct ExportedKeys {
 }
 
 impl ExportedKeys {
-    /// Whether these are keys of who sealed this.
+    /// Returns whether these keys can decrypt `encrypted` for `purpose`.
     pub fn open(&self, purpose: &str, sealed: &Sealed) -> bool {
         self.to_keys().is_some_and(|keys| keys.open(purpose, sealed).is_ok())
     }
 
-    /// Under a passphrase, for a place that others read, in the form of a keyring's own file. Blocks for some 0.2 s.
+    /// Encrypts the keys with a passphrase, in the format of a keyring file, so that they can be stored in an untrusted
+    /// place. Blocks for about 0.2 s.
     pub fn wrap(&self, host: &Host, passphrase: &Secret) -> Vec<u8> {
         let bare = codec::encode(WAITING_FILE_VERSION, &(self.sealing, &self.keys));
         let wrapped = Wrapped::seal(host, passphrase, bare.expect("numbers and bytes can be encoded"));
         codec::encode(WRAPPED_FILE_VERSION, &wrapped).expect("numbers and bytes can be encoded")
     }
 
-    /// The inverse of [`ExportedKeys::wrap`]; `None` for another passphrase, and for what is damaged.
+    /// Reverses [`ExportedKeys::wrap`]. Returns `None` if the passphrase is wrong or the data is damaged.
     pub fn open_wrapped(wrapped: &[u8], passphrase: &Secret) -> Option<Self> {
         let wrapped: Wrapped = codec::decode_version(WRAPPED_FILE_VERSION, FILE_LIMIT, wrapped).ok()?;
         let (sealing, keys) =
@@ -44,7 +45,7 @@ impl ExportedKeys {
         Self { sealing: keys.sealing, keys: keys.keys.iter().map(bare).collect() }
     }
 
-    /// `None` without a key, or without the one that seals.
+    /// Converts to the in-memory form. Returns `None` if the active key is missing.
     pub(super) fn to_keys(&self) -> Option<Keys> {
         let mut keys: Vec<_> = self.keys.iter().map(|(id, key)| (*id, Secret::new(*key))).collect();
         keys.sort_by_key(|(id, _)| *id);

@@ -1,4 +1,4 @@
-//! The keyring's file under a passphrase, which is kept elsewhere: a disk that is stolen with its keyring then opens nothing.
+//! Encrypts the keyring file with a passphrase that is stored elsewhere, so that a stolen disk reveals no secrets.
 
 use std::num::NonZeroU32;
 
@@ -10,9 +10,9 @@ use flotilla_base::Secret;
 use flotilla_runtime::Host;
 use serde::{Deserialize, Serialize};
 
-/// What OWASP recommends (2023) for a passphrase that people may have thought up: some 0.2 s at each start.
+/// PBKDF2 iterations, as OWASP recommends (2023) for passphrases chosen by people. They take about 0.2 s at each start.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("is not zero");
-/// A damaged file must not keep a start busy for an hour.
+/// Maximum PBKDF2 iterations accepted from a file, so that a damaged file cannot stall the start for an hour.
 const ROUNDS_MAX: u32 = 10_000_000;
 
 #[derive(Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl Wrapped {
         Self { salt, rounds: ROUNDS.get(), nonce, text }
     }
 
-    /// `None` when it is another passphrase, or the file is damaged.
+    /// Decrypts the content. Returns `None` if the passphrase is wrong or the file is damaged.
     pub(super) fn open(mut self, passphrase: &Secret) -> Option<Vec<u8>> {
         let rounds = NonZeroU32::new(self.rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX)?;
         let cipher = cipher(passphrase, &self.salt, rounds);

@@ -10,8 +10,8 @@ use flotilla_runtime::Disk;
 
 use super::{LogError, Slot, segment, segments_in, slots::Slots};
 
-/// A log that nobody writes any more, read from its beginning, one file after the other. Its folder stays as it is: what
-/// [`super::SegmentLog::open`] would mend is only judged, and left out. Blocks.
+/// Reads a log that is no longer written, one segment at a time. It never changes the files: it only skips the torn or
+/// purged entries that [`super::SegmentLog::open`] would remove. Its methods block.
 pub struct LogReader {
     disk: Arc<dyn Disk>,
     slots: Slots,
@@ -19,12 +19,14 @@ pub struct LogReader {
 }
 
 impl LogReader {
+    /// Opens the log in `dir` for reading.
+    ///
     /// # Errors
-    /// [`LogError`]; `Io` when there is no such folder.
+    /// Any [`LogError`], such as `Io` if the folder does not exist.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, LogError> {
         let slots = Slots::open(&*disk, dir)?;
         let mut segments = VecDeque::from(segments_in(&*disk, dir)?);
-        // What a purge left that a crash cut: such a segment may end before the floor.
+        // Skip segments left over from an interrupted purge, because they may not be contiguous with the rest.
         if let Some(floor) = slots.purged_upto() {
             while segments.get(1).is_some_and(|(next, _)| next.0 <= floor.0.saturating_add(1)) {
                 segments.pop_front();
@@ -37,18 +39,18 @@ impl LogReader {
         self.slots.value(slot)
     }
 
-    /// The entries of the next file, which may be none; `None` behind the last one. They take as much memory as the file is
-    /// long.
+    /// Returns the entries of the next segment, possibly none, or `None` after the last segment. Loads the entire file
+    /// into memory.
     ///
     /// # Errors
-    /// [`LogError`]; `Corrupt` names the file, and what was acknowledged is missing.
+    /// Any [`LogError`]. `Corrupt` names the damaged file, and means that acknowledged entries are missing.
     pub fn read(&mut self) -> Result<Option<Vec<(LogIndex, Bytes)>>, LogError> {
         let Some((first, path)) = self.segments.pop_front() else { return Ok(None) };
         let next = self.segments.front().map(|(next, _)| *next);
         let mut entries = segment::entries(&*self.disk, &path, first, next.is_none())?;
         let behind = LogIndex(first.0.saturating_add(entries.len() as u64));
         if next.is_some_and(|next| next != behind) {
-            return Err(LogError::Corrupt { path, offset: 0, reason: "the next segment does not follow" });
+            return Err(LogError::Corrupt { path, offset: 0, reason: "the next segment is not contiguous with this one" });
         }
         if let Some(floor) = self.slots.purged_upto() {
             entries.retain(|(index, _)| *index > floor);

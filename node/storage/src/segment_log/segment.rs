@@ -1,7 +1,8 @@
-//! One segment file: a header, then records.
+//! One segment file: a header followed by records. All integers are little-endian.
 //!
-//! Header: `FLOTLOG`, format byte, first index, checksum of these. Record: mark, length of the payload, index, offset
-//! at which its batch began, checksum of these and the payload, payload. All integers are little-endian.
+//! - Header: `FLOTLOG`, a version byte, the first index, and a checksum of those fields.
+//! - Record: a marker, the payload length, the index, the file offset at which the record's batch begins, a checksum of
+//!   those fields and the payload, and the payload.
 
 use std::{
     io,
@@ -19,22 +20,22 @@ pub(super) const EXTENSION: &str = "seg";
 
 const MAGIC: [u8; 8] = *b"FLOTLOG\x01";
 const HEADER_BYTES: usize = 24;
-/// Lets the search for records behind damage skip most offsets.
+/// The bytes that start every record. They let the search for records after a damaged one skip most offsets.
 const MARK: [u8; 4] = *b"\xf1\x07fl";
 const RECORD_HEADER_BYTES: usize = 32;
-/// Far above what a segment grows to, which is closed at some MiB: a length beyond it is damage.
+/// Maximum size of a segment file that is read. Segments are closed at a few MiB, so a larger file indicates damage.
 const READ_LIMIT_BYTES: u64 = 256 << 20;
 
 pub(super) struct Segment {
     path: PathBuf,
     file: Arc<dyn File>,
     first: LogIndex,
-    /// Where each record begins. Bounded by the length of the segment.
+    /// The file offset of each record. The segment's size bounds their number.
     offsets: Vec<u64>,
     len_bytes: u64,
 }
 
-/// A record within the bytes of a segment.
+/// A decoded record, with the position of its payload in the input.
 struct Record {
     index: u64,
     batch: u64,
@@ -69,7 +70,7 @@ fn encode(out: &mut Vec<u8>, index: LogIndex, batch: u64, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// The record at `offset`; `None` when there is no whole and sound one.
+/// Decodes the record at `offset`. Returns `None` if it is incomplete or damaged.
 fn decode(bytes: &[u8], offset: usize) -> Option<Record> {
     let (head, rest) = bytes.get(offset..)?.split_at_checked(RECORD_HEADER_BYTES)?;
     let (fields, sum) = head.split_at_checked(RECORD_HEADER_BYTES - 8)?;
@@ -102,17 +103,17 @@ fn read_all(file: &dyn File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// How much of a segment's file is whole.
+/// The valid records found in a segment file.
 struct Scan {
-    /// Where each record begins.
+    /// The file offset of each record.
     offsets: Vec<u64>,
-    /// Where the last batch begins.
+    /// The file offset of the last batch.
     batch: usize,
-    /// Behind the last whole record; what follows is a torn append.
+    /// The end of the last valid record. Any bytes after it are a torn append.
     end: usize,
 }
 
-/// Looks at every record behind the header. Only the `last` segment may end with a torn append.
+/// Validates every record after the header. Only the log's `last` segment may end with a torn append.
 fn scan(path: &Path, bytes: &[u8], first: LogIndex, last: bool) -> Result<Scan, LogError> {
     let corrupt = |offset: usize, reason| LogError::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
     let mut scan = Scan { offsets: Vec::new(), batch: HEADER_BYTES, end: HEADER_BYTES };
@@ -131,8 +132,8 @@ fn scan(path: &Path, bytes: &[u8], first: LogIndex, last: bool) -> Result<Scan, 
     Ok(scan)
 }
 
-/// The entries of a segment that nobody writes, whose file stays as it is: a torn append is only left out. Takes as much
-/// memory as the file is long.
+/// Reads all entries of a segment without modifying its file, skipping a torn append. Loads the entire file into
+/// memory.
 pub(super) fn entries(
     disk: &dyn Disk,
     path: &Path,
@@ -143,10 +144,10 @@ pub(super) fn entries(
     let len = file.len().map_err(io_error("measure", path))?;
     let corrupt = |reason| LogError::Corrupt { path: path.to_owned(), offset: 0, reason };
     let len = usize::try_from(len).ok().filter(|_| len <= READ_LIMIT_BYTES);
-    let bytes = read_all(&*file, 0, len.ok_or_else(|| corrupt("longer than any segment"))?);
+    let bytes = read_all(&*file, 0, len.ok_or_else(|| corrupt("file is too large to be a segment"))?);
     let bytes = Bytes::from(bytes.map_err(io_error("read", path))?);
     if bytes.get(..HEADER_BYTES) != Some(&header(first)) {
-        // As in `Segment::open`.
+        // As in `Segment::open`, a last segment without a valid header or any record is an interrupted creation.
         return if last && bytes.len() <= HEADER_BYTES { Ok(Vec::new()) } else { Err(corrupt("bad header")) };
     }
     let Scan { offsets, end, .. } = scan(path, &bytes, first, last)?;
@@ -156,19 +157,19 @@ pub(super) fn entries(
     Ok(payloads.enumerate().map(|(n, payload)| (LogIndex(first.0.saturating_add(n as u64)), payload)).collect())
 }
 
-/// The index in a segment's name.
+/// Parses a segment's first index from its file name.
 pub(super) fn first_of(path: &Path) -> Result<LogIndex, LogError> {
     let name = path.file_stem().and_then(|name| name.to_str());
     let index = name.and_then(|name| name.parse().ok());
     index.map(LogIndex).ok_or_else(|| LogError::Corrupt {
         path: path.to_owned(),
         offset: 0,
-        reason: "not a segment's name",
+        reason: "invalid segment file name",
     })
 }
 
 impl Segment {
-    /// Header and name are durable on return.
+    /// Creates an empty segment. Its header and file name are durable on return.
     pub(super) fn create(disk: &dyn Disk, dir: &Path, first: LogIndex) -> Result<Self, LogError> {
         let path = dir.join(format!("{:020}.{EXTENSION}", first.0));
         let file = disk.create(&path).map_err(io_error("create", &path))?;
@@ -178,17 +179,21 @@ impl Segment {
         Ok(Self { path, file, first, offsets: Vec::new(), len_bytes: HEADER_BYTES as u64 })
     }
 
-    /// Reads the segment through. In the `last` one a torn append is cut, a creation that was cut short is undone
-    /// (`None`), and what is left is durable on return: its last batch may never have been synced.
+    /// Opens a segment and validates its records.
+    ///
+    /// The `last` segment is also recovered from a crash. A torn append is truncated, and the last batch, which may
+    /// never have been synced, is made durable. If the segment's creation was interrupted, the file is removed and
+    /// `None` is returned.
     pub(super) fn open(disk: &dyn Disk, path: &Path, first: LogIndex, last: bool) -> Result<Option<Self>, LogError> {
         let file = disk.open(path).map_err(io_error("open", path))?;
         let len = file.len().map_err(io_error("measure", path))?;
         let corrupt =
             |offset: usize, reason| LogError::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
-        let bytes = usize::try_from(len).map_err(|_| corrupt(0, "longer than memory"))?;
+        let bytes = usize::try_from(len).map_err(|_| corrupt(0, "file is too large to load into memory"))?;
         let bytes = read_all(&*file, 0, bytes).map_err(io_error("read", path))?;
         if bytes.get(..HEADER_BYTES) != Some(&header(first)) {
-            // The header is synced before the first record is written.
+            // The header is synced before any record is written, so this is an interrupted creation and no entry is
+            // lost.
             if last && bytes.len() <= HEADER_BYTES {
                 disk.remove(path).map_err(io_error("remove", path))?;
                 return Ok(None);
@@ -197,13 +202,13 @@ impl Segment {
         }
         let Scan { offsets, batch, end: offset } = scan(path, &bytes, first, last)?;
         if offset < bytes.len() {
-            tracing::info!(path = %path.display(), offset, bytes = bytes.len() - offset, "torn append cut");
-            // Before anything is appended: the rest of the torn records must not come to lie behind new ones.
+            tracing::info!(path = %path.display(), offset, bytes = bytes.len() - offset, "discarded a torn append at the end of the log");
+            // Truncate before the next append, so that remains of the torn records cannot end up after new records.
             file.set_len(offset as u64).map_err(io_error("cut", path))?;
         }
         if last {
-            // Read through the page cache, the last batch says nothing of the disk: its sync may have failed or never
-            // begun. After a failure a bare sync succeeds without writing, so the bytes are written once more.
+            // The last batch may exist only in the page cache, because its sync may have failed or never started. After
+            // a failed sync, another sync succeeds without writing anything, so write the bytes again first.
             let shown = bytes.get(batch..offset).unwrap_or_default();
             file.write_at(batch as u64, shown).map_err(io_error("write", path))?;
             file.sync().map_err(io_error("sync", path))?;
@@ -235,7 +240,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Entries `from..to`, both within the segment; `at_least_one` even when it exceeds `limit_bytes`.
+    /// Reads the entries `from..to` of this segment that fit into `limit_bytes`. With `at_least_one`, the first entry
+    /// is returned even if it exceeds the limit.
     pub(super) fn read(
         &self,
         from: LogIndex,
@@ -281,7 +287,7 @@ impl Segment {
         self.first
     }
 
-    /// The index after the last one.
+    /// Returns the index after this segment's last entry.
     pub(super) fn next(&self) -> LogIndex {
         LogIndex(self.first.0.saturating_add(self.offsets.len() as u64))
     }
@@ -295,8 +301,8 @@ impl Segment {
     }
 }
 
-/// Whether a sound record of a batch that began behind the damage at `offset` follows it: then the damaged batch had
-/// been synced, and is no torn append.
+/// Returns whether a valid record of a later batch follows the damage at `offset`. If so, the damaged batch had been
+/// synced, and is not a torn append.
 fn later_batch(bytes: &[u8], offset: usize) -> bool {
     let Some(rest) = bytes.get(offset..) else { return false };
     let marks = rest.windows(MARK.len()).enumerate().filter(|(_, window)| *window == MARK);

@@ -1,4 +1,5 @@
-//! Small durable values beside the log, each in a file that is replaced whole: checksum, then content.
+//! Stores small durable values beside the log. Each has its own file, which holds a checksum followed by the content,
+//! and is replaced atomically.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +9,7 @@ use flotilla_runtime::{Disk, read_file, write_file};
 
 use super::{LogError, Slot, io_error};
 
-/// A vote and a log id are far below it.
+/// Maximum size of a slot file. Votes and log ids are far smaller.
 const LIMIT_BYTES: u64 = 64 << 10;
 const CHECKSUM_BYTES: usize = 32;
 const VERSION: u8 = 1;
@@ -17,7 +18,7 @@ pub(super) struct Slots {
     dir: PathBuf,
     vote: Option<Bytes>,
     committed: Option<Bytes>,
-    /// With the last index that is purged.
+    /// The last purged index, and the value of [`Slot::Purged`].
     purged: Option<(Option<LogIndex>, Bytes)>,
 }
 
@@ -38,7 +39,7 @@ fn load(disk: &dyn Disk, path: &Path) -> Result<Option<Bytes>, LogError> {
     }
     match content.split_first() {
         Some((&VERSION, value)) => Ok(Some(Bytes::copy_from_slice(value))),
-        _ => Err(corrupt("format is not known here")),
+        _ => Err(corrupt("unknown format version")),
     }
 }
 
@@ -64,7 +65,7 @@ impl Slots {
         }
     }
 
-    /// Entries up to this index are gone, whatever lies on disk.
+    /// Returns the last purged index. Entries up to it count as deleted even if they are still on disk.
     pub(super) fn purged_upto(&self) -> Option<LogIndex> {
         self.purged.as_ref().and_then(|(upto, _)| *upto)
     }

@@ -1,8 +1,9 @@
-//! Rewriting a store of which little lives: sled's log grows to many times its content and never shrinks by itself.
+//! Compacts a store that holds little live data by copying it. sled's log grows to many times the size of its content,
+//! and never shrinks by itself.
 //!
-//! Order: the copy is written whole and synced, then the store is renamed aside, then the copy takes its name, then the
-//! folder is synced, then the old one goes. A crash before the second rename leaves the old store under its own name or
-//! aside, where [`settle`] takes it back; after it, the copy is the store.
+//! The order is: write and sync the copy, rename the store to `.old`, rename the copy into place, sync the folder,
+//! delete `.old`. After a crash before the second rename, the old store is either in place or at `.old`, from where
+//! [`recover`] restores it. After the second rename, the copy is the store.
 
 use std::{
     ffi::OsString,
@@ -15,7 +16,8 @@ use sled::{Batch, Db};
 
 use super::{io_error, open_db, side_files, sled_error};
 
-/// When a rewrite pays (measured: 475 MiB on disk for 30 MiB alive, rewritten in 0.7 s).
+/// The conditions for compaction: the store must exceed `disk_bytes`, and be more than `times_live` times its live
+/// data. In one measurement, 475 MiB on disk with 30 MiB of live data were compacted in 0.7 s.
 #[derive(Clone, Copy)]
 pub(super) struct Threshold {
     pub(super) disk_bytes: u64,
@@ -28,7 +30,7 @@ impl Default for Threshold {
     }
 }
 
-/// Rows per batch of the copy: bounds its memory at 16 MiB.
+/// Rows copied per batch, which bounds the memory used at 16 MiB.
 const COPY_ROWS: usize = 1_000;
 
 fn beside(dir: &Path, suffix: &str) -> PathBuf {
@@ -48,13 +50,13 @@ fn remove(dir: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Ends a rewrite that a crash cut.
-#[expect(clippy::disallowed_methods, reason = "sled owns its folder and knows no Disk")]
+/// Cleans up after a compaction that was interrupted by a crash.
+#[expect(clippy::disallowed_methods, reason = "sled accesses its folder directly, not through Disk")]
 pub(super) fn settle(dir: &Path) -> Result<(), StoreError> {
     let old = beside(dir, ".old");
     let exists = |path: &Path| path.try_exists().map_err(io_error("examine the store's folder"));
     if !exists(dir)? && exists(&old)? {
-        fs::rename(&old, dir).map_err(io_error("take back the store"))?;
+        fs::rename(&old, dir).map_err(io_error("restore the store after an interrupted compaction"))?;
     }
     remove(&beside(dir, ".new"))?;
     remove(&old)
@@ -69,7 +71,8 @@ fn disk_bytes(dir: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// The store in `dir`, rewritten when `threshold` says so and there is room for it.
+/// Compacts the store in `dir` if it exceeds `threshold`, and returns the open store. If the copy fails, returns the
+/// store unchanged.
 pub(super) fn compact(dir: &Path, db: Db, live_bytes: u64, threshold: Threshold) -> Result<Db, StoreError> {
     let on_disk = disk_bytes(dir).map_err(io_error("measure the store"))?;
     if on_disk <= threshold.disk_bytes || live_bytes >= on_disk / threshold.times_live.max(1) {
@@ -77,17 +80,17 @@ pub(super) fn compact(dir: &Path, db: Db, live_bytes: u64, threshold: Threshold)
     }
     let (new, old) = (beside(dir, ".new"), beside(dir, ".old"));
     if let Err(error) = copy(&db, &new) {
-        // On a full disk the store is as good as it was. What stays of the copy goes with the next start.
+        // The original store is still intact, even if the disk is full. The next start removes any remains of the copy.
         let _ = remove(&new);
         tracing::warn!(
             error = &error as &dyn std::error::Error,
             disk_bytes = on_disk,
-            "the store could not be rewritten"
+            "failed to compact the state store"
         );
         return Ok(db);
     }
     drop(db);
-    #[expect(clippy::disallowed_methods, reason = "sled owns its folder and knows no Disk")]
+    #[expect(clippy::disallowed_methods, reason = "sled accesses its folder directly, not through Disk")]
     let rename = |from: &Path, to: &Path| fs::rename(from, to).map_err(io_error("rename the store"));
     rename(dir, &old)?;
     rename(&new, dir)?;
@@ -95,7 +98,7 @@ pub(super) fn compact(dir: &Path, db: Db, live_bytes: u64, threshold: Threshold)
         sync_dir(folder)?;
     }
     remove(&old)?;
-    tracing::info!(disk_bytes = on_disk, live_bytes, "store rewritten");
+    tracing::info!(disk_bytes = on_disk, live_bytes, "compacted the state store");
     open_db(dir)
 }
 
@@ -112,7 +115,7 @@ fn copy(from: &Db, dir: &Path) -> Result<(), StoreError> {
     }
     to.flush().map_err(sled_error("flush the copy of the store"))?;
     drop(to);
-    // sled's own flush does not reach a disk with a volatile cache.
+    // sled's `flush` does not flush a volatile disk cache, so sync each file.
     for entry in fs::read_dir(dir).map_err(io_error("sync the copy of the store"))? {
         let path = entry.map_err(io_error("sync the copy of the store"))?.path();
         fs::File::open(path).and_then(|file| file.sync_all()).map_err(io_error("sync the copy of the store"))?;

@@ -1,5 +1,6 @@
-//! Frozen views: the tree as it is, with the old values of what changed since laid over it. Taking one costs nothing;
-//! each write pays for the keys it touches first.
+//! Frozen views: snapshot reads that overlay the live tree with the *before-images* (old values) of the keys changed
+//! since. Creating a view is free. Each write pays for saving the old values of the keys that it is the first to
+//! change.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -12,7 +13,7 @@ use sled::Db;
 
 use super::{Inner, rows};
 
-/// Before-images of one view; `None` for a key that did not exist.
+/// The old values of the keys changed since one view was created. `None` means that the key did not exist.
 #[derive(Default)]
 pub(super) struct Images(Mutex<State>);
 
@@ -20,11 +21,11 @@ pub(super) struct Images(Mutex<State>);
 struct State {
     rows: BTreeMap<(Table, Vec<u8>), Option<Bytes>>,
     bytes: usize,
-    /// More would have had to be kept than the budget allows; what was kept is gone.
+    /// Whether the before-images exceeded the budget and were discarded, which makes the view unreadable.
     spent: bool,
 }
 
-/// What an image costs beside its key and value: the map's node and its two allocations, roughly.
+/// Approximate memory per before-image in addition to its key and value: the map's node and two allocations.
 const IMAGE_OVERHEAD_BYTES: usize = 128;
 
 impl Images {
@@ -32,7 +33,8 @@ impl Images {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps what `batch` is about to change. Under the write side of the tree's lock.
+    /// Saves the current values of the keys that `batch` is about to change. The caller must hold the tree's write
+    /// lock.
     pub(super) fn keep(&self, db: &Db, batch: &Batch, budget_bytes: usize) -> Result<(), StoreError> {
         let mut state = self.lock();
         for (table, key) in batch.0.keys() {
@@ -52,14 +54,14 @@ impl Images {
     }
 }
 
-/// The reading end of a view.
+/// A read-only view of the store as it was when the view was created.
 pub(super) struct Frozen {
     pub(super) inner: Arc<Inner>,
     pub(super) images: Arc<Images>,
 }
 
 impl Frozen {
-    /// Under the read side of the tree's lock.
+    /// Locks the before-images, or fails if they were discarded. The caller must hold the tree's read lock.
     fn images(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = self.images.lock();
         if state.spent { Err(StoreError::FrozenTooLong) } else { Ok(state) }
@@ -83,7 +85,7 @@ impl Rows for Frozen {
         let mut tree = rows::walk(&self.inner.db, table, from).peekable();
         let mut page = Page::new(limit);
         while !page.is_full() {
-            // A merge of two ordered sequences in which the image hides the tree's row of the same key.
+            // Merge the two sorted sequences. A before-image takes precedence over the tree's row with the same key.
             let image_first = match (images.peek(), tree.peek()) {
                 (Some((image, _)), Some(Ok((row, _)))) if image.as_slice() == row.as_ref() => {
                     tree.next();

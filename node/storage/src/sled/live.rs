@@ -1,20 +1,21 @@
-//! How much of a store lives: kept beside its rows, because to read millions of them takes a start some seconds.
+//! Tracks the size of the live data in a counter stored with the rows. Summing millions of rows would add seconds to
+//! each start.
 
 use flotilla_base::store::StoreError;
 use sled::{Batch, Db};
 
 use super::sled_error;
 
-/// Before all rows (`rows`), where those lie that change with every write.
+/// The counter's key. It sorts before all rows, next to the rows that also change with every write.
 pub(super) const KEY: [u8; 1] = [0];
 
-/// What keys and values take, about.
+/// Returns the approximate total size of all keys and values.
 pub(super) fn bytes(db: &Db) -> Result<u64, StoreError> {
     let kept = db.get(KEY).map_err(sled_error("read the store"))?;
     if let Some(kept) = kept.as_deref().and_then(|kept| kept.first_chunk()) {
         return Ok(u64::from_be_bytes(*kept));
     }
-    // Nothing was written yet, or only by a program that did not count.
+    // There is no counter if the store is empty, or was written by a release that did not keep one.
     let mut sum = 0u64;
     for row in db.iter() {
         let (key, value) = row.map_err(sled_error("measure the store"))?;

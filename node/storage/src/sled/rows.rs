@@ -1,6 +1,9 @@
-//! How a row lies in the tree. The head of a row is at `0, table, key`, so that heads have the order of the contract;
-//! the value follows its tag there when it is short. A long value lies in pieces at `1, table, length of key, key,
-//! number`, which no other key's pieces can be mixed up with, and its head says how many there are.
+//! Encodes rows in the sled tree.
+//!
+//! Each row has a *head* at the key `0, table, key`, so heads sort in the order that the `Store` contract requires. A
+//! short value is stored in the head, after a tag byte. A long value is split into pieces at `1, table, key length,
+//! key, piece number`, and the head stores its length. Including the key length keeps the pieces of different keys
+//! apart.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_base::store::{Page, Row, StoreError, Table};
@@ -8,7 +11,7 @@ use sled::{Batch, Db, IVec};
 
 use super::sled_error;
 
-/// sled reclaims the space of small items only.
+/// Maximum size of one stored piece of a value. sled reclaims the space of small items only.
 pub(super) const PIECE_BYTES: usize = 16 << 10;
 
 const HEAD: u8 = 0;
@@ -25,14 +28,14 @@ fn piece_key(table: Table, key: &[u8], number: u32) -> Vec<u8> {
     [&[PIECE, table.0], len.as_slice(), key, &number.to_be_bytes()].concat()
 }
 
-/// What a head says of its value.
+/// A decoded head: either the value itself, or the size of a value that is stored in pieces.
 enum Head<'a> {
     Inline(&'a [u8]),
     Split { pieces: u32, len: u32 },
 }
 
 fn parse(table: Table, head: &[u8]) -> Result<Head<'_>, StoreError> {
-    let corrupt = || StoreError::Corrupt { table, reason: "malformed head of a row".to_owned() };
+    let corrupt = || StoreError::Corrupt { table, reason: "malformed row head".to_owned() };
     match head.split_first() {
         Some((&INLINE, value)) => Ok(Head::Inline(value)),
         Some((&SPLIT, rest)) => {
@@ -68,7 +71,8 @@ pub(super) fn get(db: &Db, table: Table, key: &[u8]) -> Result<Option<Bytes>, St
     head.map(|head| value(db, table, key, &head)).transpose()
 }
 
-/// Rows of `table` from `from` on, lazily: the caller holds the lock while it walks.
+/// Iterates lazily over the keys and heads of `table`, starting at `from`. The caller must hold the tree's lock while
+/// iterating.
 pub(super) fn walk<'a>(
     db: &'a Db,
     table: Table,
@@ -93,7 +97,8 @@ pub(super) fn page(db: &Db, table: Table, from: &[u8], limit: usize) -> Result<V
     Ok(page.into_rows())
 }
 
-/// Adds to `batch` what makes `key` hold `new`: no piece of an older value is left behind. How long that one was.
+/// Adds the operations to `batch` that set `key` to `new`, or delete it for `None`, including the removal of obsolete
+/// pieces. Returns the length of the old value.
 pub(super) fn change(
     db: &Db,
     batch: &mut Batch,

@@ -14,7 +14,7 @@ pub(super) fn sync(store: &Path) -> io::Result<()> {
     File::open(store.join(FOLDER))?.sync_all()
 }
 
-/// Hashes the names and contents of all of them.
+/// Hashes the names and contents of all side files.
 pub(super) fn fingerprint(store: &Path) -> io::Result<[u8; 32]> {
     let mut all = blake3::Hasher::new();
     for_each(store, |path, file| {
@@ -25,7 +25,7 @@ pub(super) fn fingerprint(store: &Path) -> io::Result<[u8; 32]> {
     Ok(*all.finalize().as_bytes())
 }
 
-/// Visits them in the order of their names.
+/// Calls `visit` for each side file, sorted by name.
 fn for_each(store: &Path, mut visit: impl FnMut(&Path, File) -> io::Result<()>) -> io::Result<()> {
     let mut paths = fs::read_dir(store.join(FOLDER))?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     paths.sort_unstable();

@@ -1,8 +1,8 @@
-//! Presence that is asked for ahead (`protocols.md` §1, flow 3): who gets a manifest wants its blobs next, so each node is
-//! asked for all of them in one frame while the client reads.
+//! Locates blobs before they are requested. A client that fetches a manifest will request its blobs next, so this node
+//! asks each other node about all of them in one request while the client is still reading.
 //!
-//! Invariant: what is known from here is a hint. It names whom to ask for the bytes first, once; whoever has them no more says
-//! so, and all are asked as ever.
+//! Invariant: the result is only a hint, used once, for which node to try first. If that node no longer has the blob,
+//! it says so and the normal lookup follows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,11 +17,13 @@ use super::{
 };
 use crate::{Transfer, cluster::have::Holder};
 
-/// From a manifest to the last of its blobs, for a client that takes a few at a time.
+/// How long a hint is kept. This covers the time from a manifest to its last blob, for a client that pulls a few blobs
+/// at a time.
 const KNOWN: Duration = Duration::from_secs(60);
 const KNOWN_MOST: usize = 16_384;
 
-/// Manifests whose blobs are looked for at once: beyond it clients find out as they ask.
+/// Maximum number of manifests whose blobs are being located at once. The blobs of further manifests are located on
+/// demand.
 const LOOKS_MOST: usize = 16;
 
 #[derive(Clone)]
@@ -37,28 +39,30 @@ impl Default for Ahead {
 }
 
 impl Cluster {
-    /// The nearest node that had the blob whole a moment ago and lives. Told once.
+    /// Removes and returns the hint for a blob: the nearest node that recently had the complete blob. Returns `None` if
+    /// that node is suspect.
     pub(crate) fn foreseen(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.ahead.holders.get(digest)?;
         self.ahead.holders.remove(digest);
         (!self.is_suspect(holder)).then_some(holder)
     }
 
-    /// As [`Cluster::foreseen`], if it is in this region. From another region only the head takes a blob, once for all.
+    /// Like [`Cluster::take_hint`], but only if the hinted node is in this region. Only the region head copies from
+    /// another region, so that the blob crosses the link once.
     pub(crate) fn foreseen_near(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.ahead.holders.get(digest)?;
         if self.is_near(holder) { self.foreseen(digest) } else { None }
     }
 
-    /// Somebody found out that `holder` has the blob whole.
+    /// Records the hint that `holder` has the complete blob.
     pub(crate) fn foresee(&self, digest: &Digest, holder: NodeId) {
         self.ahead.holders.put(*digest, holder, KNOWN);
     }
 
-    /// As [`Cluster::holders`], from what is foreseen if anything is.
+    /// Like [`Cluster::holders`], but returns only the hinted node if there is a hint.
     pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
         match self.foreseen(digest) {
-            // What else there is to know of it comes with its head.
+            // The length and root are placeholders. The real values arrive with the node's response.
             Some(node) => vec![Holder { node, held: Held::Sealed { len: flotilla_base::ByteLen(0), root: [0; 32] } }],
             None => self.holders(digest).await,
         }
@@ -74,8 +78,8 @@ impl Cluster {
 }
 
 impl Transfer {
-    /// Somebody will ask for these blobs soon: finds out which nodes have those that are not here. Returns at once; what is
-    /// not found out in time is asked for as ever.
+    /// Starts a background lookup of the nodes that store these blobs, because a client is about to request them. Blobs
+    /// stored on this node are skipped. Returns immediately. A blob that is not located in time gets the normal lookup.
     pub fn look_ahead(&self, digests: impl FnOnce() -> Vec<Digest>) {
         let core = self.core.clone();
         if core.cluster.is_alone() || core.host.tasks.drain().is_begun() {
@@ -90,7 +94,7 @@ impl Transfer {
             let _look = look;
             let mut missing = Vec::new();
             for digest in digests.into_iter().take(HAVE_MOST) {
-                // A disk that fails says so when the blob is asked for.
+                // Disk errors are ignored here. They are reported when the blob is requested.
                 if !core.blobs.is_sealed(&digest).await.unwrap_or(true) {
                     missing.push(digest);
                 }

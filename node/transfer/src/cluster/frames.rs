@@ -1,5 +1,5 @@
-//! The body of a want's answer: small frames, and raw bytes that are passed on as they came. A frame is a byte that says
-//! what it is, its length as four bytes, and that many bytes.
+//! The framing of the response body of a `Want` request: small control frames, and data frames whose bytes are
+//! forwarded without copying. A frame consists of a one-byte kind, a four-byte length and the payload.
 
 use std::collections::VecDeque;
 
@@ -12,11 +12,12 @@ use serde::{Deserialize, Serialize};
 use super::reason::Reason;
 
 const FORMAT: u8 = 1;
-/// Of a frame that is read as a whole.
+/// Maximum payload size of a head frame or end frame, in bytes.
 const HEAD_MOST: usize = 64 << 10;
-/// Of the hashes of a blob's pieces: 32 GiB. What is larger is verified as a whole only.
+/// Maximum size of a blob's list of piece hashes, in bytes. This covers blobs of up to 32 GiB. Larger blobs are
+/// verified only by their digest.
 pub(crate) const PIECES_MOST: usize = 1 << 20;
-/// Of one frame of bytes.
+/// Maximum payload size of a data frame, in bytes.
 const DATA_MOST: usize = 16 << 20;
 
 const WAIT: u8 = 0;
@@ -25,49 +26,49 @@ const DATA: u8 = 2;
 const END: u8 = 3;
 const PIECES: u8 = 4;
 
-/// The blob is known to be there.
+/// The frame that confirms that the blob is available. It precedes the data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
     pub len: ByteLen,
     pub sealed: bool,
-    /// Of the want's origins those that answered that they have the blob, by their place.
+    /// Indexes into the request's `origins` of the origins that confirmed having the blob.
     pub delivered: Vec<u16>,
 }
 
-/// How the frames end.
+/// The last frame of a response, which gives its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum End {
-    /// All bytes were sent, and they are what the digest names.
+    /// All bytes were sent, and they match the digest.
     Sealed { root: [u8; 32] },
-    /// What there is was sent; it is not the whole blob.
+    /// The sender sent all the bytes it has, but they are only part of the blob.
     Short,
-    /// Nothing of it is here, and none will come.
+    /// The sender has no part of the blob and will not fetch it.
     NotHere,
-    /// Every source of the asker has failed, and how.
+    /// All of the requester's origins failed, each for the given reason.
     Failed(Vec<(Origin, Reason)>),
-    /// This node does not do it now: the next candidate is to be asked.
+    /// The sender cannot serve the request right now. The requester should try the next candidate.
     Moved,
 }
 
 #[derive(Debug)]
 pub(crate) enum Frame {
-    /// Nothing yet; the sender lives.
+    /// A keep-alive: the sender has nothing to send yet.
     Wait,
     Head(Head),
-    /// BLAKE3 of each piece of a sealed blob.
+    /// The BLAKE3 hash of each piece of a complete blob.
     Pieces(Vec<[u8; 32]>),
-    /// The next bytes; not necessarily a whole frame of them.
+    /// The next bytes of the blob. This may be only part of a data frame.
     Data(Bytes),
     End(End),
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("a frame of kind {0} with {1} bytes")]
+    #[error("invalid frame of kind {0} with {1} bytes")]
     Unknown(u8, usize),
     #[error("malformed frame")]
     Malformed(#[source] codec::CodecError),
-    #[error("the frames were cut")]
+    #[error("the frame stream ended unexpectedly")]
     Cut(#[source] Option<StreamError>),
 }
 
@@ -85,7 +86,7 @@ fn small(kind: u8, payload: &[u8]) -> Bytes {
 }
 
 fn coded<T: Serialize>(kind: u8, value: &T) -> Bytes {
-    // These types have no `Serialize` that refuses; an empty frame would be found malformed.
+    // Serializing these types cannot fail. If it did, the receiver would reject the empty frame as malformed.
     small(kind, &codec::encode(FORMAT, value).unwrap_or_default())
 }
 
@@ -101,23 +102,23 @@ pub(crate) fn end(end: &End) -> Bytes {
     coded(END, end)
 }
 
-/// `None` when there are too many.
+/// Encodes the piece hashes as a frame. Returns `None` if there are too many for one frame.
 pub(crate) fn pieces(hashes: &[[u8; 32]]) -> Option<Bytes> {
     (hashes.len() * 32 <= PIECES_MOST).then(|| small(PIECES, hashes.as_flattened()))
 }
 
-/// The header goes before the bytes, which are not copied.
+/// Appends a data frame to `out`, as a header followed by `bytes`, which are not copied.
 pub(crate) fn data(bytes: Bytes, out: &mut VecDeque<Bytes>) {
     out.push_back(Bytes::copy_from_slice(&header(DATA, bytes.len())));
     out.push_back(bytes);
 }
 
-/// Takes a stream apart.
+/// Splits a byte stream into frames.
 pub(crate) struct Frames {
     body: ByteStream,
-    /// Came, and was not looked at.
+    /// Received bytes that have not been parsed yet.
     chunk: Bytes,
-    /// Of a header, or of a frame that is read as a whole.
+    /// The bytes collected so far of a frame header or a control frame's payload.
     gathered: BytesMut,
     /// Kind and length of the frame that is being read.
     current: Option<(u8, usize)>,
@@ -128,10 +129,10 @@ impl Frames {
         Self { body, chunk: Bytes::new(), gathered: BytesMut::new(), current: None }
     }
 
-    /// Cancel safe.
+    /// Returns the next frame. Cancel safe.
     ///
     /// # Errors
-    /// The stream ended or was cut, or is not one of frames. Nothing more is to be read then.
+    /// Fails if the stream ends, breaks or is not validly framed. Do not read again after an error.
     pub(crate) async fn next(&mut self) -> Result<Frame, FrameError> {
         loop {
             if let Some(frame) = self.take()? {
@@ -145,7 +146,7 @@ impl Frames {
         }
     }
 
-    /// What the bytes that are here come to; `None` when they are used up.
+    /// Parses the next frame from the received bytes. Returns `None` if more bytes are needed.
     fn take(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
             match self.current {
@@ -202,7 +203,7 @@ impl Frames {
         }
     }
 
-    /// Whether `len` bytes are gathered.
+    /// Moves received bytes into `buffer` until it holds `len` bytes, and returns whether it does.
     fn gather(&mut self, len: usize) -> bool {
         let missing = len.saturating_sub(self.gathered.len()).min(self.chunk.len());
         self.gathered.extend_from_slice(&self.chunk.split_to(missing));

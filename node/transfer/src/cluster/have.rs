@@ -1,4 +1,5 @@
-//! Presence is asked, never recorded (`protocols.md` §1).
+//! Finds the nodes that store a blob by asking them. Which node stores which blob is not tracked in the replicated
+//! state.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::{
     protocol::{Have, Held},
 };
 
-/// What a node that is well needs to look at its disk.
+/// The time that a healthy node needs to check its disk for a blob.
 const ANSWER: Duration = Duration::from_millis(50);
 
 /// A node that has some or all of a blob.
@@ -27,7 +28,7 @@ impl Holder {
         matches!(self.held, Held::Sealed { .. })
     }
 
-    /// Bytes from the beginning.
+    /// Returns how many bytes the node has, counted from the start of the blob.
     pub(crate) fn prefix(&self) -> u64 {
         match self.held {
             Held::None => 0,
@@ -38,12 +39,12 @@ impl Holder {
 }
 
 impl Cluster {
-    /// Nodes that may have the blob: the read set of its rings, and the copies that its record names. Who is gone for good
-    /// is not among them: nobody would ever hear from him.
+    /// Returns the nodes that may have the blob: the read set of the rings, plus the nodes named in the blob's record.
+    /// Nodes that have left the cluster are excluded, because they would never answer.
     pub(super) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         let view = self.view.load();
         let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
-        // A state that cannot be read says so elsewhere; the rings are known all the same.
+        // An error reading the state is reported elsewhere. The nodes from the rings are still usable.
         if let Ok(Some(record)) = view.tables().blob(digest)
             && let flotilla_state::Placement::Copies(copies) = &record.placement
         {
@@ -54,10 +55,12 @@ impl Cluster {
         nodes
     }
 
-    /// Other nodes that hold `digest`, the best first: sealed before growing, this region's before others', near before
-    /// far. Who is suspect is not asked. Who is slow to answer is waited for as long as a hop may be silent, unless
-    /// another has it whole: an answer that is missing is no "none" (1, 4). For other regions nobody waits when this one
-    /// has it. Cancel safe.
+    /// Returns the other nodes that store `digest`, best first: complete copies before partial ones, then this region
+    /// before others, then by round-trip time. Cancel safe.
+    ///
+    /// Suspect nodes are not asked. Unless another node has the complete blob, a slow node is waited for up to its idle
+    /// timeout, because a missing answer does not mean that the node lacks the blob (invariants 1 and 4). Other regions
+    /// are not waited for if this region has the blob.
     pub(crate) async fn holders(&self, digest: &Digest) -> Vec<Holder> {
         if self.is_alone() {
             return Vec::new();
@@ -67,7 +70,8 @@ impl Cluster {
         if !holders.is_empty() || !self.is_promised(digest) {
             return holders;
         }
-        // Nodes that joined again, as all do after a promotion, have their blobs and other places on the ring (4).
+        // Ask all remaining nodes too. A node that rejoined, as all do after a promotion, still has its blobs but has
+        // new ring positions (invariant 4).
         let nodes = self.nodes();
         let rest: Vec<NodeId> =
             nodes.map.nodes().iter().map(|node| node.id).filter(|node| !read_set.contains(node)).collect();

@@ -1,9 +1,10 @@
-//! The holder's side of the lease (`protocols.md` §1, "Holder rules"): granted by a majority of one round, valid until
-//! shortly before the members may forget it, renewed by a task that ends with the guard.
+//! The holder's side of a lease. A lease is granted when a majority of its members agree in one round of requests. It
+//! stays valid until shortly before the members may expire it. A background task renews it until the guard is dropped.
+//! See `docs/protocols.md#fills`.
 //!
-//! Invariant: a name that was released, lost, or given up is never claimed with again.
+//! Invariant: a claim id that was released, lost or abandoned is never used again.
 //!
-//! A node that is alone has granted it to itself, and keeps it however late it renews.
+//! The only node of a cluster grants leases to itself, and keeps them however late it renews.
 
 use std::{
     sync::{
@@ -31,16 +32,17 @@ use crate::{
     metrics::{LeaseResult, Metrics},
 };
 
-/// From sending the round that granted it. Less than [`super::members::TERM`], so that the holder stops first.
+/// How long the holder treats a lease as valid, counted from when it sent the granting round. This is shorter than
+/// [`super::lease_table::LEASE_TTL`], so the holder stops before the members expire the lease.
 pub(crate) const VALID: Duration = Duration::from_millis(2_700);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// Between two rounds of a split vote, with [`RETRY_SPREAD`] of chance on top.
+/// The delay between two rounds after a split vote. A random delay of up to [`RETRY_JITTER`] is added.
 const RETRY: Duration = Duration::from_millis(300);
 const RETRY_SPREAD: Duration = Duration::from_millis(200);
-/// How long an asker whose ring is old waits for the newer one.
+/// How long a requester with an outdated ring waits for the newer one.
 const CATCH_UP: Duration = Duration::from_millis(500);
-/// Members that cannot be reached for so long are gone, whatever the failure detector says; nor are those waited for longer
-/// that answer and cannot grant.
+/// How long to try for a majority before continuing without a lease. This applies whatever the failure detector says,
+/// and also when the members answer but cannot grant.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
@@ -50,20 +52,20 @@ pub(crate) struct MajorityLease {
     metrics: Metrics,
 }
 
-/// What one round came to.
+/// The result of one round of claim requests.
 #[derive(Debug)]
 enum Round {
     Granted {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
-    /// A majority says so, or somebody with a better name has begun.
+    /// A majority has granted the lease to this other claim, or a competing claim with a lower id is under way.
     Running(FillId),
     Split,
-    /// The ring has moved on; the round is void.
+    /// A member has a newer ring, with this epoch, so the round does not count.
     Stale(u64),
     Spent,
-    /// Fewer than a majority said anything at all.
+    /// Fewer than a majority of the members answered.
     Silent,
 }
 
@@ -97,7 +99,7 @@ impl MajorityLease {
                 round @ (Round::Silent | Round::Split | Round::Stale(_)) if attempt.gives_up(&round, begun) => {
                     self.metrics.lease(LeaseResult::Ungoverned);
                     self.metrics.ungoverned.inc();
-                    tracing::warn!(%key, "no majority of the lease's members grants it, going on without a lease");
+                    tracing::warn!(%key, "no majority granted the lease, continuing without one");
                     return Ok(Box::new(attempt.hold(None, None, self.metrics.clone())));
                 }
                 Round::Stale(epoch) => attempt.catch_up(epoch).await,
@@ -105,7 +107,7 @@ impl MajorityLease {
                     attempt = Attempt::new(&self.cluster, key, self.mint());
                     attempt.pause().await;
                 }
-                // Of an earlier attempt of this node, whose release is under way.
+                // `HeldBy` here is an earlier attempt of this node, whose release is still in flight.
                 Round::Running(_) | Round::Split | Round::Silent => attempt.pause().await,
             }
         }
@@ -118,12 +120,12 @@ impl Lease for MajorityLease {
     }
 }
 
-/// One name and whatever was granted to it, released when it is dropped.
+/// One attempt to hold a lease under one claim id. Dropping it releases any grants.
 struct Attempt {
     cluster: Cluster,
     key: LeaseKey,
     fill_id: FillId,
-    /// Members that may have heard of it.
+    /// The members that may have received the claim, and so must be sent the release.
     asked: Vec<NodeId>,
     done: bool,
     _debt: Debt,
@@ -148,7 +150,7 @@ impl Attempt {
         (nodes.map.epoch(), members)
     }
 
-    /// How long an answer is waited for.
+    /// Returns how long to wait for a member's answer.
     fn patience(&self, members: &[NodeId]) -> Duration {
         let health = self.cluster.health.load();
         let others = members.iter().filter(|member| **member != self.cluster.node);
@@ -156,7 +158,7 @@ impl Attempt {
         Duration::from_millis(500).max(slowest * 4)
     }
 
-    /// Asks every member once. Cancel safe: what it granted goes with the attempt.
+    /// Sends the claim to every member once. Cancel safe: any grants are released when the attempt is dropped.
     async fn round(&mut self, renew: bool) -> Round {
         let (epoch, members) = self.members();
         for member in &members {
@@ -178,7 +180,7 @@ impl Attempt {
                 if *member == cluster.node {
                     return Some(cluster.claim_here(request));
                 }
-                // One that is believed dead is asked too: the belief may be wrong, and nobody waits for it alone.
+                // Suspect members are asked too. The suspicion may be wrong, and a majority can decide without them.
                 let answer = timeout(patience, cluster.peers.call::<Claim>(*member, request)).await;
                 answer.ok()?.ok().map(|answer| answer.head)
             })
@@ -194,7 +196,8 @@ impl Attempt {
         self.judge(sent, renew, members.len(), &heard)
     }
 
-    /// `renew`: the majority that has it counts, whatever a member says that missed a renewal and let go.
+    /// Computes the result of a round from the answers so far. For a renewal, a majority of grants is enough even if
+    /// another member missed an earlier renewal and expired the lease.
     fn judge(&self, sent: Instant, renew: bool, members: usize, heard: &[ClaimAnswer]) -> Round {
         let majority = members / 2 + 1;
         let mut granted = 0;
@@ -228,8 +231,8 @@ impl Attempt {
         }
     }
 
-    /// Nobody is there who could grant it, or those who are have not done so for long: members whose ring is another than
-    /// this node's must not hold up a client for ever.
+    /// Returns whether to continue without a lease, because a majority is unreachable or has not granted it for too
+    /// long. Members whose ring differs from this node's must not block a client forever.
     fn gives_up(&self, round: &Round, begun: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
@@ -251,7 +254,8 @@ impl Attempt {
         tokio::time::sleep(RETRY + RETRY_SPREAD.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
-    /// `sent`: of the round that granted it; `None` for one that nobody granted.
+    /// Starts the renewal task and returns the lease's guard. `sent` is when the granting round was sent, or `None` if
+    /// no majority granted the lease.
     fn hold(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> Guard {
         let state = Arc::new(State {
             cluster: self.cluster.clone(),
@@ -291,7 +295,7 @@ impl Drop for Attempt {
             let release = &release;
             let told = others.iter().map(|member| cluster.peers.call::<Release>(*member, release));
             let mut told: FuturesUnordered<_> = told.collect();
-            // What does not arrive runs out.
+            // Failures are ignored: a lease whose release is lost simply expires.
             while told.next().await.is_some() {}
         });
     }
@@ -300,7 +304,7 @@ impl Drop for Attempt {
 struct State {
     cluster: Cluster,
     base: Instant,
-    /// Until when, after `base`.
+    /// The end of the lease's validity, in milliseconds after `base`.
     valid_ms: AtomicU64,
     ungoverned: AtomicBool,
     lost: AtomicBool,
@@ -319,7 +323,7 @@ impl State {
         }
         self.ungoverned.load(Ordering::Acquire)
             || self.base.elapsed().as_millis() < u128::from(self.valid_ms.load(Ordering::Acquire))
-            // A laptop that slept, or a machine that was too busy, does not ask an upstream twice for that.
+            // A single node keeps its lease, so a suspended or overloaded machine does not fetch the blob twice.
             || self.cluster.is_alone()
     }
 }
@@ -348,8 +352,8 @@ impl LeaseGuard for Guard {
     }
 }
 
-/// Renews until the guard is gone or the lease is lost. An attempt that nobody granted goes on claiming, and gives way
-/// when another holds the lease.
+/// Renews the lease until the guard is dropped or the lease is lost. An attempt without a majority keeps claiming, and
+/// stops as soon as another node holds the lease.
 async fn keep(mut attempt: Attempt, state: Arc<State>, mut gone: watch::Receiver<()>, metrics: Metrics) {
     let mut wait = RENEW_EVERY;
     loop {
@@ -370,7 +374,7 @@ async fn keep(mut attempt: Attempt, state: Arc<State>, mut gone: watch::Receiver
             round = attempt.round(renew) => round,
         };
         match round {
-            // One that came too late finds the lease lost: the name is spent.
+            // A renewal only counts while the lease is still valid. After that the claim id must not be used again.
             Round::Granted { sent, .. } if state.is_valid() => {
                 state.extend(sent);
                 state.ungoverned.store(false, Ordering::Release);
@@ -389,7 +393,7 @@ async fn keep(mut attempt: Attempt, state: Arc<State>, mut gone: watch::Receiver
     metrics.lease(LeaseResult::Lost);
 }
 
-/// The guard is gone: for good, or since its lease ran out before it could be renewed.
+/// Finishes an attempt whose guard was dropped. Counts the lease as lost if it expired before the work was done.
 fn let_go(attempt: &mut Attempt, state: &State, metrics: &Metrics) {
     attempt.done = state.done.load(Ordering::Acquire);
     if !attempt.done && !state.is_valid() {

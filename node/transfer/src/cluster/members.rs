@@ -1,9 +1,11 @@
-//! The member's side of the lease: a table in memory, nothing on disk, nothing replicated (`protocols.md` §1, "Member
-//! rules"). Pure: time comes with each call.
+//! The member's side of a lease: an in-memory table of the leases that this node has granted. The table is neither
+//! stored nor replicated, and callers pass in the current time. See `docs/protocols.md#fills`.
 //!
-//! Invariants: one lease per key at a time; a name that was released or ran out is not granted again while it could
-//! still be under way; after a start, and after it became a member for a key, nothing new is granted for [`WARMING`],
-//! as what this member or its predecessor had granted may still be held.
+//! Invariants:
+//! - Each key has at most one lease at a time.
+//! - A claim id that was released or has expired is not granted again while messages with it could still be in flight.
+//! - After this node starts, or becomes a member for a key, it grants no new lease for [`WARM_UP`]. An earlier grant by
+//!   this node or by the previous member may still be valid.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -20,29 +22,31 @@ use super::{
 };
 use crate::LeaseKey;
 
-/// From receipt; a holder counts [`super::lease::VALID`] from sending, so that clocks may differ by a tenth.
+/// How long a grant lasts, counted from when the member receives the claim. The holder counts
+/// [`super::lease::HOLDER_VALIDITY`] from when it sent the claim, so the two clocks may differ in speed by a tenth.
 pub(crate) const TERM: Duration = Duration::from_secs(3);
 pub(crate) const WARMING: Duration = TERM;
 
-/// How long it is remembered who was done with a key, and which names are spent: longer than any message lives.
+/// How long a key's last holder and expired claim ids are remembered. This is longer than any message stays in flight.
 const LINGER: Duration = Duration::from_secs(60);
-/// Of one key.
+/// Maximum number of expired claim ids remembered per key.
 const SPENT_MOST: usize = 4;
-/// Keys; some 10 MiB.
+/// Maximum number of keys in the table (about 10 MiB).
 const KEYS_MOST: usize = 65_536;
 
+/// The leases that this node has granted as a member, by key.
 pub(crate) struct Members {
     me: NodeId,
     started: Instant,
     map: ClusterMap,
-    /// Maps that were replaced of late, and when.
+    /// Recently replaced cluster maps, each with the time when it was replaced.
     former: VecDeque<(ClusterMap, Instant)>,
     slots: HashMap<LeaseKey, Slot>,
     sweep_at: usize,
     rules: Rules,
 }
 
-/// What a test may take away, to see that it is missed.
+/// Safety rules that the simulator can switch off, to check that it detects the resulting bugs.
 #[derive(Clone, Copy)]
 pub(crate) struct Rules {
     pub warming: bool,
@@ -51,14 +55,14 @@ pub(crate) struct Rules {
 
 struct Slot {
     held: Option<(FillId, Instant)>,
-    /// And until when it is told.
+    /// The node that last finished the work for this key, and until when it is reported to new holders.
     last_holder: Option<(NodeId, Instant)>,
     spent: VecDeque<FillId>,
     until: Instant,
 }
 
 impl Slot {
-    /// A lease that ran out is spent.
+    /// Expires the lease, the last holder and the remembered claim ids if their time is over.
     fn expire(&mut self, now: Instant) {
         if let Some((fill_id, expires)) = self.held
             && expires <= now
@@ -108,7 +112,7 @@ impl Members {
         self.rules
     }
 
-    /// Leases that are held by this table.
+    /// Returns the number of granted leases that have not expired.
     #[cfg(any(test, feature = "test-support"))]
     pub(crate) fn held(&self, now: Instant) -> usize {
         self.slots.values().filter(|slot| slot.held.is_some_and(|(_, expires)| expires > now)).count()
@@ -119,7 +123,8 @@ impl Members {
         self.slots.len()
     }
 
-    /// The ring as this node knows it now. Called soon after it changed: late means that the member warms longer.
+    /// Updates the table's ring. Call this soon after a ring change: the warm-up starts at the call, so a late call
+    /// prolongs it.
     pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
         if map.epoch() == self.map.epoch() {
             return;
@@ -144,7 +149,8 @@ impl Members {
         if let Some(slot) = self.slots.get_mut(&claim.key) {
             slot.expire(now);
             match slot.held {
-                // The others had said no to this name, and nobody asks them any more.
+                // This earlier grant never reached a majority. The members that refused it are no longer asked, so
+                // repeating it could create one.
                 Some((held, _)) if held == claim.fill_id && is_warming => return ClaimAnswer::Warming,
                 Some((held, _)) if held == claim.fill_id => {
                     slot.held = Some((held, now + TERM));
@@ -163,7 +169,7 @@ impl Members {
         ClaimAnswer::Ok { last_holder: slot.last_holder() }
     }
 
-    /// A release may come before its claim: its name is spent all the same.
+    /// Releases a lease. The release may arrive before its claim, so the claim id is marked as expired either way.
     pub(crate) fn release(&mut self, release: &ReleaseRequest, now: Instant) {
         let Some(slot) = self.slot(&release.key, now) else { return };
         slot.expire(now);
@@ -175,10 +181,11 @@ impl Members {
 
     fn is_warming(&self, key: &LeaseKey, now: Instant) -> bool {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < WARMING;
-        // What a node that is alone had granted, it had granted to itself, in a process that is gone.
+        // A single node needs no warm-up after a start: its earlier grants were to its own previous process.
         let alone = self.map.nodes().len() <= 1;
         let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
-        // Also one of three that decides alone now: the other two may have granted it.
+        // The warm-up also applies when the group of members shrinks, because the former members may have granted the
+        // lease.
         let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
         let became = self.former.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
         became || (is_recent(self.started) && !alone)
@@ -202,7 +209,8 @@ impl Members {
     }
 }
 
-/// In a cluster that is not founded a node decides for itself.
+/// Returns whether `node` is a member of the lease for `key`. Before the cluster is founded, each node decides for
+/// itself.
 fn is_member(map: &ClusterMap, node: NodeId, key: &LeaseKey) -> bool {
     let members = map.lease_members(ring_key(key), None);
     members.is_empty() || members.contains(node)

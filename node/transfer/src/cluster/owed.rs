@@ -1,7 +1,7 @@
-//! Which regions are to have copies of a blob, and why. Pure.
+//! Pure functions that decide which regions must store replicas of a blob.
 //!
-//! Invariant: what somebody was told is kept is owed by two nodes at least, if there are two: where the regions that
-//! promised it have fewer, all regions owe it.
+//! Invariant: a durable blob is required on at least two nodes, if the cluster has two. If the blob's home regions have
+//! fewer nodes, every region must store it.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -10,25 +10,25 @@ use flotilla_state::{BlobRecord, Placement};
 
 use super::blob_key;
 
-/// Durable copies of a blob in each region that keeps it, where there are as many nodes.
+/// Number of replicas of a durable blob in each region that must store it, if the region has that many nodes.
 pub const PROMISED_COPIES: usize = 3;
 
-/// With fewer nodes than these the loss of one may lose a blob.
+/// Minimum number of nodes in a blob's home regions. With fewer, losing one node could lose the blob.
 const KEEPERS_LEAST: usize = 2;
 
-/// What a region's owners of a blob are to have of it.
+/// The obligation of a region's owners to store a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owed {
-    /// Somebody was told that it is kept, and here it is: these copies are never evicted.
+    /// The blob is durable and this region must store it. These replicas are never evicted.
     Kept,
-    /// The region is for disaster recovery: it has whatever the cluster has, as long as there is room.
+    /// The region is for disaster recovery, so it stores every blob of the cluster while it has room.
     ForRecovery,
-    /// It is here when a client of this region wanted it. Such copies go when room is needed: it can be had from elsewhere
-    /// again.
+    /// The region stores the blob only after one of its clients requested it. These copies can be evicted, because the
+    /// blob can be fetched again.
     Shared,
 }
 
-/// What `region` owes of the blob that `record` is about.
+/// Returns the obligation of `region` to store the blob that `record` describes.
 pub fn owed(map: &ClusterMap, region: &str, record: &BlobRecord) -> Owed {
     let is_for_recovery = is_for_recovery(map, region);
     if record.is_promised() && (is_for_recovery || is_home(map, region, record)) {
@@ -40,28 +40,29 @@ pub fn owed(map: &ClusterMap, region: &str, record: &BlobRecord) -> Owed {
     }
 }
 
-/// Whether all who share the region's blobs are for disaster recovery.
+/// Returns whether all nodes on the region's ring are disaster recovery nodes.
 pub(crate) fn is_for_recovery(map: &ClusterMap, region: &str) -> bool {
     let sharing = map.sharing(region);
     !sharing.is_empty() && sharing.iter().all(|node| node.dr)
 }
 
-/// All nodes that are to keep the blob: its owners in each region that does.
+/// Returns the blob's keepers: its owners in every region that must store it durably.
 pub fn keepers(map: &ClusterMap, digest: &Digest, record: &BlobRecord) -> Vec<NodeId> {
     let regions = map.regions().filter(|region| owed(map, region, record) == Owed::Kept);
     regions.flat_map(|region| map.owners(region, blob_key(digest), PROMISED_COPIES).as_slice().to_vec()).collect()
 }
 
-/// Of what was promised: other regions than that of `node` keep it, and have had it all, so that a copy on `node` is worth
-/// no more than a cached one. While somebody is to get his part by a new ring nobody's copy is: the nodes that owe the blob now may
-/// have come a moment ago, to a region that was lost, and the only copies be where it stood in for them.
+/// Returns whether other regions store this durable blob, so that the copy on `node` can be treated as a cached one.
+///
+/// This is never the case while a ring change is unsettled. The new owners may have just joined a region that was lost,
+/// and the only copies may still be in the region that stood in for it.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
     let region = map.region_of(node).unwrap_or_default();
     map.is_settled() && record.placement == Placement::Placed && owed(map, region, record) != Owed::Kept
 }
 
-/// Whether the region promised the blob, or has to stand in for those that did. Where no record names them, they are the
-/// regions of its copies.
+/// Returns whether `region` is a home of the blob, or must stand in for homes that have too few nodes. If the record
+/// names no homes, the regions of its recorded copies are the homes.
 fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),

@@ -1,5 +1,5 @@
-//! What nodes ask each other about blobs and leases. Kinds 0x02xx (`protocols.md` §1). Heads are small; the bytes of a
-//! blob come behind them, in the frames of `frames`.
+//! The node-to-node messages about blobs and leases (kinds 0x02xx). The messages are small. A blob's bytes follow in
+//! the response body, framed as described in the `frames` module.
 
 use std::{fmt, time::Duration};
 
@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseKey;
 
-/// Names one attempt to hold a lease, for ever: a lease that was released or ran out is never taken up again under its
-/// name. The lower one wins a split vote.
+/// The unique id of one attempt to hold a lease. An id is never used again after its lease was released or has expired.
+/// In a split vote the lower id wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct FillId {
-    /// Random, so that no node wins always.
+    /// A random number that is compared first, so that the same node does not always win.
     pub priority: u64,
     pub node: NodeId,
-    /// Of the node's process; random.
+    /// A random number chosen when the node's process starts.
     pub boot: u64,
     pub counter: u64,
 }
@@ -30,40 +30,40 @@ impl fmt::Display for FillId {
     }
 }
 
-/// Asked of each member of a key's lease.
+/// Request to acquire or renew a lease. It is sent to each member of the lease.
 pub(crate) struct Claim;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClaimRequest {
     pub key: LeaseKey,
-    /// Ring epoch at which the asker chose whom to ask.
+    /// The epoch of the ring from which the requester chose the members.
     pub epoch: u64,
     pub fill_id: FillId,
-    /// The asker holds the lease and wants to keep it.
+    /// Whether the requester already holds the lease and is renewing it.
     pub renew: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Ok {
-        /// Who sealed what the key stands for, a short while ago.
+        /// The node that recently finished the work for this key, if any.
         last_holder: Option<NodeId>,
     },
     Running {
         fill_id: FillId,
     },
-    /// The asker's ring is older than the member's.
+    /// The requester's ring is older than the member's.
     Stale {
         epoch: u64,
     },
-    /// The member's ring is older than the asker's.
+    /// The member's ring is older than the requester's.
     Behind,
     NotMember,
-    /// It cannot know yet what it, or the member before it, has granted.
+    /// The member is warming up: an earlier grant by it, or by the previous member, may still be valid.
     Warming,
-    /// The name was released or ran out.
+    /// The claim id was released or has expired.
     Spent,
-    /// No room for another key.
+    /// The member's lease table has no room for another key.
     Full,
 }
 
@@ -76,14 +76,14 @@ impl Protocol for Claim {
     type Response = ClaimAnswer;
 }
 
-/// The lease is over. No answer is needed for correctness: what is not released runs out.
+/// Request to release a lease. Correctness does not depend on its delivery, because an unreleased lease expires.
 pub(crate) struct Release;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReleaseRequest {
     pub key: LeaseKey,
     pub fill_id: FillId,
-    /// What the key stands for is done: the releasing node has it.
+    /// Whether the releasing node finished the work for the key and has the result.
     pub done: bool,
 }
 
@@ -96,16 +96,18 @@ impl Protocol for Release {
     type Response = ();
 }
 
-/// What the other has of these blobs, in their order.
+/// Asks how much of each listed blob the other node stores. The answers are in the order of the request.
 pub(crate) struct Have;
 
-/// Digests in one question.
+/// Maximum number of digests in one `Have` request.
 pub(crate) const HAVE_MOST: usize = 256;
 
+/// How much of a blob a node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Held {
     None,
-    /// The first bytes of it. `rooted`: they come from an upstream, under the lease.
+    /// The node has the first `prefix` bytes. `has_lease` says whether its fill holds the lease to fetch from an
+    /// upstream.
     Partial {
         prefix: u64,
         rooted: bool,
@@ -125,47 +127,50 @@ impl Protocol for Have {
     type Response = Vec<Held>;
 }
 
-/// The bytes of a blob, from `from` on. Answered at once; what becomes of it is told in the frames behind the head.
+/// Request for the bytes of a blob, starting at offset `from`. The response is sent immediately, and the frames in its
+/// body report the progress and outcome.
 pub(crate) struct Want;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WantRequest {
     pub digest: Digest,
     pub len: Option<ByteLen>,
-    /// Where it may be had upstream, as far as the asker's clients may say so.
+    /// The origins that the requester's clients are allowed to fetch the blob from.
     pub origins: Vec<Origin>,
     pub class: upstream::Class,
     pub from: u64,
     pub mode: WantMode,
-    /// As far as the asker's log goes: by then its origins are known.
+    /// The requester's applied log index. A node that has applied this index knows the rules that `origins` refer to.
     pub seen: LogIndex,
 }
 
-/// Sources that one want may name: what all followers of a blob on one node bring.
+/// Maximum number of origins in one `Want` request. A request combines the origins of all followers of the blob on one
+/// node.
 pub(crate) const ORIGINS_MOST: usize = 64;
 
-/// What the asked node is to do. What is followed while it grows is always closer to an upstream than who follows, so
-/// that no two nodes wait for each other.
+/// How the receiving node should serve a `Want` request. A node only follows a partial blob on a node that is closer to
+/// an upstream, so two nodes never wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantMode {
-    /// Get it, from whomever: the asked node answers for this digest in the asker's region.
+    /// Fetch the blob from any source. The receiver is the head for this digest in the requester's region.
     Lead,
-    /// Sealed; or while it comes from an upstream under the lease, or whatever is there by now.
+    /// Send the complete blob, or follow a fill that holds the lease, or else send the bytes stored so far.
     Copy,
-    /// Sealed, or while it comes: asked by an owner that was told of the fill.
+    /// Send the complete blob, or follow any running fill. Used by an owner that was notified of the fill.
     Follow,
-    /// As `Copy`, with this many bytes a second at most: nobody waits for it. No program that speaks less than level 5 knows
-    /// this one.
+    /// Like `Copy`, but rate-limited, for a copy that no client is waiting for. Nodes below level 5 do not know this
+    /// mode.
     CopySlowly { bytes_per_second: ByteLen },
-    /// Only bytes that the request's single origin sent to the asked node. The asker's repository has no link to the blob
-    /// yet, so it must not get a copy from another source. Nodes below level 6 do not know this mode.
+    /// Send only bytes that the receiver got from the request's single origin. The requester's repository has no link
+    /// to the blob yet, so it must not get a copy from another source. Nodes below level 6 do not know this mode.
     FromOrigin,
-    /// As `FromOrigin`, and the asked node fetches the blob from that origin if it has to. Level 6 too.
+    /// Like `FromOrigin`, but the receiver fetches the blob from that origin if necessary. Nodes below level 6 do not
+    /// know this mode.
     LeadFromOrigin,
 }
 
 impl WantMode {
-    /// Returns whether the asked node asks upstreams on the asker's behalf.
+    /// Returns whether the receiver contacts upstreams on the requester's behalf.
     pub(crate) fn is_lead(self) -> bool {
         matches!(self, Self::Lead | Self::LeadFromOrigin)
     }
@@ -179,13 +184,15 @@ impl Protocol for Want {
     const KIND: Kind = Kind(0x0204);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // What is here needs no rule. Who has to lead catches up while it says that it lives.
+    // Serving a stored blob needs no cache rule. A node that has to fetch the blob catches up later, while it sends
+    // keep-alives.
     const AFTER_SEEN: bool = false;
     type Request = WantRequest;
     type Response = ();
 }
 
-/// A blob is here or on its way here, and the asked node owns it too: it should follow and keep a copy.
+/// Notifies an owner of a blob that the sender has the blob or is fetching it. The owner should copy it from the
+/// sender.
 pub(crate) struct Attach;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,6 +207,6 @@ impl Protocol for Attach {
     const DEADLINE: Duration = Duration::from_secs(3);
     const AFTER_SEEN: bool = false;
     type Request = AttachRequest;
-    /// Whether it follows, or has it.
+    /// Whether the owner has the blob or is copying it.
     type Response = bool;
 }

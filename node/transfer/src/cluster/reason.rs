@@ -1,4 +1,5 @@
-//! Why a source failed, as one node tells another. An upstream's failure means for a client the same on every node.
+//! The wire format of an origin's failure. It lets a client get the same error for an upstream failure, whichever node
+//! contacted the upstream.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,36 +12,36 @@ use crate::TransferError;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reason {
-    /// 404 or 410.
+    /// The upstream answered 404 or 410.
     Absent,
     Unauthorized,
     Denied,
     Throttled {
         retry_after_ms: Option<u64>,
     },
-    /// What is left of its limit is kept from anonymous callers.
+    /// The rest of the upstream's rate limit is reserved for authenticated callers.
     Reserved {
         retry_after_ms: u64,
     },
-    /// Left alone for so long.
+    /// The upstream is not contacted again for this long.
     CircuitOpen {
         retry_after_ms: u64,
     },
-    /// Not reached, cut, or it answered 5xx.
+    /// The upstream was unreachable, dropped the connection or answered 5xx.
     Unavailable {
         status: Option<u16>,
     },
-    /// A status that means nothing here.
+    /// The upstream answered with an unexpected status.
     Status {
         status: u16,
     },
-    /// Other bytes than promised.
+    /// The bytes did not match the expected digest or length.
     Mismatch,
-    /// The request leads back to where it came from.
+    /// The request would loop back to a cluster that it came through.
     Circle,
-    /// The node has too much to do.
+    /// The node is overloaded.
     Busy,
-    /// The upstream cannot be asked as its rule stands.
+    /// The upstream cannot be used with the cache rule's current configuration.
     Unusable,
 }
 
@@ -76,7 +77,7 @@ impl Reason {
         }
     }
 
-    /// What it means for one who asked for the blob through `origin`.
+    /// Converts the reason into the error for a client that requested the blob through `origin`.
     pub(crate) fn into_error(self, digest: &Digest, origin: &Origin) -> TransferError {
         let host: Arc<str> = origin.rule.as_str().into();
         let after = Duration::from_millis;

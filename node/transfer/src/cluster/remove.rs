@@ -1,10 +1,16 @@
-//! The one way by which content leaves this node for good (`protocols.md` §3.9): hide it, make sure that our state is
-//! new enough, decide from that state, unlink. Making room for a fill has its own way, which takes cached blobs only.
+//! The only code path that permanently deletes blobs from this node. It hides a blob, waits until the local state is up
+//! to date, decides from that state, and then unlinks the file. Eviction is separate and only removes cached blobs. See
+//! `docs/protocols.md#deleting-a-blob`.
 //!
-//! Invariant: nothing goes that the cluster counts on here: what a repository refers to, unless it was promised and is kept
-//! elsewhere; what this node owns, or a record names as a copy; promised content while this node is joining, or of which
-//! not every owner has verified its own, and answered since it was hidden here that it still has it. A copy of what other regions keep is no surplus:
-//! it stays like a cached one, until room is needed.
+//! Invariant: a copy that the cluster relies on is never deleted. That covers:
+//! - a blob that a repository refers to, unless it is durable and stored on other nodes;
+//! - a blob that this node owns, or whose record lists this node as a copy;
+//! - a durable blob while this node is joining;
+//! - a durable blob until every owner has verified its own copy, and has confirmed after the blob was hidden here that
+//!   it still has it.
+//!
+//! A copy of a blob that only other regions must store is not deleted here. Like a cached blob, it stays until its
+//! space is needed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,50 +29,51 @@ use super::{
 };
 use crate::Transfer;
 
-/// Blobs of one batch, for which there is one barrier.
+/// Maximum number of blobs in one removal batch. A batch shares one read barrier.
 pub const REMOVALS_MOST: usize = HAVE_MOST;
 
-/// Handed over by whoever removes: this floor asks no consensus.
+/// A read barrier. The caller supplies it, because this crate does not depend on consensus.
 pub trait Barrier: Send + Sync {
-    /// Waits until this node's state is as new as any that was acknowledged before the call; `false` when nobody can
-    /// say. Cancel safe.
+    /// Waits until this node has applied every change that was acknowledged before the call. Returns `false` if that
+    /// cannot be confirmed. Cancel safe.
     fn pass(&self) -> BoxFuture<'_, bool>;
 
-    /// What nobody refers to and was put or used within this stays: somebody is about to refer to it.
+    /// Returns the grace period. An unreferenced blob that was stored or used within this period is not deleted,
+    /// because a reference to it may be about to be recorded.
     fn grace(&self) -> Duration {
         Duration::from_secs(3_600)
     }
 }
 
-/// Why a blob may leave this node.
+/// The reason why a blob may be deleted from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Surplus {
-    /// Its record is gone, or condemned: nothing needs it any more.
+    /// The blob's record is deleted or condemned, so nothing needs the blob.
     Unreferenced,
-    /// This region keeps it, and other nodes own it by every ring that counts.
+    /// This region must store the blob, but other nodes own it in every ring that is still in effect.
     Moved,
 }
 
-/// Blobs of this node's disk that may go.
+/// One page of the local blobs that may be deleted.
 pub struct SurplusPage {
     pub blobs: Vec<(Digest, Surplus)>,
-    /// Where the next page begins; `None`: this was the last one.
+    /// The position of the next page, or `None` if this is the last page.
     pub next: Option<usize>,
 }
 
-/// What became of one blob.
+/// The outcome of trying to delete one blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
     Removed,
-    /// It was not here.
+    /// The blob is not stored on this node.
     Absent,
-    /// Somebody reads or writes it.
+    /// The blob is being read or written.
     InUse,
-    /// Not referred to yet, and young or guarded.
+    /// The blob is unreferenced, but it is within the grace period or is guarded against deletion.
     Young,
-    /// The cluster counts on it.
+    /// The cluster relies on this copy.
     Needed,
-    /// It might go, and not all who must say so did.
+    /// The blob was kept because a required check or confirmation failed.
     Unsure,
 }
 
@@ -74,16 +81,16 @@ pub enum Removal {
 enum Verdict {
     Goes,
     Stays(Removal),
-    /// If each of these has it.
+    /// Delete the blob only if each of these nodes has it.
     GoesIfHeld(Vec<NodeId>),
 }
 
 impl Transfer {
-    /// What may go, as far as our state knows, of the `most` blobs from place `from` on; 0 is the first. Cheap: it asks
-    /// nobody and reads no disk.
+    /// Checks up to `limit` local blobs, starting at position `from` (0 is the first), and returns the ones that the
+    /// local state allows deleting. This is cheap: it contacts no node and reads no blob.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn surplus(&self, from: usize, most: usize) -> Result<SurplusPage, StoreError> {
         let cluster = &self.core.cluster;
         let view = cluster.view.load();
@@ -92,7 +99,7 @@ impl Transfer {
         for digest in held {
             let place = Place::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
-            // It would be hidden for a moment, and stay.
+            // Skip guarded blobs. Removal would briefly hide them and then keep them anyway.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
@@ -103,22 +110,22 @@ impl Transfer {
         Ok(SurplusPage { blobs, next })
     }
 
-    /// Removes parts of blobs that nobody has gone on with for `age`. Cancel safe.
+    /// Deletes partial blobs that have not been written to for `age`. Cancel safe.
     pub async fn remove_left(&self, age: Duration) {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let before = Timestamp(self.core.host.clock.now().0.saturating_sub(age));
         match self.core.blobs.remove_left(before).await {
             Ok(0) => {}
-            Ok(removed) => tracing::info!(removed, "unfinished blobs were removed that nobody went on with"),
-            Err(error) => tracing::warn!(%error, "unfinished blobs could not be removed"),
+            Ok(removed) => tracing::info!(removed, "removed abandoned partial blobs"),
+            Err(error) => tracing::warn!(%error, "failed to remove abandoned partial blobs"),
         }
     }
 
-    /// Removes what may go of at most [`REMOVALS_MOST`] blobs; the answers are in their order, one for each that was
-    /// looked at. Cancel safe: what was not removed yet stays.
+    /// Deletes each of the first [`MAX_REMOVAL_BATCH`] blobs that is safe to delete, and returns their outcomes in
+    /// order. Cancel safe: blobs that were not deleted yet are kept.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn Barrier) -> Vec<Removal> {
         let digests = &digests[..digests.len().min(REMOVALS_MOST)];
-        // Before the blobs are hidden: a keeper that finds its copy damaged may need this one to repair it.
+        // Verify before hiding the blobs: a keeper that finds its copy damaged may need this node's copy for repair.
         let verified = self.verified_by_keepers(digests).await;
         let mut hidden: Vec<Result<Leaving, Removal>> = Vec::new();
         for digest in digests {
@@ -131,7 +138,7 @@ impl Transfer {
                 Ok(None) => Err(Removal::Absent),
                 Err(StorageError::Pinned { .. } | StorageError::Busy { .. }) => Err(Removal::InUse),
                 Err(error) => {
-                    tracing::warn!(%digest, %error, "blob cannot be looked at for removal");
+                    tracing::warn!(%digest, %error, "failed to check a blob for removal");
                     Err(Removal::Unsure)
                 }
             });
@@ -156,7 +163,8 @@ impl Transfer {
         removals
     }
 
-    /// Has the keepers of each moved blob verify their copies. Returns them, or `None` if one of them has no intact copy.
+    /// Asks the keepers of each moved blob to verify their copies. Maps each such blob to its keepers, or to `None` if
+    /// any keeper has no intact copy.
     async fn verified_by_keepers(&self, digests: &[Digest]) -> BTreeMap<Digest, Option<Vec<NodeId>>> {
         let cluster = &self.core.cluster;
         let mut verified = BTreeMap::new();
@@ -179,7 +187,7 @@ impl Transfer {
         let cluster = &self.core.cluster;
         let view = cluster.view.load();
         let record = view.tables().blob(leaving.digest()).map_err(|error| {
-            tracing::error!(digest = %leaving.digest(), %error, "replicated state cannot be read, nothing is removed");
+            tracing::error!(digest = %leaving.digest(), %error, "failed to read the replicated state, keeping the blob");
             Removal::Unsure
         })?;
         let place = Place::of(&view, cluster.node, leaving.digest());
@@ -189,12 +197,14 @@ impl Transfer {
         Ok((leaving, verdict))
     }
 
-    /// Somebody may still want it who has no way to say so in a record. Where there is one, that counts.
+    /// Returns whether the blob has no record and the store guards it against deletion. If the blob has a record, the
+    /// record decides.
     fn is_guarded(&self, digest: &Digest, record: Option<&BlobRecord>) -> bool {
         record.is_none() && self.core.blobs.is_guarded(digest)
     }
 
-    /// Who has what goes only if others do; asked after it was hidden here, so that no two nodes rely on each other.
+    /// Returns the current holders of each blob that may only be deleted if other nodes have it. Call this after hiding
+    /// the blobs, so that two nodes cannot each rely on the other's copy.
     async fn held_by_owners(&self, judged: &[Result<(Leaving, Verdict), Removal>]) -> BTreeMap<Digest, Vec<NodeId>> {
         let asked = judged.iter().filter_map(|judged| match judged {
             Ok((leaving, Verdict::GoesIfHeld(_))) => Some(*leaving.digest()),
@@ -211,17 +221,18 @@ async fn remove(leaving: Leaving) -> Removal {
     match leaving.remove().await {
         Ok(()) => Removal::Removed,
         Err(error) => {
-            tracing::warn!(%digest, %error, "blob was not removed");
+            tracing::warn!(%digest, %error, "failed to remove a blob");
             Removal::Unsure
         }
     }
 }
 
-/// Where a blob lies on the rings, seen from this node.
+/// A blob's placement on the rings, from this node's point of view.
 struct Place<'a> {
     map: &'a ClusterMap,
     node: NodeId,
-    /// It owns nothing yet, and may have come back with the only other copy of what it is about to own.
+    /// Whether this node is joining. It then owns nothing yet, but may hold the only other copy of a blob that it is
+    /// about to own.
     is_joining: bool,
     digest: &'a Digest,
 }
@@ -232,7 +243,8 @@ impl<'a> Place<'a> {
         Self { map: &view.cluster.map, node, is_joining, digest }
     }
 
-    /// Cached content that a repository refers to is none: it goes when room is needed.
+    /// Returns why the blob may be deleted, if it may. A referenced cached blob is never surplus: eviction removes it
+    /// when space is needed.
     fn surplus(&self, record: Option<&BlobRecord>) -> Option<Surplus> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
@@ -244,7 +256,7 @@ impl<'a> Place<'a> {
 
     fn decide(&self, record: Option<&BlobRecord>, is_young: bool, governed: bool) -> Verdict {
         if !governed {
-            // Our state may be old: what others keep too, and they alone.
+            // The barrier failed, so the local state may be outdated. Delete only edge copies of cached blobs.
             let is_edge = record.is_some_and(|record| !record.is_promised()) && !self.owns(COPIES);
             return if is_edge { Verdict::Goes } else { Verdict::Stays(Removal::Unsure) };
         }
@@ -254,7 +266,7 @@ impl<'a> Place<'a> {
             Some(Surplus::Unreferenced) => Verdict::Goes,
             Some(Surplus::Moved) => {
                 let keepers = record.map(|record| keepers(self.map, self.digest, record)).unwrap_or_default();
-                // Nobody else is there to have it.
+                // Keep the blob if no other node is there to store it.
                 if keepers.is_empty() { Verdict::Stays(Removal::Needed) } else { Verdict::GoesIfHeld(keepers) }
             }
         }

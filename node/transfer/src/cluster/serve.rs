@@ -1,4 +1,4 @@
-//! What this node answers to others.
+//! Handles other nodes' requests about leases and blobs.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -30,16 +30,16 @@ use crate::{
     join::Ask,
 };
 
-/// Between two frames that say no more than that this node lives.
+/// The interval between keep-alive frames.
 const WAIT_EVERY: Duration = Duration::from_millis(100);
 
-/// How long one who copies waits for a fill to take its lease.
+/// How long a copy request waits for a running fill to acquire its lease.
 const UNDECIDED: Duration = Duration::from_secs(1);
 
-/// How long one who is asked to get a blob may need until it knows the rules that the asker knows.
+/// How long a node that is asked to fetch a blob may take to apply the log up to the requester's index.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// How often an asker that met a fill in its last moment starts again.
+/// Maximum attempts to join a fill. An attempt fails if the fill is just ending.
 const ATTEMPTS: usize = 8;
 
 fn malformed(what: &str) -> Fault {
@@ -54,7 +54,7 @@ impl Serve<Claim> for Cluster {
         _: ByteStream,
     ) -> Result<Answer<ClaimAnswer>, Fault> {
         if request.fill_id.node != from.node {
-            return Err(malformed("a claim in another node's name"));
+            return Err(malformed("the claim id belongs to another node"));
         }
         Ok(Answer::head(self.claim_here(&request)))
     }
@@ -63,7 +63,7 @@ impl Serve<Claim> for Cluster {
 impl Serve<Release> for Cluster {
     async fn serve(self: Arc<Self>, from: Peer, request: ReleaseRequest, _: ByteStream) -> Result<Answer<()>, Fault> {
         if request.fill_id.node != from.node {
-            return Err(malformed("a release in another node's name"));
+            return Err(malformed("the released claim id belongs to another node"));
         }
         self.members().release(&request, Instant::now());
         Ok(Answer::head(()))
@@ -78,7 +78,7 @@ impl Serve<Have> for Transfer {
         _: ByteStream,
     ) -> Result<Answer<Vec<Held>>, Fault> {
         if request.len() > HAVE_MOST {
-            return Err(malformed("too many digests at once"));
+            return Err(malformed("too many digests in one request"));
         }
         let mut answers = Vec::with_capacity(request.len());
         for digest in &request {
@@ -91,7 +91,7 @@ impl Serve<Have> for Transfer {
                 },
                 Found::Partial(reader) => {
                     let fill = self.core.fill_of(digest);
-                    // Of an origin that is not believed: for nobody else yet.
+                    // Bytes from an untrusted origin are not offered to other nodes before the digest has matched.
                     if fill.as_ref().is_some_and(|fill| fill.only.is_some()) {
                         Held::None
                     } else {
@@ -116,7 +116,7 @@ impl Serve<Attach> for Transfer {
         }
         if let flotilla_runtime::Flight::Lead(lead) = core.fills.claim(request.digest) {
             let fill = Arc::new(Fill::new(request.digest, Some(request.len), None));
-            // The class goes into this fill's requests, and nodes below level 6 cannot read the lowest one.
+            // The fill's requests carry its priority, and nodes below level 6 cannot decode the lowest priority.
             fill.raise(Class::Anonymous);
             lead.publish(fill.clone());
             core.host.tasks.spawn("fill", drive::run(core.clone(), fill, lead, Role::Attached(from.node), None));
@@ -128,11 +128,11 @@ impl Serve<Attach> for Transfer {
 impl Serve<Want> for Transfer {
     async fn serve(self: Arc<Self>, from: Peer, request: WantRequest, _: ByteStream) -> Result<Answer<()>, Fault> {
         if request.origins.len() > ORIGINS_MOST {
-            return Err(malformed("too many origins of one blob"));
+            return Err(malformed("too many origins for one blob"));
         }
         let mut waits = interval_at(Instant::now() + WAIT_EVERY, WAIT_EVERY);
         waits.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // What is sent slowly takes hours, and nobody waits for it: it does not hold up the end of this node.
+        // A rate-limited copy can take hours and no client waits for it, so it does not delay this node's shutdown.
         let debt = (!matches!(request.mode, WantMode::CopySlowly { .. })).then(|| self.core.cluster.owe());
         let opening = Box::pin(open(self, from, request));
         let sending = Sending { state: State::Opening(opening), ready: VecDeque::new(), waits, _debt: debt };
@@ -141,17 +141,17 @@ impl Serve<Want> for Transfer {
     }
 }
 
-/// What one want's answer is made of.
+/// An opened blob that is being sent in response to a `Want` request.
 struct Opened {
     reader: BlobReader,
     head: Head,
-    /// Whether more may come than is there now.
+    /// The running fill that this response follows, if the blob is still growing.
     follow: Option<Follow>,
-    /// It is copied as it comes from an upstream, and no longer than it does: where its fill stands.
+    /// The lease status of the followed fill, if the response must end when that fill loses its lease.
     rooted: Option<watch::Receiver<Standing>>,
-    /// First byte that is not sent, when that is before the blob's end.
+    /// The offset at which the response stops, if that is before the end of the blob.
     until: Option<u64>,
-    /// Of one who asked for it slowly.
+    /// The rate limit, if the requester asked for one.
     throttle: Option<Throttle>,
     origins: Vec<Origin>,
 }
@@ -182,7 +182,8 @@ impl Sending {
                     biased;
                     opened = opening => match opened {
                         Ok(opened) => {
-                            // What is sealed is verified by its pieces; the rest as a whole, when it is.
+                            // Only a complete blob has piece hashes. The requester verifies a growing blob by its
+                            // digest at the end.
                             self.ready.extend(opened.reader.pieces().and_then(frames::pieces));
                             self.ready.push_back(frames::head(&opened.head));
                             self.state = State::Open(Box::new(opened));
@@ -218,11 +219,12 @@ impl Sending {
 }
 
 impl Opened {
-    /// Everything that was to be read was read.
+    /// Returns the end frame for a response whose bytes have all been read.
     fn ended(&self) -> End {
         match (self.until, self.reader.root()) {
             (Some(_), _) => End::Short,
-            // Its digest has matched, or the last piece would not have been readable; the rename may still be under way.
+            // The digest has matched, or the last piece would not have been readable. The root may be missing while the
+            // file is being renamed.
             (None, root) => End::Sealed { root: root.unwrap_or_default() },
         }
     }
@@ -233,7 +235,8 @@ impl Opened {
     }
 }
 
-/// The next bytes, not before their time. Whoever waits here goes on saying that this node lives. Cancel safe.
+/// Returns the next chunk, after waiting for the rate limit. The caller keeps sending keep-alives meanwhile. Cancel
+/// safe.
 async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Option<Result<Bytes, StorageError>> {
     let Some(throttle) = throttle else { return reader.chunk().await };
     throttle.free().await;
@@ -244,7 +247,8 @@ async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Opt
     chunk
 }
 
-/// The fill that is copied lost its lease, and may come to wait for the very node that copies from it. Cancel safe.
+/// Resolves when the followed fill loses its lease. The response must end then, because that fill could start waiting
+/// for the very node that is copying from it. Cancel safe.
 async fn is_uprooted(rooted: &mut Option<watch::Receiver<Standing>>) {
     if let Some(standing) = rooted
         && standing.wait_for(|standing| *standing != Standing::Rooted).await.is_ok()
@@ -254,7 +258,8 @@ async fn is_uprooted(rooted: &mut Option<watch::Receiver<Standing>>) {
     std::future::pending::<()>().await;
 }
 
-/// What a failed fill means for these origins; `None` when it has not ended for all of them.
+/// Returns why each of `origins` failed in the fill. Returns `None` unless the fill ran out of sources and all of these
+/// origins failed.
 fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, Reason)>> {
     if !matches!(*fill.stage().borrow(), Stage::Failed(None)) {
         return None;
@@ -299,7 +304,7 @@ async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), 
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
 
-/// Returns the only origin whose bytes the asker may get; `None` if it may get any.
+/// Returns the only origin whose bytes the requester may get, or `None` if any source is allowed.
 fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
@@ -308,7 +313,7 @@ fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     }
 }
 
-/// Sends the bytes that the request's one origin is delivering here or has just delivered, and no others.
+/// Sends only bytes that the request's single origin is sending, or has just sent, to this node.
 async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened, End> {
     let (core, only) = (&transfer.core, bound_origin(&request)?);
     if let Some(flight) = core.fills.follow(&request.digest)
@@ -324,7 +329,7 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
     }
 }
 
-/// Follows a fill that holds the lease, for as long as it does; `None` if it does not hold it or is ending.
+/// Follows a fill for as long as it holds the lease. Returns `None` if the fill does not hold the lease or is ending.
 async fn follow_rooted(
     transfer: &Transfer,
     fill: Arc<Fill>,
@@ -341,7 +346,7 @@ async fn follow_rooted(
     Ok(None)
 }
 
-/// Gets the blob for another node.
+/// Fetches the blob on behalf of another node.
 async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Result<Opened, End> {
     let mut view = transfer.core.cluster.view.clone();
     let caught_up = timeout(CATCH_UP, view.wait_until(|view| view.applied >= request.seen)).await;
@@ -385,7 +390,8 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
 
 type Flight = watch::Receiver<Option<Arc<Fill>>>;
 
-/// The fill's bytes as they come; `None` when it is no use to this asker, who then tries again.
+/// Waits for the fill's first result and opens its bytes. Returns `None` if the fill cannot serve this requester, in
+/// which case the caller may retry.
 async fn flowing(
     transfer: &Transfer,
     follow: Follow,
@@ -418,7 +424,7 @@ async fn flowing(
     }
 }
 
-/// Gives what comes from an upstream as it comes, and of anything else what is there.
+/// Serves a copy request: follows the running fill if it holds the lease, and otherwise sends the bytes stored so far.
 async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<Opened, End> {
     let core = &transfer.core;
     if let Some(flight) = core.fills.follow(&request.digest)

@@ -1,4 +1,5 @@
-//! Who else holds many blobs, asked together: for a node that takes the copies that it owes.
+//! Finds the holders of many blobs with batched requests. Repair and replication use this to locate the replicas that
+//! they need.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +12,32 @@ use super::{
     protocol::{HAVE_MOST, Have, Held},
 };
 
-/// Questions of [`HAVE_MOST`] digests that are asked together: the way to another region takes longer than the answer.
+/// Number of batches of [`MAX_HAVE_DIGESTS`] digests that are sent concurrently. The round trip to another region takes
+/// longer than answering a batch.
 const TOGETHER: usize = 4;
 
-/// What the others said of one blob.
+/// The other nodes' answers about one blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Surveyed {
-    /// Those that have it sealed, the best first: this region's before others', near before far.
+    /// The nodes that have the complete blob, best first: this region before others, then by round-trip time.
     pub holders: Vec<NodeId>,
-    /// All who were to be asked have answered: what nobody has then is nowhere among them.
+    /// Whether every node in scope answered. Only then does an empty `holders` prove that none of them has the blob.
     pub is_complete: bool,
 }
 
-/// Who is asked about a blob.
+/// The set of nodes to ask about a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Whom {
-    /// Those that may have it by the rings, and those that its record names.
+    /// The nodes that may have the blob according to the rings, plus the nodes named in its record.
     ReadSet,
-    /// Of these, the ones in this node's region.
+    /// The nodes of the read set that are in this node's region.
     Near,
     Everybody,
 }
 
 impl Cluster {
-    /// One answer per digest, in their order. Who is suspect is not asked. Memory for a few questions at a time. Cancel safe.
+    /// Returns one result per digest, in order. Suspect nodes are not asked. Only a few batches are in flight at a
+    /// time. Cancel safe.
     pub(crate) async fn survey(&self, digests: &[Digest], whom: Whom) -> Vec<Surveyed> {
         let mut surveyed = Vec::with_capacity(digests.len());
         for some in digests.chunks(TOGETHER * HAVE_MOST) {

@@ -1,4 +1,4 @@
-//! Takes a blob from another node: the asker's side of a want.
+//! Downloads a blob from another node: the requester's side of a `Want` request.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,34 +16,35 @@ use super::{
     reason::Reason,
 };
 
-/// A blob on its way from another node.
+/// A blob that is being downloaded from another node.
 pub(crate) struct Remote {
     pub len: ByteLen,
     pub head: Head,
-    /// BLAKE3 of the whole, as the cluster has recorded it; each piece is held against it before it is given.
+    /// The blob's BLAKE3 root hash from the replicated state. If set, each piece is verified against it before it is
+    /// returned.
     pub root: Option<[u8; 32]>,
     pub body: PeerBody,
 }
 
-/// Why another node gives no more.
+/// The reason why a download from another node failed or ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerCut {
-    /// It was not reached, or said nothing for too long, or what it said makes no sense.
-    #[error("node {node} is lost")]
+    /// The node was unreachable, timed out or sent an invalid response.
+    #[error("lost contact with node {node}")]
     Lost {
         node: NodeId,
         #[source]
         source: Option<FrameError>,
     },
-    #[error("node {0} has no more of it")]
+    #[error("node {0} has only part of the blob")]
     Short(NodeId),
-    #[error("node {0} does not have it")]
+    #[error("node {0} does not have the blob")]
     NotHere(NodeId),
-    #[error("node {0} leaves it to others")]
+    #[error("node {0} declined to serve the blob")]
     Moved(NodeId),
-    #[error("node {node} says that every source has failed")]
+    #[error("node {node} reports that every origin failed")]
     Failed { node: NodeId, reasons: Vec<(Origin, Reason)> },
-    #[error("node {0} sent other bytes than its hashes say")]
+    #[error("node {0} sent bytes that do not match the blob's hashes")]
     WrongBytes(NodeId),
 }
 
@@ -58,28 +59,29 @@ impl PeerCut {
     }
 }
 
-/// The bytes behind a head. Invariant: of a sealed blob nothing leaves but whole pieces that are what their hashes say.
+/// The body of a download from another node. Invariant: if the blob has piece hashes, only full pieces that match their
+/// hashes are returned.
 pub(crate) struct PeerBody {
     node: NodeId,
     frames: Frames,
     silence: Duration,
     is_over: bool,
     check: Option<PieceCheck>,
-    /// Verified, and not taken yet.
+    /// Verified pieces that have not been returned yet.
     ready: VecDeque<Part>,
 }
 
 impl Cluster {
-    /// Asks `node` and waits for the blob's head, as long as the node says that it lives. Cancel safe.
+    /// Requests a blob from `node` and waits for the head frame for as long as the node sends keep-alives. Cancel safe.
     ///
     /// # Errors
-    /// When the node gives nothing.
+    /// Fails if the node is unreachable or does not serve the blob.
     pub(crate) async fn want(&self, node: NodeId, request: &WantRequest) -> Result<Remote, PeerCut> {
         let lost = |source| PeerCut::Lost { node, source };
         let silence = self.silence(node);
         let answer = timeout(silence, self.peers.call::<Want>(node, request)).await;
         let answer = answer.map_err(|_| lost(None))?.map_err(|error| {
-            tracing::debug!(%node, digest = %request.digest, %error, "node was not reached for a blob");
+            tracing::debug!(%node, digest = %request.digest, %error, "failed to request a blob from a node");
             lost(None)
         })?;
         let (frames, ready) = (Frames::new(answer.body), VecDeque::new());
@@ -108,18 +110,20 @@ impl Cluster {
 }
 
 impl PeerBody {
-    /// Checks the pieces against the asker's own hashes instead of those that the other node sent.
+    /// Checks the pieces against the requester's own hashes instead of the hashes that the other node sent.
     pub(crate) fn checked_by(self, check: PieceCheck) -> Self {
         Self { check: Some(check), ..self }
     }
 
+    /// Returns the next frame.
+    ///
     /// # Errors
-    /// When the node is lost.
+    /// Fails with `None` on a timeout, and with the frame error if the stream is broken.
     async fn next(&mut self) -> Result<Frame, Option<FrameError>> {
         timeout(self.silence, self.frames.next()).await.map_err(|_| None)?.map_err(Some)
     }
 
-    /// The next bytes; `None` after the last of them, and after an error. Cancel safe.
+    /// Returns the next bytes, or `None` after the last bytes or an error. Cancel safe.
     pub(crate) async fn part(&mut self) -> Option<Result<Part, PeerCut>> {
         let node = self.node;
         while !self.is_over {
@@ -148,7 +152,8 @@ impl PeerBody {
         None
     }
 
-    /// For who keeps none of it. Its error is a [`PeerCut`].
+    /// Converts the body into a plain stream, for a caller that does not store the blob. The stream's errors are
+    /// [`PeerDownloadError`]s.
     pub(crate) fn into_stream(self) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold(self, |mut body| async move {
             let part = body.part().await?;

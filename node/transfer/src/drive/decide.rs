@@ -1,4 +1,4 @@
-//! Whom a fill takes its next bytes from.
+//! Chooses the source of a fill's next bytes.
 
 use std::{cmp::Ordering, pin::Pin};
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl Drive<'_> {
-    /// Whom to ask next, for what is missing from `resume_at` on.
+    /// Returns the next source for the bytes from `resume_at` on. `has_writer` says whether the partial file is open.
     pub(super) async fn next_step(
         &mut self,
         begun: bool,
@@ -30,7 +30,8 @@ impl Drive<'_> {
             fill.stand(Standing::Fed);
             peer(node, mode)
         };
-        // Another node would start at the first byte, because it may not take an untrusted origin's bytes from this one.
+        // Fetch the blob here if another node relies on this fill, or if it already has bytes from an untrusted origin.
+        // Another node may not copy those bytes and would start over.
         if fill.leads() || (fill.only.is_some() && resume_at > 0) {
             self.role = Role::Owner;
         }
@@ -43,11 +44,12 @@ impl Drive<'_> {
             Role::Asker | Role::Owner => {}
         }
         if self.role == Role::Asker {
-            // What a source said of late is no word about what the nodes have: one of them is heard first.
+            // A cached origin failure does not mean that no node has the blob, so only give up after a region head has
+            // answered.
             if self.answered && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
                 return Err(Cut::Exhausted);
             }
-            // Who has it whole is closer than who would have to find out.
+            // Prefer a node that is known to have the complete blob. The region head would first have to look for one.
             if fill.only.is_none()
                 && let Some(holder) = core.cluster.foreseen_near(&fill.digest).filter(|node| !self.wrong.contains(node))
             {
@@ -67,7 +69,7 @@ impl Drive<'_> {
             if !self.wrong.contains(&holder) {
                 return peer(holder, WantMode::Copy);
             }
-            // What it has is no use; what it fetches will be.
+            // The lease holder has sent corrupt bytes before. Wait and try for the lease again.
             tokio::time::sleep(RECLAIM_AFTER).await;
         }
         loop {
@@ -77,10 +79,11 @@ impl Drive<'_> {
                     return peer(holder.node, WantMode::Copy);
                 }
             }
-            // Who was done with it a moment ago has it, and may be too busy to say so: upstream has sent it once.
+            // The previous lease holder has the blob, but may have been too busy to answer. Ask again before fetching
+            // from the upstream a second time.
             let last = self.lease.as_ref().and_then(|lease| lease.last_holder());
             let last = last.filter(|node| !core.cluster.is_suspect(*node) && !self.wrong.contains(node));
-            // Where only the origin's own bytes count, the last holder helps if it got them from that origin.
+            // For an untrusted origin, the previous lease holder can help only if it got the bytes from that origin.
             if let Some(node) = last.filter(|node| fill.only.is_some() && !self.avoid.contains(node))
                 && let Some(step) = self.relay(node)
             {
@@ -97,7 +100,7 @@ impl Drive<'_> {
             if fill.only.is_some() || std::mem::replace(&mut self.asked_again, true) {
                 break;
             }
-            // Somebody may have been too busy to say that he has it (13).
+            // Repeat the lookup, because a holder may have been too busy to answer the first time (invariant 13).
             self.holders = tokio::select! {
                 biased;
                 stop = stopped.as_mut() => return Err(Cut::Stop(stop)),
@@ -109,7 +112,8 @@ impl Drive<'_> {
         Ok(Step { source: Source::Origin(origin), mode: WantMode::Lead })
     }
 
-    /// Returns the step that takes an untrusted origin's bytes from `node`; `None` if this fill must not try that any more.
+    /// Returns the request for an untrusted origin's bytes from `node`, or `None` if this fill may not make such a
+    /// request.
     fn relay(&mut self, node: NodeId) -> Option<Step> {
         let is_known = self.core.cluster.view.load().meta.has_strict_proofs();
         self.relays += 1;
@@ -117,14 +121,14 @@ impl Drive<'_> {
         is_allowed.then_some(Step { source: Source::Peer(node), mode: WantMode::FromOrigin })
     }
 
-    /// Takes the lease and asks who has the blob. Gives the node to copy from when one has it whole, or when the lease is
-    /// another's.
+    /// Claims the lease and looks up the blob's holders concurrently. Returns the node to copy from if a node has the
+    /// complete blob or holds the lease. Returns `None` if this node got the lease.
     async fn decide(
         &mut self,
         begun: bool,
         mut stopped: Pin<&mut impl Future<Output = Stop>>,
     ) -> Result<Option<NodeId>, Cut> {
-        // The old one goes first: a lease that is over is never taken up again.
+        // Release the previous lease first. An expired lease is never resumed.
         self.lease = None;
         self.fill.stand(Standing::Undecided);
         let core = self.core.clone();
@@ -145,7 +149,7 @@ impl Drive<'_> {
             tokio::select! {
                 biased;
                 holders = &mut holders => match whole(&holders) {
-                    // No upstream is asked for it, so that nobody has to allow it.
+                    // Copying a complete blob involves no upstream, so it needs no lease.
                     Some(_) => (None, holders),
                     None => (Some(claim.await), holders),
                 },
@@ -178,7 +182,7 @@ impl Drive<'_> {
         self.holders.retain(|holder| !self.wrong.contains(&holder.node));
         match claimed {
             Some(Ok(lease)) => {
-                // It may have sealed the blob after it was asked for it.
+                // The previous lease holder may have completed the blob after answering the lookup, so try it first.
                 let last = lease.last_holder().filter(|node| *node != core.cluster.node && !self.wrong.contains(node));
                 if let Some(node) = last.filter(|_| !only)
                     && !self.holders.iter().any(Holder::is_sealed)
@@ -187,7 +191,7 @@ impl Drive<'_> {
                     self.holders.retain(|holder| holder.node != node);
                     self.holders.insert(0, Holder { node, held });
                 }
-                // The longest part of those that have no more than a part.
+                // Sort complete copies first, then partial copies from longest to shortest.
                 let rank = |holder: &Holder| (!holder.is_sealed(), std::cmp::Reverse(holder.prefix()));
                 self.holders.sort_by(|a, b| match (a.is_sealed(), b.is_sealed()) {
                     (true, true) => Ordering::Equal,

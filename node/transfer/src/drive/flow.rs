@@ -1,4 +1,4 @@
-//! Takes what one source gives, until it ends.
+//! Reads from one source into the partial file, until the source ends or fails.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl Drive<'_> {
-    /// Takes what the step's source gives, from where the partial ends.
+    /// Appends the bytes from the step's source to the partial file, which is opened if necessary.
     pub(super) async fn flow(
         &mut self,
         step: &Step,
@@ -37,7 +37,8 @@ impl Drive<'_> {
         let opened = {
             let core = self.core.clone();
             let len = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
-            // The other node knows only the class in the request. A client must not wait in its queue of prefetches.
+            // The other node only knows the priority in the request. If a client joins this prefetch, repeat the
+            // request so that the client does not wait in that node's prefetch queue.
             let is_prefetch = fill.class() == Class::Background && matches!(source, Source::Peer(_));
             let mut opening = std::pin::pin!(open(&core, &fill, step, len, from));
             loop {
@@ -64,7 +65,7 @@ impl Drive<'_> {
             Err(failure) => {
                 self.source_failed(step, failure);
                 if matches!(source, Source::Peer(_)) && self.role == Role::Owner && self.lease.is_none() {
-                    // The holder of the lease may just not have begun.
+                    // The lease holder may not have started its fill yet, so pause before retrying.
                     tokio::time::sleep(RECLAIM_AFTER).await;
                 }
                 return Ok(Flow::Short);
@@ -80,7 +81,7 @@ impl Drive<'_> {
             return Ok(Flow::Short);
         }
         let len = supply.len();
-        // Also of what there is no room for: it has answered.
+        // The origin has confirmed that it has the blob. Record that even if there is no room to store it.
         if let Source::Origin(origin) = source {
             self.fill.delivers(origin);
         }
@@ -92,7 +93,8 @@ impl Drive<'_> {
                 Err(Cut::Pass(reason)) => {
                     match (source, supply, &self.fill.only) {
                         (Source::Origin(origin), Supply::Origin(download), _) => self.fill.hand_over(origin, download),
-                        // The other node sends that origin's own bytes, so they prove the blob as well.
+                        // The other node sends that origin's own bytes, so they also prove that the origin has the
+                        // blob.
                         (_, Supply::Peer(remote), Some(only)) => {
                             self.fill.hand_over(only, Download { len, body: remote.body.into_stream() });
                         }
@@ -108,13 +110,14 @@ impl Drive<'_> {
             self.tell_owners(len);
         }
         if partial.resume_at() != from {
-            // An earlier fill left a part: the same source is asked again, for the rest.
+            // An earlier fill left a partial file. Request only the rest from the same source.
             return Ok(if partial.resume_at() == partial.len().0 { Flow::Whole } else { self.again(step) });
         }
         if !self.suppliers.contains(source) {
             self.suppliers.push(source.clone());
         }
-        // A copy that others trust is held against the digest itself.
+        // An edge copy is verified against the recorded BLAKE3 root alone. An owner checks the digest, because other
+        // nodes trust its copy.
         if let Some(root) = supply.root()
             && !self.core.cluster.is_owner(&self.fill.digest)
         {
@@ -142,7 +145,7 @@ impl Drive<'_> {
                     Ok(()) if self.may_go_on(source) => continue,
                     Ok(()) => return Ok(Flow::Short),
                     Err(error) => {
-                        // The writer is void after an error, and its partial gone.
+                        // After an error the writer is unusable and its partial file has been deleted.
                         *writer = None;
                         return match TransferError::from(error.clone()) {
                             error @ TransferError::Mismatch(_) => self.poisoned(error).map(|()| Flow::Short),
@@ -174,7 +177,7 @@ impl Drive<'_> {
         }
     }
 
-    /// The same source comes next once more.
+    /// Arranges for the same source to be chosen again next.
     fn again(&mut self, step: &Step) -> Flow {
         if let (Source::Peer(node), WantMode::Copy) = (&step.source, step.mode) {
             match self.role {
@@ -192,7 +195,7 @@ impl Drive<'_> {
     fn is_passed_over(&self, slow: &Source) -> bool {
         let passed_over = matches!(slow, Source::Origin(origin) if self.fill.pass_over(origin));
         if passed_over {
-            tracing::debug!(digest = %self.fill.digest, source = ?slow, "slow source of a fill left for another");
+            tracing::debug!(digest = %self.fill.digest, source = ?slow, "switching from a slow origin to an untried one");
         }
         passed_over
     }
@@ -205,25 +208,26 @@ impl Drive<'_> {
         let digest = self.fill.digest;
         match failure {
             Failure::Origin(error) => {
-                tracing::debug!(%digest, source = ?step.source, %error, "source of a fill failed");
+                tracing::debug!(%digest, source = ?step.source, %error, "an origin failed during a fill");
                 if let Source::Origin(origin) = &step.source {
                     self.core.failures.remember(&digest, origin, &error);
                     self.fill.failed(origin, error);
                 }
             }
             Failure::Peer(cut) => {
-                tracing::debug!(%digest, source = ?step.source, error = %cut, "node of a fill gives no more");
+                tracing::debug!(%digest, source = ?step.source, error = %cut, "a download from another node failed during a fill");
                 let Source::Peer(node) = step.source else { return };
                 if matches!(cut, PeerCut::Lost { .. }) {
                     self.core.metrics.lost_peers.inc();
-                    // Giving up would cut the readers, and the lease of a dead node runs out soon.
+                    // This attempt does not count towards the limit. Giving up would abort the readers, and a dead
+                    // node's lease expires soon.
                     if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), Stage::Flowing) {
                         self.relays = self.relays.saturating_sub(1);
                     }
                 }
                 match cut {
                     PeerCut::WrongBytes(_) => {
-                        tracing::warn!(%digest, %node, "node sent wrong bytes, it is avoided for this blob");
+                        tracing::warn!(%digest, %node, "a node sent corrupt bytes, avoiding it for this blob");
                         self.blame(node);
                     }
                     PeerCut::Failed { reasons, .. } if step.mode.is_lead() => {
@@ -245,7 +249,7 @@ impl Drive<'_> {
     }
 }
 
-/// Why a source gives no more.
+/// The reason why a source stopped sending.
 enum Failure {
     Origin(TransferError),
     Peer(PeerCut),
@@ -257,7 +261,7 @@ async fn open(core: &Arc<Core>, fill: &Fill, step: &Step, len: Option<ByteLen>, 
         Source::Peer(node) => {
             let mut origins = fill.origins(ORIGINS_MOST);
             if step.mode.is_lead() {
-                // What failed of late is not asked again through another node, which may have the blob all the same.
+                // Do not retry a recently failed origin through another node. That node may still have the blob itself.
                 origins.retain(|origin| core.failures.of(&fill.digest, origin).is_none());
             }
             let mode = match fill.rate() {

@@ -19,7 +19,7 @@ impl Handle for ListAuditRecords {
     async fn handle(call: Call<'_>, input: ListAuditRecordsInput) -> Result<ListAuditRecordsOutput, Failure> {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
         let after = page.after.as_deref().map(str::parse).transpose().map_err(|_| foreign_token())?;
-        // Its constraint keeps it far below the end of time.
+        // Input validation bounds the value, so the conversion cannot overflow.
         let instant = |seconds: f64| Timestamp((seconds * 1000.0) as u64);
         let query = AuditQuery {
             principal: input.principal,

@@ -1,4 +1,4 @@
-//! Whoever may call these may read everything there is, whatever the policies of repositories say.
+//! Backup operations. A caller who is allowed to use them can read all content, regardless of repository policies.
 
 use flotilla_admin::BackupBlob;
 use flotilla_aws::{

@@ -1,4 +1,4 @@
-//! Images that nobody may pull.
+//! Blocking images so that no client can pull them.
 
 use flotilla_aws::{
     flotilla::{
@@ -16,7 +16,7 @@ use flotilla_registry::{
 
 use super::super::{Call, Failure, Handle, page::Page, repository};
 
-/// A digest is blocked in all repositories: who may block is asked of the registry.
+/// Blocking a digest affects all repositories, so the permission is checked on the registry.
 impl Handle for BlockImage {
     const ACTION: Action = Action("flotilla:BlockImage");
 
@@ -65,7 +65,7 @@ impl Handle for ListBlockedImages {
     }
 }
 
-/// The repository, and how a block of that image is called.
+/// Returns the repository and the name under which a block of this image is stored.
 fn image(repository_name: &str, tag: Option<String>, digest: Option<String>) -> Result<(Name, String), Failure> {
     let name = repository("repositoryName", repository_name)?;
     let tag = tag.map(|tag| tag.parse().map(Reference::Tag)).transpose();

@@ -1,4 +1,4 @@
-//! What the nodes hold, and its eviction on demand.
+//! Reporting cache usage per node, evicting on demand, and setting the cache budget of a rule.
 
 use flotilla_admin::{self as admin, EvictionOrder};
 use flotilla_aws::{

@@ -1,4 +1,4 @@
-//! Whether images can be pulled without their upstream.
+//! Checking whether images are fully cached and can be pulled without their upstream.
 
 use flotilla_aws::{
     flotilla::{CheckImages, CheckImagesInput, CheckImagesOutput},

@@ -1,4 +1,4 @@
-//! Images that were deleted and can be restored.
+//! Listing and restoring deleted images.
 
 use flotilla_aws::{
     flotilla::{
@@ -25,7 +25,7 @@ impl Handle for RestoreImage {
         repository_resource(&input.repository_name)
     }
 
-    /// It comes to the same as another push, and is allowed as one.
+    /// Requires `ecr:PutImage`, because restoring an image is equivalent to pushing it again.
     async fn handle(call: Call<'_>, input: RestoreImageInput) -> Result<RestoreImageOutput, Failure> {
         let name = repository("repositoryName", &input.repository_name)?;
         let digest: Result<Digest, _> = input.image_digest.parse();

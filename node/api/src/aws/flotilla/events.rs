@@ -89,7 +89,7 @@ impl Handle for ListEvents {
         let happened = call.services().events.happened(call.permit, input.from_number, limit)?;
         let HappenedPage { events, next, missed } = happened;
         let numbered = |(number, envelope)| {
-            let event = serde_json::to_value(&envelope).map_err(|_| ServiceError::Unexpected("an event"))?;
+            let event = serde_json::to_value(&envelope).map_err(|_| ServiceError::Unexpected("failed to serialize an event"))?;
             Ok::<_, ServiceError>(NumberedEvent { number, event })
         };
         let events = events.into_iter().map(numbered).collect::<Result<_, _>>()?;

@@ -1,4 +1,4 @@
-//! How nodes get into the cluster.
+//! Managing the join tokens and join requests through which nodes enter the cluster.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Handle for CreateJoinToken {
             approve: input.approve,
         };
         let made = call.admin().cluster.create_join_token(call.permit, wish).await?;
-        let secret = made.secret.expose().try_into().map_err(|_| ServiceError::Unexpected("a token's secret"))?;
+        let secret = made.secret.expose().try_into().map_err(|_| ServiceError::Unexpected("a join token's secret has the wrong length"))?;
         Ok(CreateJoinTokenOutput {
             token: JoinTokenText::new(made.authority, secret).tell(),
             join_token: token_shape(made.token, false),

@@ -29,7 +29,7 @@ impl Handle for CreateRobot {
 
     async fn handle(call: Call<'_>, input: CreateRobotInput) -> Result<CreateRobotOutput, Failure> {
         let repositories = input.repositories.into_iter().map(Glob).collect();
-        // Checked: no more than a few thousand years, and not before 1970.
+        // Input validation guarantees a time between 1970 and a few thousand years from now, so the cast is safe.
         let expires_at = input.expires_at.map(|seconds| Timestamp((seconds * 1000.0) as u64));
         let principals = &call.services().principals;
         let (robot, key) = principals.create_robot(call.permit, &input.robot_name, repositories, expires_at).await?;
@@ -143,7 +143,7 @@ fn new_key(key: &NewKey) -> NewAccessKey {
 fn key_shape(call: Call<'_>, key: &access::AccessKey, last: Option<&KeyUse>) -> AccessKey {
     let name = key.principal.user_name();
     let own = name.and_then(|name| name.rsplit('/').next());
-    // Robots and users have their names in common.
+    // Robots and users share one namespace, so look up whether this name belongs to a user.
     let user_name = own.and_then(|own| call.services().principals.known::<User>(own)).map(|user| user.name);
     AccessKey {
         access_key_id: key.id.clone(),

@@ -1,5 +1,7 @@
-//! Layers that lie on the disks of nodes and are in no repository. Who puts one into his repository may read it, and proves by
-//! nothing that it is his: so this is for who stands at a node's machine, and could read its disk.
+//! Finding and adopting layers that are on a node's disk but in no repository.
+//!
+//! Adopting a layer lets the caller read it without any proof of ownership. These operations are therefore only served
+//! on the node's Unix socket, whose users could read the disk anyway.
 
 use flotilla_aws::{
     flotilla::{AdoptLayer, AdoptLayerInput, AdoptLayerOutput, FindLayers, FindLayersInput, FindLayersOutput},

@@ -1,4 +1,4 @@
-//! The nodes of the cluster.
+//! Listing, draining, reweighting and removing nodes, and putting them into maintenance.
 
 use std::time::Duration;
 
@@ -78,15 +78,15 @@ impl Handle for RemoveNode {
         match renewed {
             Ok((rotation, exposed)) => {
                 let without = rotation.nodes_without.iter();
-                output.warnings.extend(without.map(|node| format!("node '{node}' did not change its keys yet")));
+                output.warnings.extend(without.map(|node| format!("node '{node}' has not rotated its keys yet")));
                 let tokens = exposed.join_tokens.iter();
-                output.warnings.extend(tokens.map(|id| format!("join token {id} is revoked: make another one")));
+                output.warnings.extend(tokens.map(|id| format!("join token {id} was revoked: create a new one")));
                 let waiting = exposed.join_requests.iter();
-                output.warnings.extend(waiting.map(|name| format!("'{name}' waited to be let in and was sent away")));
+                output.warnings.extend(waiting.map(|name| format!("the pending join request of '{name}' was rejected")));
                 output.secrets_to_replace = exposed.secrets;
                 output.access_keys_to_replace = exposed.access_keys;
             }
-            // It is out, and that is not to be taken for a failure.
+            // The node has been removed, so report the failed key rotation as a warning instead of failing the call.
             Err(_) => output.warnings.push(format!(
                 "the node is removed, but the keys are not all renewed: run `flotilla node remove {} --compromised` again",
                 input.node
@@ -119,7 +119,7 @@ pub(super) fn node_shape(node: NodeView) -> ClusterNode {
     };
     let sample = heard.as_ref().map(|heard| &heard.sample);
     let clock_offset = heard.as_ref().filter(|heard| heard.last_heard.0 > 0).map(|heard| {
-        // Both are milliseconds of this age: the difference is exact.
+        // Millisecond Unix timestamps fit exactly in an `f64`, so the difference is exact.
         heard.sample.clock.0 as f64 - heard.last_heard.0 as f64
     });
     let certificate = member.as_ref().filter(|member| member.authority > 0);

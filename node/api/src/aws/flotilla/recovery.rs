@@ -1,4 +1,4 @@
-//! Going on with what is left of the cluster.
+//! Disaster recovery: status, settings, and promoting a node after the majority is lost.
 
 use std::time::Duration;
 
@@ -101,13 +101,14 @@ impl Handle for PutRecoverySettings {
     }
 }
 
-/// Whoever parts a cluster, or brings something over from a part that was lost, stands at the machine of a node: no policy of a part
-/// that may be void decides.
+/// Rejects the call unless it arrived on the node's Unix socket. Promotions and layer adoption need access to the
+/// machine, because the policies on one side of a partition may be outdated and must not authorize them.
 pub(super) fn by_socket(call: Call<'_>) -> Result<(), Failure> {
     if call.arrival.entrance == Entrance::Socket {
         return Ok(());
     }
-    let text = "This is done on the node's own machine, by the socket in its folder: `flotilla dr` finds it.";
+    let text = "This operation is only available through the socket in the node's folder: run `flotilla dr` on the \
+         node's machine.";
     Err(AwsError::new(ErrorCode::ACCESS_DENIED, text).into())
 }
 

@@ -1,4 +1,4 @@
-//! What is on its way to other regions.
+//! Reporting the replication backlog of each region.
 
 use flotilla_aws::{
     flotilla::{

@@ -1,4 +1,4 @@
-//! Repositories with all that is set on them, in one listing.
+//! Listing repositories together with their tags and policies in one call.
 
 use flotilla_aws::{
     flotilla::{

@@ -1,4 +1,5 @@
-//! The cluster's own keys.
+//! Rotating the cluster's certificate authority and encryption key, and exporting the certificate of its HTTP
+//! authority.
 
 use flotilla_aws::{
     flotilla::{

@@ -1,4 +1,4 @@
-//! Verifying the blobs that the nodes hold.
+//! Starting a scrub, which verifies the blobs stored on each node.
 
 use flotilla_aws::{
     flotilla::{DamagedBlob, NodeIntegrity, ScrubProgress, StartScrub, StartScrubInput, StartScrubOutput},

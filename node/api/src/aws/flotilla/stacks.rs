@@ -1,4 +1,4 @@
-//! What `flotilla apply` remembers.
+//! Stacks: the records of which resources `flotilla apply` manages.
 
 use flotilla_aws::{
     flotilla::{

@@ -1,4 +1,4 @@
-//! The node and the cluster at a glance.
+//! The status summary of this node and of the cluster.
 
 use flotilla_admin::{Moving, NodeRole, NodeView, UpstreamHealth};
 use flotilla_aws::{

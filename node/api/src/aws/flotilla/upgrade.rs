@@ -1,4 +1,4 @@
-//! Levels of the state's format.
+//! Reporting and raising the cluster's level, the version of the replicated state's format.
 
 use flotilla_admin::Level;
 use flotilla_aws::{

@@ -1,4 +1,4 @@
-//! Images that are fetched before anybody pulls them.
+//! Cache warming: fetching images before any client pulls them.
 
 use flotilla_aws::{
     flotilla::{
@@ -21,7 +21,8 @@ use super::super::{
 };
 use crate::http::Entrance;
 
-/// The permission is checked on the repository that the image maps to, which only the cache rules can tell.
+/// The handler checks the permission itself, because the repository is only known after the cache rules have mapped the
+/// image name.
 impl Handle for WarmImage {
     const ACTION: Action = Action("flotilla:WarmImage");
     const OPEN_TO: OpenTo = OpenTo::Signers;
@@ -30,7 +31,7 @@ impl Handle for WarmImage {
         Ok(Resource::Cluster)
     }
 
-    /// A pull, and allowed as one.
+    /// Fetches the image like a pull, with the same permission checks.
     async fn handle(call: Call<'_>, input: WarmImageInput) -> Result<WarmImageOutput, Failure> {
         let (repository, reference) = image(call, &input.image).await?;
         let platforms = platforms(&input.platforms)?;
@@ -53,7 +54,7 @@ impl Handle for WarmImage {
     }
 }
 
-/// Whoever may fetch each of the images himself may have it done.
+/// Any caller who may fetch each of the images may start a warming job for them.
 impl Handle for StartWarming {
     const ACTION: Action = Action("flotilla:StartWarming");
     const OPEN_TO: OpenTo = OpenTo::Signers;

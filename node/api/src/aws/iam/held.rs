@@ -1,10 +1,10 @@
-//! Policies and tags of users and of roles.
+//! Operations on the inline policies, attached policies and tags of users and roles.
 
 use std::collections::BTreeMap;
 
 use flotilla_aws::iam::AttachedPolicy;
 
-/// A managed policy by the end of its ARN.
+/// Describes an attached managed policy. Its name is the last segment of its ARN.
 fn attached(arn: &str) -> AttachedPolicy {
     AttachedPolicy { policy_name: arn.rsplit('/').next().unwrap_or_default().to_owned(), policy_arn: arn.to_owned() }
 }

@@ -59,7 +59,7 @@ serve!(GetAccessKeyLastUsed, |call, input| {
     GetAccessKeyLastUsedOutput { user_name: user_name(&key.principal), access_key_last_used }
 });
 
-/// Whose keys are meant: those of a user or a robot, or the caller's own.
+/// Returns the principal whose keys the call refers to: the named user or robot, or else the caller.
 async fn holder(call: Call<'_>, name: Option<&str>) -> Result<PrincipalArn, Failure> {
     if let Some(name) = name {
         return Ok(call.principals().user_principal(call.permit, name).await?);
@@ -68,10 +68,11 @@ async fn holder(call: Call<'_>, name: Option<&str>) -> Result<PrincipalArn, Fail
     if own.is_root(&account_id) || own.user_of(&account_id).is_some() {
         return Ok(own.clone());
     }
-    Err(InvalidParameter::new("UserName", "must be given by callers who have no keys of their own").into())
+    Err(InvalidParameter::new("UserName", "is required if the caller has no access keys of its own").into())
 }
 
-/// A key is changed only under the name of whose it is.
+/// Checks that key `id` belongs to the named principal (or the caller). Another principal's key is reported as not
+/// found.
 async fn check_holder(call: Call<'_>, name: Option<&str>, id: &str) -> Result<(), Failure> {
     let principal = holder(call, name).await?;
     let (key, _) = call.principals().last_use(call.permit, id).await?;
@@ -81,7 +82,7 @@ async fn check_holder(call: Call<'_>, name: Option<&str>, id: &str) -> Result<()
     Err(flotilla_service::ServiceError::from(Refusal::NoAccessKey(id.to_owned())).into())
 }
 
-/// `root` is nobody's name: IAM's users have none of its ARNs.
+/// Returns the last segment of the principal's ARN. For the root principal, which is not an IAM user, this is `root`.
 fn user_name(principal: &PrincipalArn) -> String {
     principal.0.rsplit(['/', ':']).next().unwrap_or_default().to_owned()
 }

@@ -19,8 +19,10 @@ serve!(ListSSHPublicKeys, |call, input| empty_list::<SshPublicKeys>(call, &input
 serve!(ListSigningCertificates, |call, input| empty_list::<SigningCertificates>(call, &input).await?);
 serve!(ListServiceSpecificCredentials, |call, input| empty_list::<ServiceSpecificCredentials>(call, &input).await?);
 
+/// Returns an empty list of credentials.
+///
 /// # Errors
-/// `NoSuchEntity` if the named user does not exist.
+/// Fails with `NoSuchEntity` if the named user does not exist.
 async fn empty_list<T: Default>(call: Call<'_>, input: &OptionalUser) -> Result<T, Failure> {
     if let Some(name) = &input.user_name {
         call.principals().user_principal(call.permit, name).await?;

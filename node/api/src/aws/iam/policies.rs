@@ -84,7 +84,7 @@ serve!(ListEntitiesForPolicy, |call, input| {
 
 /// A user or a role in the one paged list of `ListEntitiesForPolicy`.
 struct Entity {
-    /// As `EntityFilter` spells it.
+    /// `"User"` or `"Role"`, as in the `EntityFilter` parameter.
     kind: &'static str,
     name: String,
     id: String,
@@ -119,7 +119,7 @@ serve!(GetPolicyVersion, |call, input| {
 
 serve!(ListPolicyVersions, |call, input| {
     let policy = call.principals().policy(call.permit, &input.policy_arn).await?.held;
-    // The newest first, as AWS.
+    // List the newest version first, as AWS does.
     let versions = policy.versions.iter().rev().map(|version| version_shape(&policy, version));
     let versions = versions.map(|version| iam::PolicyVersion { document: None, ..version }).collect();
     ListPolicyVersionsOutput { versions, is_truncated: false }
@@ -154,10 +154,12 @@ serve!(ListPolicyTags, |call, input| {
     Tags { tags: tag_shapes(&policy.tags), is_truncated: false }
 });
 
+/// Parses a version id such as `v3` into its number.
+///
 /// # Errors
-/// For what is none, which was checked.
+/// Fails if the id is malformed, which input validation has already ruled out.
 fn number(version_id: &str) -> Result<u32, Failure> {
-    Ok(version_number(version_id).ok_or_else(|| InvalidParameter::new("VersionId", "is no version"))?)
+    Ok(version_number(version_id).ok_or_else(|| InvalidParameter::new("VersionId", "is not a valid version id"))?)
 }
 
 fn shape(call: Call<'_>, entry: Entry<ManagedPolicy>) -> iam::Policy {

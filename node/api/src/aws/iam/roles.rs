@@ -12,7 +12,7 @@ use flotilla_service::{Entry, RoleUpdate};
 
 use super::{Kind, check_policy, page, serve, tag_map, tag_shapes, time};
 
-/// AWS's own default.
+/// Default maximum session duration of a role, the same as in AWS.
 const SESSION_SECONDS: i64 = 3600;
 
 serve!(CreateRole, |call, input| {
@@ -79,7 +79,7 @@ serve!(ListInstanceProfilesForRole, |call, input| {
     InstanceProfiles::default()
 });
 
-/// Checked: between an hour and twelve.
+/// Converts a session duration. Input validation guarantees 1 to 12 hours.
 fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds.unsigned_abs())
 }

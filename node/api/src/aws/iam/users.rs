@@ -39,12 +39,12 @@ serve!(ListUsers, |call, input| {
     ListUsersOutput { users, is_truncated: marker.is_some(), marker }
 });
 
-// Keys, policies of others and log lines name a user by his ARN, which holds both.
+// A user's name and path cannot change. Both are part of the ARN by which keys, policies and logs refer to the user.
 serve!(UpdateUser, |call, input| {
     let user = call.principals().find::<User>(call.permit, &input.user_name).await?.held;
     let stays = |new: Option<&String>, held: &String| new.is_none_or(|new| new == held);
     if !stays(input.new_path.as_ref(), &user.path) || !stays(input.new_user_name.as_ref(), &user.name) {
-        let text = "A user's name and path do not change here: make another user";
+        let text = "A user's name and path cannot be changed here: create another user";
         return Err(AwsError::new(ErrorCode("UnmodifiableEntityException"), text).into());
     }
     Done {}
@@ -60,12 +60,14 @@ serve!(ListGroupsForUser, |call, input| {
     Groups::default()
 });
 
+/// Returns the caller's own user name.
+///
 /// # Errors
-/// For callers who are no users.
+/// Fails if the caller is not an IAM user.
 fn own_name(call: Call<'_>) -> Result<String, Failure> {
     let caller = &call.permit.caller().principal;
     let own = caller.user_of(&call.door.account_id()).and_then(|name| name.rsplit('/').next());
-    let nobody = || InvalidParameter::new("UserName", "must be given by callers who are no users");
+    let nobody = || InvalidParameter::new("UserName", "is required if the caller is not a user");
     Ok(own.ok_or_else(nobody)?.to_owned())
 }
 

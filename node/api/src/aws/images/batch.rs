@@ -1,4 +1,4 @@
-//! Calls about many images, whose troubles are told one by one.
+//! Batch operations on images. They report failures per image instead of failing the call.
 
 use flotilla_aws::{
     ecr::{
@@ -20,6 +20,7 @@ use flotilla_upstream::UpstreamError;
 
 use super::super::{Call, Failure, Handle, repository, repository_resource, shapes::distinct};
 
+/// The failure code and the message reported for one image.
 type Trouble = (&'static str, &'static str);
 
 const NOT_FOUND: Trouble = (failure::IMAGE_NOT_FOUND, failure::REASON_IMAGE_NOT_FOUND);
@@ -29,7 +30,8 @@ const DISAGREES: Trouble = (
 );
 const MISSING: Trouble = (failure::MISSING_DIGEST_AND_TAG, failure::REASON_MISSING_DIGEST_AND_TAG);
 
-/// Manifests of one reply: four of the largest, and a hundred of the usual. It is built in memory.
+/// Maximum total size of the manifests in one reply, which is built in memory. Fits four of the largest manifests, or a
+/// hundred typical ones.
 const REPLY_BYTES: usize = 16 << 20;
 const REPLY_FULL: Trouble = (failure::IMAGE_INACCESSIBLE, "The reply is full; ask for this image in another call");
 
@@ -40,7 +42,7 @@ impl Handle for BatchGetImage {
         repository_resource(&input.repository_name)
     }
 
-    /// On a repository that a cache rule covers this is a pull, and may import.
+    /// Acts as a pull if a cache rule covers the repository, and may import images from the upstream.
     async fn handle(call: Call<'_>, input: BatchGetImageInput) -> Result<BatchGetImageOutput, Failure> {
         let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
         let name = repository("repositoryName", &input.repository_name)?;
@@ -54,7 +56,8 @@ impl Handle for BatchGetImage {
         let mut left_bytes = REPLY_BYTES;
         for asked in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
             let id = match parse(&asked) {
-                // Of the rest nothing is fetched: one that is small would be served and the large ones before it not.
+                // Once the reply is full, fetch nothing more. Otherwise a small manifest would be served while larger
+                // ones before it were not.
                 Ok(_) if left_bytes == 0 => {
                     output.failures.push(failed(asked, REPLY_FULL));
                     continue;
@@ -88,7 +91,7 @@ impl Handle for BatchGetImage {
                 }
             }
             let Ok(manifest) = String::from_utf8(held.manifest.to_vec()) else {
-                let reason = "the manifest is no text and cannot be carried in JSON";
+                let reason = "the manifest is not valid UTF-8 and cannot be returned in JSON";
                 output.failures.push(failed(asked, (failure::IMAGE_INACCESSIBLE, reason)));
                 continue;
             };
@@ -116,7 +119,7 @@ impl Handle for BatchDeleteImage {
         let name = repository("repositoryName", &input.repository_name)?;
         let asked: Vec<_> = input.image_ids.into_iter().map(|id| (parse(&id), id)).collect();
         let good: Vec<ImageId> = asked.iter().filter_map(|(parsed, _)| parsed.as_ref().ok().cloned()).collect();
-        // Also when no id can name an image: an unknown repository fails the call.
+        // An unknown repository fails the call even if none of the ids is valid.
         call.services().repositories.get(call.permit, &name).await?;
         let deletions =
             if good.is_empty() { Vec::new() } else { call.services().images.delete(call.permit, &name, good).await? };
@@ -159,7 +162,7 @@ fn parse(id: &ImageIdentifier) -> Result<ImageId, Trouble> {
         return Err(MISSING);
     }
     let digest = id.image_digest.as_deref().map(|text| {
-        // Of ECR's form, but no digest that a manifest here can have.
+        // A digest that matches ECR's pattern but does not parse cannot belong to any stored manifest.
         text.parse().map_err(|_| if is_digest(text) { NOT_FOUND } else { BAD_DIGEST })
     });
     let tag = id.image_tag.as_deref().map(|text| text.parse().map_err(|_| BAD_TAG));
@@ -170,11 +173,12 @@ fn failed(image_id: ImageIdentifier, (code, reason): Trouble) -> ImageFailure {
     ImageFailure { image_id, failure_code: code.to_owned(), failure_reason: reason.to_owned() }
 }
 
-/// What is wrong with one image; anything else fails the call.
+/// Converts an error that concerns only this image into a per-image failure. Any other error is returned and fails the
+/// call.
 fn get_trouble(id: &ImageId, error: ServiceError) -> Result<Trouble, ServiceError> {
     const DENIED: Trouble = (failure::UPSTREAM_ACCESS_DENIED, "The upstream registry denied access to the image");
     const FILTERED: Trouble =
-        (failure::UPSTREAM_ACCESS_DENIED, "The filters of the cache rule keep this image from the upstream registry");
+        (failure::UPSTREAM_ACCESS_DENIED, "The filters of the cache rule exclude this image from the upstream registry");
     const OFFLINE: Trouble = (failure::UPSTREAM_UNAVAILABLE, "The cache rule of this image is offline");
     const BLOCKED: Trouble = (failure::IMAGE_INACCESSIBLE, "The image is blocked by an operator of this registry");
     const THROTTLED: Trouble =
@@ -194,7 +198,7 @@ fn get_trouble(id: &ImageId, error: ServiceError) -> Result<Trouble, ServiceErro
     match &error {
         ServiceError::Withheld { absence, .. } if matches!(**absence, ServiceError::NoManifest { .. }) => Ok(NOT_FOUND),
         ServiceError::NoManifest { .. } => Ok(NOT_FOUND),
-        // The service says so for a tag that names another digest, too.
+        // The service also returns `NoImage` when the tag points to a different digest.
         ServiceError::Refused(Refusal::NoImage { .. }) if id.tag.is_some() && id.digest.is_some() => Ok(DISAGREES),
         ServiceError::Refused(Refusal::NoImage { .. }) => Ok(NOT_FOUND),
         ServiceError::Limited { .. } => Ok(LIMITED),

@@ -9,7 +9,7 @@ use super::{
     Call, Failure, code,
 };
 
-/// AWS's, of a page without a size.
+/// Default number of backfills per page, the same as in AWS.
 const LISTED: i64 = 25;
 
 pub(super) async fn start(
@@ -84,12 +84,12 @@ pub(super) async fn list(
     Ok(ListReplicationBackfillsOutput { registry_id, backfills, next_token })
 }
 
-/// As a UUID, which clients expect.
+/// Formats a backfill number as a UUID, which clients expect.
 fn id(number: u64) -> String {
     RequestId(number.into()).to_string()
 }
 
-/// No backfill has the number 0.
+/// Parses a backfill id. An invalid id gives 0, which no backfill has.
 fn number(id: &str) -> u64 {
     let number = u128::from_str_radix(&id.replace('-', ""), 16).unwrap_or_default();
     u64::try_from(number).unwrap_or_default()

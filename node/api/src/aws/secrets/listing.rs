@@ -61,7 +61,8 @@ fn meets_filter(filter: &Filter, secret: &Secret) -> bool {
     })
 }
 
-/// By their beginning: names and tags with their case, descriptions and `all` without it.
+/// Returns whether the secret matches one filter value, by prefix. Names and tags are case-sensitive; `description` and
+/// `all` are not.
 fn meets_value(key: &str, value: &str, secret: &Secret) -> bool {
     let mut keys = secret.tags.keys();
     let mut values = secret.tags.values();
@@ -79,7 +80,7 @@ fn meets_value(key: &str, value: &str, secret: &Secret) -> bool {
             let texts = [Some(secret.name.as_str()), secret.description.as_deref()];
             texts.into_iter().flatten().chain(keys.map(String::as_str)).chain(values.map(String::as_str)).any(words)
         }
-        // No secret has an owning service, or a primary region that is not its own.
+        // The remaining filters never match: no secret has an owning service or a different primary region.
         _ => false,
     }
 }

@@ -1,4 +1,5 @@
-//! Policies of secrets: kept and given back. Who may use a secret is decided by what identities may do.
+//! Resource policies of secrets. They are stored and returned, but not enforced: only identity policies control access
+//! to a secret.
 
 use flotilla_aws::{
     ErrorCode,
@@ -22,7 +23,7 @@ use super::{
     resource,
 };
 
-/// It decides nothing here, so that its elements are not looked at.
+/// Checks only the outline of a policy. Its statements are not validated, because they are never evaluated.
 fn check(text: &str) -> Result<(), &'static str> {
     let document: Option<Value> = serde_json::from_str(text).ok();
     match document.as_ref().and_then(|document| document.get("Statement")) {
@@ -78,7 +79,7 @@ impl Handle for DeleteResourcePolicy {
         resource(&input.secret_id)
     }
 
-    /// What is not there is deleted.
+    /// Succeeds even if the secret has no policy.
     async fn handle(call: Call<'_>, input: SecretInput) -> Result<ResourcePolicyOutput, Failure> {
         let secret = call.services().secrets.describe(call.permit, &input.secret_id).await?;
         match call.services().configuration.delete::<SecretPolicy>(call.permit, &secret.name).await {

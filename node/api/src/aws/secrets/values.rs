@@ -1,4 +1,4 @@
-//! Versions and their values.
+//! Operations on the versions and values of secrets.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_aws::{
@@ -21,7 +21,7 @@ use super::{
     resource,
 };
 
-/// What a client sent as a value, in one of its two forms.
+/// Decodes the value that a client sent as `SecretString` or `SecretBinary`, if any.
 pub(super) fn value(
     text: Option<&Sensitive>,
     binary: Option<&Sensitive>,

@@ -1,4 +1,4 @@
-//! From what went wrong inside to what the spec calls it: the one place that knows.
+//! Maps service errors to the statuses and error codes of the distribution specification.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use http::{StatusCode, header};
 
 use super::{OciError, received};
 
-/// ECR's text for every image that is not there (`ecr-api.md` §7).
+/// ECR's message for any image that is not found.
 const NO_IMAGE: &str = "Requested image not found";
 
 impl OciError {
@@ -37,7 +37,7 @@ impl OciError {
             E::NoManifest { .. } => no_manifest(),
             E::NoBlob { .. } => no_blob(),
             E::Filtered { .. } => {
-                let text = "the filters of its cache rule keep this name from the upstream registry";
+                let text = "the filters of its cache rule exclude this name from the upstream registry";
                 Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text)
                     .reason("rule-filter")
                     .hint("the rule's allow and deny filters exclude this name: flotilla rule list")
@@ -65,7 +65,7 @@ impl OciError {
             E::Upstream(error) => from_upstream(error),
             E::Origin(_) => bad_gateway("origin").hint("see the cache rule of this repository and its credential"),
             E::Transfer(error) => from_transfer(error),
-            // What only calls about rules end with, and what should not happen at all.
+            // These errors come only from administrative calls or internal failures.
             E::UnsupportedUpstream(_)
             | E::NoSecretVersion(_)
             | E::NoNode(_)
@@ -107,7 +107,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
         )
         .reason("frozen-tag"),
         Refusal::NoRule(_) => bad_gateway("rule-gone"),
-        // What a client's next attempt meets differently.
+        // These are transient conflicts, which a retry resolves.
         Refusal::Moved | Refusal::PartsMissing(_) | Refusal::Condemned(_) | Refusal::StaleOperation => {
             unavailable("changed-meanwhile", Duration::from_secs(1))
         }
@@ -122,7 +122,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
             error
         }
         Refusal::TooEarly => unavailable("upgrading", Duration::from_secs(60)),
-        // No pull or push makes, names or removes any of these.
+        // A pull or push cannot cause any of these refusals.
         Refusal::RepositoryExists(_)
         | Refusal::RepositoryNotEmpty(_)
         | Refusal::RuleExists(_)
@@ -168,21 +168,22 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
     }
 }
 
-/// Which rules there are is not for everybody: the log and `flotilla rule check` name them.
+/// Converts a name mapping failure. The message does not name the rules involved, which not every client may see; the
+/// log and `flotilla rule check` do.
 fn from_unmapped(unmapped: &Unmapped) -> OciError {
     let unknown = |text: String| OciError::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text);
     let why = |reason, error: OciError| {
-        error.reason(reason).hint("flotilla rule check NAME --ns HOST names the rules that stand in the way")
+        error.reason(reason).hint("flotilla rule check NAME --ns HOST shows the conflicting rules")
     };
     match unmapped {
         Unmapped::NoRule { .. } => unknown(unmapped.to_string())
             .reason("mirror-no-rule")
-            .hint("flotilla rule set PREFIX --mirror makes a cache rule stand in for its upstream host"),
+            .hint("flotilla rule set PREFIX --mirror makes a cache rule mirror its upstream host"),
         Unmapped::Ambiguous { host, name, .. } => {
             why("mirror-ambiguous", unknown(format!("more than one cache rule mirrors '{name}' of '{host}'")))
         }
         Unmapped::Shadowed { host, name, .. } => {
-            why("mirror-shadowed", unknown(format!("the name of '{name}' of '{host}' belongs to another cache rule")))
+            why("mirror-shadowed", unknown(format!("the repository name for '{name}' of '{host}' belongs to another cache rule")))
         }
         Unmapped::CreatedHere { host, name, .. } => why(
             "mirror-created-here",
@@ -194,11 +195,11 @@ fn from_unmapped(unmapped: &Unmapped) -> OciError {
 fn from_push(error: &PushError) -> OciError {
     match error {
         PushError::UnknownUpload => {
-            let text = "the upload is not known: it was finished, cancelled, or left alone for an hour";
+            let text = "unknown upload: it was finished, cancelled, or idle for an hour";
             OciError::new(StatusCode::NOT_FOUND, ErrorCode::BlobUploadUnknown, text).reason("no-upload")
         }
         PushError::OutOfOrder { at } => {
-            let text = format!("the upload goes on at byte {}", at.0);
+            let text = format!("the upload continues at byte {}", at.0);
             OciError::new(StatusCode::RANGE_NOT_SATISFIABLE, ErrorCode::BlobUploadInvalid, text)
                 .reason("upload-order")
                 .with(header::RANGE, received(*at))
@@ -244,7 +245,8 @@ fn from_push(error: &PushError) -> OciError {
     }
 }
 
-/// Why is in the message, too: `docker push` shows nothing else.
+/// Converts a failure to reach the disaster recovery regions. The cause is also in the message, because `docker push`
+/// shows nothing else.
 fn from_apart(apart: Apart) -> OciError {
     let error = OciError::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Unavailable, apart.to_string())
         .retry_after(Duration::from_secs(5));
@@ -265,10 +267,11 @@ fn from_transfer(error: &TransferError) -> OciError {
         TransferError::Mismatch(_) => bad_gateway("mismatch").retry_after(Duration::from_secs(60)),
         TransferError::Origin(_) => bad_gateway("origin"),
         TransferError::Lost(_) => {
-            let text = "no node that answers has this blob";
+            let text = "no reachable node has this blob";
             OciError::new(StatusCode::BAD_GATEWAY, ErrorCode::Unavailable, text)
                 .reason("lost")
-                .hint("flotilla status shows nodes that are away; what came through a cache rule needs that rule again")
+                .hint("flotilla status shows unreachable nodes; a blob that came through a cache rule can \
+                     only be fetched again through that rule")
                 .retry_after(Duration::from_secs(5))
         }
         TransferError::Storage(_) => internal(),
@@ -284,7 +287,7 @@ fn from_transfer(error: &TransferError) -> OciError {
         .reason("busy")
         .retry_after(Duration::from_secs(1)),
         TransferError::Stopping => unavailable("stopping", Duration::from_secs(1)),
-        // Said while the body flows: nobody reads it as a status.
+        // This error occurs while the body is being sent, so no client sees the status.
         TransferError::SlowClient(_) => unavailable("slow-client", Duration::from_secs(1)),
     }
 }
@@ -308,7 +311,7 @@ fn of_upstream(error: &UpstreamError) -> OciError {
                 .retry_after(retry_after.unwrap_or(Duration::from_secs(60)))
         }
         E::Reserved { retry_after, .. } => {
-            let text = "the upstream registry's rate limit is nearly used up; the rest is kept for those who sign in";
+            let text = "the upstream registry's rate limit is nearly used up; the rest is reserved for signed-in callers";
             OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, text)
                 .reason("upstream-reserved")
                 .hint("sign in, or give the cache rule a credential")
@@ -344,7 +347,7 @@ fn of_upstream(error: &UpstreamError) -> OciError {
     }
 }
 
-/// What is held stays served meanwhile.
+/// Returns the 429 error for an exceeded rate limit. Cached content is still served meanwhile.
 fn limited(what: Limit, after: Duration) -> OciError {
     let (reason, text) = match what {
         Limit::Misses => ("limit-misses", "too many pulls of images that are not cached yet"),
@@ -366,7 +369,8 @@ fn no_blob() -> OciError {
     OciError::new(StatusCode::NOT_FOUND, ErrorCode::BlobUnknown, "blob unknown to this repository").reason("no-blob")
 }
 
-/// Docker Hub answers so for what does not exist, too, and leaves open which.
+/// Returns the error for a denial by the upstream. Docker Hub also denies requests for images that do not exist, so the
+/// message names both causes.
 fn upstream_denies() -> OciError {
     let text = "the upstream registry denies this: it does not exist there, or the cache rule needs a credential";
     OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text).reason("upstream-denied")

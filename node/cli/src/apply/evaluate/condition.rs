@@ -5,12 +5,13 @@ use serde_json::Value;
 use super::{Scope, TemplateError};
 
 impl Scope<'_> {
-    /// Tells whether a resource or an output with this condition exists.
+    /// Returns whether a resource or an output with this condition is created.
     pub(in crate::apply) fn is_made(&self, condition: Option<&str>) -> Result<bool, TemplateError> {
         condition.map_or(Ok(true), |name| self.condition(name))
     }
 
-    /// Evaluates a named condition once: conditions that name each other twice would otherwise take exponential time.
+    /// Evaluates a named condition and caches the result. Without the cache, conditions that each name another one
+    /// twice would take exponential time.
     pub(super) fn condition(&self, name: &str) -> Result<bool, TemplateError> {
         if let Some(holds) = self.work.conditions.borrow().get(name) {
             return Ok(*holds);
@@ -26,7 +27,8 @@ impl Scope<'_> {
         Ok(holds)
     }
 
-    /// Conditions decide which resources exist, so they cannot depend on resources.
+    /// Fails if a condition is being evaluated. Conditions decide which resources exist, so they cannot depend on
+    /// resources.
     pub(super) fn refuse_in_condition(&self, what: &str) -> Result<(), TemplateError> {
         match self.work.open_conditions.borrow().is_empty() {
             true => Ok(()),
@@ -77,7 +79,7 @@ impl Scope<'_> {
     }
 }
 
-/// Makes `1` equal to `'1'`, because parameters are always strings.
+/// Converts numbers and booleans to strings, so that `1` equals `'1'`. Parameter values are always strings.
 fn as_strings(value: Value) -> Value {
     match value {
         Value::Bool(_) | Value::Number(_) => value.to_string().into(),

@@ -85,7 +85,7 @@ impl Scope<'_> {
     }
 
     fn attribute(&self, resource: &str, attribute: &str) -> Result<String, TemplateError> {
-        // The answer to `Ref` is kept among the attributes, but is not one.
+        // The value of `Ref` is stored among the attributes, but `Fn::GetAtt` must not return it.
         if attribute == "Ref" {
             return Err(TemplateError::Attribute { resource: resource.into(), attribute: attribute.into() });
         }
@@ -127,7 +127,7 @@ impl Scope<'_> {
         if delimiter.is_empty() || delimiter.contains(MARK) {
             return Err(takes("Fn::Split", "a delimiter that is known and not empty"));
         }
-        // The number of pieces is not known yet.
+        // The text contains a placeholder, so the number of pieces is not known yet.
         if text.contains(MARK) {
             return Ok(text.into());
         }
@@ -151,7 +151,7 @@ impl Scope<'_> {
         let [map, first, second] = keys.map(|key| self.text(key, "Fn::FindInMap"));
         let place = [map?, first?, second?];
         if place.iter().any(|key| key.contains(MARK)) {
-            return Err(takes("Fn::FindInMap", "keys that do not depend on a resource that is yet to be made"));
+            return Err(takes("Fn::FindInMap", "keys that do not depend on a resource that does not exist yet"));
         }
         let found = place.iter().try_fold(&self.template.mappings, |at, key| at.get(key));
         match (found, default) {

@@ -20,7 +20,7 @@ pub(super) static KIND: Kind = Kind {
     properties: &[
         property("EcrRepositoryPrefix", Shape::Text, Change::Replaces),
         property("UpstreamRegistryUrl", Shape::Text, Change::Replaces),
-        // The node infers it.
+        // The node infers this property if the template omits it.
         property("UpstreamRegistry", Shape::Text, Change::Replaces).or(Otherwise::Anything),
         property("UpstreamRepositoryPrefix", Shape::Text, Change::Replaces),
         property("CredentialArn", Shape::Text, Change::OnlySet),
@@ -72,7 +72,8 @@ impl Api for CacheRules {
         })
     }
 
-    /// With the options that AWS has no member for: filters above all, which must hold from the first moment on.
+    /// Recreates the rule with its existing Flotilla-specific options, which templates cannot express. They are set in
+    /// the same call, because the filters must apply from the first moment.
     fn replace<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             let options = describe(session, Some(id.to_owned())).await?.into_iter().next().unwrap_or_default();

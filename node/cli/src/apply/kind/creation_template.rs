@@ -58,7 +58,8 @@ impl Api for Templates {
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()> {
         Box::pin(async move {
             let wanted = change.wanted;
-            // What is absent stays as it is, and what is empty goes.
+            // The API keeps the value of an absent member and clears an empty one, so omitted properties are sent as
+            // empty.
             let input = UpdateRepositoryCreationTemplateInput {
                 prefix: change.id.to_owned(),
                 description: Some(text(wanted, "Description").unwrap_or_default()),

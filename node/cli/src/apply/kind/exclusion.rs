@@ -21,7 +21,7 @@ pub(super) static KIND: Kind = Kind {
 
 paged!(ListPullTimeUpdateExclusions, pull_time_update_exclusions);
 
-/// Each is a name, and nothing else.
+/// Handler for pull time update exclusions. An exclusion consists only of a principal's ARN.
 struct Exclusions;
 
 impl Api for Exclusions {

@@ -1,4 +1,5 @@
-//! Policies and tags of users and of roles: calls that differ in their names alone.
+//! API calls for the policies and tags of a policy holder, that is, a user or a role. The calls for users and roles
+//! differ only in their names, so a macro generates both sets.
 
 macro_rules! holder {
     (
@@ -19,7 +20,7 @@ macro_rules! holder {
             use super::super::{Update, repository};
             use crate::{error::CliError, session::Session};
 
-            /// Names of those that were put, and ARNs of those that are attached.
+            /// Returns the names of the holder's inline policies and the ARNs of its attached policies.
             pub(in crate::apply::kind) async fn policies(
                 session: &Session,
                 holder: &str,
@@ -29,7 +30,7 @@ macro_rules! holder {
                 Ok(put.into_iter().chain(attached.into_iter().map(|policy| policy.policy_arn)).collect())
             }
 
-            /// The text of one that was put.
+            /// Returns the document of an inline policy.
             pub(in crate::apply::kind) async fn read(
                 session: &Session,
                 holder: &str,
@@ -45,7 +46,8 @@ macro_rules! holder {
                 }
             }
 
-            /// Puts the text under that name, or attaches what has that ARN.
+            /// Puts `text` as the inline policy named `policy`. Without `text`, attaches the managed policy whose ARN
+            /// is `policy`.
             pub(in crate::apply::kind) async fn give(
                 session: &Session,
                 holder: &str,

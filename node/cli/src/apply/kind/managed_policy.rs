@@ -30,7 +30,7 @@ pub(super) static KIND: Kind = Kind {
     api: &ManagedPolicies,
 };
 
-/// A policy with as many takes no other.
+/// Maximum number of versions of one managed policy.
 const VERSIONS_MAX: usize = 5;
 
 impl Paged for ListPolicies {
@@ -74,7 +74,7 @@ impl Api for ManagedPolicies {
         attributes(&arn(world, "policy", itself))
     }
 
-    /// With its attachments to those that it names.
+    /// Returns the policy and one attachment for each user and role that it names.
     fn things(&self, world: &World, mut itself: Thing) -> Result<Vec<Thing>, TemplateError> {
         let arn = arn(world, "policy", &itself);
         let holders = policy::holders(&itself.wanted)?;
@@ -95,7 +95,7 @@ impl Api for ManagedPolicies {
         Box::pin(async move { Ok(attributes(&session.call::<CreatePolicy>(&input(id, wanted)).await?.policy.arn)) })
     }
 
-    /// As another version, which counts from then on.
+    /// Creates a new default version, after deleting the oldest version if the policy is at its limit.
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()> {
         Box::pin(async move {
             let policy_arn = arn_of(change.held);
@@ -115,7 +115,7 @@ impl Api for ManagedPolicies {
 
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {
-            // Its ARN may hold a path.
+            // The ARN may contain a path, so it cannot be derived from the name and has to be looked up.
             let Some(held) = self.list(session).await?.remove(id) else { return Ok(()) };
             let policy_arn = arn_of(&held);
             for version in old_versions(session, &policy_arn).await? {
@@ -154,7 +154,7 @@ fn arn_of(policy: &Held) -> String {
     policy.attributes.get("PolicyArn").cloned().unwrap_or_default()
 }
 
-/// All but the one that counts, the oldest first.
+/// Returns the ids of all versions except the default one, oldest first.
 async fn old_versions(session: &Session, policy_arn: &str) -> Result<Vec<String>, CliError> {
     let input = ListOfPolicyInput { policy_arn: policy_arn.to_owned(), ..Default::default() };
     let versions = session.call::<ListPolicyVersions>(&input).await?.versions.into_iter();

@@ -1,4 +1,4 @@
-//! `GenerateSecretString`: a value that nobody has to think of.
+//! Generates a random secret value for the `GenerateSecretString` property.
 
 use serde_json::{Map, Value};
 
@@ -20,13 +20,14 @@ pub(super) const SHAPE: Shape = Shape::Record(&[
 
 const DEFAULT_LEN: u64 = 32;
 const MAX_LEN: u64 = 4096;
-/// A password of four letters that shall have all four types has them in one of ten tries.
+/// Maximum attempts to draw a password with every required character type. Even for four characters and four types,
+/// about one attempt in ten succeeds.
 const TRIES: usize = 1000;
 
-/// The value of the secret: the password, or the template with the password in it.
+/// Generates the value of the secret: the password, or `SecretStringTemplate` with the password inserted.
 ///
 /// # Errors
-/// When no password can be as it shall be.
+/// Fails if no password can satisfy the options.
 pub(super) fn generate(wish: &Properties) -> Result<String, CliError> {
     let password = password(wish)?;
     let text = |name: &str| wish.get(name).and_then(Value::as_str);
@@ -58,7 +59,7 @@ fn password(wish: &Properties) -> Result<String, CliError> {
     let requires_each = flag("RequireEachIncludedType", true);
     let has_each = |password: &[u8]| types.iter().all(|letters| password.iter().any(|one| letters.contains(one)));
     if letters.is_empty() || !(1..=MAX_LEN).contains(&len) || (requires_each && len < types.len() as u64) {
-        return Err(CliError::Usage("no password is as GenerateSecretString wants it".into()));
+        return Err(CliError::Usage("no password can satisfy the options of GenerateSecretString".into()));
     }
     for _ in 0..TRIES {
         let password: Vec<u8> = (0..len).map(|_| pick(&letters)).collect::<Result<_, _>>()?;
@@ -66,15 +67,15 @@ fn password(wish: &Properties) -> Result<String, CliError> {
             return Ok(password.into_iter().map(char::from).collect());
         }
     }
-    Err(CliError::Usage("no password is as GenerateSecretString wants it".into()))
+    Err(CliError::Usage("no password can satisfy the options of GenerateSecretString".into()))
 }
 
-/// Each as likely as any other. `letters` are some, and fewer than 256.
+/// Picks one of `letters` uniformly at random. `letters` must have between 1 and 255 entries.
 fn pick(letters: &[u8]) -> Result<u8, CliError> {
     let fair = 256 / letters.len() * letters.len();
     loop {
         let mut byte = [0];
-        aws_lc_rs::rand::fill(&mut byte).map_err(|_| CliError::Usage("this machine has no randomness".into()))?;
+        aws_lc_rs::rand::fill(&mut byte).map_err(|_| CliError::Usage("failed to get random bytes from the operating system".into()))?;
         let byte = usize::from(byte[0]);
         if byte < fair {
             return Ok(letters[byte % letters.len()]);

@@ -1,6 +1,8 @@
-//! Policies of users and roles, each a thing of its own: `role/ci/pull`, or `role/ci/arn:aws:iam::…:policy/pull` for a
-//! managed one that is attached. Several resources, stacks and people may give some to the same role, and each takes away
-//! its own.
+//! Inline and attached policies of users and roles. Each is tracked as a resource of its own, with an id such as
+//! `role/ci/pull` (inline) or `role/ci/arn:aws:iam::…:policy/pull` (attached).
+//!
+//! Several resources, stacks and operators may add policies to the same role, and each removes only the policies that
+//! it added.
 
 use std::collections::BTreeMap;
 
@@ -38,16 +40,16 @@ pub(super) enum HolderKind {
     Role,
 }
 
-/// Whose policy it is, and which.
+/// A parsed policy id: the user or role that has the policy, and the policy itself.
 struct Place<'a> {
     kind: HolderKind,
     holder: &'a str,
-    /// Its name, or its ARN.
+    /// The name of an inline policy, or the ARN of an attached one.
     policy: &'a str,
 }
 
 impl<'a> Place<'a> {
-    /// Names have no slashes; ARNs may.
+    /// Parses an id. Only the first two slashes separate parts, because an ARN may contain further ones.
     fn of(id: &'a str) -> Self {
         let mut parts = id.splitn(3, '/');
         let kind = if parts.next() == Some("role") { HolderKind::Role } else { HolderKind::User };
@@ -58,7 +60,7 @@ impl<'a> Place<'a> {
         self.policy.starts_with("arn:")
     }
 
-    /// What is to be put; `None` for what is to be attached.
+    /// Returns the document of an inline policy, or `None` for an attached policy.
     fn text(&self, wanted: &Properties) -> Option<String> {
         (!self.is_attached()).then(|| document(wanted, DOCUMENT).unwrap_or_default())
     }
@@ -72,21 +74,21 @@ fn id(kind: HolderKind, holder: &str, policy: &str) -> String {
     format!("{kind}/{holder}/{policy}")
 }
 
-/// A managed policy that is attached to somebody.
+/// Builds the resource for attaching a managed policy to a user or role.
 pub(super) fn attached(kind: HolderKind, holder: &str, arn: &str) -> Thing {
     Thing { kind: &KIND, id: id(kind, holder, arn), wanted: Properties::new() }
 }
 
-/// A policy of somebody's own, from a map with its `PolicyName` and `PolicyDocument`.
+/// Builds the resource for an inline policy from a map with its `PolicyName` and `PolicyDocument`.
 pub(super) fn inline(kind: HolderKind, holder: &str, given: &Properties) -> Thing {
     let wanted = given.get(DOCUMENT).map(|document| (DOCUMENT.to_owned(), document.clone())).into_iter().collect();
     Thing { kind: &KIND, id: id(kind, holder, &text(given, "PolicyName").unwrap_or_default()), wanted }
 }
 
-/// The users and roles that a template names as those of a policy.
+/// Returns the users and roles in a policy's `Users` and `Roles` properties.
 ///
 /// # Errors
-/// When nobody knows yet who they are.
+/// Fails if their names are not known yet.
 pub(super) fn holders(wanted: &Properties) -> Result<Vec<(HolderKind, String)>, TemplateError> {
     let mut holders = Vec::new();
     for (property, kind) in [("Users", HolderKind::User), ("Roles", HolderKind::Role)] {
@@ -102,7 +104,8 @@ pub(super) fn holders(wanted: &Properties) -> Result<Vec<(HolderKind, String)>, 
 struct Policies;
 
 impl Api for Policies {
-    /// Each user and role is asked for his: nothing lists them all. Their texts are read when they matter.
+    /// Lists the policies of each user and role separately, because no API call lists them all. The documents are
+    /// fetched later, only where needed.
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
         Box::pin(async move {
             let users = ListUsersInput { max_items: Some(1000), ..Default::default() };
@@ -137,11 +140,11 @@ impl Api for Policies {
         })
     }
 
-    /// One for each who has it.
+    /// Returns one inline policy for each user and role that the resource names.
     fn things(&self, _: &World, itself: Thing) -> Result<Vec<Thing>, TemplateError> {
         let holders = holders(&itself.wanted)?;
         if holders.is_empty() {
-            return Err(TemplateError::Unsupported(vec!["Users or Roles must say whose it is".into()]));
+            return Err(TemplateError::Unsupported(vec!["Users or Roles must name at least one user or role".into()]));
         }
         Ok(holders.iter().map(|(kind, holder)| inline(*kind, holder, &itself.wanted)).collect())
     }
@@ -150,7 +153,7 @@ impl Api for Policies {
         Some(&KIND)
     }
 
-    /// The user's, or the role's.
+    /// Returns the part of the id that names the user or role, because its policies share one record.
     fn record<'a>(&self, id: &'a str) -> &'a str {
         let place = Place::of(id);
         id.strip_suffix(place.policy).unwrap_or(id)
@@ -204,7 +207,7 @@ fn ids_of(session: &Session, kind: HolderKind, holder: String) -> Pending<'_, Ve
         };
         match policies {
             Ok(policies) => Ok(policies.iter().map(|policy| id(kind, &holder, policy)).collect()),
-            // Gone since it was listed.
+            // The user or role was deleted after it was listed.
             Err(error) if error.is_not_found() => Ok(Vec::new()),
             Err(error) => Err(error),
         }

@@ -1,5 +1,6 @@
-//! Users and roles. What they may do is said by policies, which are things of their own: [`policy`]. What AWS has and
-//! nothing here would obey (permissions boundaries, groups, login profiles) is refused by its name.
+//! IAM users and roles. Their policies are tracked as separate resources; see [`policy`].
+//!
+//! Properties that Flotilla would not enforce (permissions boundaries, groups, login profiles) are rejected by name.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use super::{
 };
 
 const POLICIES: Shape = Shape::Set(&Shape::Record(&[("PolicyName", Shape::Text), ("PolicyDocument", Shape::Document)]));
-/// Of a session, where the template says nothing.
+/// Default of a role's `MaxSessionDuration`.
 const SESSION_SECONDS: i64 = 3600;
 
 pub(super) static USER: Kind = Kind {
@@ -55,7 +56,7 @@ pub(super) static ROLE: Kind = Kind {
     api: &Roles,
 };
 
-/// `arn:aws:iam::<account>:role/<path and name>`, as the node will make it.
+/// Predicts the ARN that the node will assign, such as `arn:aws:iam::<account>:role/<path and name>`.
 pub(super) fn arn(world: &World, kind: &str, itself: &Thing) -> String {
     let path = text(&itself.wanted, "Path").unwrap_or_else(|| "/".to_owned());
     format!("arn:aws:iam::{}:{kind}{path}{}", world.account, itself.id)
@@ -65,7 +66,7 @@ fn attributes(name: &str, arn: &str) -> Attributes {
     [("Ref".to_owned(), name.to_owned()), ("Arn".to_owned(), arn.to_owned())].into()
 }
 
-/// Somebody, and each of his policies.
+/// Expands a user or role into the principal itself and one resource for each of its policies.
 fn with_policies(kind: HolderKind, mut itself: Thing) -> Result<Vec<Thing>, TemplateError> {
     if !itself.wanted.get("ManagedPolicyArns").is_none_or(is_known) {
         return Err(TemplateError::Name("ManagedPolicyArns"));
@@ -125,12 +126,12 @@ impl Api for Users {
         })
     }
 
-    /// Nothing else of a user changes.
+    /// Updates the tags, which are the only property of a user that changes in place.
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()> {
         Box::pin(user::put_tags(session, change))
     }
 
-    /// Not with his access keys: somebody may be using them.
+    /// Deletes the user, but never its access keys, which may still be in use. A user that has keys cannot be deleted.
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {
             session.call::<DeleteUser>(&DeleteUserInput { user_name: id.to_owned() }).await?;

@@ -1,4 +1,5 @@
-//! What there is one of in a registry.
+//! Registry-wide settings, of which there is one each: the registry policy and the replication, scanning and signing
+//! configurations.
 
 use std::collections::BTreeMap;
 
@@ -65,12 +66,12 @@ const SCANNING_RULES: Shape =
 const SIGNING_RULES: Shape =
     Shape::Set(&Shape::Record(&[("SigningProfileArn", Shape::Text), ("RepositoryFilters", FILTERS)]));
 
-/// Something that is set or not.
+/// The API calls for one registry-wide setting.
 trait Setting: Sync {
-    /// With the registry's id; `None` when there is none.
+    /// Returns the registry's id and the setting's properties, or `None` if the setting does not exist.
     fn read<'a>(&'a self, session: &'a Session) -> Pending<'a, Option<(String, Properties)>>;
 
-    /// What there always is, as it is before anybody sets it.
+    /// Returns whether a setting that always exists still has its default value.
     fn is_unset(&self, _: &Properties) -> bool {
         false
     }
@@ -123,7 +124,7 @@ fn attributes(registry_id: &str) -> Attributes {
     ["Ref", "RegistryId"].map(|name| (name.to_owned(), registry_id.to_owned())).into()
 }
 
-/// What the node has, unless it says that there is none.
+/// Converts a "not found" error to `None`.
 fn found<T>(answer: Result<T, CliError>) -> Result<Option<T>, CliError> {
     match answer {
         Ok(found) => Ok(Some(found)),
@@ -164,7 +165,7 @@ impl Setting for Policy {
 struct Replication;
 
 impl Replication {
-    /// Without rules it is switched off.
+    /// Builds the API input. A configuration without rules turns replication off.
     fn input(wanted: &Properties) -> PutReplicationConfigurationInput {
         let configuration = member(wanted, "ReplicationConfiguration").unwrap_or_default();
         PutReplicationConfigurationInput { replication_configuration: Some(configuration) }

@@ -153,7 +153,7 @@ fn attributes(repository: &flotilla_aws::ecr::Repository) -> Attributes {
     .into()
 }
 
-/// Or takes it away.
+/// Sets the repository policy, or deletes it if the template has none.
 async fn put_policy(session: &Session, id: &str, wanted: &Properties) -> Result<(), CliError> {
     let repository_name = id.to_owned();
     match document(wanted, "RepositoryPolicyText") {
@@ -168,7 +168,7 @@ async fn put_policy(session: &Session, id: &str, wanted: &Properties) -> Result<
     }
 }
 
-/// The lifecycle policy that a template gives, if it does.
+/// Builds the API input for the template's lifecycle policy, if it has one.
 fn lifecycle(id: &str, wanted: &Properties) -> Option<PutLifecyclePolicyInput> {
     let given = wanted.get("LifecyclePolicy")?.as_object()?;
     Some(PutLifecyclePolicyInput {
@@ -178,7 +178,7 @@ fn lifecycle(id: &str, wanted: &Properties) -> Option<PutLifecyclePolicyInput> {
     })
 }
 
-/// Or takes it away.
+/// Sets the lifecycle policy, or deletes it if the template has none.
 async fn put_lifecycle(session: &Session, id: &str, wanted: &Properties) -> Result<(), CliError> {
     match lifecycle(id, wanted) {
         Some(input) => session.call::<PutLifecyclePolicy>(&input).await.map(drop),
@@ -202,7 +202,7 @@ async fn put_tags(session: &Session, change: Update<'_>) -> Result<(), CliError>
     Ok(())
 }
 
-/// Those that are wanted, and the keys of those that are there and not wanted.
+/// Returns the tags to set and the keys of the existing tags to remove.
 pub(super) fn tags(change: &Update<'_>) -> (Vec<Tag>, Vec<String>) {
     let wanted: Vec<Tag> = verbatim(change.wanted, "Tags").unwrap_or_default();
     let held: Vec<Tag> = verbatim(&change.held.properties, "Tags").unwrap_or_default();
@@ -211,7 +211,7 @@ pub(super) fn tags(change: &Update<'_>) -> (Vec<Tag>, Vec<String>) {
     (wanted, gone)
 }
 
-/// Templates have other names for them than the API.
+/// Converts the mutability exclusion filters, whose members have different names in templates and in the API.
 pub(super) fn filters(wanted: &Properties) -> Option<Vec<ImageTagMutabilityExclusionFilter>> {
     let filters = wanted.get("ImageTagMutabilityExclusionFilters")?.as_array()?;
     let part = |filter: &Value, name: &str| filter.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();

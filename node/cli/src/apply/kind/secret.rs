@@ -19,7 +19,7 @@ pub(super) static KIND: Kind = Kind {
         property("Name", Shape::Text, Change::Replaces).or(Otherwise::Anything),
         property("Description", Shape::Text, Change::InPlace),
         property("KmsKeyId", Shape::Text, Change::InPlace),
-        // A secret without one in the template gets its value from somebody else.
+        // If the template has no value, the value is managed elsewhere and left unchanged.
         property("SecretString", Shape::Sensitive, Change::InPlace).or(Otherwise::Anything),
         property("GenerateSecretString", password::SHAPE, Change::Unseen),
         property("Tags", TAGS, Change::InPlace),
@@ -52,14 +52,14 @@ impl Api for Secrets {
                     held.properties.insert("SecretString".into(), text.into());
                     Ok(())
                 }
-                // It was made without one.
+                // The secret was created without a value.
                 Err(error) if error.is_not_found() => Ok(()),
                 Err(error) => Err(error),
             }
         })
     }
 
-    /// An ARN ends with letters that only the node knows.
+    /// Predicts nothing, because a secret's ARN ends with a suffix that the node chooses.
     fn foretell(&self, _: &World, _: &Thing) -> Attributes {
         Attributes::new()
     }
@@ -106,7 +106,8 @@ impl Api for Secrets {
         })
     }
 
-    /// At once, as CloudFormation does: the next apply of the same template must be able to make it again.
+    /// Deletes the secret without a recovery window, as CloudFormation does, so that the next apply can create it
+    /// again.
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {
             let input = DeleteSecretInput {

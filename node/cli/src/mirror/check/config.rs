@@ -1,4 +1,4 @@
-//! What containerd reads: its config_path, and the hosts.toml of a registry there.
+//! Reads containerd's `config_path` setting and the hosts.toml files below that path.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,10 @@ use toml::{Table, Value};
 
 use crate::{input, transport::Endpoint};
 
-/// Where the CRI plugin keeps its registries: up to version 1.7, and from 2.0 on.
+/// The names of the CRI plugin that has the registry settings: up to containerd 1.7, and from 2.0 on.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// A node, and how containerd speaks to it.
+/// A node with the certificate authority and login that containerd uses for it.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) endpoint: Endpoint,
@@ -18,7 +18,7 @@ pub(super) struct Target {
     pub(super) authorization: Option<Secret>,
 }
 
-/// `config_path` of a configuration, or of a file that it imports by its name.
+/// Returns the `config_path` setting from a containerd configuration, or from a file that it imports without wildcards.
 pub(super) fn config_path(file: &Path) -> Result<String, String> {
     let config = read(file)?;
     if let Some(found) = in_config(&config) {
@@ -45,7 +45,7 @@ fn in_config(config: &Table) -> Option<String> {
     PLUGINS.iter().filter_map(path).find(|path| !path.is_empty()).map(str::to_owned)
 }
 
-/// The hosts.toml that containerd takes for `host`, and the nodes it names, in order.
+/// Returns the hosts.toml that containerd uses for `host`, and the nodes that it lists, in order.
 pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<Target>), String> {
     let names = [host.replace(':', "_") + "_", host.to_owned(), "_default".to_owned()];
     let candidates =
@@ -54,7 +54,7 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
         let folders: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
         let text = "neither _default/hosts.toml nor";
         return Err(format!(
-            "{}: {text} {host}/hosts.toml is there: `flotilla mirror containerd --write` makes it",
+            "{}: {text} {host}/hosts.toml exists: `flotilla mirror containerd --write` creates it",
             folders.join(":")
         ));
     };
@@ -69,7 +69,8 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     let folder = file.parent().unwrap_or(Path::new("/")).to_owned();
     let tables = hosts.get("host").and_then(Value::as_table).into_iter().flatten();
     let mut targets: Vec<Target> = tables.filter_map(|(url, table)| target(url, table.as_table(), &folder)).collect();
-    // Closed, the last node is the server. The registry itself is no node; it has no capabilities written there.
+    // With `--fail-closed`, `server` is the last node. Only then are there top-level capabilities; otherwise `server`
+    // is the upstream registry.
     if let Some(url) = hosts.get("server").and_then(Value::as_str).filter(|_| hosts.contains_key("capabilities")) {
         targets.extend(target(url, Some(&hosts), &folder));
     }
@@ -102,7 +103,7 @@ fn target(url: &str, table: Option<&Table>, folder: &Path) -> Option<Target> {
 
 fn read(file: &Path) -> Result<Table, String> {
     let text = input::file(file, input::DOCUMENT_LIMIT).map_err(|error| format!("{}: {error}", file.display()))?;
-    // The place and the kind of a mistake, not the line: it may hold a header.
+    // Report only the error message, not the offending line, which may contain an authorization header.
     toml::from_str(&text).map_err(|error| format!("{} is not TOML: {}", file.display(), error.message()))
 }
 

@@ -1,4 +1,4 @@
-//! A pull as containerd's first request makes it, so that a node's own answer says whether it would succeed.
+//! Sends the first request of a containerd pull to a node, to find out whether the pull would succeed.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::{
     transport::{Transport, TransportError},
 };
 
-/// A first pull waits for the upstream, as long as containerd would.
+/// Timeout of the test request. A first pull waits for the upstream, so this is as long as containerd waits.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// An image as people name it.
+/// An image reference, split into registry host, repository, and tag or digest.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Image {
     pub(super) host: String,
@@ -25,7 +25,7 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// docker's reading: without a host it is Docker Hub's.
+    /// Parses a reference as docker does. A reference without a host refers to Docker Hub.
     pub(super) fn parse(text: &str) -> Result<Self, CliError> {
         let wrong = || CliError::Usage(format!("'{text}' is not an image's name"));
         let (rest, reference) = match (text.split_once('@'), text.rsplit_once(':')) {
@@ -82,7 +82,8 @@ struct Answer {
     method: Method,
 }
 
-/// Signs in as an anonymous client does when it is told to.
+/// Requests the image's manifest. If the node demands a token and no login is configured, fetches an anonymous token
+/// first.
 async fn resolve(target: &Target, image: &Image) -> Result<Answer, String> {
     let transport = Transport::new(target.endpoint.clone(), target.ca_file.as_ref()).map_err(|error| chain(&error))?;
     let mut authorization = target.authorization.as_ref().and_then(|value| value.expose_str().map(str::to_owned));
@@ -96,12 +97,12 @@ async fn resolve(target: &Target, image: &Image) -> Result<Answer, String> {
         None => first,
     };
     if reply.headers().get("docker-distribution-api-version").is_none() {
-        return Err(format!("{}: what answers there is no registry", target.endpoint));
+        return Err(format!("{}: the server is not a registry", target.endpoint));
     }
     if reply.status() == StatusCode::OK {
         return Ok(Answer { reply, method: Method::HEAD });
     }
-    // A HEAD has no text.
+    // A HEAD response has no body, so repeat the request as GET to obtain the error message.
     reply = ask(&transport, Method::GET, image, authorization.as_deref()).await?;
     Ok(Answer { reply, method: Method::GET })
 }
@@ -125,7 +126,8 @@ async fn ask(
     transport.exchange(request, WITHIN).await.map_err(|error| chain(&error))
 }
 
-/// The token's address on the same node; another's is not asked.
+/// Extracts the path of the token endpoint from a Bearer challenge. The host is ignored, so that only the same node is
+/// contacted.
 fn realm(challenge: &str) -> Option<PathAndQuery> {
     let rest = challenge.strip_prefix("Bearer ")?.split_once("realm=\"")?.1;
     let realm: http::Uri = rest.split_once('"')?.0.parse().ok()?;
@@ -145,7 +147,7 @@ fn text_of<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// What a registry says of its error.
+/// Extracts the code and message of the first error in a registry's error response.
 fn message(body: &[u8]) -> Option<String> {
     let body: serde_json::Value = serde_json::from_slice(body).ok()?;
     let error = &body["errors"][0];

@@ -9,14 +9,14 @@ const KEYWORDS: &str = "ADD ARG CMD COPY ENTRYPOINT ENV EXPOSE FROM HEALTHCHECK 
 
 #[derive(Default)]
 pub(super) struct Instruction {
-    /// In upper case. For `ONBUILD`, this is the keyword that follows it.
+    /// The keyword in upper case. For `ONBUILD`, this is the keyword that follows it.
     pub(super) keyword: String,
-    /// True for an instruction after `ONBUILD`.
+    /// Whether the instruction follows `ONBUILD`.
     pub(super) is_trigger: bool,
     pub(super) line: usize,
     /// The lines of the instruction, joined without their continuation characters.
     joined: String,
-    /// The start of each line in `joined`, and that line in the file.
+    /// For each source line, its offset in `joined` and its position in the file.
     pieces: Vec<(usize, Line)>,
     /// The words of `joined` that follow the keyword.
     words: Vec<Range<usize>>,
@@ -93,7 +93,8 @@ impl Instruction {
         self.words().take_while(|word| word.text.starts_with("--"))
     }
 
-    /// Returns the line of a word, and its bytes in the file unless it continues on another line.
+    /// Returns the line number of a word and its byte range in the file. The range is `None` if the word continues on
+    /// another line.
     pub(super) fn locate(&self, word: Word<'_>) -> (usize, Option<Range<usize>>) {
         let next = self.pieces.partition_point(|(start, _)| *start <= word.start);
         let (piece_start, line) = self.pieces[next - 1];

@@ -1,9 +1,10 @@
-//! Lets a host that the operator added prove a blob once for the whole cluster.
+//! Coordinates blob proofs for untrusted hosts (those that the operator added), so that each blob is proven once for
+//! the whole cluster.
 //!
-//! Such a host proves that it has a blob only by sending it. One download at a time has the right to do so, under a lease
-//! for the host and the digest. If that download is a fill, other clients follow it, also those of the host's other
-//! repositories: they get nothing but bytes that the host has sent. If the blob is already stored from another source, the
-//! download only passes through to its client, and the others wait for its link.
+//! Such a host can prove that it has a blob only by sending it, which is called a *delivery*. A lease on the host and
+//! digest allows one delivery at a time. If the delivery is a fill, other clients follow it, including clients of the
+//! host's other repositories: they only get bytes that the host has sent. If the blob is already stored from another
+//! source, the download passes through to its client, and the other clients wait for its link.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,17 +27,18 @@ const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
 /// Longest wait for another download before the client downloads the blob itself. Load balancers cut a response that has
 /// been silent for a minute.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
-/// The pause between two looks at the lease doubles from the first to the longest.
+/// The pause between two checks of the lease. It doubles each time, up to `LONGEST_PAUSE`.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
-/// The right to have one host deliver one blob. It is held until the link is recorded or the download has failed.
+/// The exclusive right to download one blob from one host as a proof. It is held until the link is recorded or the
+/// download has failed.
 pub(super) struct Delivery {
     _on_this_node: Lead<(String, Digest), ()>,
     lease: Option<Box<dyn LeaseGuard>>,
 }
 
 impl Delivery {
-    /// Tells the next holder of the lease that there is a link, which it may not have seen yet.
+    /// Marks the lease as done, so that its next holder knows to catch up and look for the link.
     pub(super) fn linked(&self) {
         self.lease.iter().for_each(|lease| lease.done());
     }
@@ -44,10 +46,10 @@ impl Delivery {
 
 /// How a wait for the right to download ended.
 enum Wait {
-    /// The repository has a link by now, or the host's word is enough.
+    /// No download is needed any more: the repository has a link or a proof, or the host is trusted for this blob.
     Settled,
-    /// The blob is to be taken from `source`: the origin of a running fill, or else the repository's own. Without `delivery`
-    /// there is such a fill, and it may only be followed.
+    /// The blob can be read from `source`, which is the origin of a running fill or else the repository's own origin.
+    /// If `delivery` is `None`, the request may only follow the running fill.
     Ready {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
@@ -56,8 +58,8 @@ enum Wait {
 }
 
 impl BlobProver {
-    /// Starts or follows a fill with the host's bytes, for all of this node's clients of the repository. Returns `None` if
-    /// that has become unnecessary.
+    /// Starts or follows a fill from the untrusted host, on behalf of all of this node's clients of the repository.
+    /// Returns `None` if a proof is no longer needed.
     pub(super) async fn prove_by_bytes(
         self: &Arc<Self>,
         target: &Target,
@@ -75,8 +77,8 @@ impl BlobProver {
         }))
     }
 
-    /// Gives one client the host's own bytes, whatever is stored here; the link follows if they match the digest. Returns
-    /// `None` if another client's download has made this one unnecessary.
+    /// Streams the blob from the host to one client, even if it is already stored. The link is recorded if the bytes
+    /// match the digest. Returns `None` if another client's download has made this one unnecessary.
     pub(super) async fn must_deliver(
         self: &Arc<Self>,
         caller: &Caller,
@@ -101,7 +103,7 @@ impl BlobProver {
         Ok(Some(Blob::Through { len, body }))
     }
 
-    /// Returns a body that stays silent until `opening` has ended.
+    /// Returns a response body that sends nothing until `opening` completes, and then streams the blob.
     fn late_body(
         self: &Arc<Self>,
         opening: BoxFuture<'static, Result<Option<Blob>, Failure>>,
@@ -181,7 +183,7 @@ impl BlobProver {
         let done = self.delivered(target, origin, &digest, delivery.clone());
         let from_source = Wanted { origin: Some(source.clone()), ..wanted.clone() };
         let opened = match self.open_as_proof(&from_source, &standing, &done).await {
-            // The failure of another repository's origin says nothing about this one.
+            // A failure of another repository's origin does not apply to this repository.
             Err(_) if source != origin => None,
             opened => opened?,
         };
@@ -191,7 +193,7 @@ impl BlobProver {
         Ok(opened)
     }
 
-    /// Waits up to `patience` for the right to download or, if `can_follow`, for a fill to follow.
+    /// Waits up to `max_wait` for the right to download or, if `can_follow`, for a fill to follow.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -212,7 +214,8 @@ impl BlobProver {
             }
             match claim {
                 Ok(delivery) => {
-                    // The fill of an earlier holder goes on after that holder has died or left.
+                    // A fill started by an earlier lease holder may still be running, even if that holder has died or
+                    // left.
                     let source =
                         self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
                     return Ok(Wait::Ready { source, delivery: Some(Arc::new(delivery)) });
@@ -232,7 +235,8 @@ impl BlobProver {
         }
     }
 
-    /// Fails with the other node that holds the right, or with `None` if another request of this node holds or claims it.
+    /// Claims the right to download. On failure, returns the node that holds it, or `None` if another request on this
+    /// node holds or is claiming it.
     async fn claim_delivery(&self, host: &str, digest: &Digest) -> Result<Delivery, Option<NodeId>> {
         let Flight::Lead(lead) = self.deliveries.claim((host.to_owned(), *digest)) else { return Err(None) };
         if !self.context.view.load().meta.has_strict_proofs() {
@@ -241,7 +245,7 @@ impl BlobProver {
         let key = LeaseKey::Delivery(host.to_owned(), *digest);
         let lease = self.context.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
         if lease.last_holder().is_some() {
-            // If the barrier fails, the cost is one more download.
+            // Catch up to see the previous holder's link. If the barrier fails, the only cost is one more download.
             let _ = self.context.barrier().await;
         }
         Ok(Delivery { _on_this_node: lead, lease: Some(lease) })

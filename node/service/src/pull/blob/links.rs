@@ -1,5 +1,5 @@
-//! Links of blobs: recorded once their bytes have matched, here or on their way through, and waited for where they may be
-//! under way.
+//! Records a blob's link once its bytes have matched the digest, whether the blob was stored or only passed through.
+//! Also waits for links that are about to be recorded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use super::{BlobProver, PROVEN, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
-/// From a blob's last byte at another node to its link here, also when a leader has just been elected.
+/// How long to wait for a link that another node may be about to record. This allows for a leader election.
 const LINKED_WITHIN: Duration = Duration::from_secs(2);
 
-/// A link on its way: the end of a node waits for it.
+/// A guard that counts a link as pending, so that shutdown waits for it.
 struct Pending(Arc<BlobProver>);
 
 impl Pending {
@@ -59,7 +59,8 @@ impl BlobProver {
         Ok(named.contains(digest).then_some(link.size))
     }
 
-    /// Records the link of a blob that passed by: its bytes were the proof.
+    /// Returns a callback that records the link once the blob has passed through completely. The matching bytes are the
+    /// proof.
     pub(super) fn delivered(
         self: &Arc<Self>,
         target: &Target,
@@ -75,8 +76,9 @@ impl BlobProver {
         })
     }
 
-    /// Records the link of a blob that was proven, as soon as its bytes have matched: a client may have its last byte by then,
-    /// and ask another node. `proven` was read before upstream was asked.
+    /// Spawns a task that records the link of a proven blob. It does so as soon as the bytes match the digest, because
+    /// the client may then already send its next request to another node. `proven` must have been read before the
+    /// upstream was asked.
     pub(super) fn spawn_link(
         self: &Arc<Self>,
         target: &Target,
@@ -86,7 +88,8 @@ impl BlobProver {
         sealing: Option<Sealing>,
         delivery: Option<Arc<Delivery>>,
     ) {
-        // Read now: a repository that is deleted and made again meanwhile is another one.
+        // Read the incarnation now, so that the link is refused if the repository is deleted and recreated in the
+        // meantime.
         let incarnation = self.context.view.load().tables().repository(&target.repository);
         let Ok(incarnation) = incarnation else { return };
         let link = LinkBlob {
@@ -106,11 +109,12 @@ impl BlobProver {
             {
                 return;
             }
-            // By another rule of this prefix, or with another credential, it might not have come.
+            // The proof is void if the rule or its credential has changed, because the new one might not have access to
+            // the blob.
             if !prover.proven(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
-            // From here on the bytes themselves are the proof, also of an upstream that is not believed without them.
+            // The bytes have matched, so the blob is proven even if the upstream is untrusted.
             prover.proven.put((link.repository.clone(), digest), proven, PROVEN);
             drop(lead);
             prover.record_link(link).await;
@@ -118,19 +122,20 @@ impl BlobProver {
         });
     }
 
-    /// Waits until a proof by bytes that is under way has ended; `false` when there is none.
+    /// Waits for a pending link's digest check to finish. Returns `false` if no link is pending.
     pub(super) async fn link_made(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
-        // Closed at its end; it publishes nothing.
+        // No value is ever published; the channel just closes when the check ends.
         while linking.changed().await.is_ok() {}
         true
     }
 
-    /// Whether the link of a blob that could not be proven comes all the same: another node may have pulled it a moment ago.
-    /// Asked before every "no" (13), and waited for when `failure` says nothing about the blob.
+    /// Returns whether a link exists although the proof failed, because another node may have just pulled the blob.
+    /// This is checked before every "not found" (invariant 13). If the upstream was merely unavailable, it also waits
+    /// briefly for a link.
     ///
     /// # Errors
-    /// When nobody can say whether there is a link, and upstream's "no" is all that there is.
+    /// Fails if the upstream said "not found" but the read barrier failed, so that a link cannot be ruled out.
     pub(super) async fn is_linked_after_all(
         &self,
         target: &Target,
@@ -162,9 +167,9 @@ impl BlobProver {
         match self.context.proposer.propose_as_node(Op::LinkBlob(link.clone())).await {
             Ok(_) => {}
             Err(ServiceError::Refused(refusal)) => self.link_refused(&link.repository, &link.digest, &refusal),
-            // Nobody could record it now.
+            // The proposal failed, probably for lack of a majority. Keep the link in memory and record it later.
             Err(error) => {
-                tracing::debug!(repository = %link.repository, digest = %link.digest, error = %error, "link not recorded");
+                tracing::debug!(repository = %link.repository, digest = %link.digest, error = %error, "failed to record a blob link");
                 if !self.keep_link(link) {
                     self.context.metrics.links_failed.inc();
                 }
@@ -184,13 +189,14 @@ impl BlobProver {
         self.provisional.keep_link(link, Arc::new(on_refused))
     }
 
-    /// The next pull proves it again, so losing one costs a HEAD.
+    /// Handles a link that the state machine refused. This only costs one HEAD request, because the next pull proves
+    /// the blob again.
     fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
-        // The repository is another one by now: what was proven for it counts no more.
+        // The repository was recreated, so the proof for the old one no longer counts.
         if *refusal == Refusal::Moved {
             self.proven.remove(&(repository.clone(), *digest));
         }
-        tracing::info!(%repository, %digest, %refusal, "link of a blob refused");
+        tracing::info!(%repository, %digest, %refusal, "a blob link was refused");
         self.context.metrics.links_failed.inc();
     }
 }

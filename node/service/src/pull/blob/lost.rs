@@ -1,4 +1,4 @@
-//! Blobs that a repository has and that no node can deliver right now.
+//! Handles linked blobs that no node can currently deliver.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use tokio::time::{Instant, sleep};
 use super::BlobProver;
 use crate::rules::content::allows_push;
 
-/// For how long after a promotion the other nodes of its region are expected back. They restart and join under new ids, which
-/// takes about ten seconds.
+/// How long after a promotion the other nodes of the promoted region are expected to return. They restart and join
+/// under new ids, which takes about ten seconds.
 const REJOIN_WITHIN: Duration = Duration::from_secs(60);
-/// Longest wait of a pull for them. containerd gives up on the head of a response after 30 s.
+/// Maximum time that a pull waits for those nodes. containerd gives up after 30 s without response headers.
 const MAX_WAIT: Duration = Duration::from_secs(25);
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
 impl BlobProver {
-    /// Returns whether the blob had to be kept, and it is certain that no copy is left. Clients are then told that the
-    /// repository lacks it: one that pushes the image again would skip it otherwise. That does not apply to a repository that
-    /// takes no pushes, whose upstream can send the blob again.
+    /// Returns whether the blob is durable and certainly has no copy left. Clients are then told that the repository
+    /// lacks it; otherwise a client that pushes the image again would skip the blob. Always false for a cache
+    /// repository that accepts no pushes, because its upstream can send the blob again.
     pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
         let view = self.context.view.load();
         let is_promised = view.tables().blob(digest)?.is_some_and(|record| record.is_promised());
@@ -32,7 +32,7 @@ impl BlobProver {
         Ok(Box::pin(self.context.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
     }
 
-    /// Right after a promotion, waits for a node with the blob to join again. Returns whether one has.
+    /// Shortly after a promotion, waits for a node that has the blob to rejoin. Returns whether one did.
     pub(super) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
         let deadline = Instant::now() + MAX_WAIT;
         let mut is_expected = self.expects_nodes_back()?;

@@ -8,7 +8,7 @@ use flotilla_state::Tables;
 use super::PullContext;
 
 impl PullContext {
-    /// Returns the alias if it may stand in for the upstream. A caller who may not import gets nothing from it, as that
+    /// Returns the alias if it may stand in for the upstream. A caller who may not import gets no alias, because that
     /// caller would get nothing from a healthy upstream either.
     pub(in crate::pull) fn alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_offline = || target.filtered_by.as_ref().is_some_and(|rule| self.view.load().is_offline(rule));
@@ -22,8 +22,8 @@ impl PullContext {
     }
 }
 
-/// Tells whether the alias has an image that `own` may serve: it came from the upstream, and neither repository has
-/// archived it. An image that was pushed to the alias is not the upstream's.
+/// Returns whether the alias has an image that `own` may serve: it came from the upstream, and neither repository has
+/// archived it. Images that were pushed to the alias are not shared.
 pub(in crate::pull) fn shares(
     tables: &Tables<'_>,
     own: &Name,

@@ -1,17 +1,18 @@
-//! What becomes of pulls while this node may have missed that something was taken away (`protocols.md` §3.1).
+//! Optionally refuses pulls while this node is isolated, and may therefore have missed a deletion or a revoked
+//! permission.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
 use super::PullContext;
 use crate::{IsolatedPulls, ServiceError};
 
-/// When to ask an isolated node again that refuses pulls: its way back may take seconds or hours.
+/// The retry delay suggested to clients of an isolated node. The isolation may last seconds or hours.
 const RETRY: Duration = Duration::from_secs(10);
-/// Between two looks at whether it is isolated, which it is after 10 s.
+/// How often to check for isolation. A node counts as isolated after 10 s without a leader.
 const LOOK: Duration = Duration::from_secs(1);
 
 impl PullContext {
-    /// No leader was heard for so long that what this node serves may be old.
+    /// Returns whether this node has been without a leader for so long that its state may be stale.
     pub(in crate::pull) fn is_isolated(&self) -> bool {
         self.proposer.is_isolated()
     }
@@ -26,8 +27,8 @@ impl PullContext {
         }
     }
 
-    /// Until the node stops: sees to it that after a start, and when it was isolated, it has heard what it missed before it
-    /// serves.
+    /// Maintains `is_caught_up` until the node stops. After a start or a period of isolation, the flag is set only once
+    /// a read barrier has succeeded.
     pub(in crate::pull) async fn keep_current(&self) {
         let drain = self.host.tasks.drain();
         while !drain.is_begun() {

@@ -1,7 +1,7 @@
-//! The referrers that an upstream lists for an image, cached like a tag.
+//! Fetches the referrers that an upstream lists for an image, and caches them like a tag.
 //!
-//! A list is fetched whole and kept in memory. If the repository holds the subject, the list is also stored in the
-//! replicated state, so that every node can serve it in an outage and after a restart.
+//! The complete list is fetched and kept in memory. If the repository has the subject image, the list is also stored in
+//! the replicated state, so that every node can serve it in an outage and after a restart.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,13 +27,13 @@ use crate::{
 /// The index of a subject without referrers (distribution spec 1.1, "Listing Referrers").
 const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
 
-/// How long a list that is only in memory is fresh, and the least time between two writes of an unchanged list.
+/// How long a list that is only in memory stays fresh. Also the minimum time between two writes of an unchanged list.
 const BRIEFLY: Duration = Duration::from_secs(30);
 
-/// The longest that a client waits for the replicated state to store or deliver a list.
+/// Maximum time that a client waits for a list to be written to or read from the replicated state.
 const STATE_WAIT: Duration = Duration::from_secs(2);
 
-/// The upstream's part of a list of referrers. [`crate::Images::referrers`] lists the held ones.
+/// The upstream's referrers of an image. [`crate::Images::referrers`] lists the locally stored ones.
 #[derive(Clone, Debug)]
 pub struct ListedReferrers {
     /// An image index with referrers of all artifact types.
@@ -166,7 +166,8 @@ impl ListFetcher {
         let _ = timeout(STATE_WAIT, recording.changed()).await;
     }
 
-    /// The returned channel closes when the attempt has ended. A failed attempt is repeated at the next use of the list.
+    /// Starts writing a list to the replicated state. The returned channel closes when the attempt has ended. A failed
+    /// attempt is repeated the next time the list is used.
     fn spawn_recording(self: &Arc<Self>, target: &Target, subject: &Digest, list: List) -> watch::Receiver<Option<()>> {
         let lead = match self.lists.recordings.claim(ListKey::Referrers(target.repository.clone(), *subject)) {
             Flight::Follow(recording) => return recording,
@@ -234,8 +235,8 @@ impl From<ReferrerList> for List {
     }
 }
 
-/// Fetches all referrers of `subject`. For a registry without the referrers API, clients keep the index under a tag. Our
-/// clients do not look at that tag, because we answer the API.
+/// Fetches all referrers of `subject`. If the upstream lacks the referrers API, reads the fallback tag that clients use
+/// there. Our own clients never request that tag, because this registry supports the API.
 pub(super) async fn fetch(
     upstream: &Upstream,
     name: &Name,
@@ -260,7 +261,7 @@ pub(super) async fn fetch(
 pub(crate) fn tag_of(subject: &Digest) -> Option<Tag> {
     let text = subject.to_string();
     let (algorithm, hex) = text.split_once(':')?;
-    // A longer hash is cut, as the schema says.
+    // The schema truncates longer hashes to 64 characters.
     format!("{algorithm}-{}", hex.get(..64)?).parse().ok()
 }
 

@@ -1,8 +1,8 @@
-//! The tag list of a repository: the upstream's tags together with the held ones, or only the held ones if the upstream
-//! cannot be asked.
+//! Lists the tags of a repository: the upstream's tags merged with the stored ones, or only the stored ones if the
+//! upstream is unavailable.
 //!
-//! An expired list of the upstream is never the fallback. Clients such as Helm choose a version from the list, and in an
-//! outage only a held version can be served.
+//! An expired upstream list is never used as the fallback. Clients such as Helm choose a version from the list, and in
+//! an outage only a stored version can be served.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::{
 
 /// How long a tag list is fresh, unless the rule's validation period is shorter.
 const FRESH: Duration = Duration::from_secs(10);
-/// A client that reads page after page has this much longer to finish with the list that it began with.
+/// Extra freshness for requests of later pages, so that a paginating client can finish with the list it started with.
 const PAGING: Duration = Duration::from_secs(50);
 
 /// One page of a tag list, in lexical order.
@@ -99,13 +99,14 @@ impl ListFetcher {
         for repository in [&target.repository].into_iter().chain(self.context.usable_alias(target)) {
             holds_tags |= !self.context.view.load().tables().tags(repository, None, 1)?.is_empty();
         }
-        // Registries take longer for a page of tags than for the HEAD that validates one.
+        // Wait twice as long as for a revalidation: a page of tags takes longer than a HEAD request.
         let page_wait = Duration::from_secs(self.context.config.revalidate_wait_seconds).saturating_mul(2);
         let terms = Terms { is_revalidation: holds_tags, page_wait: holds_tags.then_some(page_wait) };
         Ok((self.fetch_list(caller, target, &key, terms).await?, Freshness::Miss))
     }
 
-    /// Adds the held tags to the upstream's: they were pushed here, or are still served after the upstream deleted them.
+    /// Merges the stored tags into the upstream's list. This adds tags that were pushed here, and tags that are still
+    /// served after the upstream deleted them.
     fn merged_tags(
         &self,
         repository: &Name,

@@ -1,6 +1,8 @@
-//! When another node of the cluster holds the lease of a tag or a manifest: that node is asked, and its answer counts
-//! here once what it recorded is applied here (`protocols.md` §3.6). So upstream is asked once by the whole cluster, and
-//! the one who does it keeps the order of a tag's moves (14).
+//! Claims the lease on a tag or manifest, or gets the result from the node that holds it. That result is used once this
+//! node has applied the changes that the holder recorded.
+//!
+//! The whole cluster therefore sends only one request to the upstream, and the lease holder keeps a tag's updates in
+//! order (invariant 14).
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,17 +21,18 @@ use tokio::time::{sleep, timeout};
 use super::{ManifestResolver, last_check::LastCheck, validate::Checked};
 use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
 
-/// How often a node that finds another one in charge asks it, or claims again: for longer than a lease outlives its holder.
-/// Then it goes on without the lease: a tag moves from the version that was read, whoever moves it.
+/// Maximum attempts to claim the lease or get its holder's answer. Together they take longer than the lease of a dead
+/// holder lasts. After that the node proceeds without the lease, which is safe because a tag update is conditional on
+/// the version that was read.
 const ROUNDS: usize = 12;
-/// Between two rounds: the other one has just ended, or just begun.
+/// The pause between attempts, when the holder has only just finished or not yet started.
 const ROUND: Duration = Duration::from_millis(300);
-/// What another node recorded is applied here within this, or its answer is taken without it.
+/// How long to wait until this node has applied the holder's changes. After that, the holder's answer is discarded.
 const APPLY: Duration = Duration::from_secs(2);
-/// A manifest is at most 4 MiB.
+/// Maximum size of a manifest.
 const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// How a tag or a manifest stands, from the node that holds its lease.
+/// Peer request for the result of fetching a tag or manifest, sent to the node that holds its lease.
 pub(crate) struct Ask;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,7 +53,7 @@ impl AskRequest {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum AskAnswer {
-    /// Nothing is under way there now.
+    /// The node is not working on this reference, and has no recent result.
     Idle,
     Served(Box<Told>),
     Failed(ToldFailure),
@@ -60,13 +63,13 @@ pub(crate) enum AskAnswer {
 pub(crate) struct Told {
     digest: Digest,
     media_type: MediaType,
-    /// It is in the state at `applied`; else its bytes are the body.
+    /// Whether the manifest is in the replicated state as of `applied`. If not, its bytes are in the response body.
     kept: bool,
     applied: LogIndex,
     freshness: ToldFreshness,
     validation: ToldValidation,
     previous: Option<Digest>,
-    /// Version of the tag that upstream has confirmed, and when.
+    /// The version of the tag that the upstream confirmed, and when.
     confirmed: Option<(u64, Timestamp)>,
     upstream_status: Option<u16>,
 }
@@ -96,7 +99,7 @@ pub(crate) enum ToldFailure {
     Unavailable { retry_after: Duration },
     Busy,
     Blocked { what: String, reason: String },
-    // A node of an older release cannot decode the following; it then asks the upstream itself.
+    // Older releases cannot decode the variants below. Such a node falls back to asking the upstream itself.
     Schema1 { host: String },
     Reserved { host: String, retry_after: Duration },
     CircuitOpen { host: String, retry_after: Duration },
@@ -105,15 +108,16 @@ pub(crate) enum ToldFailure {
 impl Protocol for Ask {
     const KIND: Kind = Kind(0x0310);
     const CLASS: Connection = Connection::Control;
-    /// Upstream's own time-outs end it earlier.
+    /// Only a backstop: the holder's upstream timeouts expire earlier.
     const DEADLINE: Duration = Duration::from_secs(60);
     type Request = AskRequest;
     type Response = AskAnswer;
 }
 
-/// What was to be done under a lease.
+/// The outcome of trying to claim a lease: either this node does the work, or another node has supplied the result.
 pub(super) enum Turned<T> {
-    /// This node may: the lease is held until the guard goes. `None`: nobody was to be had who could grant or answer.
+    /// This node does the work, and holds the lease until the guard is dropped. `None` means that it proceeds without a
+    /// lease, because no node granted one or answered.
     Here(Option<Box<dyn LeaseGuard>>),
     Elsewhere(T),
 }
@@ -123,7 +127,8 @@ impl ManifestResolver {
         router.mount::<Ask>(self).mount::<LastCheck>(self)
     }
 
-    /// Claims the lease of a tag, or has its holder's answer; unless the check is `forced`, that of its last holder will do.
+    /// Claims the lease on a tag, or returns the current holder's result. Unless `forced`, a recent check by the
+    /// previous holder is accepted too.
     pub(super) async fn lease_tag(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -144,7 +149,7 @@ impl ManifestResolver {
         turned
     }
 
-    /// Claims the lease of a manifest, or has its holder's answer.
+    /// Claims the lease on a manifest, or returns the current holder's result.
     pub(super) async fn lease_digest(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -176,11 +181,11 @@ impl ManifestResolver {
             }
             sleep(ROUND).await;
         }
-        tracing::info!(%key, "no node would grant or answer for the lease, going on without it");
+        tracing::info!(%key, "failed to claim the lease or reach its holder; continuing without it");
         Turned::Here(None)
     }
 
-    /// `None` when that node cannot be had, or is done.
+    /// Asks the lease holder for its result. Returns `None` if that node is unreachable or has no result.
     pub(in crate::pull) async fn ask(
         self: &Arc<Self>,
         node: NodeId,
@@ -193,13 +198,13 @@ impl ManifestResolver {
         let mut health = self.health.clone();
         let answer = tokio::select! {
             answer = self.peers.call::<Ask>(node, &request) => answer,
-            // It may have died with the work: then its lease runs out, and somebody else does it.
+            // The holder may have died. Its lease will then expire, and another node takes over.
             Some(_) = health.wait_until(|health| health.is_suspect(node)) => return None,
         };
         let answer = match answer {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::debug!(%node, %error, "the holder of a lease did not answer");
+                tracing::debug!(%node, %error, "the lease holder did not respond");
                 return None;
             }
         };
@@ -221,10 +226,10 @@ impl ManifestResolver {
         let validation = told.validation.clone().into();
         if !told.kept {
             let bytes = collect(node, body).await.ok()?;
-            // What comes from a node is believed no more than what comes from an upstream.
+            // Verify a manifest from a peer just like one from an upstream.
             let image = Manifest::parse(Some(&told.media_type.0), &bytes).ok()?;
             if !is_digest_of(&told.digest, &bytes) || image.media_type != told.media_type {
-                tracing::warn!(%node, digest = %told.digest, "a node gave other bytes than the manifest's");
+                tracing::warn!(%node, digest = %told.digest, "a peer sent a manifest that does not match its digest or media type");
                 return None;
             }
             let served = ServedManifest {
@@ -252,12 +257,13 @@ impl ManifestResolver {
         Some(served.map(|served| Checked { served, validation, previous: told.previous }))
     }
 
-    /// What is under way here for `request`, or what was done a moment ago.
+    /// Returns the result of this node's running or just finished work on `request`. Returns `Err(None)` if there is
+    /// none.
     async fn answer(self: &Arc<Self>, request: &AskRequest) -> Result<Checked, Option<Failure>> {
         let AskRequest { repository, reference, class } = request;
         let key = request.key();
-        // While a lease's release is under way, two nodes can each be told that the other holds it. One that waits for
-        // another node is therefore not waited for: they would wait for each other.
+        // While a lease is being released, two nodes can each be told that the other holds it. To avoid a deadlock,
+        // answer "idle" if this node is itself waiting for another node.
         if self.asking.follow(&key).is_some() {
             return Err(None);
         }
@@ -340,7 +346,7 @@ async fn collect(node: NodeId, mut body: ByteStream) -> Result<Bytes, PeerError>
     while let Some(chunk) = body.chunk().await {
         let chunk = chunk.map_err(|error| PeerError::unreachable(node, error.to_string()))?;
         if (bytes.len() + chunk.len()) as u64 > MANIFEST_LIMIT.0 {
-            return Err(PeerError::unreachable(node, "it gave more than a manifest"));
+            return Err(PeerError::unreachable(node, "the response exceeds the manifest size limit"));
         }
         bytes.extend_from_slice(&chunk);
     }

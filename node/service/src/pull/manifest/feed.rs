@@ -12,9 +12,9 @@ use crate::{
     pull::{Freshness, REMEMBERED, ServedManifest},
 };
 
-/// Most events that wait for the prefetcher. An import beyond that is left to its periodic sweep.
+/// Maximum number of events queued for the prefetcher. If the queue is full, its periodic sweep finds the import later.
 const MAX_EVENTS: usize = 1_024;
-/// Pulls of one image are reported once in this time.
+/// Minimum time between two reports of pulls of the same image.
 const REPORT_EVERY: Duration = Duration::from_secs(3600);
 
 pub(crate) struct PullEvent {

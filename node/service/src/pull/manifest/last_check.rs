@@ -1,5 +1,5 @@
-//! That upstream has confirmed a tag is in the log only a minute later. Until then the lease remembers which node was told
-//! so, and its next holder asks that node before it asks upstream (1).
+//! Shares recent tag revalidations between nodes. A revalidation reaches the log up to a minute later. Until then, the
+//! next holder of the tag's lease asks the previous holder before it asks the upstream (invariant 1).
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,13 +12,14 @@ use flotilla_runtime::ByteStream;
 use super::{ManifestResolver, validate::Checked};
 use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
 
-/// Which version of a tag upstream has confirmed last, and when. Waits for nothing: the asker holds the tag's lease.
+/// Peer request for the version of a tag that the upstream last confirmed, and when. The handler never waits, because
+/// the requester holds the tag's lease.
 pub(super) struct LastCheck;
 
 impl Protocol for LastCheck {
     const KIND: Kind = Kind(0x0311);
     const CLASS: Class = Class::Control;
-    /// Without an answer upstream is asked, which costs one HEAD.
+    /// Short, because a timeout only costs one HEAD request to the upstream.
     const DEADLINE: Duration = Duration::from_secs(1);
     const AFTER_SEEN: bool = false;
     type Request = (Name, Tag);
@@ -37,7 +38,8 @@ impl Serve<LastCheck> for ManifestResolver {
 }
 
 impl ManifestResolver {
-    /// The held image, if a check by `node` is fresh for a request that came at `asked_at`. Cancel safe.
+    /// Returns the cached image if `node` revalidated the tag recently enough for a request that arrived at
+    /// `requested_at`. Cancel safe.
     pub(super) async fn checked_by(
         &self,
         node: NodeId,

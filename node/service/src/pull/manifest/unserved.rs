@@ -1,6 +1,6 @@
-//! Images that an upstream was asked for in vain, on their way into the events. They are told in rounds, like pulls, each
-//! image once and few of them: an upstream that is away fails every pull of a fleet, and must not push what else happened out
-//! of memory. A crash loses the last round.
+//! Turns failed upstream requests into events. They are batched and written once a minute, with at most one event per
+//! image and only a few per batch. An upstream outage fails every pull of a fleet, and must not push all other events
+//! out of the bounded event log. A crash loses the last batch.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::{
     pull::{failure::Failure, import::Read},
 };
 
-/// Of all nodes of a large cluster together, an hour of them is a part of the events that are kept.
+/// Maximum number of failure events per batch. Even in a large cluster, an hour of full batches fills only part of the
+/// event log.
 const ROUND_MOST: usize = 16;
 
 const REASON_CHARACTERS: usize = 200;
@@ -25,7 +26,7 @@ const REASON_CHARACTERS: usize = 200;
 pub(super) struct Unserved(Batch<(Name, String), Happening, ROUND_MOST>);
 
 impl ManifestResolver {
-    /// Will be told when the upstream was asked.
+    /// Queues an event for the failure, if a request was actually sent to the upstream.
     pub(super) fn note_failure(&self, repository: &Name, read: &Read, reference: &Reference, failure: &Failure) {
         let Some((code, reason)) = told(failure) else { return };
         let view = self.context.view.load();
@@ -48,7 +49,7 @@ impl ManifestResolver {
 }
 
 impl Unserved {
-    /// Proposes what came since the last round. What cannot be proposed is dropped.
+    /// Proposes the events collected since the last flush. They are dropped if the proposal fails.
     pub(super) async fn flush(&self, proposer: &Proposer) {
         // The events are recorded in the order of their repositories and references.
         let round: BTreeMap<_, _> = self.0.take().into_iter().collect();
@@ -56,12 +57,13 @@ impl Unserved {
             return;
         }
         if let Err(error) = proposer.propose_as_node(Op::RecordEvents(round.into_values().collect())).await {
-            tracing::debug!(%error, "failures of upstreams are not told");
+            tracing::debug!(%error, "failed to record upstream failure events");
         }
     }
 }
 
-/// What receivers of events are told: a word to filter by and a text without addresses. `None` when nobody was asked.
+/// Returns the event's error code and a reason that contains no addresses. Returns `None` if no request was sent to the
+/// upstream.
 fn told(failure: &Failure) -> Option<(&'static str, String)> {
     let error = match failure {
         Failure::Absent => return Some(("UpstreamImageNotFound", "the upstream registry does not have it".to_owned())),

@@ -1,5 +1,6 @@
-//! Pulls and validations on their way into the replicated state, where nobody waits for them: one round a minute.
-//! A crash loses the last round: tags are then validated once more, and `lastRecordedPullTime` is a minute older.
+//! Collects pulls and tag revalidations, and writes them to the replicated state in the background, once a minute. A
+//! crash loses the last batch: those tags are revalidated once more, and `lastRecordedPullTime` is up to a minute
+//! older.
 
 use std::time::Duration;
 
@@ -9,21 +10,21 @@ use flotilla_state::{COMMAND_LIMIT, Op, Use};
 
 use crate::{batch::Batch, proposer::Proposer};
 
-/// At most one round per node and minute (`protocols.md` §3.5).
+/// How often this node writes the collected records.
 pub(super) const ROUND: Duration = Duration::from_secs(60);
 
-/// Most of each kind in one round; what is beyond is not recorded.
+/// Maximum number of pulls, and of revalidations, per flush. Further ones are not recorded.
 const ROUND_MOST: usize = 4_096;
 
-/// What entries of one command may take, so that it fits with its head.
+/// Maximum size of the entries in one command, leaving room for the command's header.
 const COMMAND_BYTES: usize = (COMMAND_LIMIT.0 as usize) / 8 * 7;
 
-/// Of one entry beside its name and tag: digest, version, time and lengths at their longest.
+/// Upper bound on an entry's encoded size, excluding its name and tag.
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]
 pub(super) struct Usage {
-    /// Tag version, when upstream confirmed it.
+    /// For each tag, the version that the upstream confirmed, and when.
     validated: Batch<(Name, Tag), (u64, Timestamp), ROUND_MOST>,
     pulled: Batch<(Name, Digest), Timestamp, ROUND_MOST>,
 }
@@ -37,18 +38,19 @@ impl Usage {
         self.validated.put((repository.clone(), tag.clone()), (version, at));
     }
 
-    /// Proposes what came since the last round. What cannot be proposed is dropped: it is of no use later.
+    /// Proposes the records collected since the last flush. On failure they are dropped, because they would be outdated
+    /// later.
     pub(super) async fn flush(&self, proposer: &Proposer) {
         for uses in take_batches(self) {
             if let Err(error) = proposer.propose_as_node(Op::RecordUse(uses)).await {
-                tracing::debug!(error = %error, "pulls and validations not recorded");
+                tracing::debug!(error = %error, "failed to record pulls and tag revalidations");
                 return;
             }
         }
     }
 }
 
-/// As few commands as their limit allows.
+/// Splits the records into as few commands as the size limit allows.
 fn take_batches(usage: &Usage) -> Vec<Use> {
     let mut batches = Vec::new();
     let (mut batch, mut bytes) = (Use::default(), 0);

@@ -1,4 +1,5 @@
-//! Tags against their upstream: when it is time, what the answer means, and what to do when there is none.
+//! Revalidates cached tags against their upstream: decides when a check is due, applies its result, and backs off after
+//! failures.
 
 use std::time::Duration;
 
@@ -22,23 +23,23 @@ use crate::pull::{
     import::{Import, Importer, Read},
 };
 
-/// After a check that failed; doubled with each further one up to the longest (`protocols.md` §3.5). A tag that is to be
-/// fresher than that is asked for again after its own time, but not with every pull.
+/// The initial backoff after a failed check. It doubles with each further failure, up to `MAX_BACKOFF`. A tag with a
+/// shorter TTL starts with its TTL instead, but with at least `MIN_BACKOFF`.
 const RECHECK: Duration = Duration::from_secs(60);
 const RECHECK_LEAST: Duration = Duration::from_secs(5);
 const RECHECK_MOST: Duration = Duration::from_secs(600);
 
-/// A held tag that upstream does not know any more is asked for again after this (`protocols.md` §3.4).
+/// How long to wait before rechecking a cached tag that the upstream no longer has.
 const RECHECK_GONE: Duration = Duration::from_secs(600);
 
-/// How long a check counts for who was told that this node makes it: a lease outlives its end by no more, and his own would
-/// have joined it, had he come a moment earlier.
+/// How long a finished check is still given to nodes that were told that this node holds the lease. A lease lingers no
+/// longer than this, and their request would have joined the check had it come slightly earlier.
 const HANDED_ON: Duration = Duration::from_secs(3);
 
-/// Tags that are remembered; one that is forgotten is asked for once more.
+/// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.
 const TAGS_MOST: usize = 65_536;
 
-/// How a tag stands after upstream was asked, for all who waited.
+/// The result of checking a tag against its upstream, shared with all waiting requests.
 #[derive(Clone, Debug)]
 pub(in crate::pull) struct Checked {
     pub served: ServedManifest,
@@ -46,15 +47,16 @@ pub(in crate::pull) struct Checked {
     pub previous: Option<Digest>,
 }
 
-/// What this node knows about its checks beyond the replicated state.
+/// This node's in-memory status of tag checks, which supplements the replicated state.
 pub(super) struct Checks {
-    /// Version that upstream confirmed, and when: fresh here before the next round of records is applied.
+    /// The version that the upstream confirmed, and when. This makes a tag fresh on this node before the confirmation
+    /// reaches the replicated state.
     confirmed: Recent<(Name, Tag), (u64, Timestamp)>,
-    /// No check before this entry ends.
+    /// Tags in backoff. A tag is not checked again until its entry expires.
     early: Recent<(Name, Tag), ()>,
-    /// How long the last wait was; kept beyond it, so that the next one is longer.
+    /// The length of each tag's last backoff. The entry outlives the backoff, so that the next one can be longer.
     waits: Recent<(Name, Tag), Duration>,
-    /// Versions that upstream does not have any more, for as long as it is not asked again.
+    /// Tag versions that the upstream no longer has. An entry lasts until the next check.
     gone: Recent<(Name, Tag), u64>,
 }
 
@@ -100,14 +102,15 @@ impl Checks {
     }
 }
 
-/// Upstream has no say in what was put here.
+/// Returns whether the image was pushed here. A tag that points to a pushed image is never revalidated.
 fn is_pushed(view: &View, repository: &Name, digest: &Digest) -> bool {
     let image = view.tables().image(repository, digest);
     image.is_ok_and(|image| image.is_some_and(|image| image.provenance == Provenance::Pushed))
 }
 
 impl ManifestResolver {
-    /// Validated within its time, as the replicated state or this node knows.
+    /// Returns whether the tag needs no revalidation: it was confirmed within its TTL, according to the replicated
+    /// state or this node, or its image was pushed.
     pub(in crate::pull) fn is_fresh(
         &self,
         view: &View,
@@ -117,27 +120,28 @@ impl ManifestResolver {
         record: &TagRecord,
     ) -> bool {
         let (now, ttl) = (self.context.host.clock.now(), self.context.ttl(view, origin, repository, tag));
-        // A time ahead of ours was stamped by a clock that has been set back since: it would count until then.
+        // Ignore a timestamp in the future. It comes from a clock that has since been set back, and would keep the tag
+        // fresh for too long.
         let is_past = record.validated_at <= now.plus(CLOCK_SKEW);
         is_past && now.since(record.validated_at) < ttl
             || self.checks.confirmed(repository, tag, record.version).is_some_and(|at| now.since(at) < ttl)
             || is_pushed(view, repository, &record.digest)
     }
 
-    /// Whether a held tag is to be as absent as it is upstream.
+    /// Returns whether the rule hides cached tags that the upstream has deleted.
     pub(in crate::pull) fn hides_missing(&self, origin: &Origin) -> bool {
         let view = self.context.view.load();
         let content = view.documents.get::<CacheRuleContent>(origin.rule.as_str());
         content.is_some_and(|content| content.on_upstream_missing == OnUpstreamMissing::Hide)
     }
 
-    /// Tells whether the upstream has deleted a held tag, and the rule hides such tags.
+    /// Returns whether the upstream has deleted a cached tag, and the rule hides such tags.
     pub(in crate::pull) fn is_hidden(&self, target: &Target, repository: &Name, tag: &Tag, record: &TagRecord) -> bool {
         self.checks.is_gone(repository, tag, record.version)
             && target.origin.as_ref().is_some_and(|origin| self.hides_missing(origin))
     }
 
-    /// The work of the one who leads.
+    /// Performs the check of a tag. Only the request that leads the shared work calls this.
     pub(super) async fn check_now(
         &self,
         target: &Target,
@@ -145,7 +149,8 @@ impl ManifestResolver {
         forced: bool,
         turn: &Turn,
     ) -> Result<Checked, Failure> {
-        // Without a quorum we go on: what is held is served whatever upstream says, what is not passes through.
+        // Continue even without a quorum. A cached image is then served regardless of the upstream's answer, and an
+        // uncached one passes through.
         let barrier = self.context.barrier().await;
         let mut again = true;
         loop {
@@ -156,7 +161,7 @@ impl ManifestResolver {
             let checked = match &read.tag {
                 Some(held) => {
                     let view = self.context.view.load();
-                    // Another one may have asked while we came to lead.
+                    // Another request may have checked the tag while this one was acquiring the lease.
                     let is_fresh = || self.is_fresh(&view, &read.origin, &target.repository, tag, held);
                     if is_pushed(&view, &target.repository, &held.digest) || !forced && is_fresh() {
                         return self.as_held(target, held.digest, Freshness::Hit, Validation::Unchanged);
@@ -172,7 +177,7 @@ impl ManifestResolver {
             match checked {
                 Err(Failure::Refused(Refusal::Moved)) if again => {
                     again = false;
-                    // Its outcome changes nothing: the import is refused again if this read is old, too.
+                    // Ignore a failed barrier: if the next read is stale too, the import is refused again.
                     let _ = self.context.barrier().await;
                 }
                 Err(Failure::Refused(Refusal::Moved)) => return self.despite(target, tag, Failure::Busy),
@@ -185,7 +190,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Upstream trouble never fails a pull of what is held (4).
+    /// Serves the cached image after a failed check, and starts the backoff (invariant 4). Returns the failure if the
+    /// tag is not cached.
     fn despite(&self, target: &Target, tag: &Tag, failure: Failure) -> Result<Checked, Failure> {
         let view = self.context.view.load();
         let Some(held) = view.tables().tag(&target.repository, tag)? else { return Err(failure) };
@@ -198,7 +204,8 @@ impl ManifestResolver {
                 self.checks.gone.put(key, held.version, RECHECK_GONE.max(RECHECK_MOST));
                 Validation::MissingUpstream
             }
-            // Nobody else waits for it: whoever claims to come through many caches could freeze a tag.
+            // Do not back off after a loop error. Otherwise a client could keep a tag from being revalidated by
+            // claiming to come through many caches.
             circle if circle.is_circle() && !Trail::current().hops().is_empty() => {
                 Validation::UpstreamFailed(circle.explain())
             }
@@ -208,13 +215,13 @@ impl ManifestResolver {
             }
         };
         drop(view);
-        tracing::debug!(repository = %target.repository, %tag, ?failure, "held image is served without validation");
+        tracing::debug!(repository = %target.repository, %tag, ?failure, "serving a cached image without revalidation");
         let mut checked = self.as_held(target, held.digest, Freshness::Stale, validation)?;
         checked.served.upstream_status = failure.upstream_status();
         Ok(checked)
     }
 
-    /// An answer of another node, for a tag that may be held here.
+    /// Returns the result from another node, or falls back to the cached image if that result is a failure.
     pub(super) fn or_despite(
         &self,
         target: &Target,
@@ -224,20 +231,21 @@ impl ManifestResolver {
         outcome.or_else(|failure| self.despite(target, tag, failure))
     }
 
-    /// Upstream confirmed what the tag names so lately that it counts for who was waiting for this node.
+    /// Returns whether the upstream confirmed the tag recently enough for the result to be given to a node that was
+    /// waiting for this one.
     pub(super) fn is_just_checked(&self, view: &View, repository: &Name, tag: &Tag) -> bool {
         let confirmed = self.confirmed_here(view, repository, tag);
         confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < HANDED_ON)
     }
 
-    /// What this node knows of a tag's last confirmation.
+    /// Returns the tag's version and the time of its last confirmation known to this node.
     pub(super) fn confirmed_here(&self, view: &View, repository: &Name, tag: &Tag) -> Option<(u64, Timestamp)> {
         let held = view.tables().tag(repository, tag).ok().flatten()?;
         let confirmed = self.checks.confirmed(repository, tag, held.version);
         Some((held.version, confirmed.unwrap_or_default().max(held.validated_at)))
     }
 
-    /// Fresh here too, as another node has found it.
+    /// Marks a tag as fresh on this node, based on another node's check.
     pub(super) fn confirmed_elsewhere(
         &self,
         view: &View,
@@ -279,19 +287,20 @@ impl ManifestResolver {
                 self.provisional.keep_image(target, Some(tag), read, &image);
                 Freshness::Passthrough
             }
-            // Not possible for a tag that did not exist; what we have is right either way.
+            // This cannot happen for a tag that did not exist. The fetched manifest is valid either way.
             Import::Frozen => Freshness::Passthrough,
         };
         Ok(Checked { served: self.fetched(image, freshness), validation: Validation::Moved, previous: None })
     }
 
     async fn revalidate(&self, target: &Target, tag: &Tag, read: &Read, held: &TagRecord) -> Result<Checked, Failure> {
-        // Whoever pulls: the tag is held, and many may have it.
+        // Use revalidation priority for every caller: other clients share this cached tag.
         let upstream = read.resolved.upstream.on_behalf_of(Class::Revalidation);
         let name = &read.resolved.name;
         let named = match upstream.head(name, &Reference::Tag(tag.clone())).await {
             Ok(head) => head.digest,
-            // HEAD only saves a GET, which counts against rate limits; the GET decides.
+            // Fall back to GET if only HEAD seems to fail. HEAD is just an optimization, because GET counts against
+            // rate limits.
             Err(error) if error.may_be_specific_to_head() => None,
             Err(error) => return Err(error.into()),
         };
@@ -304,7 +313,7 @@ impl ManifestResolver {
             self.confirm(target, tag, read, held);
             return self.as_held(target, held.digest, Freshness::Miss, Validation::Frozen);
         }
-        // By digest: what HEAD named is what is imported, whatever the tag names by then.
+        // Fetch by digest, so that the image that HEAD reported is imported even if the tag has moved again.
         let by_digest = match named {
             Some(digest) => Some(upstream.manifest(name, &Reference::Digest(digest)).await),
             None => None,
@@ -312,7 +321,7 @@ impl ManifestResolver {
         let fetched = match by_digest {
             Some(Ok(fetched)) => fetched,
             Some(Err(error)) if !error.may_be_specific_to_head() => return Err(error.into()),
-            // HEAD named no digest, or one under which the upstream serves nothing.
+            // HEAD returned no digest, or the upstream does not serve that digest, so fetch by tag.
             _ => upstream.manifest(name, &Reference::Tag(tag.clone())).await?,
         };
         let image = Importer::judge(read, fetched)?;
@@ -330,7 +339,7 @@ impl ManifestResolver {
         }
     }
 
-    /// Fresh here at once, and for the cluster with the next round.
+    /// Marks a tag as fresh: immediately on this node, and on the other nodes after the next usage flush.
     fn confirm(&self, target: &Target, tag: &Tag, read: &Read, held: &TagRecord) {
         let (view, now) = (self.context.view.load(), self.context.host.clock.now());
         let ttl = self.context.ttl(&view, &read.origin, &target.repository, tag);

@@ -1,4 +1,4 @@
-//! What the store's books have for an upload.
+//! Reserves space for uploads in the store's space accounting.
 
 use std::{
     path::Path,
@@ -10,10 +10,10 @@ use super::{
     UploadError,
 };
 
-/// Most room that is taken ahead of what came.
+/// Maximum space reserved ahead of the bytes received.
 const STEP_BYTES: u64 = 64 << 20;
 
-/// Bytes promised to an upload, and how many of them the books know as written.
+/// The bytes reserved for an upload, and how many of them are accounted as written.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Room {
     pub(super) promised: u64,
@@ -31,7 +31,8 @@ impl Room {
 }
 
 impl Inner {
-    /// Room for `wanted` bytes in all, of which `taken` came; some more than that when there is enough.
+    /// Grows an upload's reservation to at least `wanted` bytes, of which `received` have arrived. Reserves extra space
+    /// ahead if there is enough.
     pub(super) fn promise_upload(&self, room: &Mutex<Room>, taken: u64, wanted: u64) -> Result<(), UploadError> {
         let mut room = Room::lock(room);
         let least = wanted.saturating_sub(room.promised);
@@ -54,7 +55,7 @@ impl Inner {
     }
 
     fn promise(&self, len: u64) -> Result<bool, UploadError> {
-        // What was pushed is nowhere else yet: what is cached makes way, used twice or not.
+        // Pushed data has no other copy yet, so it may displace even protected cached blobs.
         let room = self.make_room(None, len, true)?;
         let mut space = self.space();
         space.free_bytes = room.usage.free_bytes;
@@ -67,7 +68,7 @@ impl Inner {
         Ok(fits)
     }
 
-    /// Gives back what an upload was promised.
+    /// Releases an upload's reservation.
     pub(super) fn settle_upload(&self, room: &Mutex<Room>) {
         let room = std::mem::take(&mut *Room::lock(room));
         let mut space = self.space();
@@ -78,7 +79,7 @@ impl Inner {
 
     pub(super) fn remove_upload(&self, path: &Path, room: &Mutex<Room>) {
         if let Err(error) = layout::remove(&*self.host.disk, path) {
-            tracing::warn!(path = %path.display(), %error, "an upload was not deleted");
+            tracing::warn!(path = %path.display(), %error, "failed to delete an upload");
         }
         self.settle_upload(room);
     }

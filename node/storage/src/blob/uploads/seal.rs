@@ -1,5 +1,5 @@
-//! From an upload to a sealed blob, as fills do it (see `store`): outboard and data are synced, then renamed, then the
-//! folder is synced. Many who send the same blob at once leave one copy.
+//! Commits an upload as a complete blob, in the same order as a fill (see `blob/store.rs`): sync the outboard and the
+//! data, rename them, then sync the folder. Concurrent uploads of the same blob leave one copy.
 
 use std::{
     sync::{Arc, Mutex},
@@ -24,7 +24,7 @@ use super::{
     work::UploadWork,
 };
 
-/// How long an upload waits for a fill of the same blob, or for its removal.
+/// How long an upload waits for a fill or a deletion of the same blob to finish.
 const WAIT_MOST: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -49,7 +49,8 @@ pub(super) async fn seal(
     let mut sealing = Sealing { inner: inner.clone(), from, work, digest, hashes: Vec::new(), room };
     let blocking = inner.host.blocking;
     sealing = blocking.run(move || sealing.check().map(|()| sealing)).await?;
-    // The upload is dropped in favour of a copy that is here already, so a damaged copy has to be found and set aside first.
+    // If the blob is already stored, the upload is discarded. Verify the stored copy first, so that a damaged one is
+    // quarantined and replaced.
     BlobStore(inner.clone()).verify(&digest).await?;
     let until = Instant::now() + WAIT_MOST;
     loop {
@@ -67,7 +68,7 @@ impl Sealing {
         let (sha256, hashes) = self.work.end();
         let matches = match self.digest.algorithm() {
             Algorithm::Sha256 => self.digest.hash() == sha256.as_ref(),
-            // Told only now, so the bytes are read once more.
+            // Only SHA-256 is computed during the upload, so SHA-512 needs a second pass over the file.
             Algorithm::Sha512 => {
                 let whole = resume::hash_prefix(&*self.work.disk.file, &self.digest, self.work.disk.offset, None)
                     .map_err(io_error("read", &self.from.data))?;
@@ -97,14 +98,15 @@ impl Sealing {
                 drop(stripe);
                 layout::remove(disk, &self.from.pieces)?;
                 return match error {
-                    // Sealed since: the next look finds it.
+                    // Another writer has just completed the blob. The retry will find it.
                     StorageError::Sealed { .. } => Err(UploadError::Busy),
                     error => Err(error.into()),
                 };
             }
         }
         inner.place(&self.from, digest)?;
-        // The time of its last byte may be long ago, and what is young is not collected.
+        // The last write may have been long ago. Update the time, so that the garbage collector's grace period starts
+        // now.
         let _ = disk.set_modified(&inner.layout.sealed(digest).data, inner.host.clock.now());
         let blob = Arc::new(Blob::sealed(*digest, len, self.work.disk.file.clone(), self.hashes.clone()));
         let mut sums = self.work.disk.sums.clone();
@@ -114,7 +116,7 @@ impl Sealing {
         inner.settle_upload(&self.room);
         inner.count_sealed(digest, len);
         if inner.space().idle.remove(digest).is_some() {
-            // What a fill left of the same blob is of no use any more.
+            // An interrupted fill's partial file of the same blob is no longer needed.
             inner.discard(&inner.layout.partial(digest));
         }
         inner.note_sealed(&blob, false);

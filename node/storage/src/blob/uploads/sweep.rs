@@ -1,15 +1,16 @@
-//! Removes uploads that were left alone.
+//! Removes abandoned uploads.
 
 use std::{sync::Arc, time::Duration};
 
 use super::{super::BlobStore, UploadId};
 
-/// After which nobody is expected to go on.
+/// Idle time after which an upload counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 impl BlobStore {
-    /// Looks after the uploads for as long as there are any.
+    /// Starts the task that removes abandoned uploads, unless it is already running. The task ends when no uploads are
+    /// left.
     pub(in super::super) fn sweep_uploads(&self) {
         {
             let mut uploads = self.0.uploads();
@@ -17,7 +18,7 @@ impl BlobStore {
                 return;
             }
         }
-        // The store may be closed while it waits.
+        // Use a weak reference, so that the sleeping task does not keep the store open.
         let inner = Arc::downgrade(&self.0);
         let drain = self.0.host.tasks.drain();
         self.0.host.tasks.spawn("upload sweep", async move {
@@ -34,13 +35,13 @@ impl BlobStore {
         });
     }
 
-    /// Whether none is left.
+    /// Removes the abandoned uploads, and returns whether no uploads are left.
     async fn remove_abandoned(&self) -> bool {
         let is_old = |id: &UploadId| self.0.touched(*id).is_some_and(|at| at.elapsed() >= ABANDONED_AFTER);
         let ids: Vec<UploadId> = self.0.uploads().sessions.keys().copied().collect();
         for id in ids.into_iter().filter(is_old) {
             let Some(session) = self.0.uploads().sessions.get(&id).cloned() else { continue };
-            // Whoever holds it works on it.
+            // A locked session is in use by a request.
             let Ok(state) = session.state.clone().try_lock_owned() else { continue };
             tracing::info!(upload = %id, "an abandoned upload was removed");
             super::Upload::held(self.0.clone(), id, session, state).cancel().await;

@@ -1,4 +1,4 @@
-//! One upload, and the right of one request to work on it.
+//! An upload session, and the handle that gives one request exclusive access to it.
 
 use std::{
     path::PathBuf,
@@ -27,17 +27,17 @@ pub(super) struct Session {
 }
 
 pub(super) struct State {
-    /// `None` for what an earlier process left, until it is taken up.
+    /// The write and hash queues. `None` for a session from an earlier process that has not been resumed yet.
     lanes: Option<Lanes>,
-    /// Bytes taken, written or not.
+    /// Bytes accepted, including those that are still queued.
     taken: u64,
-    /// What the store's books have for it.
+    /// The space reserved for this upload.
     room: Arc<Lock<Room>>,
-    /// The file is gone, or is a blob.
+    /// Whether the upload is over: its file was deleted or became a blob.
     ended: bool,
 }
 
-/// An upload in the hands of one request. What was taken is written even when this is dropped.
+/// One request's exclusive access to an upload. Bytes that were accepted are written even if this is dropped.
 pub struct Upload {
     inner: Arc<Inner>,
     id: UploadId,
@@ -93,7 +93,7 @@ impl Upload {
         Ok(upload)
     }
 
-    /// Bytes taken by now.
+    /// Returns the number of bytes accepted so far.
     pub fn len(&self) -> ByteLen {
         ByteLen(self.state.taken)
     }
@@ -102,10 +102,10 @@ impl Upload {
         self.state.taken == 0
     }
 
-    /// Appends. Returns when the bytes are queued within a fixed bound.
+    /// Appends bytes, waiting only until they fit into the bounded queues.
     ///
     /// # Errors
-    /// [`UploadError::Full`] and those of the disk: the upload is gone.
+    /// [`UploadError::Full`] or a disk error. The upload is then deleted.
     pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), UploadError> {
         self.take_room(bytes.len() as u64).await?;
         while !bytes.is_empty() {
@@ -122,31 +122,31 @@ impl Upload {
         Ok(())
     }
 
-    /// Waits until all that was taken survives a loss of power; how much that is.
+    /// Makes all accepted bytes durable, and returns their number.
     ///
     /// # Errors
-    /// As [`Upload::write`].
+    /// Same as [`Upload::write`].
     pub async fn sync(&mut self) -> Result<ByteLen, UploadError> {
         let work = self.settle().await?;
         let synced = self.inner.host.blocking.run(move || work.disk.sync()).await;
         match synced {
             Ok(()) => Ok(self.len()),
-            // Its pages will not be written again.
+            // After a failed sync the kernel does not write those pages again, so the upload cannot be trusted.
             Err(error) => Err(self.fail(error).await),
         }
     }
 
-    /// Seals the blob under its digest; its length. When it is here already, what came is dropped. Goes on to its end
-    /// when the future is dropped.
+    /// Commits the upload as the blob `digest`, and returns its length. If that blob is already stored, the upload is
+    /// discarded. Runs to completion even if the future is dropped.
     ///
     /// # Errors
-    /// [`UploadError::Mismatch`], [`UploadError::Full`] and those of the disk: the upload is gone.
-    /// [`UploadError::Busy`]: it is kept.
+    /// - [`UploadError::Mismatch`], [`UploadError::Full`] or a disk error: the upload is deleted.
+    /// - [`UploadError::Busy`]: the upload is kept.
     pub async fn publish(mut self, digest: &Digest) -> Result<ByteLen, UploadError> {
         let (tell, told) = oneshot::channel();
         let (tasks, digest) = (self.inner.host.tasks.clone(), *digest);
         tasks.spawn("upload publish", async move {
-            // Nobody may wait for it any more.
+            // The caller may have stopped waiting.
             let _ = tell.send(self.seal(&digest).await);
         });
         told.await.unwrap_or(Err(UploadError::Unknown))
@@ -167,7 +167,7 @@ impl Upload {
         outcome
     }
 
-    /// Deletes what came.
+    /// Deletes the upload.
     pub async fn cancel(mut self) {
         self.remove().await;
     }
@@ -177,7 +177,7 @@ impl Upload {
             return;
         }
         if let Some(lanes) = self.state.lanes.take() {
-            // Bytes that are written into a file without a name harm nobody.
+            // A write that is still in flight goes to an unlinked file, which is harmless.
             lanes.close();
         }
         self.inner.forget_upload(self.id);
@@ -194,12 +194,13 @@ impl Upload {
         error
     }
 
-    /// Waits for what is queued.
+    /// Waits until all queued bytes are written and hashed, and returns a copy of the workers' state.
     async fn settle(&mut self) -> Result<UploadWork, UploadError> {
         let Some(old) = &self.state.lanes else { return Err(UploadError::Unknown) };
         match old.finish().await {
             Ok(work) => {
-                // No wait since the workers were taken out: they are in lanes again, whatever becomes of this request.
+                // There is no await between taking the workers out and putting them into new queues, so cancellation
+                // cannot lose them.
                 self.state.taken = work.disk.offset;
                 self.state.lanes = Some(Lanes::new(&self.inner.host, work.clone()));
                 Ok(work)

@@ -1,4 +1,4 @@
-//! Writes what comes and hashes it, for a blob whose length and digest are told at the end.
+//! The workers that write and hash an upload, whose length and digest are known only at the end.
 
 use std::{
     path::{Path, PathBuf},
@@ -21,14 +21,15 @@ use super::super::{
     sums::BlockSums,
 };
 
-/// What has come of an upload: whoever goes on with it begins here.
+/// The state of an upload's two workers, from which the next request continues.
 #[derive(Clone)]
 pub(super) struct UploadWork {
     pub(super) disk: DiskWork,
     hash: HashWork,
 }
 
-/// Writes, and hashes pieces: together they take no longer than the other hash alone.
+/// The worker that writes the file and computes the piece hashes. Both together take no longer than the other worker's
+/// SHA-256.
 #[derive(Clone)]
 pub(super) struct DiskWork {
     host: Host,
@@ -36,16 +37,17 @@ pub(super) struct DiskWork {
     path: PathBuf,
     early: Arc<EarlySync>,
     pub(super) offset: u64,
-    /// Up to where an early sync was begun.
+    /// The offset at which the last background sync was started.
     synced: u64,
     hashes: Vec<Hash>,
     pub(super) sums: BlockSums,
-    /// Of the piece that is last by now. How it ends depends on whether it is the only one.
+    /// The hasher of the current piece. It is finalised late, because BLAKE3 finalises a blob's only piece differently
+    /// from one of several.
     piece: Hasher,
     piece_bytes: u64,
 }
 
-/// Both take the same bytes, each at its own pace.
+/// The write queue and the hash queue. Both receive the same bytes, and run independently.
 pub(super) struct Lanes {
     disk: Lane<DiskWork>,
     hash: Lane<HashWork>,
@@ -59,7 +61,7 @@ impl Work for DiskWork {
             self.synced = self.offset;
             let (file, path, early) = (self.file.clone(), self.path.clone(), self.early.clone());
             let blocking = self.host.blocking;
-            // The last one fails, too.
+            // The error is remembered, and the final sync reports it.
             let syncing = move || drop(sync(&*file, &path, &early));
             self.host.tasks.spawn("upload sync", async move { blocking.run(syncing).await });
         }
@@ -78,27 +80,27 @@ impl Lanes {
         Self { disk: Lane::new(host.clone(), disk, lost.clone()), hash: Lane::new(host.clone(), hash, lost) }
     }
 
-    /// Cancel safe, as all of them.
+    /// Waits until both queues have room for one chunk. Cancel safe, like the other methods of this type.
     ///
     /// # Errors
-    /// What a worker failed with.
+    /// Returns the error of a failed worker.
     pub(super) async fn room(&self) -> Result<(), StorageError> {
         self.disk.room().await?;
         self.hash.room().await
     }
 
-    /// After [`Lanes::room`].
+    /// Adds a chunk to both queues. Call [`UploadQueues::wait_for_room`] first.
     pub(super) fn push(&self, part: Part) {
         self.disk.push(part.clone());
         self.hash.push(part);
     }
 
-    /// Waits until all that was taken is written and hashed.
+    /// Waits until all queued bytes are written and hashed, then takes the workers out.
     ///
     /// # Errors
-    /// What a worker failed with.
+    /// Returns the error of a failed worker.
     pub(super) async fn finish(&self) -> Result<UploadWork, StorageError> {
-        // Both rest before one is taken out: who gives up waiting leaves them whole.
+        // Wait for both workers before taking either out, so that cancellation leaves both queues usable.
         self.disk.rest().await?;
         self.hash.rest().await?;
         Ok(UploadWork { disk: self.disk.finish().await?, hash: self.hash.finish().await? })
@@ -127,10 +129,10 @@ impl UploadWork {
         Self { disk, hash: HashWork::new(Algorithm::Sha256) }
     }
 
-    /// Goes on from what lies in the file.
+    /// Rebuilds the workers' state by hashing an existing upload file.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn take_up(host: &Host, file: Arc<dyn File>, path: &Path) -> Result<Self, StorageError> {
         let mut work = Self::new(host, file, path.to_owned());
         let mut buffer = vec![0; PIECE_BYTES as usize];
@@ -144,7 +146,7 @@ impl UploadWork {
         }
     }
 
-    /// SHA-256 of all, and the hashes of the pieces.
+    /// Returns the SHA-256 of all bytes so far, and the piece hashes.
     pub(super) fn end(&self) -> (digest::Digest, Vec<Hash>) {
         let disk = &self.disk;
         let mut hashes = disk.hashes.clone();
@@ -158,10 +160,10 @@ impl UploadWork {
 }
 
 impl DiskWork {
-    /// Brings all that was written to the disk. Blocks.
+    /// Syncs all written bytes to the disk. Blocks.
     ///
     /// # Errors
-    /// Also when an early sync failed.
+    /// Fails if this sync or an earlier background sync failed.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         sync(&*self.file, &self.path, &self.early)
     }
@@ -170,7 +172,7 @@ impl DiskWork {
         self.sums.append(self.offset, bytes);
         while !bytes.is_empty() {
             if self.piece_bytes == PIECE_BYTES {
-                // More comes, so it is not the only one.
+                // More bytes follow, so the finished piece is not the blob's only piece.
                 self.hashes.push(self.piece.finalize_non_root());
                 self.piece = Hasher::new();
                 self.piece.set_input_offset(self.offset);
