@@ -1,5 +1,5 @@
-//! Signed calls of the AWS API. The signature is made here, not by `flotilla_aws`: a mistake that both ends of one
-//! implementation share must not hide.
+//! A client for signed AWS API calls. It implements SigV4 itself instead of using `flotilla_aws`, so that a signing bug
+//! shared by client and server cannot go unnoticed.
 
 use std::{
     fs, io,
@@ -16,13 +16,13 @@ use crate::{Client, Flotilla};
 const ECR: &str = "AmazonEC2ContainerRegistry_V20150921";
 const FLOTILLA: &str = "Flotilla_20261101";
 
-/// How long a 503 is no answer: nodes that have no time elect a leader now and then.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to retry after a 503. On an overloaded machine, nodes occasionally elect a new leader.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Tells one call from the next.
-static CALLS: AtomicU64 = AtomicU64::new(0);
+/// The counter that gives each call a unique invocation id.
+static NEXT_CALL_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A principal at an endpoint.
+/// An AWS API client for one endpoint, with one principal's credentials.
 #[derive(Clone, Debug)]
 pub struct Aws {
     pub client: Client,
@@ -31,18 +31,18 @@ pub struct Aws {
     pub region: String,
 }
 
-/// What the service refused, or why nothing is known of the outcome.
+/// An error response from the service, or a transport failure.
 #[derive(Debug, thiserror::Error)]
 pub enum AwsError {
     #[error("{code}: {message}")]
     Refused { status: u16, code: String, message: String },
-    /// The call may have happened.
+    /// No complete response arrived. The call may still have taken effect.
     #[error("no answer")]
     NoAnswer(#[source] io::Error),
 }
 
 impl AwsError {
-    /// The service's error code; empty when there was no answer.
+    /// Returns the service's error code, or an empty string if there was no response.
     pub fn code(&self) -> &str {
         match self {
             Self::Refused { code, .. } => code,
@@ -52,10 +52,10 @@ impl AwsError {
 }
 
 impl Aws {
-    /// The root principal of a `dev` server.
+    /// Returns a client for the root principal of a `dev` server.
     ///
     /// # Panics
-    /// When its credentials file cannot be read.
+    /// If the server's credentials file cannot be read.
     pub fn root(flotilla: &Flotilla) -> Self {
         let file = flotilla.credentials();
         let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -71,73 +71,78 @@ impl Aws {
         }
     }
 
-    /// Calls an operation of ECR.
+    /// Calls an ECR operation once.
     ///
     /// # Errors
-    /// [`AwsError`].
+    /// Fails if the call is refused or gets no response.
     pub fn try_ecr(&self, operation: &str, input: &Value) -> Result<Value, AwsError> {
         self.try_call("ecr", &format!("{ECR}.{operation}"), input)
     }
 
-    /// Calls an operation of Secrets Manager.
+    /// Calls a Secrets Manager operation once.
     ///
     /// # Errors
-    /// [`AwsError`].
+    /// Fails if the call is refused or gets no response.
     pub fn try_secrets(&self, operation: &str, input: &Value) -> Result<Value, AwsError> {
         self.try_call("secretsmanager", &format!("secretsmanager.{operation}"), input)
     }
 
-    /// Calls one of the cluster's own operations.
+    /// Calls one of Flotilla's own operations once.
     ///
     /// # Errors
-    /// [`AwsError`].
+    /// Fails if the call is refused or gets no response.
     pub fn try_flotilla(&self, operation: &str, input: &Value) -> Result<Value, AwsError> {
         self.try_call("flotilla", &format!("{FLOTILLA}.{operation}"), input)
     }
 
+    /// Calls one of Flotilla's own operations, retrying on 503.
+    ///
     /// # Panics
-    /// When the call does not succeed.
+    /// If the call fails.
     #[track_caller]
     pub fn flotilla(&self, operation: &str, input: &Value) -> Value {
-        let called = self.call_as_sdks("flotilla", &format!("{FLOTILLA}.{operation}"), input);
+        let called = self.call_with_retries("flotilla", &format!("{FLOTILLA}.{operation}"), input);
         called.unwrap_or_else(|error| panic!("{operation} {input}: {error}"))
     }
 
+    /// Calls a Secrets Manager operation, retrying on 503.
+    ///
     /// # Panics
-    /// When the call does not succeed.
+    /// If the call fails.
     #[track_caller]
     pub fn secrets(&self, operation: &str, input: &Value) -> Value {
-        let called = self.call_as_sdks("secretsmanager", &format!("secretsmanager.{operation}"), input);
+        let called = self.call_with_retries("secretsmanager", &format!("secretsmanager.{operation}"), input);
         called.unwrap_or_else(|error| panic!("{operation}: {error}"))
     }
 
-    /// The code with which the operation is refused.
+    /// Calls a Secrets Manager operation that must fail, and returns its error code.
     ///
     /// # Panics
-    /// When it succeeds, or is not answered.
+    /// If the call succeeds or gets no response.
     #[track_caller]
     pub fn secrets_refusal(&self, operation: &str, input: &Value) -> String {
-        match self.call_as_sdks("secretsmanager", &format!("secretsmanager.{operation}"), input) {
+        match self.call_with_retries("secretsmanager", &format!("secretsmanager.{operation}"), input) {
             Ok(_) => panic!("{operation} succeeded"),
             Err(error @ AwsError::NoAnswer(_)) => panic!("{operation}: {error:?}"),
             Err(error) => error.code().to_owned(),
         }
     }
 
-    /// A call in JSON.
+    /// Makes one call with the AWS JSON protocol. `target` is the value of `X-Amz-Target`.
     ///
     /// # Errors
-    /// [`AwsError`].
+    /// Fails if the call is refused or gets no response.
     pub fn try_call(&self, service: &str, target: &str, input: &Value) -> Result<Value, AwsError> {
         self.call_with(service, &[("X-Amz-Target", target)], input)
     }
 
-    /// As [`Aws::try_call`], sent again for as long as it is answered with 503: under the same id, so that it happens once.
-    fn call_as_sdks(&self, service: &str, target: &str, input: &Value) -> Result<Value, AwsError> {
-        let (begun, id) = (Instant::now(), format!("call-{}", CALLS.fetch_add(1, Ordering::Relaxed)));
+    /// Like [`Aws::try_call`], but retries on 503, as the AWS SDKs do. All attempts share one invocation id, so the
+    /// change is applied only once.
+    fn call_with_retries(&self, service: &str, target: &str, input: &Value) -> Result<Value, AwsError> {
+        let (started, id) = (Instant::now(), format!("call-{}", NEXT_CALL_ID.fetch_add(1, Ordering::Relaxed)));
         loop {
             match self.call_with(service, &[("X-Amz-Target", target), ("amz-sdk-invocation-id", &id)], input) {
-                Err(AwsError::Refused { status: 503, .. }) if begun.elapsed() < PATIENCE => {
+                Err(AwsError::Refused { status: 503, .. }) if started.elapsed() < RETRY_TIMEOUT => {
                     thread::sleep(Duration::from_millis(100));
                 }
                 answer => return answer,
@@ -158,31 +163,33 @@ impl Aws {
         Err(AwsError::Refused { status: response.status, code, message: text("message") })
     }
 
+    /// Calls an ECR operation, retrying on 503.
+    ///
     /// # Panics
-    /// When the call does not succeed.
+    /// If the call fails.
     #[track_caller]
     pub fn ecr(&self, operation: &str, input: &Value) -> Value {
-        let called = self.call_as_sdks("ecr", &format!("{ECR}.{operation}"), input);
+        let called = self.call_with_retries("ecr", &format!("{ECR}.{operation}"), input);
         called.unwrap_or_else(|error| panic!("{operation} {input}: {error}"))
     }
 
-    /// The code with which the operation is refused.
+    /// Calls an ECR operation that must fail, and returns its error code.
     ///
     /// # Panics
-    /// When it succeeds, or is not answered.
+    /// If the call succeeds or gets no response.
     #[track_caller]
     pub fn ecr_refusal(&self, operation: &str, input: &Value) -> String {
-        match self.call_as_sdks("ecr", &format!("{ECR}.{operation}"), input) {
+        match self.call_with_retries("ecr", &format!("{ECR}.{operation}"), input) {
             Ok(output) => panic!("{operation} {input} succeeded: {output}"),
             Err(error @ AwsError::NoAnswer(_)) => panic!("{operation} {input}: {error:?}"),
             Err(error) => error.code().to_owned(),
         }
     }
 
-    /// A signed `POST /`.
+    /// Sends a signed `POST /`.
     ///
     /// # Errors
-    /// When no whole answer comes.
+    /// Fails if no complete response arrives.
     pub fn post(&self, service: &str, headers: &[(&str, &str)], body: &[u8]) -> io::Result<crate::http::Response> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970").as_secs();
         let signed = self.sign(service, headers, body, now);
@@ -190,7 +197,8 @@ impl Aws {
         self.client.try_request("POST", "/", &headers, body)
     }
 
-    /// `headers` with `Host`, `X-Amz-Date` and `Authorization` added, as of `now` (seconds since the Unix epoch).
+    /// Returns `headers` plus `Host`, `X-Amz-Date` and `Authorization`, signed for the time `now` (seconds since the
+    /// Unix epoch).
     pub fn sign(&self, service: &str, headers: &[(&str, &str)], body: &[u8], now: u64) -> Vec<(String, String)> {
         let date = iso_basic(now);
         let host = self.client.address().to_string();
@@ -224,7 +232,7 @@ fn sha256(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
-/// `20261122T185830Z`
+/// Formats Unix time in the ISO 8601 basic format, such as `20261122T185830Z`.
 fn iso_basic(seconds: u64) -> String {
     let (mut days, second) = (seconds / 86_400, seconds % 86_400);
     let mut year = 1970;
@@ -255,8 +263,8 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_that_of_botocore() {
-        // Made with botocore.auth.SigV4Auth for the same request, key and instant.
+    fn the_signature_matches_botocore() {
+        // The expected signature comes from `botocore.auth.SigV4Auth`, for the same request, key and time.
         let aws = Aws {
             client: Client::new("http://127.0.0.1:18765"),
             access_key_id: "AKIDEXAMPLE".into(),

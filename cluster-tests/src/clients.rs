@@ -1,5 +1,5 @@
-//! Programs of other people: what users pull with, and what is measured beside us. Each handle owns its folder and its
-//! processes; nothing touches the machine's own daemons or configuration.
+//! Wrappers for third-party programs: the clients that users pull with, and the servers that the benchmark compares
+//! with. Each handle owns its folder and processes, and never touches the machine's own daemons or configuration.
 
 mod conda;
 mod containerd;
@@ -15,14 +15,14 @@ pub use docker::Docker;
 pub use nginx::Nginx;
 pub use python::Python;
 pub use registry::Registry;
-pub use tool::{Daemon, Tool, find, free_port, is_root, required, run, wished};
+pub use tool::{Daemon, Tool, find, free_port, is_root, optional, required, run};
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Image, Upstream};
 
-    /// The engines with nothing of ours in between: when this fails, it is the machine or the images.
+    /// Pulls without Flotilla in between. A failure here points to the machine or to the generated images.
     #[test]
     fn engines_pull_the_images_of_the_scripted_upstream() {
         let upstream = Upstream::start();

@@ -1,5 +1,5 @@
-//! Several servers that are one cluster: real processes, each with a folder and a configuration file of its own, founded
-//! and joined as an operator does it.
+//! A cluster of real server processes, each with its own data folder and configuration file. The nodes found and join
+//! the cluster through the same steps that an operator uses.
 
 mod config;
 
@@ -15,43 +15,44 @@ use crate::{
     process,
     shaper::{Link, NodeIndex},
     wait_for, wait_for_some,
-    wire::End,
+    wire::WireEnd,
 };
 
-/// For what a cluster does by itself, on a busy machine of two cores.
-pub const SOON: Duration = Duration::from_secs(120);
+/// How long to wait for a cluster's background work, generous enough for a busy two-core machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How to start one.
+/// Configures and starts a [`Cluster`].
 pub struct Builder {
     program: PathBuf,
     nodes: usize,
     regions: Vec<String>,
     seed: Option<u64>,
-    /// Nodes are at these in turn; `None`: all on loopback.
-    ends: Option<[End; 2]>,
+    /// The two ends of a [`Wire`], to which nodes are assigned alternately. With `None`, all nodes are on loopback.
+    ends: Option<[WireEnd; 2]>,
     upstreams: Vec<(String, String)>,
-    /// Between the regions, from the start.
+    /// The link to emulate between the regions from the start.
     link: Option<Link>,
     http: String,
     peer: String,
-    more: String,
+    extra_config: String,
     disks: Vec<(usize, PathBuf)>,
 }
 
-/// Running servers. Dropped with all their processes and files.
+/// A running cluster. Dropping it kills its processes and deletes their files.
 pub struct Cluster {
     builder: Builder,
-    places: Vec<config::Place>,
+    node_specs: Vec<config::NodeSpec>,
     nodes: Vec<Flotilla>,
     shaper: Option<Shaper>,
-    /// The last to go: what a node writes into a folder that is being removed stays, and all that is beside it.
+    /// Declared last, so that it is dropped after the nodes. Removing the folder fails if a node is still writing to
+    /// it.
     folder: TempDir,
 }
 
 impl Builder {
-    /// Of `nodes` nodes, named `n1`, `n2`, …, in zones of their own.
+    /// Returns a builder for `nodes` nodes named `n1`, `n2`, …, each in its own zone.
     pub fn new(program: impl Into<PathBuf>, nodes: usize) -> Self {
-        let (regions, upstreams, more, disks) = (Vec::new(), Vec::new(), String::new(), Vec::new());
+        let (regions, upstreams, extra_config, disks) = (Vec::new(), Vec::new(), String::new(), Vec::new());
         Self {
             program: program.into(),
             nodes,
@@ -62,13 +63,13 @@ impl Builder {
             link: None,
             http: "drain_delay_seconds = 0".to_owned(),
             peer: String::new(),
-            more,
+            extra_config,
             disks,
         }
     }
 
-    /// Puts the nodes into these regions in turn, as `flotilla dev --regions` does: of two, `n1` and `n3` are in the first.
-    /// One that is called `dr` is for disaster recovery.
+    /// Assigns the nodes to these regions round-robin, as `flotilla dev --regions` does: with two regions, `n1` and
+    /// `n3` are in the first. A region named `dr` is marked for disaster recovery.
     #[must_use]
     pub fn regions(self, regions: &[&str]) -> Self {
         Self { regions: regions.iter().map(|region| (*region).to_owned()).collect(), ..self }
@@ -80,13 +81,15 @@ impl Builder {
         Self { seed: Some(seed), ..self }
     }
 
-    /// As [`Cluster::link_regions`], before the first node starts: no connection remembers a better path.
+    /// Like [`Cluster::link_regions`], but applies before the first node starts, so that no connection has measured a
+    /// faster path.
     #[must_use]
     pub fn link(self, link: Link) -> Self {
         Self { link: Some(link), ..self }
     }
 
-    /// Puts the nodes to its two ends in turn, as [`Builder::regions`] does with two regions. In the place of a [`Shaper`].
+    /// Places the nodes alternately at the two ends of `wire`, matching [`Builder::regions`] with two regions. Use this
+    /// instead of a [`Shaper`].
     #[must_use]
     pub fn over(self, wire: &Wire) -> Self {
         Self { ends: Some(wire.ends()), ..self }
@@ -104,42 +107,42 @@ impl Builder {
         self
     }
 
-    /// Tables for every node's file.
+    /// Appends TOML tables to every node's configuration file.
     #[must_use]
-    pub fn config(self, more: &str) -> Self {
-        Self { more: self.more + more + "\n", ..self }
+    pub fn config(self, extra_config: &str) -> Self {
+        Self { extra_config: self.extra_config + extra_config + "\n", ..self }
     }
 
-    /// Keys for every node's `[http]` table, instead of the one that makes nodes stop without a delay.
+    /// Sets extra keys for every node's `[http]` table. They replace the default, `drain_delay_seconds = 0`.
     #[must_use]
     pub fn http(self, keys: &str) -> Self {
         Self { http: keys.to_owned(), ..self }
     }
 
-    /// Keys for every node's `[peer]` table.
+    /// Adds keys to every node's `[peer]` table.
     #[must_use]
     pub fn peer(self, keys: &str) -> Self {
         Self { peer: self.peer + keys + "\n", ..self }
     }
 
-    /// Keeps the data of node `node` (0 is the first) in this folder.
+    /// Uses `folder` as the data folder of the node with index `node`.
     #[must_use]
     pub fn data(mut self, node: usize, folder: &std::path::Path) -> Self {
         self.disks.push((node, folder.to_owned()));
         self
     }
 
-    /// Founds it with the first node, lets the others join, and waits until all take part.
+    /// Founds the cluster on the first node, joins the other nodes, and waits until the cluster is healthy.
     ///
     /// # Panics
-    /// When that does not come to be.
+    /// If a node fails to start or the cluster does not become healthy in time.
     #[track_caller]
     pub fn start(self) -> Cluster {
         let folder = TempDir::new().expect("a temporary folder");
         let shaper = self.seed.map(Shaper::start);
-        let mut cluster = Cluster { builder: self, places: Vec::new(), nodes: Vec::new(), shaper, folder };
+        let mut cluster = Cluster { builder: self, node_specs: Vec::new(), nodes: Vec::new(), shaper, folder };
         for _ in 0..cluster.builder.nodes {
-            cluster.place();
+            cluster.add_node_spec();
         }
         if let Some(link) = cluster.builder.link {
             cluster.link_regions(link);
@@ -157,63 +160,63 @@ impl Builder {
             starting.into_iter().map(|node| node.join().expect("the node joins")).collect()
         });
         cluster.nodes.extend(joined);
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         cluster
     }
 }
 
 impl Cluster {
-    /// Decides where one more node lives.
-    fn place(&mut self) -> usize {
-        let index = self.places.len();
+    /// Chooses the name, region, folder and ports of one more node, and returns its index.
+    fn add_node_spec(&mut self) -> usize {
+        let index = self.node_specs.len();
         let disk = self.builder.disks.iter().find(|(node, _)| *node == index);
         let data =
             disk.map_or_else(|| self.folder.path().join(format!("n{}", index + 1)), |(_, folder)| folder.clone());
         let region = self.builder.regions.iter().cycle().nth(index).cloned();
         let end = self.builder.ends.as_ref().map(|ends| &ends[index % ends.len()]);
-        let place = config::Place::choose(index, region, data, self.shaper.as_ref(), end);
-        self.places.push(place);
+        let spec = config::NodeSpec::choose(index, region, data, self.shaper.as_ref(), end);
+        self.node_specs.push(spec);
         index
     }
 
     fn process(&self, index: usize) -> process::Builder {
-        let place = &self.places[index];
-        let file = place.write(self.folder.path(), &self.builder, None);
-        process::Builder::new(&self.builder.program).through(&place.launcher).data(&place.data).serve(&file)
+        let spec = &self.node_specs[index];
+        let file = spec.write(self.folder.path(), &self.builder, None);
+        process::Builder::new(&self.builder.program).with_launcher(&spec.launcher).data(&spec.data).serve(&file)
     }
 
     fn joining(&self, index: usize, token: &str) -> process::Builder {
-        let place = &self.places[index];
-        let seeds: Vec<_> = self.places.iter().filter(|other| other.name != place.name).collect();
+        let spec = &self.node_specs[index];
+        let seeds: Vec<_> = self.node_specs.iter().filter(|other| other.name != spec.name).collect();
         let join = config::Join { seeds: seeds.iter().map(|seed| seed.advertised.to_string()).collect(), token };
-        let file = place.write(self.folder.path(), &self.builder, Some(&join));
-        process::Builder::new(&self.builder.program).through(&place.launcher).data(&place.data).serve(&file)
+        let file = spec.write(self.folder.path(), &self.builder, Some(&join));
+        process::Builder::new(&self.builder.program).with_launcher(&spec.launcher).data(&spec.data).serve(&file)
     }
 
-    /// A new join token, made through the first node that lives.
+    /// Creates a join token through node 0.
     ///
     /// # Panics
-    /// When it is refused.
+    /// If the call fails.
     #[track_caller]
     pub fn token(&self, input: &Value) -> String {
         let made = self.aws(0).flotilla("CreateJoinToken", input);
         made["token"].as_str().expect("a token").to_owned()
     }
 
-    /// A node more, not started yet: its number, and how to start it with this token.
+    /// Prepares an additional node that joins with `token`. Returns its index and the builder that starts it.
     pub fn newcomer(&mut self, token: &str) -> (usize, process::Builder) {
-        let index = self.place();
+        let index = self.add_node_spec();
         (index, self.joining(index, token))
     }
 
-    /// Another node in the place of one that is gone: its name and ports, and an empty folder.
+    /// Prepares a replacement for a lost node, with the same name and ports but an empty data folder.
     pub fn replacement(&mut self, index: usize, token: &str) -> process::Builder {
-        let fresh = self.folder.path().join(format!("{}-again", self.places[index].name));
-        self.places[index].data = fresh;
+        let fresh = self.folder.path().join(format!("{}-again", self.node_specs[index].name));
+        self.node_specs[index].data = fresh;
         self.joining(index, token)
     }
 
-    /// Takes a started newcomer among the nodes.
+    /// Adds a node that was started from [`Cluster::newcomer`] to the list of nodes.
     pub fn adopt(&mut self, node: Flotilla) {
         self.nodes.push(node);
     }
@@ -226,7 +229,7 @@ impl Cluster {
         self.nodes.is_empty()
     }
 
-    /// 0 is the founder.
+    /// Returns the node with this index. Node 0 founded the cluster.
     pub fn node(&self, index: usize) -> &Flotilla {
         &self.nodes[index]
     }
@@ -236,105 +239,107 @@ impl Cluster {
     }
 
     pub fn name(&self, index: usize) -> &str {
-        &self.places[index].name
+        &self.node_specs[index].name
     }
 
-    /// Where the node hears other nodes, past the shaper.
+    /// Returns the node's real peer address, which bypasses the shaper.
     pub fn peer_address(&self, index: usize) -> std::net::SocketAddr {
-        self.places[index].peer
+        self.node_specs[index].peer
     }
 
-    /// The network between the nodes.
+    /// Returns the shaper between the nodes.
     ///
     /// # Panics
-    /// When it is not shaped.
+    /// If the cluster was built without [`Builder::shaped`].
     pub fn shaper(&self) -> &Shaper {
         self.shaper.as_ref().expect("a cluster that was built with a shaper")
     }
 
-    /// The nodes of a region, those of [`Builder::regions`].
+    /// Returns the indexes of the nodes that [`Builder::regions`] assigned to `region`.
     pub fn in_region(&self, region: &str) -> Vec<usize> {
-        (0..self.places.len()).filter(|index| self.places[*index].region.as_deref() == Some(region)).collect()
+        (0..self.node_specs.len()).filter(|index| self.node_specs[*index].region.as_deref() == Some(region)).collect()
     }
 
-    /// From now on, from each region to each other one: all that their nodes send each other shares its rate.
+    /// Emulates `link` from each region to each other region. All traffic in one direction between two regions shares
+    /// the link's rate.
     ///
     /// # Panics
-    /// When the network is not shaped.
+    /// If the cluster has no shaper.
     pub fn link_regions(&self, link: Link) {
-        let mut ways: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut directions: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (from, to) in self.between_regions() {
-            let regions = [from, to].map(|node| self.places[node].region.as_deref());
-            ways.entry(regions).or_default().push((from, to));
+            let regions = [from, to].map(|node| self.node_specs[node].region.as_deref());
+            directions.entry(regions).or_default().push((from, to));
         }
-        ways.values().for_each(|ways| self.shaper().set_shared(ways, link));
+        directions.values().for_each(|directions| self.shaper().set_shared(directions, link));
     }
 
-    /// Bytes of all datagrams so far from nodes of one region to those of another.
+    /// Returns the total size of the datagrams that have passed between regions.
     ///
     /// # Panics
-    /// When the network is not shaped.
+    /// If the cluster has no shaper.
     pub fn crossed_bytes(&self) -> u64 {
         self.between_regions().map(|(from, to)| self.shaper().counts(from, to).passed_bytes).sum()
     }
 
-    /// Both directions of each pair.
+    /// Returns every ordered pair of nodes that are in different regions.
     fn between_regions(&self) -> impl Iterator<Item = (NodeIndex, NodeIndex)> {
-        let count = self.places.len();
+        let count = self.node_specs.len();
         let pairs = (0..count).flat_map(move |from| (0..count).map(move |to| (from, to)));
-        pairs.filter(move |(from, to)| self.places[*from].region != self.places[*to].region)
+        pairs.filter(move |(from, to)| self.node_specs[*from].region != self.node_specs[*to].region)
     }
 
-    /// What the shaper calls the node.
+    /// Returns the node's index in the shaper.
     pub fn link(&self, index: usize) -> NodeIndex {
         index
     }
 
-    /// A client of the node that takes every kind of manifest.
+    /// Returns an HTTP client for the node that accepts every manifest media type.
     pub fn client(&self, index: usize) -> Client {
         self.nodes[index].client().with("Accept", ACCEPT_ALL)
     }
 
-    /// Root, at this node.
+    /// Returns an AWS client for the node, with the root credentials.
     ///
     /// # Panics
-    /// When the founder left no credentials.
+    /// If the first node's credentials file is missing.
     #[track_caller]
     pub fn aws(&self, index: usize) -> Aws {
         Aws { client: self.nodes[index].client(), ..Aws::root(&self.nodes[0]) }
     }
 
-    /// What the node says of all nodes.
+    /// Returns the node list as the node `index` reports it.
     ///
     /// # Errors
-    /// As it answers.
+    /// Fails if the `ListNodes` call fails.
     pub fn nodes_seen_by(&self, index: usize) -> Result<Vec<Value>, AwsError> {
         let listed = self.aws(index).try_flotilla("ListNodes", &json!({}))?;
         Ok(listed["nodes"].as_array().cloned().unwrap_or_default())
     }
 
-    /// The leader as the node sees it, if there is one that lives.
+    /// Returns the leader as the node `index` reports it, or `None` if there is none or it is suspect.
     pub fn leader_seen_by(&self, index: usize) -> Option<usize> {
         let nodes = self.nodes_seen_by(index).ok()?;
         let leader = nodes.iter().find(|node| node["role"] == "LEADER" && node["suspect"] != true)?;
-        self.places.iter().position(|place| leader["nodeName"] == place.name.as_str())
+        self.node_specs.iter().position(|spec| leader["nodeName"] == spec.name.as_str())
     }
 
-    /// Waits for a leader, asking this node.
+    /// Waits until the node `asking` reports a leader, and returns the leader's index.
     ///
     /// # Panics
-    /// When there is none in time.
+    /// On a timeout.
     #[track_caller]
     pub fn leader(&self, asking: usize) -> usize {
-        wait_for_some("a leader", SOON, || self.leader_seen_by(asking))
+        wait_for_some("a leader", WAIT_TIMEOUT, || self.leader_seen_by(asking))
     }
 
-    /// Waits until every node sees every other one active and alive, as many vote as should, and one of them leads.
+    /// Waits until every node reports all nodes as active and not suspect, with one leader and the expected number of
+    /// voters.
     ///
     /// # Panics
-    /// When that does not come to be.
+    /// On a timeout.
     #[track_caller]
-    pub fn wait_until_whole(&self) {
+    pub fn wait_until_healthy(&self) {
         let voters = match self.nodes.len() {
             1 | 2 => 1,
             3 | 4 => 3,
@@ -342,7 +347,7 @@ impl Cluster {
         };
         for index in 0..self.nodes.len() {
             let mut seen = Vec::new();
-            wait_for(&format!("{} to see all nodes, {voters} of them voting", self.name(index)), SOON, || {
+            wait_for(&format!("{} to see all nodes, {voters} of them voting", self.name(index)), WAIT_TIMEOUT, || {
                 seen = self.nodes_seen_by(index).unwrap_or_default();
                 let present = seen.iter().filter(|node| node["state"] == "ACTIVE" && node["suspect"] != true).count();
                 let has_role = |role: &str| seen.iter().filter(|node| node["role"] == role).count();
@@ -361,27 +366,27 @@ impl Cluster {
         self.nodes[index].thaw();
     }
 
-    /// `SIGKILL`.
+    /// Kills the process (`SIGKILL`).
     pub fn kill(&mut self, index: usize) {
         self.nodes[index].kill();
     }
 
-    /// After its end, on the same folder and the same ports.
+    /// Starts a stopped node again, with the same folder and ports.
     ///
     /// # Panics
-    /// When it does not start.
+    /// If the node does not start.
     #[track_caller]
     pub fn restart(&mut self, index: usize) {
         self.nodes[index].start_again();
     }
 
-    /// Starts a node that ended, without waiting for it to serve: a process of the caller's.
+    /// Starts a stopped node again without waiting until it is ready. The caller owns the returned process.
     ///
     /// # Panics
-    /// When the program does not start.
+    /// If the process cannot be spawned.
     #[track_caller]
     pub fn spawn_again(&self, index: usize) -> std::process::Child {
-        let file = self.folder.path().join(format!("{}.toml", self.places[index].name));
+        let file = self.folder.path().join(format!("{}.toml", self.node_specs[index].name));
         let mut command = std::process::Command::new(&self.builder.program);
         command.arg("serve").arg("--config").arg(file);
         command
@@ -391,7 +396,7 @@ impl Cluster {
         command.spawn().expect("the program starts")
     }
 
-    /// A counter over all nodes that live.
+    /// Returns the sum of a metric over all nodes that accept connections.
     pub fn sum(&self, metric: &str, labels: &[&str]) -> f64 {
         let living = (0..self.nodes.len()).filter(|index| self.nodes[*index].client().connect().is_ok());
         living.filter_map(|index| self.nodes[index].metrics().sum(metric, labels)).sum()

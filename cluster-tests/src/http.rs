@@ -1,27 +1,29 @@
-//! A client that hides nothing: HTTP/1.1 over a blocking socket, one connection per request unless asked otherwise, every
-//! body byte hashed and counted, and a cut body told apart from a whole one.
+//! A minimal blocking HTTP/1.1 client for tests. By default it opens one connection per request. It hashes and counts
+//! the body bytes of downloads, and distinguishes a truncated body from a complete one.
 
 mod connection;
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use crate::Content;
 pub use connection::{Connection, Head};
 
-/// Longer than any deadline of the server's own: a test that hangs should say where.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Bodies that are kept in memory; blobs go through [`Client::fetch`].
-const KEPT_LIMIT_BYTES: u64 = 16 << 20;
+use crate::Content;
 
-/// Talks to one address; cheap to clone, holds no connection.
+/// The default socket timeout. It exceeds the server's own deadlines, and makes a hanging test fail at the request that
+/// hangs.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum size of a body that is kept in memory. Use [`Client::fetch`] for large blobs.
+const MAX_BUFFERED_BODY_BYTES: u64 = 16 << 20;
+
+/// An HTTP client for one address. It is cheap to clone and holds no connection.
 #[derive(Clone, Debug)]
 pub struct Client {
     address: SocketAddr,
     headers: Vec<(String, String)>,
-    patience: Duration,
+    timeout: Duration,
 }
 
-/// An answer with its body in memory.
+/// A response with its body in memory.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub status: u16,
@@ -29,36 +31,38 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-/// What came of a download whose body was looked at and dropped.
+/// The result of a download whose body was hashed and discarded.
 #[derive(Clone, Debug)]
 pub struct Fetched {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub received_bytes: u64,
-    /// Of what was received: [`Content::sum`].
+    /// The BLAKE3 hash of the received bytes, to compare with [`Content::sum`].
     pub sum: blake3::Hash,
-    /// The body was as long as its `Content-Length` (or its chunks ended as they should).
+    /// Whether the body reached its `Content-Length`, or its final chunk.
     pub complete: bool,
-    /// How it broke off.
+    /// The error that ended the download, if any.
     pub error: Option<io::ErrorKind>,
     pub first_byte: Duration,
     pub took: Duration,
 }
 
 impl Fetched {
-    /// All bytes of `content` came, and no others.
-    pub fn is(&self, content: &Content) -> bool {
+    /// Returns whether the download is complete and equal to `content`.
+    pub fn matches(&self, content: &Content) -> bool {
         self.complete && self.received_bytes == content.len() && self.sum == content.sum()
     }
 }
 
 impl Client {
+    /// Creates a client for `endpoint`.
+    ///
     /// # Panics
-    /// When `endpoint` is not `http://ADDRESS:PORT`.
+    /// If `endpoint` is not `http://ADDRESS:PORT`.
     pub fn new(endpoint: &str) -> Self {
         let address = endpoint.strip_prefix("http://").and_then(|rest| rest.trim_end_matches('/').parse().ok());
         let address = address.unwrap_or_else(|| panic!("not an http address: {endpoint}"));
-        Self { address, headers: Vec::new(), patience: PATIENCE }
+        Self { address, headers: Vec::new(), timeout: DEFAULT_TIMEOUT }
     }
 
     /// Sends this header with every request.
@@ -68,10 +72,10 @@ impl Client {
         self
     }
 
-    /// Gives up after this long without a byte.
+    /// Sets how long the client waits to connect, or to read or write the next byte.
     #[must_use]
-    pub const fn patient(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -79,22 +83,28 @@ impl Client {
         self.address
     }
 
+    /// Sends a GET request.
+    ///
     /// # Panics
-    /// When no whole answer comes.
+    /// If no complete response arrives.
     #[track_caller]
     pub fn get(&self, path: &str) -> Response {
         self.request("GET", path, &[], b"")
     }
 
+    /// Sends a HEAD request.
+    ///
     /// # Panics
-    /// When no whole answer comes.
+    /// If no complete response arrives.
     #[track_caller]
     pub fn head(&self, path: &str) -> Response {
         self.request("HEAD", path, &[], b"")
     }
 
+    /// Sends a request on a new connection.
+    ///
     /// # Panics
-    /// When no whole answer comes.
+    /// If no complete response arrives.
     #[track_caller]
     pub fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
         match self.try_request(method, path, headers, body) {
@@ -103,11 +113,13 @@ impl Client {
         }
     }
 
+    /// Sends a request on a new connection.
+    ///
     /// # Errors
-    /// When no whole answer comes.
+    /// Fails if no complete response arrives.
     pub fn try_request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> io::Result<Response> {
         let mut connection = self.connect()?;
-        let head = connection.send(method, path, &self.all(headers), body)?;
+        let head = connection.send(method, path, &self.merged_headers(headers), body)?;
         let mut kept = Vec::new();
         let mut buffer = vec![0; 64 << 10];
         loop {
@@ -116,14 +128,14 @@ impl Client {
                 return Ok(Response { status: head.status, headers: head.headers, body: kept });
             }
             kept.extend_from_slice(&buffer[..n]);
-            if kept.len() as u64 > KEPT_LIMIT_BYTES {
+            if kept.len() as u64 > MAX_BUFFERED_BODY_BYTES {
                 return Err(io::Error::other("a body this long is for fetch"));
             }
         }
     }
 
-    /// GETs `path`, summing up the body and keeping none of it. A refused connection, a cut body and a body of the wrong
-    /// length are results, not panics.
+    /// Downloads `path`, hashing the body without keeping it. A refused connection or a truncated body is reported in
+    /// the result instead of causing a panic.
     pub fn fetch(&self, path: &str, headers: &[(&str, &str)]) -> Fetched {
         let start = std::time::Instant::now();
         let mut sum = blake3::Hasher::new();
@@ -145,12 +157,12 @@ impl Client {
         fetched
     }
 
-    /// A connection on which several requests may follow each other, with this client's headers left to the caller.
+    /// Opens a connection for several requests. The connection does not add this client's default headers.
     ///
     /// # Errors
-    /// When nobody listens.
+    /// Fails if the connection cannot be opened.
     pub fn connect(&self) -> io::Result<Connection> {
-        Connection::open(self.address, self.patience)
+        Connection::open(self.address, self.timeout)
     }
 
     fn fetch_into(
@@ -162,7 +174,7 @@ impl Client {
         start: std::time::Instant,
     ) -> io::Result<()> {
         let mut connection = self.connect()?;
-        let head = connection.send("GET", path, &self.all(headers), b"")?;
+        let head = connection.send("GET", path, &self.merged_headers(headers), b"")?;
         (fetched.status, fetched.headers) = (head.status, head.headers);
         let mut buffer = vec![0; 256 << 10];
         loop {
@@ -179,7 +191,7 @@ impl Client {
         }
     }
 
-    fn all<'a>(&'a self, headers: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    fn merged_headers<'a>(&'a self, headers: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
         let own = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         own.chain(headers.iter().copied()).collect()
     }
@@ -194,14 +206,16 @@ impl Response {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
+    /// Parses the body as JSON.
+    ///
     /// # Panics
-    /// When the body is not JSON.
+    /// If the body is not JSON.
     #[track_caller]
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("not JSON ({error}): {}", self.text()))
     }
 
-    /// The first code of an error of the registry protocol; empty when the body is none.
+    /// Returns the first code in an OCI error body, or an empty string if the body is not such an error.
     pub fn error_code(&self) -> String {
         let body: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
         body["errors"][0]["code"].as_str().unwrap_or_default().to_owned()

@@ -1,5 +1,5 @@
-//! Images of every shape that clients and registries meet, from a seed: their JSON is written here and kept byte for
-//! byte, since digests are of bytes.
+//! Generates test images, indexes and artifacts from a seed. Each manifest's JSON is serialized once and then kept
+//! unchanged, because its digest depends on the exact bytes.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -10,28 +10,28 @@ pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
-/// What a client that knows all of them sends as `Accept`.
+/// An `Accept` header value that lists all four manifest media types.
 pub const ACCEPT_ALL: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
-/// A manifest with everything it names.
+/// A manifest with the blobs and child images that it refers to.
 #[derive(Clone, Debug)]
 pub struct Image {
     pub media_type: &'static str,
     pub manifest: Content,
-    /// Config first, then layers; empty for an index.
+    /// The config followed by the layers. Empty for an index.
     pub blobs: Vec<Content>,
     pub children: Vec<Image>,
     platform: Option<(&'static str, &'static str)>,
 }
 
 impl Image {
-    /// An OCI image for linux/amd64 with one layer of each size (bytes of its file).
+    /// Returns an OCI image for linux/amd64. Each entry of `layers` is the size of the single file in one layer.
     pub fn oci(seed: u64, layers: &[u64]) -> Self {
         Self::single(Flavour::Oci, seed, "amd64", seeded_layers(seed, layers))
     }
 
-    /// As [`Image::oci`], for another architecture.
+    /// Like [`Image::oci`], but for another architecture.
     pub fn oci_for(architecture: &'static str, seed: u64, layers: &[u64]) -> Self {
         Self::single(Flavour::Oci, seed, architecture, seeded_layers(seed, layers))
     }
@@ -46,8 +46,9 @@ impl Image {
         Self::single(Flavour::Oci, seed, "amd64", layers)
     }
 
-    /// A manifest that names `blobs` without being able to know them: config and layers are descriptors only.
-    pub fn naming(seed: u64, foreign: &Content) -> Self {
+    /// Returns an image whose manifest also lists `foreign` as a layer, although that blob is not among the image's
+    /// `blobs`.
+    pub fn with_foreign_layer(seed: u64, foreign: &Content) -> Self {
         let mut image = Self::oci(seed, &[1000]);
         image.blobs.push(foreign.clone());
         let manifest = manifest_json(Flavour::Oci, &image.blobs);
@@ -66,14 +67,14 @@ impl Image {
         Self::list(DOCKER_LIST, children)
     }
 
-    /// An OCI artifact: the empty config, no layer, and annotations that make its digest the seed's.
+    /// Returns an OCI artifact with the empty config and no layers. An annotation makes its digest depend on `seed`.
     pub fn artifact(seed: u64) -> Self {
-        Self::note(seed, None)
+        Self::artifact_with_subject(seed, None)
     }
 
-    /// An artifact that refers to `subject`, as its signature does.
+    /// Returns an artifact that refers to `subject`, as a signature does.
     pub fn referrer(seed: u64, subject: &Self) -> Self {
-        Self::note(seed, Some(subject))
+        Self::artifact_with_subject(seed, Some(subject))
     }
 
     /// An image whose manifest another program wrote.
@@ -86,7 +87,7 @@ impl Image {
         Self { media_type, manifest, blobs, children, platform: None }
     }
 
-    /// The same with a manifest that is about so much longer.
+    /// Returns the image with about `len_bytes` of padding added to its manifest.
     #[must_use]
     pub fn padded(self, len_bytes: usize) -> Self {
         let mut manifest: Value = serde_json::from_slice(&self.manifest.bytes()).expect("a manifest is JSON");
@@ -94,8 +95,8 @@ impl Image {
         Self { manifest: encode(&manifest), ..self }
     }
 
-    fn note(seed: u64, subject: Option<&Self>) -> Self {
-        let config = Content::held("{}");
+    fn artifact_with_subject(seed: u64, subject: Option<&Self>) -> Self {
+        let config = Content::from_bytes("{}");
         let mut manifest = json!({
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
@@ -116,7 +117,7 @@ impl Image {
         }
     }
 
-    /// The layers alone, in order.
+    /// Returns the layers in order, without the config.
     pub fn layers(&self) -> &[Content] {
         self.blobs.get(1..).unwrap_or_default()
     }
@@ -185,7 +186,8 @@ impl Flavour {
     const fn layer(self) -> &'static str {
         match self {
             Self::Oci => "application/vnd.oci.image.layer.v1.tar",
-            // Engines look at the bytes, not at this name; there is no widely accepted name for plain tar.
+            // The layers are plain tar, which has no widely accepted Docker media type. Engines detect the compression
+            // from the bytes.
             Self::Docker => "application/vnd.docker.image.rootfs.diff.tar.gzip",
         }
     }
@@ -209,9 +211,10 @@ fn descriptor(media_type: &str, content: &Content) -> Value {
     json!({"mediaType": media_type, "digest": content.digest(), "size": content.len()})
 }
 
-/// With line breaks and a final one: a registry that writes JSON anew is found out by the digest.
+/// Serializes pretty-printed JSON with a final newline. If a registry re-serializes the manifest, the digest changes
+/// and tests notice.
 fn encode(value: &Value) -> Content {
     let mut text = serde_json::to_vec_pretty(value).expect("a JSON value encodes");
     text.push(b'\n');
-    Content::held(Bytes::from(text))
+    Content::from_bytes(Bytes::from(text))
 }

@@ -1,10 +1,11 @@
-//! What the scenario tests, the real-client tests and the benchmark stand on: the server as a process, upstreams that
-//! misbehave on command, images made from a seed, and a client that looks at every byte.
+//! The harness for the scenario tests, the real-client tests and the benchmark. It provides the server as a child
+//! process ([`Flotilla`], [`Cluster`]), an upstream with scripted faults ([`Upstream`]), images generated from a seed
+//! ([`Image`]), and an HTTP client that verifies every byte ([`Client`]).
 //!
-//! Invariants:
-//! - Nothing here holds a blob in memory: contents are generated where they are read, so a test may use 1 GiB layers.
-//! - No fixed port, no path outside a temporary folder, no process that outlives its handle.
-//! - Nothing sleeps and then asserts: [`wait_for`] waits for a level, with a deadline and a reason.
+//! Rules:
+//! - Blobs are generated as they are read and never kept in memory, so a test may use 1 GiB layers.
+//! - Nothing uses a fixed port or a path outside a temporary folder, and no process outlives its handle.
+//! - Tests do not sleep and then assert. They use [`wait_for`], which polls a condition until a deadline.
 
 pub mod aws;
 pub mod clients;

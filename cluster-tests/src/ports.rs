@@ -1,4 +1,5 @@
-//! Ports that stay a test's own over all restarts of what listens on them, chosen before it runs.
+//! Reserves ports for a test process. A port is chosen before its server starts, and stays reserved across the server's
+//! restarts.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
@@ -12,60 +13,59 @@ use std::{
 
 use crate::Rng;
 
-/// Below the ports that the kernel gives to whoever asks for any, and to those who connect: what is down keeps its number,
-/// and nobody can connect to himself there.
-const FIRST: u16 = 12_000;
-const LAST: u16 = 31_999;
+/// The start of the port range, which lies below the kernel's ephemeral ports. The kernel therefore never reuses the
+/// port of a stopped server, and a client cannot accidentally connect to itself.
+const FIRST_PORT: u16 = 12_000;
+const LAST_PORT: u16 = 31_999;
 
-static CHOSEN: Mutex<Option<Chosen>> = Mutex::new(None);
+static RESERVATIONS: Mutex<Option<Reservations>> = Mutex::new(None);
 
-struct Chosen {
+struct Reservations {
     rng: Rng,
-    /// A name for each port, which the kernel gives to one process at a time and takes back at its end. Tests are processes,
-    /// and a port without a listener looks free to all of them.
+    /// One abstract Unix socket for each reserved port, used as a lock between test processes. The kernel releases it
+    /// when the process exits. Without it, the port of a stopped server would look free to other tests.
     claims: Vec<UnixDatagram>,
 }
 
-/// An address of 127.0.0.1 whose port is free for TCP and for UDP, and that no other test is given while this process
-/// lives.
+/// Returns an address on 127.0.0.1 whose port is free for TCP and UDP. The port is reserved until this process exits.
 ///
 /// # Panics
-/// When no port is free.
+/// If no port is free.
 pub fn free() -> SocketAddr {
-    row(1)
+    consecutive(1)
 }
 
-/// As [`free`], with the `count` - 1 ports after it.
+/// Like [`free`], but reserves `count` consecutive ports and returns the first.
 ///
 /// # Panics
-/// As [`free`].
-pub fn row(count: u16) -> SocketAddr {
-    let mut chosen = CHOSEN.lock().unwrap_or_else(PoisonError::into_inner);
-    let chosen = chosen.get_or_insert_with(|| {
+/// If no such range is free.
+pub fn consecutive(count: u16) -> SocketAddr {
+    let mut reservations = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+    let reservations = reservations.get_or_insert_with(|| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
-        Chosen { rng: Rng::new(u64::from(std::process::id()) << 32 ^ now as u64), claims: Vec::new() }
+        Reservations { rng: Rng::new(u64::from(std::process::id()) << 32 ^ now as u64), claims: Vec::new() }
     });
     for _ in 0..1000 {
-        let above = u16::try_from(chosen.rng.below(u64::from(LAST - FIRST - count))).expect("a port");
-        let first = FIRST + above;
+        let above = u16::try_from(reservations.rng.below(u64::from(LAST_PORT - FIRST_PORT - count))).expect("a port");
+        let first = FIRST_PORT + above;
         let claims: Vec<UnixDatagram> = (first..first + count).map_while(claim).collect();
         if claims.len() == usize::from(count) {
-            chosen.claims.extend(claims);
-            return at(first);
+            reservations.claims.extend(claims);
+            return localhost(first);
         }
     }
     panic!("no free port");
 }
 
-fn at(port: u16) -> SocketAddr {
+fn localhost(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// `None` when it is another test's, or somebody listens there.
+/// Reserves `port`. Returns `None` if another test has reserved it or it is in use.
 fn claim(port: u16) -> Option<UnixDatagram> {
     let name = Name::from_abstract_name(format!("flotilla-test-port-{port}")).ok()?;
     let claim = UnixDatagram::bind_addr(&name).ok()?;
-    let is_free = TcpListener::bind(at(port)).is_ok() && UdpSocket::bind(at(port)).is_ok();
+    let is_free = TcpListener::bind(localhost(port)).is_ok() && UdpSocket::bind(localhost(port)).is_ok();
     is_free.then_some(claim)
 }
 
@@ -74,10 +74,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_given_once_though_nobody_listens() {
-        let row = row(3);
+    fn a_reserved_port_cannot_be_claimed_again_even_without_a_listener() {
+        let row = consecutive(3);
         for port in row.port()..row.port() + 3 {
-            assert!(TcpListener::bind(at(port)).is_ok(), "nobody listens");
+            assert!(TcpListener::bind(localhost(port)).is_ok(), "nobody listens");
             assert!(claim(port).is_none(), "and it is somebody's");
         }
     }

@@ -1,5 +1,5 @@
-//! The server as a process: started on a free port with a folder of its own, asked for its memory, stopped in every way
-//! there is, and started again on what it left.
+//! Runs the server as a child process, on a free port and with its own data folder. Tests can read its memory use,
+//! stop, kill or freeze it, and restart it on the same data.
 
 mod memory;
 mod metrics;
@@ -23,37 +23,40 @@ use tempfile::TempDir;
 
 use crate::{Client, Upstream, ports, wait_for_some};
 
-/// A debug build on a busy machine of two cores starts in far less, unless each of the first files waits seconds for the disk.
+/// How long a server may take to start. Even a debug build needs far less, unless a busy disk takes seconds for each
+/// new file.
 const START_DEADLINE: Duration = Duration::from_secs(180);
-/// Above the server's own `drain_timeout` of a test, and for the nodes of a `dev`, which end one after the other.
+/// How long a server may take to stop. This exceeds the `drain_timeout` of tests, and allows for `dev` stopping its
+/// nodes one by one.
 const STOP_DEADLINE: Duration = Duration::from_secs(180);
-/// For what a server that does not start says on its way out.
-const LAST_WORDS: Duration = Duration::from_secs(30);
-/// Of a configuration: what blobs leave free is so little that a test does not depend on how full the machine's disk is.
+/// How long to wait for the error output of a server that fails to start.
+const STDERR_TIMEOUT: Duration = Duration::from_secs(30);
+/// A configuration table that reserves little disk space, so that tests do not depend on how full the machine's disk
+/// is.
 pub const ANY_DISK: &str = "[storage]\nreserve = \"64 MiB\"\n";
-/// How much of the log a failed test shows.
+/// The number of log lines that a failed test prints.
 const SHOWN_LOG_LINES: usize = 60;
 
-/// How to start one.
+/// Configures and starts a [`Flotilla`] process.
 #[derive(Clone, Debug)]
 pub struct Builder {
     program: PathBuf,
     launcher: Vec<String>,
     arguments: Vec<String>,
-    /// Of the first start alone.
-    once: Vec<String>,
+    /// Arguments for the first start only.
+    first_start_arguments: Vec<String>,
     environment: Vec<(String, String)>,
     folder: Option<PathBuf>,
     config: Option<PathBuf>,
 }
 
-/// A running server. Killed when it goes; its log is printed when the test fails.
+/// A running server. Dropping it kills the process, and prints the end of its log if the test is failing.
 pub struct Flotilla {
     builder: Builder,
-    /// Kept for its removal, unless the folder is the caller's.
+    /// Deletes the data folder on drop. `None` if the caller supplied the folder.
     _temporary: Option<TempDir>,
     folder: PathBuf,
-    /// Of `dev`: the first of those that are its own, also while it is down.
+    /// The first of the ports reserved for `dev`, which stay reserved while it is down. 0 for `serve`.
     port: u16,
     child: Child,
     endpoint: String,
@@ -61,22 +64,22 @@ pub struct Flotilla {
 }
 
 impl Builder {
-    /// `program` is the binary under test.
+    /// Returns a builder that runs the binary `program`.
     pub fn new(program: impl Into<PathBuf>) -> Self {
         Self {
             program: program.into(),
             launcher: vec![],
             arguments: vec![],
-            once: vec![],
+            first_start_arguments: vec![],
             environment: vec![],
             folder: None,
             config: None,
         }
     }
 
-    /// Starts it by this program with its arguments, which becomes it.
+    /// Starts the server through a wrapper command, such as `nsenter`, which must `exec` it.
     #[must_use]
-    pub fn through(mut self, launcher: &[String]) -> Self {
+    pub fn with_launcher(mut self, launcher: &[String]) -> Self {
         self.launcher = launcher.to_vec();
         self
     }
@@ -87,7 +90,7 @@ impl Builder {
         self.upstream_url(host, &upstream.url())
     }
 
-    /// As [`Builder::upstream`], for a registry that is no [`Upstream`].
+    /// Like [`Builder::upstream`], but takes the URL of any registry.
     #[must_use]
     pub fn upstream_url(self, host: &str, url: &str) -> Self {
         self.arg("--upstream").arg(&format!("{host}={url}"))
@@ -99,10 +102,10 @@ impl Builder {
         self
     }
 
-    /// At its first start, not when it is started again.
+    /// Adds an argument for the first start only, not for restarts.
     #[must_use]
     pub fn arg_once(mut self, argument: &str) -> Self {
-        self.once.push(argument.to_owned());
+        self.first_start_arguments.push(argument.to_owned());
         self
     }
 
@@ -112,46 +115,46 @@ impl Builder {
         self
     }
 
-    /// Keeps the data here, and leaves it.
+    /// Uses `folder` as the data folder, and does not delete it afterwards.
     #[must_use]
     pub fn data(mut self, folder: &Path) -> Self {
         self.folder = Some(folder.to_owned());
         self
     }
 
-    /// `serve --config FILE` instead of `dev`. The file names data folder and port itself.
+    /// Runs `serve --config FILE` instead of `dev`. The file must set the data folder and the port.
     #[must_use]
     pub fn serve(mut self, config: &Path) -> Self {
         self.config = Some(config.to_owned());
         self
     }
 
-    /// Starts it and waits until it serves.
+    /// Starts the server and waits until it is ready.
     ///
     /// # Panics
-    /// When it does not.
+    /// If it fails to start.
     #[track_caller]
     pub fn start(self) -> Flotilla {
         self.try_start().unwrap_or_else(|why| panic!("{why}"))
     }
 
-    /// As [`Builder::start`].
+    /// Like [`Builder::start`], but returns an error instead of panicking.
     ///
     /// # Errors
-    /// What it said, when it ends, or does not serve in time. It is killed then.
+    /// Returns the end of the server's log if it exits or is not ready in time. The process is then killed.
     pub fn try_start(mut self) -> Result<Flotilla, String> {
         let temporary = self.folder.is_none().then(|| TempDir::new().expect("a temporary folder"));
         let folder = self.folder.clone().or_else(|| temporary.as_ref().map(|t| t.path().join("data")));
         let folder = folder.expect("a given or a temporary folder");
         let log = Arc::new(Mutex::new(Vec::new()));
-        let port = if self.config.is_none() { ports::row(self.nodes()).port() } else { 0 };
+        let port = if self.config.is_none() { ports::consecutive(self.nodes()).port() } else { 0 };
         let launched = self.launch(&folder, port, &log);
-        self.once.clear();
+        self.first_start_arguments.clear();
         let (child, endpoint) = launched.map_err(|why| format!("{why}\n{}", tail(&log)))?;
         Ok(Flotilla { builder: self, _temporary: temporary, folder, port, child, endpoint, log })
     }
 
-    /// How many `dev` starts, each on a port of its own.
+    /// Returns the number of nodes that `dev` starts, each on its own port.
     fn nodes(&self) -> u16 {
         let value = self.arguments.iter().skip_while(|argument| *argument != "--nodes").nth(1);
         value.and_then(|nodes| nodes.parse().ok()).unwrap_or(1)
@@ -170,8 +173,11 @@ impl Builder {
             Some(file) => command.arg("serve").arg("--config").arg(file),
             None => command.arg("dev").arg("--data").arg(folder).args(["--port", &port.to_string()]),
         };
-        command.args(&self.arguments).args(&self.once).envs(self.environment.iter().map(|(name, value)| (name, value)));
-        // The environment of whoever runs the tests must not decide them.
+        command
+            .args(&self.arguments)
+            .args(&self.first_start_arguments)
+            .envs(self.environment.iter().map(|(name, value)| (name, value)));
+        // Remove variables that would make the tests depend on the developer's environment.
         for name in [
             "AWS_PROFILE",
             "AWS_ENDPOINT_URL",
@@ -192,10 +198,10 @@ impl Builder {
             self.command(folder, port).spawn().map_err(|error| format!("{}: {error}", self.program.display()))?;
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
         let (ready, is_ready) = mpsc::channel();
-        let (saying, said_all) = mpsc::channel::<()>();
+        let (stderr_open, stderr_closed) = mpsc::channel::<()>();
         if let Some(stdout) = stdout {
             let log = Arc::clone(log);
-            follow(stdout, move |line| {
+            spawn_line_reader(stdout, move |line| {
                 push(&log, line);
                 if let Some(endpoint) = line.strip_prefix("ready ") {
                     let _ = ready.send(endpoint.to_owned());
@@ -204,19 +210,20 @@ impl Builder {
         }
         if let Some(stderr) = stderr {
             let log = Arc::clone(log);
-            follow(stderr, move |line| {
-                let _until_its_end = &saying;
+            spawn_line_reader(stderr, move |line| {
+                let _keep_until_eof = &stderr_open;
                 push(&log, line);
             });
         }
         match is_ready.recv_timeout(START_DEADLINE) {
             Ok(endpoint) => Ok((child, endpoint)),
             Err(why) => {
-                // One that closes the first stream is about to end, and says why on the second.
+                // Kill the process only after a timeout. If it closed stdout instead, it is exiting and will write the
+                // reason to stderr.
                 if why == RecvTimeoutError::Timeout {
                     let _ = child.kill();
                 }
-                let _ = said_all.recv_timeout(LAST_WORDS);
+                let _ = stderr_closed.recv_timeout(STDERR_TIMEOUT);
                 let _ = child.kill();
                 let status = child.wait();
                 Err(format!("flotilla said no 'ready' within {START_DEADLINE:?}: {status:?}"))
@@ -226,17 +233,17 @@ impl Builder {
 }
 
 impl Flotilla {
-    /// `http://127.0.0.1:PORT`; of several nodes that `dev` runs all of them, with a space between two.
+    /// Returns `http://127.0.0.1:PORT`. If `dev` runs several nodes, returns all their URLs, separated by spaces.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// Of several nodes the first one's.
+    /// Returns the URL of the first node.
     fn first_endpoint(&self) -> &str {
         self.endpoint.split(' ').next().unwrap_or_default()
     }
 
-    /// `127.0.0.1:PORT`: what stands before an image's name.
+    /// Returns `127.0.0.1:PORT`, the registry part of an image reference.
     pub fn host(&self) -> &str {
         self.endpoint.trim_start_matches("http://")
     }
@@ -259,8 +266,10 @@ impl Flotilla {
         self.folder.join("credentials")
     }
 
+    /// Returns the process's memory use.
+    ///
     /// # Panics
-    /// When it has ended.
+    /// If the process has exited.
     #[track_caller]
     pub fn memory(&self) -> Memory {
         Memory::of(self.pid()).expect("the server runs")
@@ -271,10 +280,10 @@ impl Flotilla {
         Metrics::of(&self.client())
     }
 
-    /// Runs a command of the binary against this server, with its credentials; standard output when it succeeds.
+    /// Runs a `flotilla` command against this server with the root credentials, and returns its standard output.
     ///
     /// # Panics
-    /// When it fails.
+    /// If the command fails.
     #[track_caller]
     pub fn run(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().expect("the binary runs");
@@ -291,36 +300,36 @@ impl Flotilla {
         command
     }
 
-    /// `SIGKILL`, and waits for the end.
+    /// Sends `SIGKILL` and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// `SIGTERM`, and waits for the end.
+    /// Sends `SIGTERM` and waits for the process to exit.
     ///
     /// # Panics
-    /// When it does not end in time.
+    /// If it does not exit in time.
     #[track_caller]
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.ended()
+        self.wait_for_exit()
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Panics
-    /// When it does not end in time.
+    /// If it does not exit in time.
     #[track_caller]
-    pub fn ended(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         wait_for_some("the server to end", STOP_DEADLINE, || self.child.try_wait().expect("a child of ours"))
     }
 
-    /// Ends a `dev` with the processes that it has started, and waits for all. Killed, it would leave them to find that out, and
-    /// to write until then.
-    fn end_all(&mut self) {
+    /// Stops a multi-node `dev` and waits until it and its child nodes have exited. After a `SIGKILL`, the children
+    /// would keep writing until they noticed that their parent is gone.
+    fn stop_dev_nodes(&mut self) {
         let begun = Instant::now();
-        // The first asks, the second ends them at once.
+        // The first signal requests a graceful stop, and the second stops the nodes immediately.
         for signal in [Signal::TERM, Signal::INT] {
             if matches!(self.child.try_wait(), Ok(None)) {
                 self.signal(signal);
@@ -337,7 +346,7 @@ impl Flotilla {
         let _ = rustix::process::kill_process(pid, signal);
     }
 
-    /// Freezes it (`SIGSTOP`).
+    /// Freezes the process (`SIGSTOP`).
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
     }
@@ -346,31 +355,31 @@ impl Flotilla {
         self.signal(Signal::CONT);
     }
 
-    /// Starts it again after its end: same folder, same port, same arguments.
+    /// Restarts a stopped server with the same folder, port and arguments.
     ///
     /// # Panics
-    /// When it does not start.
+    /// If it fails to start.
     #[track_caller]
     pub fn start_again(&mut self) {
         self.try_start_again().unwrap_or_else(|why| panic!("{why}"));
     }
 
-    /// As [`Flotilla::start_again`].
+    /// Like [`Flotilla::start_again`], but returns an error instead of panicking.
     ///
     /// # Errors
-    /// What it said, when it ends, or does not serve in time.
+    /// Returns the end of the server's log if it exits or is not ready in time.
     pub fn try_start_again(&mut self) -> Result<(), String> {
         let launched = self.builder.launch(&self.folder, self.port, &self.log);
         (self.child, self.endpoint) = launched.map_err(|why| format!("{why}\n{}", tail(&self.log)))?;
         Ok(())
     }
 
-    /// Another program on the same folder, from the next start on.
+    /// Uses another binary from the next start on, with the same data folder.
     pub fn replace_program(&mut self, program: impl Into<PathBuf>) {
         self.builder.program = program.into();
     }
 
-    /// What it has said so far, a line each.
+    /// Returns the lines that the server has written to stdout and stderr so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -380,11 +389,11 @@ impl Drop for Flotilla {
     fn drop(&mut self) {
         self.thaw();
         if self.builder.nodes() > 1 {
-            self.end_all();
+            self.stop_dev_nodes();
         }
         self.kill();
         if std::thread::panicking() {
-            // Into the captured output of the test, which the harness shows when it fails.
+            // The test harness captures this output and shows it for failed tests.
             #[expect(clippy::print_stderr, reason = "the test harness shows it")]
             {
                 eprintln!("{}", tail(&self.log));
@@ -406,7 +415,7 @@ pub fn files_below(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn follow(stream: impl std::io::Read + Send + 'static, mut each: impl FnMut(&str) + Send + 'static) {
+fn spawn_line_reader(stream: impl std::io::Read + Send + 'static, mut each: impl FnMut(&str) + Send + 'static) {
     std::thread::spawn(move || {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
             each(&line);
@@ -429,9 +438,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn why_a_server_does_not_start_is_heard_to_the_end() {
+    fn a_start_failure_includes_stderr_written_after_stdout_closed() {
         let shell = ["sh", "-c", "exec >&-; sleep 0.5; echo the reason >&2; exit 1"].map(str::to_owned);
-        let why = Builder::new("flotilla").through(&shell).try_start().err().expect("it ends");
+        let why = Builder::new("flotilla").with_launcher(&shell).try_start().err().expect("it ends");
         assert!(why.contains("the reason"), "{why}");
     }
 }

@@ -1,8 +1,8 @@
-//! Randomness that a seed decides, so that what a failed test prints is enough to see it again.
+//! Seeded random numbers, so that a failed test can be reproduced from the seed that it prints.
 
 use crate::content::mix;
 
-/// A counter, mixed: any seed is as good as any other.
+/// A generator that hashes a counter, so all seeds are equally good.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -16,12 +16,12 @@ impl Rng {
         mix(self.0)
     }
 
-    /// Below `end`, which is not 0. The bias of a remainder is nothing here.
+    /// Returns a number in `0..end`. `end` must not be 0. The modulo bias is negligible for tests.
     pub fn below(&mut self, end: u64) -> u64 {
         self.draw() % end
     }
 
-    /// In `0.0..1.0`.
+    /// Returns a number in `0.0..1.0`.
     pub fn fraction(&mut self) -> f64 {
         (self.draw() >> 11) as f64 / (1_u64 << 53) as f64
     }

@@ -1,15 +1,17 @@
-//! A network between the nodes of a cluster, in user space: UDP with delay, jitter, rate, loss and cuts, for each pair of
-//! nodes and each direction by itself. `tc netem` is not in every kernel, and needs root.
+//! A user-space UDP network emulator for the nodes of a cluster. It applies delay, jitter, rate limits, loss and cuts
+//! to each direction of each pair of nodes. `tc netem` is not used, because it needs root and is missing from some
+//! kernels.
 //!
-//! Every node has one *front*: a socket of the shaper whose address the node advertises. What node A sends to the front
-//! of B is known by A's own address (a QUIC endpoint sends from the port it listens on), goes through the link A → B, and
-//! leaves to B from the front of A. So B answers to the front of A, and both see each other where they are advertised.
+//! Every node has a *front*: a socket in the shaper, whose address the node advertises. When node A sends to B's front,
+//! the shaper recognizes A by its source address, since a QUIC endpoint sends from its listening port. The datagram
+//! passes through the link A → B and is sent to B from A's front. B therefore replies to A's front, and each node sees
+//! the other at its advertised address.
 //!
-//! A sender that is no node (somebody who joins from a socket of another port, `flotilla peer check`, an attacker) is a
-//! *guest*: it gets a socket of its own towards the node, and no link; only [`Shaper::isolate`] stops it.
+//! Any other sender is a *guest*, such as a joining node on another port or `flotilla peer check`. A guest gets its own
+//! socket towards the node and no link emulation. Only [`Shaper::isolate`] blocks it.
 //!
-//! Invariants: a datagram waits in one queue with a bound (a link's rate) or a known end (its delay); what is under way
-//! when a link is cut arrives, as it does in a real network; every socket is closed when the shaper goes.
+//! A datagram waits in one queue, which is bounded by the link's queue size and delay. Datagrams already in flight
+//! still arrive after a link is cut, as in a real network. Dropping the shaper closes all its sockets.
 
 mod link;
 mod relay;
@@ -28,11 +30,11 @@ use tokio::{net::UdpSocket, runtime::Runtime};
 
 use crate::rng::Rng;
 
-/// A node of this shaper, in the order of [`Shaper::add`].
+/// The index of a node in the shaper, in the order of the [`Shaper::add`] calls.
 pub type NodeIndex = usize;
 
-/// What may have come to a node and is not looked at yet.
-const RECEIVED_BYTES: usize = 4 << 20;
+/// The receive buffer size of each front socket.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// A running network; dropping it closes its sockets.
 pub struct Shaper {
@@ -51,14 +53,15 @@ struct State {
 
 #[derive(Clone)]
 struct Node {
-    /// Where it listens.
+    /// The address on which the node really listens.
     address: SocketAddr,
     front: Arc<UdpSocket>,
     is_isolated: bool,
 }
 
 impl Shaper {
-    /// Its dice are thrown by `seed`; when datagrams come is up to the machine.
+    /// Starts a shaper. `seed` determines loss and jitter, but the arrival times of datagrams still depend on the
+    /// machine.
     pub fn start(seed: u64) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -72,45 +75,47 @@ impl Shaper {
         Self { shared, relay, runtime: Some(runtime) }
     }
 
-    /// A node that listens, or will listen, on `address`; and the address that it must advertise.
+    /// Adds a node that listens, or will listen, on `address`. Returns its index and the address that it must
+    /// advertise.
     pub fn add(&self, address: SocketAddr) -> (NodeIndex, SocketAddr) {
         let runtime = self.runtime.as_ref().expect("it runs until it is dropped");
         let front = runtime.block_on(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))).expect("a port for a front");
-        // Else the kernel drops bursts that the link would take. It clamps what is too much.
-        let _ = SockRef::from(&front).set_recv_buffer_size(RECEIVED_BYTES);
+        // With the default buffer, the kernel would drop bursts that the emulated link could carry. The kernel clamps a
+        // size that is too large.
+        let _ = SockRef::from(&front).set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
         let front = Arc::new(front);
         let advertised = front.local_addr().expect("a bound socket has an address");
         let mut state = self.shared.lock();
         let index = state.nodes.len();
         state.nodes.push(Node { address, front: Arc::clone(&front), is_isolated: false });
         drop(state);
-        runtime.spawn(self.relay.clone().front(index, front, Arc::clone(&self.shared)));
+        runtime.spawn(self.relay.clone().run_front(index, front, Arc::clone(&self.shared)));
         (index, advertised)
     }
 
-    /// From now on, one direction.
+    /// Sets the link for one direction.
     pub fn set_one_way(&self, from: NodeIndex, to: NodeIndex, link: Link) {
-        self.shared.lock().direction(from, to).lay(link, FreeAt::default());
+        self.shared.lock().direction(from, to).configure(link, FreeAt::default());
     }
 
-    /// From now on, all these directions as one link, whose rate they share.
-    pub fn set_shared(&self, ways: &[(NodeIndex, NodeIndex)], link: Link) {
+    /// Sets one link for all of `directions`, which share its rate.
+    pub fn set_shared(&self, directions: &[(NodeIndex, NodeIndex)], link: Link) {
         let free_at = FreeAt::default();
         let mut state = self.shared.lock();
-        for (from, to) in ways {
-            state.direction(*from, *to).lay(link, Arc::clone(&free_at));
+        for (from, to) in directions {
+            state.direction(*from, *to).configure(link, Arc::clone(&free_at));
         }
     }
 
-    /// From now on, both directions.
+    /// Sets the link for both directions between two nodes.
     pub fn set(&self, one: NodeIndex, other: NodeIndex, link: Link) {
         self.set_one_way(one, other, link);
         self.set_one_way(other, one, link);
     }
 
-    /// From now on, between all nodes that there are.
+    /// Sets the link between every pair of nodes added so far.
     pub fn set_all(&self, link: Link) {
-        self.shared.lock().each(|direction, _, _| direction.lay(link, FreeAt::default()));
+        self.shared.lock().for_each_direction(|direction, _, _| direction.configure(link, FreeAt::default()));
     }
 
     pub fn cut_one_way(&self, from: NodeIndex, to: NodeIndex) {
@@ -124,23 +129,23 @@ impl Shaper {
 
     /// Cuts every link between `side` and the rest.
     pub fn partition(&self, side: &[NodeIndex]) {
-        self.shared.lock().each(|direction, from, to| {
+        self.shared.lock().for_each_direction(|direction, from, to| {
             if side.contains(&from) != side.contains(&to) {
                 direction.is_cut = true;
             }
         });
     }
 
-    /// Cuts a node from all nodes and all guests.
+    /// Cuts a node off from all other nodes and all guests.
     pub fn isolate(&self, node: NodeIndex) {
         self.partition(&[node]);
         self.shared.lock().nodes[node].is_isolated = true;
     }
 
-    /// Ends every cut; links stay as slow and lossy as they are.
+    /// Restores all cut links. Their delay, rate and loss settings are unchanged.
     pub fn heal(&self) {
         let mut state = self.shared.lock();
-        state.each(|direction, _, _| direction.is_cut = false);
+        state.for_each_direction(|direction, _, _| direction.is_cut = false);
         state.nodes.iter_mut().for_each(|node| node.is_isolated = false);
     }
 
@@ -164,15 +169,15 @@ impl Shared {
 }
 
 /// What the relay does with a datagram.
-enum Fate {
+enum Routing {
     Dropped,
-    /// To this address from this socket, then.
+    /// Send the datagram from the socket `from` to the address `to` at the time `due`.
     Sent {
         from: Arc<UdpSocket>,
         to: SocketAddr,
         due: Instant,
     },
-    /// Its sender is no node.
+    /// The sender is not a node, so relay the datagram as a guest's.
     Guest {
         to: SocketAddr,
     },
@@ -183,7 +188,7 @@ impl State {
         self.directions.entry((from, to)).or_default()
     }
 
-    fn each(&mut self, mut change: impl FnMut(&mut Direction, NodeIndex, NodeIndex)) {
+    fn for_each_direction(&mut self, mut change: impl FnMut(&mut Direction, NodeIndex, NodeIndex)) {
         let count = self.nodes.len();
         for from in 0..count {
             for to in (0..count).filter(|to| *to != from) {
@@ -192,23 +197,23 @@ impl State {
         }
     }
 
-    /// Of a datagram from `sender` to the front of `to`.
-    fn fate(&mut self, sender: SocketAddr, to: NodeIndex, len_bytes: usize, now: Instant) -> Fate {
+    /// Decides what to do with a datagram that `sender` sent to the front of node `to`.
+    fn route(&mut self, sender: SocketAddr, to: NodeIndex, len_bytes: usize, now: Instant) -> Routing {
         let address = self.nodes[to].address;
         let Some(from) = self.nodes.iter().position(|node| node.address == sender) else {
-            return if self.nodes[to].is_isolated { Fate::Dropped } else { Fate::Guest { to: address } };
+            return if self.nodes[to].is_isolated { Routing::Dropped } else { Routing::Guest { to: address } };
         };
         let front = Arc::clone(&self.nodes[from].front);
-        // Not `direction`, which would borrow the dice as well.
+        // Do not call `self.direction()`, which would also borrow `self.rng`.
         let direction = self.directions.entry((from, to)).or_default();
         match direction.admit(len_bytes, now, &mut self.rng) {
-            Some(due) => Fate::Sent { from: front, to: address, due },
-            None => Fate::Dropped,
+            Some(due) => Routing::Sent { from: front, to: address, due },
+            None => Routing::Dropped,
         }
     }
 
-    /// Whether a guest hears what the node says.
-    fn hears(&self, node: NodeIndex) -> bool {
+    /// Returns whether the node's replies are relayed to guests.
+    fn reaches_guests(&self, node: NodeIndex) -> bool {
         !self.nodes[node].is_isolated
     }
 }

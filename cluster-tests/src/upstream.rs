@@ -1,11 +1,11 @@
-//! An upstream registry that does what a test tells it: serve, forget, refuse, slow down, lie, break off, vanish and come
-//! back on the same port. It counts every request and every body byte it sent.
+//! A scripted upstream registry. A test can make it refuse requests, respond slowly, send wrong bytes, break off, or go
+//! offline and return on the same port. It records every request and counts the body bytes sent.
 //!
-//! It speaks HTTP/1.1 from the socket up, since most of what it must do (a wrong `Content-Length`, a body that ends in a
-//! RST) is what an HTTP library exists to prevent. It runs on threads of its own, so that a test may block.
+//! It implements HTTP/1.1 directly on sockets, because HTTP libraries prevent most of these faults, such as a wrong
+//! `Content-Length` or a body that ends in a RST. It runs on its own threads, so tests may block.
 //!
-//! Invariant: a [`Request`] is recorded before its answer's first byte is written, and its bytes as they are written. A
-//! test that has seen an answer sees its record.
+//! A [`Request`] is recorded before its response is written, and body bytes are counted before they are sent. A test
+//! that has seen a response therefore also sees its record.
 
 mod answer;
 mod auth;
@@ -35,7 +35,7 @@ use crate::{Content, Image, ports};
 pub struct Upstream {
     shared: Arc<Shared>,
     address: SocketAddr,
-    /// `None` while it is off.
+    /// `None` while the upstream is switched off.
     runtime: Option<Runtime>,
 }
 
@@ -43,16 +43,16 @@ pub struct Upstream {
 struct Shared {
     store: Mutex<store::Store>,
     faults: Mutex<fault::Script>,
-    auth: Mutex<auth::Gate>,
-    record: Mutex<record::Record>,
-    /// Changes with each [`Upstream::heal`].
+    auth: Mutex<auth::Authenticator>,
+    record: Mutex<record::RequestLog>,
+    /// Notified by each [`Upstream::heal`], to release the responses that a fault is holding back.
     healed: watch::Sender<()>,
     /// Set for a host of a [`Mock`], which answers in place of `store` and `auth`.
     site: Option<(Arc<mock::Site>, Role)>,
 }
 
 impl Upstream {
-    /// An empty registry on a free port of 127.0.0.1 that asks nobody who they are.
+    /// Starts an empty registry without authentication, on a free port of 127.0.0.1.
     pub fn start() -> Self {
         Self::with_auth(Auth::None)
     }
@@ -60,30 +60,30 @@ impl Upstream {
     pub fn with_auth(auth: Auth) -> Self {
         let shared = Arc::new(Shared::default());
         lock(&shared.auth).set(auth);
-        // Its own also while it is off.
+        // The port stays reserved while the upstream is switched off.
         let mut upstream = Self { shared, address: ports::free(), runtime: None };
         upstream.listen();
         upstream
     }
 
-    /// `http://127.0.0.1:PORT`
+    /// Returns `http://127.0.0.1:PORT`.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// `127.0.0.1:PORT`
+    /// Returns `127.0.0.1:PORT`.
     pub fn host(&self) -> String {
         self.address.to_string()
     }
 
-    /// Holds `image` with all it names in `repository`, and points `tag` at it.
+    /// Stores `image` with its blobs and child images in `repository`, and points `tag` at it.
     pub fn put(&self, repository: &str, tag: &str, image: &Image) {
         let mut store = lock(&self.shared.store);
         store.put_image(repository, image);
         store.tag(repository, tag, image.digest());
     }
 
-    /// Holds `image` in `repository` under its digest only.
+    /// Stores `image` in `repository` without a tag.
     pub fn put_untagged(&self, repository: &str, image: &Image) {
         lock(&self.shared.store).put_image(repository, image);
     }
@@ -92,24 +92,25 @@ impl Upstream {
         lock(&self.shared.store).put_blob(repository, content);
     }
 
-    /// Forgets the tag; the manifest stays under its digest.
+    /// Removes the tag. The manifest stays available by digest.
     pub fn untag(&self, repository: &str, tag: &str) {
         lock(&self.shared.store).untag(repository, tag);
     }
 
-    /// Answers what `on` matches with `fault`, that many times; rules are tried in the order they were added.
+    /// Applies `fault` to the requests that match `on`, as often as `times` says. If several faults match, the earliest
+    /// added wins.
     pub fn fault(&self, on: On, times: Times, fault: Fault) {
         lock(&self.shared.faults).add(on, times, fault);
     }
 
-    /// Behaves again, also towards those whom it kept waiting.
+    /// Removes all faults, and releases the responses that they were holding back.
     pub fn heal(&self) {
         *lock(&self.shared.faults) = fault::Script::default();
         self.shared.healed.send_replace(());
     }
 
-    /// Sends blob requests to `other` with 307, as registries with a content network do; it serves them without
-    /// credentials from `/cdn/`.
+    /// Redirects blob requests to `other` with 307, as registries with a CDN do. `other` serves them below `/cdn/`
+    /// without credentials.
     pub fn redirect_blobs_to(&self, other: &Self) {
         lock(&self.shared.store).redirect_to(other.url(), Arc::clone(&other.shared));
     }
@@ -118,49 +119,49 @@ impl Upstream {
         lock(&self.shared.auth).set(auth);
     }
 
-    /// Every token given so far is from now on an expired one.
+    /// Expires every token issued so far.
     pub fn expire_tokens(&self) {
         lock(&self.shared.auth).expire();
     }
 
-    /// Stops listening and drops every connection; what is held stays.
+    /// Stops listening and drops all connections. The stored content is kept.
     pub fn off(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
-        // The listening socket goes with its task; "off" is when nobody gets in any more.
+        // The runtime closes the listening socket asynchronously, so wait until connections are refused.
         crate::wait_for("the port of the upstream to close", std::time::Duration::from_secs(60), || {
             std::net::TcpStream::connect(self.address).is_err()
         });
     }
 
-    /// Listens again on the port it had.
+    /// Starts listening again on the same port.
     pub fn on(&mut self) {
         assert!(self.runtime.is_none(), "the upstream is on");
         self.listen();
     }
 
-    /// All requests so far, in order of arrival.
+    /// Returns all requests so far, in order of arrival.
     pub fn requests(&self) -> Vec<Request> {
         lock(&self.shared.record).requests()
     }
 
-    /// Forgets the requests so far.
+    /// Clears the recorded requests.
     pub fn forget_requests(&self) {
         lock(&self.shared.record).clear();
     }
 
-    /// How many GETs of the blob arrived, wherever it was served.
+    /// Returns the number of GET requests for the blob, in any repository or below `/cdn/`.
     pub fn blob_gets(&self, digest: &str) -> usize {
         self.count("GET", &format!("/blobs/{digest}"))
     }
 
-    /// How many requests of `method` arrived whose path ends with `suffix`.
+    /// Returns the number of `method` requests whose path ends with `suffix`.
     pub fn count(&self, method: &str, suffix: &str) -> usize {
         self.requests().iter().filter(|request| request.method == method && request.path.ends_with(suffix)).count()
     }
 
-    /// Body bytes sent for the blob, over all requests.
+    /// Returns the total body bytes sent for the blob.
     pub fn blob_bytes_sent(&self, digest: &str) -> u64 {
         let suffix = format!("/blobs/{digest}");
         self.requests().iter().filter(|request| request.path.ends_with(&suffix)).map(|request| request.sent_bytes).sum()

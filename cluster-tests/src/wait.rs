@@ -1,23 +1,23 @@
 use std::time::{Duration, Instant};
 
-/// Waits until `predicate` holds.
+/// Polls until `predicate` returns true.
 ///
 /// # Panics
-/// With `why`, when it does not hold before `deadline` has passed.
+/// If that takes longer than `deadline`. The message includes `why`.
 #[track_caller]
 pub fn wait_for(why: &str, deadline: Duration, mut predicate: impl FnMut() -> bool) {
     wait_for_some(why, deadline, || predicate().then_some(()));
 }
 
-/// Waits until `probe` yields something, and returns it.
+/// Polls until `probe` returns a value, and returns that value.
 ///
 /// # Panics
-/// With `why`, when it yields nothing before `deadline` has passed.
+/// If that takes longer than `deadline`. The message includes `why`.
 #[track_caller]
 pub fn wait_for_some<T>(why: &str, deadline: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
-    // Short at first, so that a test costs what it waits for; longer later, so that waiting does not slow what is
-    // waited for on a small machine.
+    // Start with short pauses, so that fast tests stay fast. Then back off, so that polling does not slow the servers
+    // on a small machine.
     let mut pause = Duration::from_millis(1);
     loop {
         if let Some(value) = probe() {

@@ -1,9 +1,9 @@
-//! A link between two regions that the kernel makes: a network namespace that stands for the other region, a pair of `veth`
-//! devices, and at each end a queue with a rate that drops what does not fit (`tbf`). The [`Shaper`](crate::Shaper) carries
-//! datagrams one by one by itself; here they leave in trains, and are cut, queued and dropped as on a router. There is no
-//! delay: `netem` is not in every kernel.
+//! A link between two regions that the kernel emulates. The far region is a network namespace behind a `veth` pair,
+//! with a rate-limited `tbf` queue at each end. Unlike the [`Shaper`](crate::Shaper), which relays single datagrams,
+//! the kernel segments, queues and drops packet bursts as a router does. The link has no delay, because some kernels
+//! lack `netem`.
 //!
-//! Invariants: names and addresses are this wire's alone, and go with it.
+//! Each wire has its own device names and addresses, and removes them when it is dropped.
 
 use std::{
     net::Ipv4Addr,
@@ -16,56 +16,59 @@ use serde_json::Value;
 
 use crate::clients::{Tool, find, is_root, run};
 
-/// 198.18.0.0/15 is for measurements, and no network that a machine is in. Four addresses for each wire.
-const FIRST: u32 = u32::from_be_bytes([198, 18, 0, 0]);
-const WIRES: u32 = 1 << 15;
-/// What leaves at once after a pause, at any rate.
+/// The start of 198.18.0.0/15, which is reserved for benchmarks and so does not clash with real networks. Each wire
+/// uses four addresses.
+const FIRST_ADDRESS: u32 = u32::from_be_bytes([198, 18, 0, 0]);
+const MAX_WIRES: u32 = 1 << 15;
+/// The token bucket's burst size, which is the same for every rate.
 const BURST_BYTES: u64 = 32 << 10;
-/// What waits at an end: so many milliseconds of its rate, and a few trains of packets at least.
+/// The queue size, in milliseconds of traffic at the link's rate. `MIN_QUEUE_BYTES` leaves room for a few bursts at low
+/// rates.
 const QUEUE_MS: u64 = 50;
-const QUEUE_BYTES_LEAST: u64 = 64 << 10;
+const MIN_QUEUE_BYTES: u64 = 64 << 10;
 
 static WIRES_MADE: AtomicU32 = AtomicU32::new(0);
 
-/// Drop it after the processes that use it.
+/// A rate-limited link to a new network namespace. Drop it after the processes that use it.
 pub struct Wire {
     ip: PathBuf,
     tc: PathBuf,
     nsenter: PathBuf,
-    /// Of the namespace. Those of the devices begin with it.
+    /// The name of the namespace, which is also the prefix of the device names.
     name: String,
     near: Ipv4Addr,
     far: Ipv4Addr,
 }
 
-/// Where a process lives.
+/// One end of a [`Wire`], at which processes can run.
 #[derive(Clone, Debug)]
-pub struct End {
+pub struct WireEnd {
     pub address: Ipv4Addr,
-    /// The program that starts others there, with its arguments; nothing where this process is.
+    /// The wrapper command that starts a process at this end. Empty for the end in the test's own namespace.
     pub launcher: Vec<String>,
 }
 
-/// What the queue towards the far end has done.
+/// The counters of the queue towards the far end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Carried {
+pub struct QueueStats {
     pub bytes: u64,
-    /// Packets that found it full.
+    /// The number of packets dropped because the queue was full.
     pub dropped: u64,
 }
 
 impl Wire {
-    /// With a gigabit a second. `None`: the machine lacks the tools, or this process the right to use them.
+    /// Creates a wire with a rate of 1 Gbit/s. Returns `None` if the tools are missing or this process may not use
+    /// them.
     pub fn open() -> Option<Self> {
         let [Tool(ip), Tool(tc), Tool(nsenter)] = [find("ip")?, find("tc")?, find("nsenter")?];
         if !is_root() {
             return None;
         }
         let (process, number) = (std::process::id(), WIRES_MADE.fetch_add(1, Ordering::Relaxed));
-        let network = FIRST + process.wrapping_add(number) % WIRES * 4;
+        let network = FIRST_ADDRESS + process.wrapping_add(number) % MAX_WIRES * 4;
         let name = format!("fl{process}n{number}");
         let wire = Self { ip, tc, nsenter, name, near: (network + 1).into(), far: (network + 2).into() };
-        // What there is of it goes with it.
+        // If the setup fails, dropping `wire` removes the parts that were created.
         (wire.make() && wire.try_rate(1_000_000_000)).then_some(wire)
     }
 
@@ -84,36 +87,38 @@ impl Wire {
         .all(|line| succeeds(&self.ip, line))
     }
 
-    /// From now on, in both directions.
+    /// Sets the rate in both directions.
     ///
     /// # Panics
-    /// When the kernel refuses it.
+    /// If the kernel refuses the setting.
     pub fn set_rate(&self, bits_per_second: u64) {
         assert!(self.try_rate(bits_per_second), "no queue of {bits_per_second} bit/s");
     }
 
     fn try_rate(&self, bits_per_second: u64) -> bool {
-        let queue_bytes = (bits_per_second / 8 * QUEUE_MS / 1000).max(QUEUE_BYTES_LEAST);
+        let queue_bytes = (bits_per_second / 8 * QUEUE_MS / 1000).max(MIN_QUEUE_BYTES);
         let queue = format!("root tbf rate {bits_per_second}bit burst {BURST_BYTES} limit {queue_bytes}");
         let name = &self.name;
-        // One that is there keeps its counts.
+        // `replace` keeps the counters of an existing queue.
         succeeds(&self.tc, &format!("qdisc replace dev {name}a {queue}"))
             && succeeds(&self.tc, &format!("-n {name} qdisc replace dev {name}b {queue}"))
     }
 
+    /// Returns the counters of the queue towards the far end.
+    ///
     /// # Panics
-    /// When the kernel does not tell.
-    pub fn carried(&self) -> Carried {
-        let told = run(Command::new(&self.tc).args(["-s", "-j", "qdisc", "show", "dev", &format!("{}a", self.name)]));
-        let told: Value = serde_json::from_str(&told).expect("JSON");
-        let count = |member: &str| told[0][member].as_u64().unwrap_or_else(|| panic!("no {member}: {told}"));
-        Carried { bytes: count("bytes"), dropped: count("drops") }
+    /// If `tc` does not report them.
+    pub fn queue_stats(&self) -> QueueStats {
+        let output = run(Command::new(&self.tc).args(["-s", "-j", "qdisc", "show", "dev", &format!("{}a", self.name)]));
+        let output: Value = serde_json::from_str(&output).expect("JSON");
+        let count = |member: &str| output[0][member].as_u64().unwrap_or_else(|| panic!("no {member}: {output}"));
+        QueueStats { bytes: count("bytes"), dropped: count("drops") }
     }
 
-    /// This process's first.
-    pub fn ends(&self) -> [End; 2] {
+    /// Returns both ends, starting with the one in the test's own namespace.
+    pub fn ends(&self) -> [WireEnd; 2] {
         let launcher = vec![self.nsenter.display().to_string(), format!("--net=/run/netns/{}", self.name)];
-        [End { address: self.near, launcher: Vec::new() }, End { address: self.far, launcher }]
+        [WireEnd { address: self.near, launcher: Vec::new() }, WireEnd { address: self.far, launcher }]
     }
 }
 

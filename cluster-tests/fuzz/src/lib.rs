@@ -8,18 +8,21 @@ use flotilla_aws::sigv4;
 use flotilla_base::{Secret, Timestamp};
 use flotilla_oci::{
     Digest, Manifest, Name, Reference, Tag,
-    range::{self, Wanted},
+    range::{self, RangeRequest},
 };
 use flotilla_registry::{
     lifecycle::{LifecycleImage, LifecyclePolicy},
-    policy::{Facts, Kind, NO_TAGS, Policies, Policy, Reach, Request, Subject, SubjectKind, Verdict, Voices},
+    policy::{
+        ConditionContext, Kind, NO_TAGS, Policies, Policy, PolicyDecision, PolicySet, Request, ResourceScope, Subject,
+        SubjectKind,
+    },
 };
 use flotilla_upstream::Challenge;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 pub type Target = fn(&[u8]) -> bool;
 
-/// By the names of their folders in the corpus.
+/// All targets, each with the name of its folder in the corpus.
 pub const ALL: [(&str, Target); 9] = [
     ("challenge", challenge),
     ("content_range", content_range),
@@ -33,17 +36,17 @@ pub const ALL: [(&str, Target); 9] = [
 ];
 
 fn text(bytes: &[u8]) -> &str {
-    // What is no text never reaches a parser of text.
+    // In production, invalid UTF-8 never reaches a text parser.
     std::str::from_utf8(bytes).unwrap_or_default()
 }
 
-/// Names, tags and digests.
+/// Fuzzes the parsers of repository names, tags and digests.
 pub fn reference(bytes: &[u8]) -> bool {
     let text = text(bytes);
     let name = text.parse::<Name>();
     if let Ok(name) = &name {
         assert_eq!(name.as_str(), text);
-        // A name is a part of paths.
+        // Names are used in paths, so no component may be empty or start with a dot.
         assert!(text.split('/').all(|part| !part.is_empty() && !part.starts_with('.')));
     }
     let reference = text.parse::<Reference>();
@@ -65,15 +68,16 @@ pub fn manifest(bytes: &[u8]) -> bool {
             true
         }
         Err(error) => {
-            // It goes into replies and into one line of a log.
-            let said = error.to_string();
-            assert!(said.chars().count() < 700 && !said.contains(char::is_control), "{said:?}");
+            // The message appears in responses and log lines, so it must be short and free of control characters.
+            let message = error.to_string();
+            assert!(message.chars().count() < 700 && !message.contains(char::is_control), "{message:?}");
             false
         }
     }
 }
 
-/// What a lifecycle policy says, and what it does to a list, an image of it, and the signature of the list.
+/// Fuzzes the lifecycle policy parser, then applies the policy to an index, a child image and the index's signature.
+/// The child and the signature must not be expired or archived without the index.
 pub fn lifecycle(bytes: &[u8]) -> bool {
     const RULES_MAX: usize = 50;
     let Ok(policy) = LifecyclePolicy::parse(text(bytes), RULES_MAX) else { return false };
@@ -97,14 +101,15 @@ pub fn lifecycle(bytes: &[u8]) -> bool {
         LifecycleImage { digest: signature, tags: Vec::new(), subject: Some(list), ..index.clone() },
         index,
     ];
-    let done = policy.judge(&images, Timestamp(u64::MAX)).into_iter().map(|verdict| verdict.map(|it| it.action));
-    let done: Vec<_> = done.collect();
-    assert!(done[0] <= done[2] && done[1] <= done[2], "a list has lost what is its: {done:?}");
+    let actions = policy.evaluate(&images, Timestamp(u64::MAX)).into_iter().map(|verdict| verdict.map(|it| it.action));
+    let actions: Vec<_> = actions.collect();
+    assert!(actions[0] <= actions[2] && actions[1] <= actions[2], "a list has lost what is its: {actions:?}");
     true
 }
 
-/// A policy of IAM's, of any kind. Whatever it allows, a Deny beside it wins; and as a session's it leaves of everything what
-/// it allows by itself.
+/// Fuzzes the parser for every kind of IAM policy, and checks two properties. An explicit Deny in another policy always
+/// wins. Used as the session policy of an identity that may do everything, the policy allows exactly what it allows
+/// alone.
 pub fn policy(bytes: &[u8]) -> bool {
     let subject = Subject {
         kind: SubjectKind::User,
@@ -116,42 +121,42 @@ pub fn policy(bytes: &[u8]) -> bool {
         tags: &NO_TAGS,
     };
     let resource = "arn:aws:ecr::123456789012:repository/team/app";
-    let facts = Facts::at(Timestamp(1_800_000_000_000));
-    let request = Request { subject, action: "ecr:BatchGetImage", resource, facts };
+    let context = ConditionContext::at(Timestamp(1_800_000_000_000));
+    let request = Request { subject, action: "ecr:BatchGetImage", resource, context };
     let everything = r#"{"Statement":{"Effect":"Allow","Action":"*","Resource":"*"}}"#;
     let everything = Policies::one("everything", Policy::parse(everything, Kind::Identity).expect("a policy"));
-    let nothing = Policies::one("nothing", Policy::closed());
-    let mut is_read = false;
+    let nothing = Policies::one("nothing", Policy::deny_all());
+    let mut was_parsed = false;
     for kind in [Kind::Identity, Kind::Trust, Kind::Repository, Kind::Registry] {
         let Ok(policy) = Policy::parse(text(bytes), kind) else { continue };
-        is_read = true;
+        was_parsed = true;
         let policy = Policies::one("read", policy);
-        let alone = Voices { identity: Some(&policy), ..Voices::default() };
-        let denied = Voices { resource: Some(&nothing), ..alone };
-        let session = Voices { identity: Some(&everything), session: Some(&policy), ..Voices::default() };
-        for reach in [Reach::One, Reach::Some] {
-            let verdict = |voices: Voices<'_>| voices.judge(&request, reach).verdict;
-            assert!(matches!(verdict(denied), Verdict::Denied(_)));
-            let allows = |voices: Voices<'_>| matches!(verdict(voices), Verdict::Allowed(_));
+        let alone = PolicySet { identity: Some(&policy), ..PolicySet::default() };
+        let denied = PolicySet { resource: Some(&nothing), ..alone };
+        let session = PolicySet { identity: Some(&everything), session: Some(&policy), ..PolicySet::default() };
+        for reach in [ResourceScope::One, ResourceScope::Some] {
+            let verdict = |voices: PolicySet<'_>| voices.evaluate(&request, reach).decision;
+            assert!(matches!(verdict(denied), PolicyDecision::Denied(_)));
+            let allows = |voices: PolicySet<'_>| matches!(verdict(voices), PolicyDecision::Allowed(_));
             assert_eq!(allows(session), allows(alone));
         }
     }
-    is_read
+    was_parsed
 }
 
-/// A Range header, for bodies of several lengths.
+/// Fuzzes the `Range` header parser with several body lengths.
 pub fn range(bytes: &[u8]) -> bool {
     let read = [0, 1, 1000, u64::MAX].map(|len| {
-        let Wanted::Ranges(ranges) = range::parse(text(bytes), len) else { return false };
+        let RangeRequest::Ranges(ranges) = range::parse(text(bytes), len) else { return false };
         assert!(ranges.iter().all(|range| range.start < range.end && range.end <= len), "{ranges:?} of {len}");
         let written: Vec<String> = ranges.iter().map(|range| format!("{}-{}", range.start, range.end - 1)).collect();
-        assert_eq!(range::parse(&format!("bytes={}", written.join(",")), len), Wanted::Ranges(ranges));
+        assert_eq!(range::parse(&format!("bytes={}", written.join(",")), len), RangeRequest::Ranges(ranges));
         true
     });
     read.contains(&true)
 }
 
-/// The Content-Range of a chunk.
+/// Fuzzes the parser for the `Content-Range` header of an upload chunk.
 pub fn content_range(bytes: &[u8]) -> bool {
     let read = range::parse_chunk(text(bytes));
     if let Some((first, last)) = read {
@@ -160,7 +165,8 @@ pub fn content_range(bytes: &[u8]) -> bool {
     read.is_some()
 }
 
-/// The headers of a signed request, a line each. Nobody has signed it with the key that it is held against.
+/// Fuzzes SigV4 parsing; each input line is one request header. Verification must always fail, because the input was
+/// not signed with the key used here.
 pub fn sigv4(bytes: &[u8]) -> bool {
     let (mut head, ()) = http::Request::new(()).into_parts();
     for line in bytes.split(|c| *c == b'\n').take(64) {
@@ -173,14 +179,14 @@ pub fn sigv4(bytes: &[u8]) -> bool {
     let Ok(claim) = sigv4::claim(&head) else { return false };
     let sigv4::Scope { date, region, service } = &claim.scope;
     let credential = format!("Credential={}/{date}/{region}/{service}/aws4_request", claim.access_key_id);
-    let said = head.headers[header::AUTHORIZATION].to_str().expect("a claim is text");
-    assert!(said.contains(&credential), "{credential}: {said}");
+    let message = head.headers[header::AUTHORIZATION].to_str().expect("a claim is text");
+    assert!(message.contains(&credential), "{credential}: {message}");
     let key = Secret::new(b"nobody's key".to_vec());
     assert!(claim.verify(&head, b"", &key, claim.signed_at).is_err());
     true
 }
 
-/// `WWW-Authenticate`, a line for each header.
+/// Fuzzes the `WWW-Authenticate` parser; each input line is one header value.
 pub fn challenge(bytes: &[u8]) -> bool {
     let choose = |bytes: &[u8]| {
         let mut headers = HeaderMap::new();
@@ -190,7 +196,7 @@ pub fn challenge(bytes: &[u8]) -> bool {
         Challenge::choose(&headers)
     };
     let chosen = choose(bytes);
-    // Realms of other schemes are never asked.
+    // Only HTTP and HTTPS realms are ever contacted, so only those must round-trip.
     if let Some(Challenge::Bearer { realm, service }) = &chosen
         && ["http", "https"].contains(&realm.scheme())
     {
@@ -202,7 +208,7 @@ pub fn challenge(bytes: &[u8]) -> bool {
     chosen.is_some()
 }
 
-/// What stands first on a stream between nodes.
+/// Fuzzes the decoders for the first frame of a stream between nodes.
 pub fn frame(bytes: &[u8]) -> bool {
     let read = flotilla_peer::rewrite_frames(bytes);
     for (kind, written) in read.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Who pulls: asks one node, which may die under it, and looks at every byte.
+//! A simulated client. It pulls a blob from one node, which may die meanwhile, and verifies every byte.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -6,90 +6,91 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
-use flotilla_transfer::{Barrier, Blob, Transfer, TransferError, Wanted};
-use flotilla_upstream::{Class, Turn};
+use flotilla_transfer::{Blob, BlobRequest, RemovalBarrier, Transfer, TransferError};
+use flotilla_upstream::{Priority, SharedPriority};
 use tokio::time::Instant;
 
 use crate::{flaw::Flaw, node::Process, trace::Trace};
 
-/// What is asked for.
+/// The blob that a client requests, with the bytes that it expects.
 #[derive(Clone)]
-pub struct Ask {
+pub struct PullRequest {
     pub digest: Digest,
-    pub truth: Bytes,
-    /// The client's node knows how long the blob is.
-    pub with_len: bool,
+    pub expected: Bytes,
+    /// Whether the node knows the blob's length in advance.
+    pub is_len_known: bool,
     pub origin: Option<Origin>,
-    pub right: Right,
+    pub link_state: LinkState,
 }
 
-/// Why a repository may serve a blob.
+/// The reason why a repository may serve a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
-    /// It is linked.
+pub enum LinkState {
+    /// The blob is linked to the repository.
     Linked,
-    /// Its own upstream has to prove now that it has the blob.
+    /// There is no link, so the repository's own upstream must first prove that it has the blob.
     Unproven,
 }
 
-/// One pull, as it stands. Clones are one.
+/// A running or finished pull. Clones share the result.
 #[derive(Clone)]
 pub struct Pull {
     pub node: NodeId,
     pub digest: Digest,
     pub origin: Option<Origin>,
-    pub right: Right,
+    pub link_state: LinkState,
     pub began_at: Instant,
-    end: Arc<Mutex<Option<(Instant, End)>>>,
+    end: Arc<Mutex<Option<(Instant, PullResult)>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
-    /// All bytes, and they are right. `kept`: the node had it on its disk, growing or sealed, as it sent it.
-    Whole {
-        kept: bool,
+pub enum PullResult {
+    /// All bytes arrived and are correct. `stored` is whether the node served them from its disk instead of passing
+    /// them through.
+    Complete {
+        stored: bool,
     },
-    /// The last byte came, and the bytes are wrong.
-    Wrong,
-    /// Cut after so many bytes.
-    Cut(u64),
+    /// The response was complete, but its bytes are wrong.
+    WrongBytes,
+    /// The response broke off after this many bytes.
+    Truncated(u64),
     /// The node says that there is no such blob.
     NotFound,
     Refused(String),
-    /// The node's process is gone.
+    /// The node's process died during the pull.
     Died,
 }
 
-/// Ends the pull when its task is dropped with the node's process.
-struct Ending(Pull, Trace);
+/// Records `Died` as the pull's result if its task is dropped because the node was killed.
+struct DiedOnDrop(Pull, Trace);
 
-impl Drop for Ending {
+impl Drop for DiedOnDrop {
     fn drop(&mut self) {
-        self.0.ended(End::Died, &self.1);
+        self.0.finish(PullResult::Died, &self.1);
     }
 }
 
 impl Pull {
-    /// Begins it; it runs among the node's tasks, as a connection does.
-    pub fn begin(node: NodeId, process: &Process, ask: Ask, flaw: Option<Flaw>, trace: Trace) -> Self {
-        let (digest, origin, right) = (ask.digest, ask.origin.clone(), ask.right);
-        let pull = Self { node, digest, origin, right, began_at: Instant::now(), end: Arc::default() };
+    /// Starts a pull. It runs as one of the node's tasks, like a real connection, so it freezes and dies with the node.
+    pub fn start(node: NodeId, process: &Process, request: PullRequest, flaw: Option<Flaw>, trace: Trace) -> Self {
+        let (digest, origin, link_state) = (request.digest, request.origin.clone(), request.link_state);
+        let pull = Self { node, digest, origin, link_state, began_at: Instant::now(), end: Arc::default() };
         let by = pull.origin.as_ref().map_or("nobody", |origin| origin.rule.as_str());
-        trace.note(format_args!("pull of {digest:.14} from {node} by {by}, {right:?}"));
-        let ending = Ending(pull.clone(), trace.clone());
-        let asked = process.clone();
+        trace.note(format_args!("pull of {digest:.14} from {node} by {by}, {link_state:?}"));
+        let ending = DiedOnDrop(pull.clone(), trace.clone());
+        let task_process = process.clone();
         process.tasks.spawn("client", async move {
-            let end = run(&asked, &ask, flaw).await;
-            ending.0.ended(end, &trace);
+            let end = run(&task_process, &request, flaw).await;
+            ending.0.finish(end, &trace);
         });
         pull
     }
 
-    pub fn end(&self) -> Option<(Instant, End)> {
+    pub fn end(&self) -> Option<(Instant, PullResult)> {
         self.end.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn ended(&self, end: End, trace: &Trace) {
+    fn finish(&self, end: PullResult, trace: &Trace) {
         let mut slot = self.end.lock().unwrap_or_else(PoisonError::into_inner);
         if slot.is_none() {
             trace.note(format_args!("pull of {:.14} from {} ends: {end:?}", self.digest, self.node));
@@ -98,76 +99,77 @@ impl Pull {
     }
 }
 
-async fn run(process: &Process, ask: &Ask, flaw: Option<Flaw>) -> End {
-    if flaw == Some(Flaw::AsksBeforeServing) && !process.seat.pass().await {
-        return End::Refused("no quorum".into());
+async fn run(process: &Process, request: &PullRequest, flaw: Option<Flaw>) -> PullResult {
+    if flaw == Some(Flaw::AsksBeforeServing) && !process.consensus.pass().await {
+        return PullResult::Refused("no quorum".into());
     }
-    let len = ask.with_len.then_some(ByteLen(ask.truth.len() as u64));
-    let wanted = Wanted { digest: ask.digest, len, origin: ask.origin.clone(), class: Class::Authenticated };
-    let opened = match (ask.right, &ask.origin) {
-        (Right::Unproven, Some(origin)) => prove(&process.transfer, &wanted, origin, flaw).await,
+    let len = request.is_len_known.then_some(ByteLen(request.expected.len() as u64));
+    let wanted =
+        BlobRequest { digest: request.digest, len, origin: request.origin.clone(), class: Priority::Authenticated };
+    let opened = match (request.link_state, &request.origin) {
+        (LinkState::Unproven, Some(origin)) => open_with_proof(&process.transfer, &wanted, origin, flaw).await,
         _ => process.transfer.open(&wanted).await,
     };
-    let mut seen = Seen { truth: &ask.truth, at: 0, is_right: true };
+    let mut verifier = BodyVerifier { expected: &request.expected, at: 0, is_correct: true };
     match opened {
         Ok(Blob::Local(mut reader)) => {
             while let Some(chunk) = reader.chunk().await {
-                let Ok(chunk) = chunk else { return End::Cut(seen.at as u64) };
-                seen.take(&chunk);
+                let Ok(chunk) = chunk else { return PullResult::Truncated(verifier.at as u64) };
+                verifier.check_chunk(&chunk);
             }
-            seen.end(true)
+            verifier.finish(true)
         }
-        Ok(Blob::Through { mut body, .. }) => {
+        Ok(Blob::PassThrough { mut body, .. }) => {
             while let Some(chunk) = body.chunk().await {
-                let Ok(chunk) = chunk else { return End::Cut(seen.at as u64) };
-                seen.take(&chunk);
+                let Ok(chunk) = chunk else { return PullResult::Truncated(verifier.at as u64) };
+                verifier.check_chunk(&chunk);
             }
-            seen.end(false)
+            verifier.finish(false)
         }
-        Err(TransferError::Nowhere(_)) => End::NotFound,
-        Err(error) => End::Refused(error.to_string()),
+        Err(TransferError::NotFound(_)) => PullResult::NotFound,
+        Err(error) => PullResult::Refused(error.to_string()),
     }
 }
 
-/// As `service` opens a blob that the repository has no link to.
-async fn prove(
+/// Opens a blob that is not linked to the repository, in the same way as the `service` crate.
+async fn open_with_proof(
     transfer: &Arc<Transfer>,
-    wanted: &Wanted,
+    wanted: &BlobRequest,
     origin: &Origin,
     flaw: Option<Flaw>,
 ) -> Result<Blob, TransferError> {
-    let turn = Turn::from(wanted.class);
+    let turn = SharedPriority::from(wanted.class);
     if let Some(blob) = transfer.open_unproven(wanted, &turn, &(Arc::new(|_| ()) as _)).await? {
         return Ok(blob);
     }
     if flaw != Some(Flaw::SkipsProof) {
         if !transfer.is_trusted(origin, &wanted.digest) {
-            return transfer.through(wanted, &(Arc::new(|_| ()) as _)).await;
+            return transfer.stream_from_origin(wanted, &(Arc::new(|_| ()) as _)).await;
         }
         transfer.prove(&wanted.digest, origin, turn).await?;
     }
     transfer.open(wanted).await
 }
 
-/// What has come.
-struct Seen<'a> {
-    truth: &'a Bytes,
+/// Compares the received chunks with the expected bytes.
+struct BodyVerifier<'a> {
+    expected: &'a Bytes,
     at: usize,
-    is_right: bool,
+    is_correct: bool,
 }
 
-impl Seen<'_> {
-    fn take(&mut self, chunk: &Bytes) {
+impl BodyVerifier<'_> {
+    fn check_chunk(&mut self, chunk: &Bytes) {
         let end = self.at + chunk.len();
-        self.is_right &= self.truth.get(self.at..end).is_some_and(|right| right == &chunk[..]);
+        self.is_correct &= self.expected.get(self.at..end).is_some_and(|link_state| link_state == &chunk[..]);
         self.at = end;
     }
 
-    fn end(self, kept: bool) -> End {
-        match self.at >= self.truth.len() {
-            true if self.is_right => End::Whole { kept },
-            true => End::Wrong,
-            false => End::Cut(self.at as u64),
+    fn finish(self, stored: bool) -> PullResult {
+        match self.at >= self.expected.len() {
+            true if self.is_correct => PullResult::Complete { stored },
+            true => PullResult::WrongBytes,
+            false => PullResult::Truncated(self.at as u64),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Disk faults: the files of sealed blobs get a flipped byte, are truncated, or disappear. One good copy is always left.
+//! Disk faults: the file of a complete blob gets a flipped byte, is truncated, or disappears. One good copy is always
+//! left.
 
 use std::path::PathBuf;
 
@@ -14,52 +15,54 @@ use crate::{
     world::World,
 };
 
-/// Worlds have disk faults from this seed on, and from the same distance after [`TWO_REGIONS`].
+/// The first single-region seed with disk faults. Two-region worlds have them from [`TWO_REGIONS`] plus this value on.
 pub const DISK_FAULTS: u64 = 5_000;
 
 pub fn has_disk_faults(seed: u64) -> bool {
     seed < LOST_REGION && seed % TWO_REGIONS >= DISK_FAULTS
 }
 
-fn sealed_path(digest: &Digest) -> PathBuf {
+fn blob_path(digest: &Digest) -> PathBuf {
     let name = digest.to_string().replace(':', "-");
     format!("/blobs/sealed/{:02x}/{name}", digest.hash()[0]).into()
 }
 
-/// Returns whether the file has the right bytes, or `None` if there is no file. The node is not asked, so it learns nothing.
-pub fn is_intact(disk: &MemoryDisk, digest: &Digest, truth: &[u8]) -> Option<bool> {
-    read_file(disk, &sealed_path(digest), u64::MAX >> 1).ok().flatten().map(|bytes| bytes == truth)
+/// Returns whether the blob's file has the right bytes, or `None` if there is no file. Reads the disk directly, so the
+/// node does not notice any damage.
+pub fn is_intact(disk: &MemoryDisk, digest: &Digest, expected: &[u8]) -> Option<bool> {
+    read_file(disk, &blob_path(digest), u64::MAX >> 1).ok().flatten().map(|bytes| bytes == expected)
 }
 
 impl World {
-    /// Returns the nodes whose disks have a good copy, whether they run or not.
-    pub fn intact_copies(&self, digest: &Digest, truth: &[u8]) -> Vec<NodeId> {
-        let nodes = self.nodes.values().filter(|node| is_intact(&node.disk, digest, truth) == Some(true));
+    /// Returns the nodes, running or not, whose disks have a good copy.
+    pub fn intact_copies(&self, digest: &Digest, expected: &[u8]) -> Vec<NodeId> {
+        let nodes = self.nodes.values().filter(|node| is_intact(&node.disk, digest, expected) == Some(true));
         nodes.map(|node| node.id).collect()
     }
 
-    /// Returns the cached blobs and the acknowledged pushes.
+    /// Returns the digest and bytes of every upstream blob and every acknowledged push.
     pub fn contents(&self) -> Vec<(Digest, Bytes)> {
         let pushed = self.pushes.iter().filter(|push| push.is_acknowledged());
         self.blobs.iter().cloned().chain(pushed.map(|push| (push.digest, push.bytes.clone()))).collect()
     }
 
-    /// Damages one copy of a blob, or all but one. The copy that is left is, if possible, one that its node need not keep.
+    /// Damages one copy of a random blob, or all but one. If possible, the surviving copy is on a node that is not
+    /// required to keep it.
     pub fn damage_disks(&mut self) {
-        let (digest, truth) = self.dice.pick(&self.contents()).clone();
-        let (mut copies, keepers) = (self.intact_copies(&digest, &truth), self.keepers(&digest));
+        let (digest, expected) = self.rng.pick(&self.contents()).clone();
+        let (mut copies, keepers) = (self.intact_copies(&digest, &expected), self.required_holders(&digest));
         if copies.len() < 2 {
             return;
         }
         let spare = copies.iter().position(|node| !keepers.contains(node));
-        copies.remove(spare.unwrap_or_else(|| self.dice.below(copies.len())));
-        if self.dice.chance(0.4) {
-            copies = vec![*self.dice.pick(&copies)];
+        copies.remove(spare.unwrap_or_else(|| self.rng.below(copies.len())));
+        if self.rng.chance(0.4) {
+            copies = vec![*self.rng.pick(&copies)];
         }
         self.damaged.insert(digest);
         for node in copies {
-            let (disk, path, at) = (&self.nodes[&node].disk, sealed_path(&digest), self.dice.below(truth.len()));
-            let (what, done) = match self.dice.below(4) {
+            let (disk, path, at) = (&self.nodes[&node].disk, blob_path(&digest), self.rng.below(expected.len()));
+            let (what, done) = match self.rng.below(4) {
                 0 => ("is deleted", disk.remove(&path)),
                 1 => ("is truncated", disk.open(&path).and_then(|file| file.set_len(at as u64))),
                 _ => {
@@ -72,31 +75,32 @@ impl World {
         }
     }
 
-    /// Has a client pull a pushed blob through `node`.
+    /// Starts a pull of a random pushed blob through `node`.
     pub fn pull_pushed(&mut self, node: NodeId) {
-        let asks: Vec<_> = self.pushes.iter().filter(|push| push.is_acknowledged()).map(Push::ask).collect();
-        if !asks.is_empty() {
-            let ask = self.dice.pick(&asks).clone();
-            self.ask(node, ask);
+        let requests: Vec<_> =
+            self.pushes.iter().filter(|push| push.is_acknowledged()).map(Push::pull_request).collect();
+        if !requests.is_empty() {
+            let request = self.rng.pick(&requests).clone();
+            self.start_pull(node, request);
         }
     }
 
-    /// Has `node` give up the pushed blobs that other nodes have to keep, as garbage collection does.
-    pub async fn give_up_spare_copies(&self, node: NodeId) {
+    /// Makes `node` delete its copies of pushed blobs that only other nodes must keep, as garbage collection does.
+    pub async fn collect_spare_copies(&self, node: NodeId) {
         let Some(process) = self.serving(node).cloned() else { return };
         let pushed = self.pushes.iter().filter(|push| push.is_acknowledged());
         let digests: Vec<Digest> =
-            pushed.map(|push| push.digest).filter(|digest| !self.keepers(digest).contains(&node)).collect();
+            pushed.map(|push| push.digest).filter(|digest| !self.required_holders(digest).contains(&node)).collect();
         if self.flaw != Some(Flaw::TrustsFileNames) {
             let tasks = process.tasks.clone();
             tasks.spawn("collection", async move {
-                drop(process.transfer.remove_local(&digests, &process.seat).await);
+                drop(process.transfer.remove_local(&digests, &process.consensus).await);
             });
             return;
         }
         for digest in digests {
-            let keepers = self.keepers(&digest);
-            let has_file = |keeper: &NodeId| self.nodes[keeper].disk.stat(&sealed_path(&digest)).is_ok();
+            let keepers = self.required_holders(&digest);
+            let has_file = |keeper: &NodeId| self.nodes[keeper].disk.stat(&blob_path(&digest)).is_ok();
             if !keepers.is_empty() && keepers.iter().all(has_file) {
                 let _ = process.blobs.remove(&digest).await;
             }

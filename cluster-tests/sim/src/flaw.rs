@@ -1,23 +1,24 @@
-/// A bug on purpose, of every node, which one invariant forbids and must find.
+/// A bug that is deliberately injected into every node, to prove that the invariant checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// 3: who hears nothing of a change says that it has happened.
+    /// A change that timed out is reported as successful. Violates invariant 3.
     AnswersEarly,
-    /// 3: a node gives up its copy as soon as the keepers have a file of that name.
+    /// A node deletes its copy as soon as the owners have a file of that name, even a damaged one. Violates invariant
+    /// 3.
     TrustsFileNames,
-    /// 4: content is served only by who has passed a barrier.
+    /// A node requires a read barrier before it serves content. Violates invariant 4.
     AsksBeforeServing,
-    /// 6: what some node has is served through every repository.
+    /// A blob that any node stores is served through every repository. Violates invariant 6.
     SkipsProof,
-    /// 7: an image is in a region as soon as somebody wants it there.
+    /// An image is reported as replicated as soon as its replication is requested. Violates invariant 7.
     CompletesEarly,
-    /// 13: what a node does not know is not there.
+    /// A node answers "not found" without a read barrier. Violates invariant 13.
     SkipsBarrier,
-    /// 16: a link goes to whatever repository has the name by now.
+    /// A link ignores the repository's incarnation, so it can land in a recreated repository. Violates invariant 16.
     ForgetsIncarnation,
-    /// 17: nobody says that what the rings give him has arrived.
+    /// Nodes never report that they have received their replicas. Violates invariant 17.
     OwesNothing,
-    /// 18: an entry that a program does not know is left out.
+    /// A node skips a log entry that its version does not understand. Violates invariant 18.
     SkipsUnknown,
 }
 

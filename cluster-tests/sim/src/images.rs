@@ -1,5 +1,5 @@
-//! Images that a replication rule wants in every region: two blobs, sealed by two nodes of whatever region and recorded one
-//! by one, and then the manifest, as a push does it.
+//! Pushes images that a replication rule copies to every region. As in a real push, each of the two blobs is stored on
+//! two nodes, in any region, and recorded. The manifest is recorded last.
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
@@ -16,13 +16,13 @@ use crate::{
     world::{World, digest_of},
 };
 
-/// One that somebody pushes, or has pushed.
+/// An image whose push has started, and may have finished.
 pub struct Image {
     pub digest: Digest,
     pub blobs: [Digest; 2],
 }
 
-/// Sends what is pushed to all regions.
+/// Returns the operation that creates a rule to replicate pushed images to all regions.
 pub fn rule(layout: Layout) -> Op {
     let to = |region: &&str| Destination { region: (*region).to_owned(), account_id: "000000000000".into() };
     let destinations = layout.regions.iter().map(to).collect();
@@ -31,24 +31,24 @@ pub fn rule(layout: Layout) -> Op {
 }
 
 impl World {
-    pub fn push_image(&mut self, node: NodeId, twin: NodeId) -> Option<JoinHandle<()>> {
-        let (one, other) = (self.serving(node)?.clone(), self.serving(twin)?.clone());
+    pub fn push_image(&mut self, node: NodeId, second_node: NodeId) -> Option<JoinHandle<()>> {
+        let (one, other) = (self.serving(node)?.clone(), self.serving(second_node)?.clone());
         let blobs = [(); 2].map(|()| {
-            let (digest, bytes) = self.content(1_000 + self.dice.below(200_000));
+            let (digest, bytes) = self.random_blob(1_000 + self.rng.below(200_000));
             Push::new(digest, bytes)
         });
         let manifest = manifest(&blobs);
         let digest = digest_of(&manifest);
         self.images.push(Image { digest, blobs: [blobs[0].digest, blobs[1].digest] });
         self.pushes.extend(blobs.iter().cloned());
-        self.trace.note(format_args!("image {digest:.14} is pushed to {node} and {twin}"));
-        let (layout, flaw) = (self.around.layout, self.flaw);
+        self.trace.note(format_args!("image {digest:.14} is pushed to {node} and {second_node}"));
+        let (layout, flaw) = (self.env.layout, self.flaw);
         let home = layout.region_of(node);
         Some(tokio::spawn(async move {
-            let held = one.replica.view.load().tables().repository(&repository()).expect("a store in memory");
-            let Some(incarnation) = held.map(|repository| repository.incarnation) else { return };
+            let existing = one.replica.view.load().tables().repository(&repository()).expect("a store in memory");
+            let Some(incarnation) = existing.map(|repository| repository.incarnation) else { return };
             for blob in &blobs {
-                if !(blob.seal(&one).await && blob.seal(&other).await) {
+                if !(blob.store_on(&one).await && blob.store_on(&other).await) {
                     return;
                 }
                 let push = PushBlob {
@@ -57,10 +57,10 @@ impl World {
                     digest: blob.digest,
                     size: ByteLen(blob.bytes.len() as u64),
                     home: home.to_owned(),
-                    copies: vec![node, twin],
+                    copies: vec![node, second_node],
                     from: None,
                 };
-                blob.hears(&one.seat.propose(Op::PushBlob(Box::new(push))).await);
+                blob.record_reply(&one.consensus.propose(Op::PushBlob(Box::new(push))).await);
                 if !blob.is_acknowledged() {
                     return;
                 }
@@ -74,10 +74,10 @@ impl World {
                 len: ByteLen(manifest.len() as u64),
                 bytes: Some(manifest),
             };
-            let pushed = one.seat.propose(Op::PushImage(Box::new(push))).await;
+            let pushed = one.consensus.propose(Op::PushImage(Box::new(push))).await;
             if flaw == Some(Flaw::CompletesEarly) && pushed.is_ok() {
-                let reports = too_early(&one, layout, incarnation, digest);
-                let _ = one.seat.propose(Op::RecordReplication(reports)).await;
+                let reports = premature_reports(&one, layout, incarnation, digest);
+                let _ = one.consensus.propose(Op::RecordReplication(reports)).await;
             }
         }))
     }
@@ -90,14 +90,14 @@ fn manifest(blobs: &[Push; 2]) -> Bytes {
     format!(r#"{{"schemaVersion":2,"mediaType":"{media_type}","config":{config},"layers":[{layer}]}}"#).into()
 }
 
-/// What nobody knows yet.
-fn too_early(process: &Process, layout: Layout, incarnation: u64, digest: Digest) -> Vec<ReplicationReport> {
+/// Returns false reports that the image has been replicated to every region, for `Flaw::CompletesEarly`.
+fn premature_reports(process: &Process, layout: Layout, incarnation: u64, digest: Digest) -> Vec<ReplicationReport> {
     let view = process.replica.view.load();
-    let told = layout.regions.iter().filter_map(|region| {
+    let reports = layout.regions.iter().filter_map(|region| {
         let record = view.tables().replication(&repository(), &digest, region).expect("a store in memory")?;
         let image = WaitingImage { wanted_at: record.wanted_at, repository: repository(), digest };
         let outcome = ReplicationOutcome::Complete;
         Some(ReplicationReport { region: (*region).to_owned(), image, incarnation, outcome })
     });
-    told.collect()
+    reports.collect()
 }

@@ -1,4 +1,5 @@
-//! What must hold, a property per file. `F` are those of `protocols.md` §1, numbers those of `design.md` §10.
+//! The invariant checks, one per file. Modules `iNN` check the numbered invariants of `docs/invariants.md`. Modules
+//! `fN` check properties F1 to F6 of the fill protocol (`docs/protocols.md#fills`), which each of them states.
 
 mod f1_one_fetcher;
 mod f2_upstream_bytes;
@@ -24,8 +25,10 @@ use flotilla_oci::Digest;
 
 use crate::world::World;
 
+/// Checks the invariants that must hold after every step.
+///
 /// # Errors
-/// Which one does not hold, and how.
+/// Describes the first violated invariant.
 pub async fn after_a_step(world: &World) -> Result<(), String> {
     f1_one_fetcher::check(world)?;
     f2_upstream_bytes::check(world)?;
@@ -41,8 +44,10 @@ pub async fn after_a_step(world: &World) -> Result<(), String> {
     i09_same_state::check(world)
 }
 
+/// Checks the invariants that must hold once all faults and pulls have ended.
+///
 /// # Errors
-/// As [`after_a_step`].
+/// Describes the first violated invariant.
 pub async fn at_the_end(world: &World) -> Result<(), String> {
     after_a_step(world).await?;
     f3_progress::check(world)?;
@@ -54,34 +59,36 @@ pub async fn at_the_end(world: &World) -> Result<(), String> {
     i16_no_resurrection::at_the_end(world)
 }
 
-/// Holds until everything is deleted.
+/// Checks that every pushed blob still has a good copy. Call this only before the final deletion phase.
 ///
 /// # Errors
-/// As [`after_a_step`].
+/// Names the lost blob.
 pub fn nothing_is_lost(world: &World) -> Result<(), String> {
     i03_no_lost_acknowledgement::on_disks(world)
 }
 
-/// What is true a while after the last fault.
+/// Checks that repair and replication have finished, which must happen some time after the last fault.
 ///
 /// # Errors
-/// As [`after_a_step`].
+/// Describes the unfinished work.
 pub async fn settled(world: &World) -> Result<(), String> {
     i17_progress::check(world).await
 }
 
-/// With `away` back, which was removed meanwhile and has what it had.
+/// Checks that nothing deleted has reappeared after the removed node `away` restarted with its old data.
 ///
 /// # Errors
-/// As [`after_a_step`].
+/// Describes the first violated invariant.
 pub async fn after_deletion(world: &World, digests: &[Digest], away: NodeId) -> Result<(), String> {
     after_a_step(world).await?;
     i16_no_resurrection::after_deletion(world, away)?;
     i16_no_resurrection::on_disks(world, digests, Some(away)).await
 }
 
+/// Checks that no running node stores any of the deleted blobs.
+///
 /// # Errors
-/// As [`after_a_step`].
+/// Names a node that still stores one.
 pub async fn after_collection(world: &World, digests: &[Digest]) -> Result<(), String> {
     i16_no_resurrection::on_disks(world, digests, None).await
 }

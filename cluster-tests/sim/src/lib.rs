@@ -1,39 +1,42 @@
-//! A simulated cluster: the real fills, leases, rings, repair and `apply` of every node, over disks in memory and a network of
-//! which the seed decides when it delays, loses and cuts. One thread, paused time: minutes of a cluster take
-//! milliseconds, and a seed that fails fails again.
+//! A deterministic cluster simulator. Each node runs the real code for fills, leases, rings, repair and `apply`, on an
+//! in-memory disk. The seed decides when the network delays, loses or blocks messages. Everything runs on one thread
+//! with paused time, so simulated minutes take milliseconds and a failing seed always fails again.
 //!
-//! Some worlds have two regions, with a long way between them (`regions`), and images that a rule wants in both (`images`).
-//! Some lose one (`loss`), and in some the disks damage blobs (`damage`).
+//! A *world* is one simulated cluster with its clients and its upstream. Start reading at `scenario`, which drives a
+//! world; `invariants` has the checks.
 //!
-//! What is not real: consensus is one order of entries that nodes apply at their own pace (`order`), the upstream is a
-//! script (`upstream`), and a process is killed or frozen by its tasks (`flotilla_runtime::Gate`).
+//! Some worlds have two distant regions (`regions`) and images that are replicated to both (`images`). Some lose a
+//! region (`region_loss`), and in some the disks damage blobs (`damage`).
 //!
-//! Invariants: nothing here reads a clock or a random number that the seed does not decide; a failure names its seed.
+//! Three things are faked. Consensus is a single shared log that each node applies at its own pace (`fake_raft`). The
+//! upstream is scripted (`upstream`). A process is killed or frozen by stopping its tasks (`flotilla_runtime::Gate`).
+//!
+//! All clocks and random numbers here must derive from the seed, and every failure must report its seed.
 
 pub mod client;
+pub mod consensus_handle;
 pub mod damage;
-pub mod dice;
-pub mod ending;
+pub mod fake_raft;
+pub mod final_checks;
 pub mod flaw;
 pub mod images;
 pub mod invariants;
+pub mod lease_checker;
+pub mod lease_warnings;
 pub mod links;
-pub mod locker;
-pub mod loss;
 pub mod network;
 pub mod node;
-pub mod observe;
 pub mod oracle;
-pub mod order;
-pub mod plan;
 pub mod push;
+pub mod region_loss;
 pub mod regions;
+pub mod rng;
 pub mod run;
-pub mod seat;
+pub mod scenario;
 pub mod tags;
 pub mod trace;
 pub mod upstream;
 pub mod world;
 
-pub use plan::Faults;
+pub use scenario::Faults;
 pub use world::World;

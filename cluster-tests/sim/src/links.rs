@@ -1,4 +1,5 @@
-//! Links of blobs to repositories: made by pulls, looked for by others, and gone when their repository is deleted.
+//! Simulates links between blobs and repositories: a pull creates a link, another node looks it up, and deleting the
+//! repository removes it.
 
 use std::time::Duration;
 
@@ -8,19 +9,20 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_state::{LinkBlob, Op, Outcome};
 use tokio::{task::JoinHandle, time::sleep};
 
-use crate::{flaw::Flaw, oracle::What, world::World};
+use crate::{flaw::Flaw, oracle::RepositoryChange, world::World};
 
-/// Repositories that pulls make.
+/// The number of repositories that pulls create links in.
 pub const REPOSITORIES: usize = 4;
 
-/// Somebody asked a node for the link of a blob to a repository.
+/// The result of asking a node whether a blob is linked to a repository.
 #[derive(Clone, Debug)]
 pub struct Lookup {
     pub node: NodeId,
     pub repository: Name,
     pub digest: Digest,
-    /// What clients knew before the question and still do after the answer.
-    pub is_there: Option<bool>,
+    /// Whether the link must exist, according to the acknowledged changes. `None` if that is uncertain or changed
+    /// during the lookup.
+    pub expected: Option<bool>,
     pub found: Option<bool>,
 }
 
@@ -29,16 +31,16 @@ pub fn repositories() -> impl Iterator<Item = Name> {
 }
 
 impl World {
-    /// Links a blob to a repository through `node` as after a pull, and then asks `other` for it.
-    pub fn link_and_look(&self, node: NodeId, other: NodeId, blob: usize) -> Option<JoinHandle<Lookup>> {
+    /// Links a blob to a random repository through `node`, as a pull does, and then looks the link up on `other`.
+    pub fn link_and_look_up(&self, node: NodeId, other: NodeId, blob: usize) -> Option<JoinHandle<Lookup>> {
         let (digest, bytes) = self.blobs[blob].clone();
         let size = ByteLen(bytes.len() as u64);
-        let repository = repositories().nth(self.dice.below(REPOSITORIES)).expect("one of them");
-        // Of the blob, from the look at the repository to its last byte.
-        let fill = self.dice.millis(0, 4_000);
+        let repository = repositories().nth(self.rng.below(REPOSITORIES)).expect("one of them");
+        // The simulated duration of the fill, between reading the repository and proposing the link.
+        let fill = self.rng.millis(0, 4_000);
         let (oracle, flaw) = (self.oracle.clone(), self.flaw);
-        let (proposer, asked) = (self.process(node)?.seat.clone(), self.process(other)?.seat.clone());
-        // The caller's own tasks: clients are not frozen with the nodes.
+        let (proposer, asked) = (self.process(node)?.consensus.clone(), self.process(other)?.consensus.clone());
+        // Spawn outside the node's tasks, so that the client keeps running when the node is frozen.
         Some(tokio::spawn(async move {
             let known = proposer.replica.view.load().tables().repository(&repository).expect("a store in memory");
             let read = known.map(|repository| repository.incarnation);
@@ -51,45 +53,45 @@ impl World {
                 size,
                 copies: Vec::new(),
             };
-            let deed = oracle.asks(&repository, What::Links { digest, read });
+            let change_id = oracle.record_request(&repository, RepositoryChange::Link { digest, read });
             let mut answer = proposer.propose(Op::LinkBlob(link)).await;
             if flaw == Some(Flaw::AnswersEarly) && answer.is_err() {
                 let incarnation = read.unwrap_or_default();
-                answer = Ok((proposer.order.len(), Ok(Outcome::Linked { incarnation })));
+                answer = Ok((proposer.raft.len(), Ok(Outcome::Linked { incarnation })));
             }
-            oracle.hears(deed, &answer);
+            oracle.record_reply(change_id, &answer);
 
-            let known = oracle.knows(&repository, &digest);
+            let known = oracle.expected_link(&repository, &digest);
             let holds =
                 || asked.replica.view.load().tables().link(&repository, &digest).is_ok_and(|link| link.is_some());
             let found = match (holds(), flaw) {
                 (true, _) => Some(true),
                 (false, Some(Flaw::SkipsBarrier)) => Some(false),
-                // Unknown is no answer.
-                (false, _) => asked.order.barrier(&asked.replica).await.ok().map(|()| holds()),
+                // If the barrier fails, the result is unknown (`None`), not absent.
+                (false, _) => asked.raft.barrier(&asked.replica).await.ok().map(|()| holds()),
             };
-            let is_there = known.is_there.filter(|_| oracle.knows(&repository, &digest) == known);
-            Lookup { node: other, repository, digest, is_there, found }
+            let expected = known.is_there.filter(|_| oracle.expected_link(&repository, &digest) == known);
+            Lookup { node: other, repository, digest, expected, found }
         }))
     }
 
-    /// A user deletes a repository with all that is in it.
+    /// Deletes a repository and its contents through `node`, as a user would.
     pub fn delete_repository(&self, node: NodeId, name: Name) -> Option<JoinHandle<()>> {
-        let (seat, oracle) = (self.process(node)?.seat.clone(), self.oracle.clone());
+        let (consensus, oracle) = (self.process(node)?.consensus.clone(), self.oracle.clone());
         self.trace.note(format_args!("{name} is deleted through {node}"));
         Some(tokio::spawn(async move {
-            let deed = oracle.asks(&name, What::Deletes);
-            let answer = seat.propose(Op::DeleteRepository { name, force: true }).await;
-            oracle.hears(deed, &answer);
+            let change_id = oracle.record_request(&name, RepositoryChange::Delete);
+            let answer = consensus.propose(Op::DeleteRepository { name, force: true }).await;
+            oracle.record_reply(change_id, &answer);
         }))
     }
 
-    /// State time, and the clocks, go on for longer than anything that was deleted is spared.
-    pub async fn grace_passes(&self, node: NodeId) {
-        // A longer step at once needs the clocks of a majority.
+    /// Advances state time and all clocks beyond the grace period of garbage collection.
+    pub async fn skip_grace_period(&self, node: NodeId) {
+        // Use steps of less than an hour, because a longer step needs confirmation from a majority's clocks.
         for _ in 0..3 {
-            self.around.pass(Duration::from_secs(50 * 60));
-            self.ok(node, Op::Tick).await;
+            self.env.advance_time(Duration::from_secs(50 * 60));
+            self.must_propose(node, Op::Tick).await;
         }
     }
 }

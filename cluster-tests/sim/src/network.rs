@@ -1,5 +1,6 @@
-//! The wire between simulated nodes: every exchange takes its time each way, may be lost and sent again, waits while its
-//! way is cut, and is given up when the connection would be. A node that is dead or frozen is silent; it refuses nothing.
+//! The simulated network between nodes. A message is delayed in each direction, may be lost and retransmitted, and
+//! waits while its link is cut, until the connection would time out. A dead or frozen node stays silent; it never
+//! refuses a connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,60 +17,60 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::{dice::Dice, regions::Layout};
+use crate::{regions::Layout, rng::SeededRng};
 
-/// When a connection without a sign of life is given up: QUIC's idle time-out.
-const IDLE: Duration = Duration::from_secs(10);
-/// Chunks of a body under way.
-const WINDOW: usize = 8;
+/// QUIC's idle timeout: a connection that is silent for this long fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of chunks of one body in flight.
+const WINDOW_CHUNKS: usize = 8;
 
-/// All links. Clones are one network.
+/// The links between all nodes. Clones share the state.
 #[derive(Clone)]
 pub struct Network(Arc<Shared>);
 
 struct Shared {
-    wires: Mutex<Wires>,
-    /// Bumped when something is cut or healed.
-    moved: watch::Sender<u64>,
-    dice: Dice,
+    links: Mutex<LinkTable>,
+    /// Incremented whenever a link is cut or healed.
+    changed: watch::Sender<u64>,
+    rng: SeededRng,
     layout: Layout,
 }
 
 #[derive(Default)]
-struct Wires {
+struct LinkTable {
     ports: BTreeMap<NodeId, (Arc<Router>, Tasks)>,
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// One way, least and most, in milliseconds; those without one have that of their length.
+    /// The minimum and maximum one-way delay of slowed links, in milliseconds. Other links use `NEAR_MS` or `FAR_MS`.
     delays: BTreeMap<(NodeId, NodeId), (u64, u64)>,
     loss: f64,
 }
 
-/// Delay of a link that has no other, within a region and between two.
+/// The default range of one-way delays within a region. `FAR_MS` is the range between regions.
 const NEAR_MS: (u64, u64) = (0, 3);
 const FAR_MS: (u64, u64) = (35, 45);
 
 impl Network {
-    pub fn new(dice: Dice, layout: Layout) -> Self {
-        Self(Arc::new(Shared { wires: Mutex::default(), moved: watch::Sender::new(0), dice, layout }))
+    pub fn new(rng: SeededRng, layout: Layout) -> Self {
+        Self(Arc::new(Shared { links: Mutex::default(), changed: watch::Sender::new(0), rng, layout }))
     }
 
-    fn wires(&self) -> MutexGuard<'_, Wires> {
-        self.0.wires.lock().unwrap_or_else(PoisonError::into_inner)
+    fn links(&self) -> MutexGuard<'_, LinkTable> {
+        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where a node's process, whose tasks these are, is plugged in.
+    /// Returns the network endpoint for the process of `node`. Incoming requests are served on `tasks`.
     pub fn port(&self, node: NodeId, tasks: Tasks) -> Arc<dyn PeerNetwork> {
         Arc::new(Port { network: self.clone(), node, tasks })
     }
 
-    /// Its process is gone.
+    /// Disconnects a node whose process has died.
     pub fn unplug(&self, node: NodeId) {
-        self.wires().ports.remove(&node);
+        self.links().ports.remove(&node);
     }
 
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
-        self.wires().cut.insert((from, to));
-        self.0.moved.send_modify(|moves| *moves += 1);
+        self.links().cut.insert((from, to));
+        self.0.changed.send_modify(|moves| *moves += 1);
     }
 
     pub fn cut(&self, one: NodeId, other: NodeId) {
@@ -78,60 +79,60 @@ impl Network {
     }
 
     pub fn heal(&self) {
-        let mut wires = self.wires();
-        wires.cut.clear();
-        wires.delays.clear();
-        wires.loss = 0.0;
-        drop(wires);
-        self.0.moved.send_modify(|moves| *moves += 1);
+        let mut links = self.links();
+        links.cut.clear();
+        links.delays.clear();
+        links.loss = 0.0;
+        drop(links);
+        self.0.changed.send_modify(|moves| *moves += 1);
     }
 
     pub fn slow(&self, one: NodeId, other: NodeId, delay_ms: (u64, u64)) {
-        self.wires().delays.extend([((one, other), delay_ms), ((other, one), delay_ms)]);
+        self.links().delays.extend([((one, other), delay_ms), ((other, one), delay_ms)]);
     }
 
     pub fn set_loss(&self, share: f64) {
-        self.wires().loss = share;
+        self.links().loss = share;
     }
 
-    /// Both ways.
+    /// Returns whether the link works in both directions.
     pub fn is_connected(&self, one: NodeId, other: NodeId) -> bool {
-        let wires = self.wires();
-        one == other || !(wires.cut.contains(&(one, other)) || wires.cut.contains(&(other, one)))
+        let links = self.links();
+        one == other || !(links.cut.contains(&(one, other)) || links.cut.contains(&(other, one)))
     }
 
-    /// How long a datagram takes now; what is lost comes again after a round trip and more.
+    /// Draws the delay of one datagram. Each simulated loss adds a retransmission timeout.
     fn delay(&self, from: NodeId, to: NodeId) -> Duration {
-        let (wires, layout) = (self.wires(), &self.0.layout);
+        let (links, layout) = (self.links(), &self.0.layout);
         let usual = if layout.region_of(from) == layout.region_of(to) { NEAR_MS } else { FAR_MS };
-        let (least, most) = wires.delays.get(&(from, to)).copied().unwrap_or(usual);
-        let mut delay = self.0.dice.millis(least, most + 1);
-        while self.0.dice.chance(wires.loss) {
-            delay += Duration::from_millis(2 * most + 25);
+        let (min_ms, max_ms) = links.delays.get(&(from, to)).copied().unwrap_or(usual);
+        let mut delay = self.0.rng.millis(min_ms, max_ms + 1);
+        while self.0.rng.chance(links.loss) {
+            delay += Duration::from_millis(2 * max_ms + 25);
         }
         delay
     }
 
-    /// Waits until a datagram that leaves now has arrived; `false` when the connection is over before.
-    async fn travel(&self, from: NodeId, to: NodeId) -> bool {
-        let mut moved = self.0.moved.subscribe();
+    /// Waits until a datagram sent now has arrived. Returns `false` if the connection times out first.
+    async fn transmit(&self, from: NodeId, to: NodeId) -> bool {
+        let mut moved = self.0.changed.subscribe();
         let arrives = async {
             loop {
                 sleep(self.delay(from, to)).await;
                 moved.mark_unchanged();
-                if !self.wires().cut.contains(&(from, to)) {
+                if !self.links().cut.contains(&(from, to)) {
                     return;
                 }
-                // Its error is impossible, as the sender is in `self`.
+                // This cannot fail, because `self` owns the sender.
                 let _ = moved.changed().await;
             }
         };
-        timeout(IDLE, arrives).await.is_ok()
+        timeout(IDLE_TIMEOUT, arrives).await.is_ok()
     }
 
-    /// A body on its way from the node of `tasks`: pulled there, and here as late as the link wants.
-    fn carry(&self, from: NodeId, to: NodeId, tasks: &Tasks, mut body: ByteStream) -> ByteStream {
-        let (sender, receiver) = mpsc::channel::<Option<(Instant, Result<Bytes, StreamError>)>>(WINDOW);
+    /// Streams a body from one node to another, with the link's delay. The body is read on the sender's `tasks`.
+    fn stream_body(&self, from: NodeId, to: NodeId, tasks: &Tasks, mut body: ByteStream) -> ByteStream {
+        let (sender, receiver) = mpsc::channel::<Option<(Instant, Result<Bytes, StreamError>)>>(WINDOW_CHUNKS);
         let network = self.clone();
         tasks.spawn("body", async move {
             while let Some(chunk) = body.chunk().await {
@@ -145,28 +146,28 @@ impl Network {
         let state = (self.clone(), receiver);
         ByteStream::new(futures_util::stream::unfold(Some(state), move |state| async move {
             let (network, mut receiver) = state?;
-            let (due, chunk) = match timeout(IDLE, receiver.recv()).await {
+            let (due, chunk) = match timeout(IDLE_TIMEOUT, receiver.recv()).await {
                 Ok(Some(Some(chunk))) => chunk,
-                // The proper end.
+                // The body ended normally.
                 Ok(Some(None)) => return None,
-                // The process is gone, which nobody tells.
+                // The sender's process died. The receiver notices only through the idle timeout.
                 Ok(None) => {
-                    sleep(IDLE).await;
-                    return Some((Err(idle()), None));
+                    sleep(IDLE_TIMEOUT).await;
+                    return Some((Err(timeout_error()), None));
                 }
-                Err(_) => return Some((Err(idle()), None)),
+                Err(_) => return Some((Err(timeout_error()), None)),
             };
             sleep_until(due).await;
-            let is_cut = network.wires().cut.contains(&(from, to));
-            if is_cut && !network.travel(from, to).await {
-                return Some((Err(idle()), None));
+            let is_cut = network.links().cut.contains(&(from, to));
+            if is_cut && !network.transmit(from, to).await {
+                return Some((Err(timeout_error()), None));
             }
             Some((chunk, Some((network, receiver))))
         }))
     }
 }
 
-fn idle() -> StreamError {
+fn timeout_error() -> StreamError {
     StreamError(Box::new(std::io::Error::from(std::io::ErrorKind::TimedOut)))
 }
 
@@ -181,39 +182,39 @@ impl PeerNetwork for Port {
         Box::pin(async move {
             let (network, from) = (&self.network, self.node);
             let lost = || PeerError::unreachable(to, "connection timed out");
-            if !network.travel(from, to).await {
+            if !network.transmit(from, to).await {
                 return Err(lost());
             }
-            let port = network.wires().ports.get(&to).cloned();
+            let port = network.links().ports.get(&to).cloned();
             let Some((router, tasks)) = port else {
-                sleep(IDLE).await;
+                sleep(IDLE_TIMEOUT).await;
                 return Err(lost());
             };
             let (answer, answered) = oneshot::channel();
-            // Closed when this future goes: the other side sees its stream reset.
-            let (_asker, gone) = oneshot::channel::<()>();
+            // Dropping this future closes the channel, which cancels the handler like a stream reset.
+            let (_cancel_on_drop, cancelled) = oneshot::channel::<()>();
             tasks.spawn("serve", async move {
                 tokio::select! {
                     biased;
-                    _ = gone => {}
+                    _ = cancelled => {}
                     response = router.dispatch(Peer { node: from }, request) => {
                         let _ = answer.send(response);
                     }
                 }
             });
             let Ok(response) = answered.await else {
-                // Killed while it served.
-                sleep(IDLE).await;
+                // The node was killed while it handled the request.
+                sleep(IDLE_TIMEOUT).await;
                 return Err(lost());
             };
-            if !network.travel(to, from).await {
+            if !network.transmit(to, from).await {
                 return Err(lost());
             }
-            Ok(response.map(|(head, body)| (head, network.carry(to, from, &tasks, body))))
+            Ok(response.map(|(head, body)| (head, network.stream_body(to, from, &tasks, body))))
         })
     }
 
     fn serve(&self, router: Arc<Router>) {
-        self.network.wires().ports.insert(self.node, (router, self.tasks.clone()));
+        self.network.links().ports.insert(self.node, (router, self.tasks.clone()));
     }
 }

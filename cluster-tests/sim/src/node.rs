@@ -1,4 +1,4 @@
-//! A simulated node: a disk and a state that outlive its processes, and a process that can be killed and frozen.
+//! A simulated node: a disk and a replicated state that survive restarts, and a process that can be killed or frozen.
 
 use std::{
     sync::{
@@ -8,52 +8,54 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, NodeId, Timestamp, store::Memory};
-use flotilla_jobs::{Link, RepairConfig, Replicas, Replication, ReplicationConfig, ReplicationParts, Scrub};
+use flotilla_base::{ByteLen, NodeId, Timestamp, store::InMemoryStore};
+use flotilla_jobs::{
+    CrossRegionLimiter, RepairConfig, Replicas, Replication, ReplicationConfig, ReplicationParts, Scrub,
+};
 use flotilla_oci::Digest;
-use flotilla_peer::{Detector, PeerMetrics, Peers, Router, Sample};
-use flotilla_runtime::{Blocking, Clock, Gate, Host, MemoryDisk, Publisher, Tasks};
+use flotilla_peer::{FailureDetector, HealthSample, PeerMetrics, Peers, Router};
+use flotilla_runtime::{Blocking, Clock, Host, MemoryDisk, Publisher, TaskGate, Tasks};
 use flotilla_state::View;
-use flotilla_storage::{BlobConfig, BlobStore, Everything, Found, Watermarks};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
 use flotilla_transfer::{NoRecords, SimulatedParts, Transfer};
 use prometheus_client::registry::Registry;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    dice::Dice,
+    consensus_handle::ConsensusHandle,
+    fake_raft::{FakeRaft, NodeVersion, Replica},
     network::Network,
-    order::{Order, Program, Replica},
     regions::Layout,
-    seat::Seat,
+    rng::SeededRng,
     upstream::Upstream,
 };
 
-/// State time at the world's beginning.
+/// The state time at which the simulation starts.
 pub const START: Timestamp = Timestamp(1_800_000_000_000);
 
-/// Between two looks of a node at what it owes.
-pub const REPAIR: Duration = Duration::from_secs(10);
-/// Between two scrubs. Most damage stays hidden for a while, so that other things happen meanwhile.
-const SCRUB: Duration = Duration::from_secs(30);
+/// The interval between a node's checks for missing replicas.
+pub const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between scrubs. It is long enough that most damage goes unnoticed while other events happen.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What all nodes stand in.
+/// The simulated services that all nodes share.
 #[derive(Clone)]
-pub struct Surroundings {
+pub struct Environment {
     pub layout: Layout,
     pub network: Network,
-    pub order: Order,
+    pub raft: FakeRaft,
     pub upstream: Upstream,
-    pub dice: Dice,
-    /// What all clocks show.
+    pub rng: SeededRng,
+    /// The wall-clock time of all nodes, in milliseconds.
     pub clock: Arc<AtomicU64>,
-    /// Whether nodes scrub their disks, which takes time and is of use only where disks fail.
+    /// Whether nodes scrub their disks. Scrubbing slows the run, so it is enabled only with disk faults.
     pub scrubs: bool,
 }
 
-impl Surroundings {
-    /// Hours that nobody waits for: of state time and of every clock.
-    pub fn pass(&self, time: Duration) {
-        self.order.pass(time);
+impl Environment {
+    /// Advances state time and the wall clock by `time`, without sleeping.
+    pub fn advance_time(&self, time: Duration) {
+        self.raft.advance_time(time);
         self.clock.fetch_add(u64::try_from(time.as_millis()).unwrap_or_default(), Ordering::Relaxed);
     }
 }
@@ -62,25 +64,25 @@ pub struct Node {
     pub id: NodeId,
     pub zone: String,
     pub disk: MemoryDisk,
-    store: Memory,
+    store: InMemoryStore,
     boots: u64,
-    /// Of its next start.
-    pub program: Program,
+    /// The version that the node runs at its next start.
+    pub version: NodeVersion,
     pub process: Option<Process>,
-    /// The last fault that could bear on it.
+    /// The time of the last fault that may have affected this node.
     pub disturbed_at: Instant,
-    /// Removed from the cluster for good.
+    /// Whether the node was permanently removed from the cluster.
     pub is_removed: bool,
 }
 
-/// One start of a node. Clones share it.
+/// One run of a node, from its start until it is killed. Clones share the state.
 #[derive(Clone)]
 pub struct Process {
-    pub gate: Gate,
+    pub gate: TaskGate,
     pub tasks: Tasks,
     pub replica: Replica,
-    pub seat: Seat,
-    /// The job that fetches what the rings give this node.
+    pub consensus: ConsensusHandle,
+    /// The repair job, which fetches the replicas that this node owns.
     pub job: Arc<Replicas>,
     pub transfer: Arc<Transfer>,
     pub blobs: BlobStore,
@@ -90,19 +92,19 @@ pub struct Process {
 
 impl Node {
     pub fn new(id: NodeId, zone: String) -> Self {
-        let (disk, store) = (MemoryDisk::default(), Memory::default());
-        let (program, disturbed_at) = (Program::New, Instant::now());
-        Self { id, zone, disk, store, boots: 0, program, process: None, disturbed_at, is_removed: false }
+        let (disk, store) = (MemoryDisk::default(), InMemoryStore::default());
+        let (version, disturbed_at) = (NodeVersion::New, Instant::now());
+        Self { id, zone, disk, store, boots: 0, version, process: None, disturbed_at, is_removed: false }
     }
 
-    /// Starts a process on what the last one left.
-    pub async fn start(&mut self, around: &Surroundings) {
+    /// Starts a process on the disk and state that the previous process left.
+    pub async fn start(&mut self, env: &Environment) {
         self.boots += 1;
-        let gate = Gate::default();
-        let tasks = Tasks::behind(gate.clone());
+        let gate = TaskGate::default();
+        let tasks = Tasks::with_gate(gate.clone());
         let host = Host {
-            clock: Clock::Simulated(around.clock.clone()),
-            entropy: around.dice.entropy(),
+            clock: Clock::Simulated(env.clock.clone()),
+            entropy: env.rng.entropy(),
             blocking: Blocking::Inline,
             disk: Arc::new(self.disk.clone()),
             tasks: tasks.clone(),
@@ -117,18 +119,18 @@ impl Node {
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::default(),
         };
-        let blobs = BlobStore::open(host.clone(), config, Arc::new(Everything), &mut registry);
+        let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry);
         let blobs = blobs.await.expect("a disk in memory");
-        let peers = Peers::new(around.network.port(self.id, tasks.clone()), view.clone());
-        let told = view.clone();
-        let own = Arc::new(move || Sample { seen: told.load().seen(), ..Sample::default() });
-        let detector = Detector::new(host.clone(), self.id, own, PeerMetrics::register(&mut registry));
+        let peers = Peers::new(env.network.port(self.id, tasks.clone()), view.clone());
+        let sampled_view = view.clone();
+        let own = Arc::new(move || HealthSample { seen: sampled_view.load().seen(), ..HealthSample::default() });
+        let detector = FailureDetector::new(host.clone(), self.id, own, PeerMetrics::register(&mut registry));
         let health = detector.health();
         let parts = SimulatedParts {
             node: self.id,
             host: host.clone(),
             blobs: blobs.clone(),
-            fetch: around.upstream.seen_by(self.id),
+            fetch: env.upstream.client_for(self.id),
             peers: peers.clone(),
             health,
             view: view.clone(),
@@ -138,71 +140,71 @@ impl Node {
         let router = detector.mount(Router::new(view.clone()));
         peers.serve(Arc::new(transfer.mount(router)));
         detector.start(peers, view.clone());
-        let replica = Replica::new(self.id, self.boots, self.program, Arc::new(self.store.clone()), view.clone());
-        let seat = Seat { order: around.order.clone(), replica: replica.clone() };
-        let link = Arc::new(Link::new(self.id, view.clone(), &ReplicationConfig::default()));
-        // In one region nothing waits for it.
-        if around.layout.is_wide() {
+        let replica = Replica::new(self.id, self.boots, self.version, Arc::new(self.store.clone()), view.clone());
+        let consensus = ConsensusHandle { raft: env.raft.clone(), replica: replica.clone() };
+        let limiter = Arc::new(CrossRegionLimiter::new(self.id, view.clone(), &ReplicationConfig::default()));
+        // With a single region there is nothing to replicate.
+        if env.layout.is_multi_region() {
             let parts = ReplicationParts {
                 node: self.id,
                 host: host.clone(),
                 view: view.clone(),
                 transfer: transfer.clone(),
-                group: Arc::new(seat.clone()),
-                link: link.clone(),
+                group: Arc::new(consensus.clone()),
+                limiter: limiter.clone(),
                 config: ReplicationConfig::default(),
             };
             Replication::start(parts, &mut registry);
         }
-        let parts = flotilla_jobs::Parts {
+        let parts = flotilla_jobs::ReplicasParts {
             node: self.id,
             host,
             view,
             transfer: transfer.clone(),
-            proposer: Arc::new(seat.clone()),
-            link,
+            proposer: Arc::new(consensus.clone()),
+            limiter,
             config: RepairConfig {
-                every_seconds: REPAIR.as_secs(),
-                scrub_every_seconds: SCRUB.as_secs(),
+                every_seconds: REPAIR_INTERVAL.as_secs(),
+                scrub_every_seconds: SCRUB_INTERVAL.as_secs(),
                 ..RepairConfig::default()
             },
         };
         let job = Replicas::start(parts, &mut registry);
-        if around.scrubs {
+        if env.scrubs {
             Scrub::start(job.clone(), "/scrub.json".into()).await;
         }
         let lag = watch::Sender::new(Duration::from_millis(20));
-        tasks.spawn("apply", around.order.clone().follow(replica.clone(), publisher, lag.subscribe()));
-        around.order.set_voter(self.id, gate.clone());
+        tasks.spawn("apply", env.raft.clone().follow(replica.clone(), publisher, lag.subscribe()));
+        env.raft.set_voter(self.id, gate.clone());
         let registry = Arc::new(registry);
-        self.process = Some(Process { gate, tasks, replica, seat, job, transfer, blobs, registry, lag });
+        self.process = Some(Process { gate, tasks, replica, consensus, job, transfer, blobs, registry, lag });
         self.disturbed_at = Instant::now();
     }
 
-    /// `SIGKILL`: what was written and not synced stays, as it does in a page cache.
-    pub fn kill(&mut self, around: &Surroundings) {
+    /// Kills the process like `SIGKILL`. Unsynced writes survive, as they do in the page cache.
+    pub fn kill(&mut self, env: &Environment) {
         if let Some(process) = self.process.take() {
-            around.network.unplug(self.id);
+            env.network.unplug(self.id);
             process.gate.kill();
-            self.program = Program::New;
+            self.version = NodeVersion::New;
             self.disturbed_at = Instant::now();
         }
     }
 
-    /// As [`Node::kill`], and of what was not synced only what the dice leave is there.
-    pub fn lose_power(&mut self, around: &Surroundings) {
-        self.kill(around);
-        self.disk = self.disk.crash(Some(around.dice.below(1 << 30) as u64));
+    /// Kills the process like [`Node::kill`], and also discards a random part of the unsynced writes.
+    pub fn lose_power(&mut self, env: &Environment) {
+        self.kill(env);
+        self.disk = self.disk.crash(Some(env.rng.below(1 << 30) as u64));
     }
 
-    /// It runs, and its process is not frozen.
-    pub fn lives(&self) -> Option<&Process> {
+    /// Returns the process if it is running and not frozen.
+    pub fn running_process(&self) -> Option<&Process> {
         self.process.as_ref().filter(|process| process.gate.is_open())
     }
 }
 
 impl Process {
-    /// The sum of a counter over its labels.
+    /// Returns the sum of a counter over all its labels.
     pub fn metric(&self, name: &str) -> u64 {
         let mut text = String::new();
         if prometheus_client::encoding::text::encode(&mut text, &self.registry).is_err() {
@@ -213,12 +215,12 @@ impl Process {
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
     }
 
-    /// Bytes of the blob that are here from its beginning, and whether that is all of it.
-    pub async fn held(&self, digest: &Digest) -> (u64, bool) {
-        match self.blobs.look(digest).await {
-            Ok(Found::Sealed(reader)) => (reader.len().0, true),
-            Ok(Found::Partial(reader)) => (reader.readable().0, false),
-            Ok(Found::Absent) | Err(_) => (0, false),
+    /// Returns how many leading bytes of the blob this node stores, and whether the blob is complete.
+    pub async fn stored_bytes(&self, digest: &Digest) -> (u64, bool) {
+        match self.blobs.peek(digest).await {
+            Ok(BlobLookup::Complete(reader)) => (reader.len().0, true),
+            Ok(BlobLookup::Partial(reader)) => (reader.readable().0, false),
+            Ok(BlobLookup::Absent) | Err(_) => (0, false),
         }
     }
 }

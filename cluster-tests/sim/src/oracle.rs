@@ -1,53 +1,53 @@
-//! What clients know of links, by what they were told. No answer is no knowledge: such a change may have happened, and
-//! "unknown" is never "absent".
+//! Derives which links must exist from the replies that clients received. A change without a reply may or may not have
+//! happened, so it makes the link's state unknown.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use flotilla_oci::{Digest, Name};
 use flotilla_state::{Outcome, Reply};
 
-use crate::order::NoQuorum;
+use crate::fake_raft::NoQuorum;
 
-/// Clones are one.
+/// The history of requested changes and their replies. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Oracle(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    deeds: Vec<Deed>,
+    changes: Vec<ChangeRecord>,
     violation: Option<String>,
 }
 
-struct Deed {
+struct ChangeRecord {
     repository: Name,
-    what: What,
-    told: Told,
+    kind: RepositoryChange,
+    reply: ReplyStatus,
 }
 
-/// What somebody wants to happen to a repository.
+/// A requested change to a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
-    /// `read`: the repository's incarnation when the blob was asked for.
-    Links {
+pub enum RepositoryChange {
+    /// Links a blob. `read` is the repository's incarnation at the time the blob was requested.
+    Link {
         digest: Digest,
         read: Option<u64>,
     },
-    Deletes,
+    Delete,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
-    Nothing,
+enum ReplyStatus {
+    Unanswered,
     Refused,
-    Done(u64),
+    Committed(u64),
 }
 
-/// What is known of one link.
+/// The expected state of one link. `is_there` is `None` if it is uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct ExpectedLink {
     pub is_there: Option<bool>,
-    /// Changes that were begun so far: knowledge holds over a time in which none was.
-    begun: usize,
+    /// The number of changes requested so far. If two values are equal, no change began between them.
+    changes_started: usize,
 }
 
 impl Oracle {
@@ -55,27 +55,27 @@ impl Oracle {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Somebody asks for a change, which has a number from now on.
-    pub fn asks(&self, repository: &Name, what: What) -> usize {
+    /// Records that a change was requested, and returns its number for [`Oracle::record_reply`].
+    pub fn record_request(&self, repository: &Name, kind: RepositoryChange) -> usize {
         let mut state = self.state();
-        state.deeds.push(Deed { repository: repository.clone(), what, told: Told::Nothing });
-        state.deeds.len() - 1
+        state.changes.push(ChangeRecord { repository: repository.clone(), kind, reply: ReplyStatus::Unanswered });
+        state.changes.len() - 1
     }
 
-    /// His answer.
-    pub fn hears(&self, number: usize, answer: &Result<(u64, Reply), NoQuorum>) {
+    /// Records the reply to change `number`.
+    pub fn record_reply(&self, number: usize, answer: &Result<(u64, Reply), NoQuorum>) {
         let mut state = self.state();
-        let deed = &mut state.deeds[number];
-        deed.told = match answer {
-            Err(NoQuorum) => Told::Nothing,
-            Ok((_, Err(_))) => Told::Refused,
-            Ok((index, Ok(_))) => Told::Done(*index),
+        let change = &mut state.changes[number];
+        change.reply = match answer {
+            Err(NoQuorum) => ReplyStatus::Unanswered,
+            Ok((_, Err(_))) => ReplyStatus::Refused,
+            Ok((index, Ok(_))) => ReplyStatus::Committed(*index),
         };
-        if let (What::Links { digest, read: Some(read) }, Ok((index, Ok(Outcome::Linked { incarnation })))) =
-            (deed.what, answer)
+        if let (RepositoryChange::Link { digest, read: Some(read) }, Ok((index, Ok(Outcome::Linked { incarnation })))) =
+            (change.kind, answer)
             && *incarnation != read
         {
-            let repository = &deed.repository;
+            let repository = &change.repository;
             let how =
                 format!("entry {index} links {digest} to {repository}, which was deleted after the blob was asked for");
             state.violation.get_or_insert(how);
@@ -86,17 +86,18 @@ impl Oracle {
         self.state().violation.clone()
     }
 
-    pub fn knows(&self, repository: &Name, digest: &Digest) -> Known {
+    pub fn expected_link(&self, repository: &Name, digest: &Digest) -> ExpectedLink {
         let state = self.state();
-        let bears = |deed: &&Deed| {
-            let other = matches!(deed.what, What::Links { digest: linked, .. } if linked != *digest);
-            deed.repository == *repository && !other && deed.told != Told::Refused
+        let is_relevant = |change: &&ChangeRecord| {
+            let other = matches!(change.kind, RepositoryChange::Link { digest: linked, .. } if linked != *digest);
+            change.repository == *repository && !other && change.reply != ReplyStatus::Refused
         };
-        let links = |deed: &Deed| deed.what != What::Deletes;
-        let done = |deed: &&Deed| if let Told::Done(index) = deed.told { Some(index) } else { None };
-        let deeds = || state.deeds.iter().filter(bears);
-        let is_there = deeds().filter(|deed| done(deed).is_some()).max_by_key(done).is_some_and(links);
-        let in_doubt = deeds().any(|deed| deed.told == Told::Nothing && links(deed) != is_there);
-        Known { is_there: (!in_doubt).then_some(is_there), begun: state.deeds.len() }
+        let links = |change: &ChangeRecord| change.kind != RepositoryChange::Delete;
+        let done =
+            |change: &&ChangeRecord| if let ReplyStatus::Committed(index) = change.reply { Some(index) } else { None };
+        let changes = || state.changes.iter().filter(is_relevant);
+        let is_there = changes().filter(|change| done(change).is_some()).max_by_key(done).is_some_and(links);
+        let in_doubt = changes().any(|change| change.reply == ReplyStatus::Unanswered && links(change) != is_there);
+        ExpectedLink { is_there: (!in_doubt).then_some(is_there), changes_started: state.changes.len() }
     }
 }

@@ -1,5 +1,5 @@
-//! Content that no upstream has: two nodes seal it, and it is linked with their names, as a push does it. From then on
-//! the cluster has promised to keep it.
+//! Pushes blobs that no upstream has. As in a real push, two nodes store the blob, and then it is linked with those
+//! nodes as its copies. From then on the blob is durable.
 
 use std::sync::{
     Arc,
@@ -14,18 +14,18 @@ use flotilla_storage::{BlobStore, StorageError};
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use crate::{
-    client::{Ask, Right},
+    client::{LinkState, PullRequest},
+    fake_raft::NoQuorum,
     node::Process,
-    order::NoQuorum,
     world::World,
 };
 
-/// Where it goes.
+/// Returns the repository that blobs are pushed to.
 pub fn repository() -> Name {
     "own/app".parse().expect("a name")
 }
 
-/// Clones are one.
+/// A pushed blob. Clones share the acknowledgement flag.
 #[derive(Clone)]
 pub struct Push {
     pub digest: Digest,
@@ -34,13 +34,13 @@ pub struct Push {
 }
 
 impl Push {
-    /// Of which nobody was told anything yet.
+    /// Creates a push that is not acknowledged yet.
     pub fn new(digest: Digest, bytes: Bytes) -> Self {
         Self { digest, bytes, acknowledged: Arc::default() }
     }
 
-    /// The client hears this.
-    pub fn hears(&self, answer: &Result<(u64, Reply), NoQuorum>) {
+    /// Records whether `answer` acknowledges the push.
+    pub fn record_reply(&self, answer: &Result<(u64, Reply), NoQuorum>) {
         self.acknowledged.store(matches!(answer, Ok((_, Ok(_)))), Ordering::Relaxed);
     }
 
@@ -48,43 +48,49 @@ impl Push {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Puts it on a node's disk; `false` when the node's process ended before, or could not.
-    pub async fn seal(&self, process: &Process) -> bool {
-        let (tell, told) = oneshot::channel();
+    /// Writes the blob to a node's disk. Returns `false` if the write fails or the process dies first.
+    pub async fn store_on(&self, process: &Process) -> bool {
+        let (result_tx, result_rx) = oneshot::channel();
         let (blobs, push) = (process.blobs.clone(), self.clone());
         process.tasks.spawn("upload", async move {
-            let _ = tell.send(write(&blobs, &push).await.is_ok());
+            let _ = result_tx.send(write(&blobs, &push).await.is_ok());
         });
-        told.await.unwrap_or(false)
+        result_rx.await.unwrap_or(false)
     }
 
-    pub fn ask(&self) -> Ask {
-        Ask { digest: self.digest, truth: self.bytes.clone(), with_len: true, origin: None, right: Right::Linked }
+    pub fn pull_request(&self) -> PullRequest {
+        PullRequest {
+            digest: self.digest,
+            expected: self.bytes.clone(),
+            is_len_known: true,
+            origin: None,
+            link_state: LinkState::Linked,
+        }
     }
 }
 
 impl World {
-    pub fn push(&mut self, node: NodeId, twin: NodeId) -> Option<JoinHandle<()>> {
-        let len = 1_000 + self.dice.below(200_000);
-        let (digest, bytes) = self.content(len);
-        let (one, other) = (self.serving(node)?.clone(), self.serving(twin)?.clone());
+    pub fn push(&mut self, node: NodeId, second_node: NodeId) -> Option<JoinHandle<()>> {
+        let len = 1_000 + self.rng.below(200_000);
+        let (digest, bytes) = self.random_blob(len);
+        let (one, other) = (self.serving(node)?.clone(), self.serving(second_node)?.clone());
         let push = Push::new(digest, bytes);
         self.pushes.push(push.clone());
-        self.trace.note(format_args!("push of {digest:.14} to {node} and {twin}"));
+        self.trace.note(format_args!("push of {digest:.14} to {node} and {second_node}"));
         Some(tokio::spawn(async move {
-            if !(push.seal(&one).await && push.seal(&other).await) {
+            if !(push.store_on(&one).await && push.store_on(&other).await) {
                 return;
             }
-            let held = one.replica.view.load().tables().repository(&repository()).expect("a store in memory");
+            let existing = one.replica.view.load().tables().repository(&repository()).expect("a store in memory");
             let link = LinkBlob {
                 repository: repository(),
-                expect_incarnation: held.map(|repository| repository.incarnation),
+                expect_incarnation: existing.map(|repository| repository.incarnation),
                 origin: None,
                 digest,
                 size: ByteLen(push.bytes.len() as u64),
-                copies: vec![node, twin],
+                copies: vec![node, second_node],
             };
-            push.hears(&one.seat.propose(Op::LinkBlob(link)).await);
+            push.record_reply(&one.consensus.propose(Op::LinkBlob(link)).await);
         }))
     }
 }

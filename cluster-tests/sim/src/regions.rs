@@ -1,4 +1,4 @@
-//! Where the nodes of a world are, and what happens to the way between two regions.
+//! Assigns nodes to regions, and injects faults into the links between regions.
 
 use std::time::Duration;
 
@@ -8,24 +8,24 @@ use flotilla_state::CLUSTER_VERSION;
 
 use crate::{node::START, world::World};
 
-/// Worlds of seeds from here on have two regions.
+/// The first seed whose world has two regions.
 pub const TWO_REGIONS: u64 = 10_000;
-/// Worlds of seeds from here on lose one of their regions: of three those of even seeds, which leaves a majority, and of two
-/// the others.
+/// The first seed whose world loses a region. Even seeds have three regions, so a majority survives. Odd seeds have
+/// two.
 pub const LOST_REGION: u64 = 20_000;
-/// Nodes that share the blobs of a region, whatever is drained: so many copies are promised there.
-const SHARING_LEAST: usize = 2;
+/// The minimum number of ring members that draining must leave in a region: one for each required replica.
+const MIN_NODES_PER_REGION: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
-    /// Nodes go to each in turn, the first one to the first.
+    /// The regions, to which nodes are assigned round-robin.
     pub regions: &'static [&'static str],
-    /// At the beginning.
+    /// The initial number of nodes.
     pub nodes: u64,
 }
 
 impl Layout {
-    pub fn of(seed: u64) -> Self {
+    pub fn for_seed(seed: u64) -> Self {
         if seed < TWO_REGIONS {
             return Self { regions: &["local"], nodes: 3 + seed % 3 };
         }
@@ -35,11 +35,11 @@ impl Layout {
                 _ => Self { regions: &["us-east-1", "eu-west-1"], nodes: 6 },
             };
         }
-        // Either nobody has a majority without the other region, or the first one has.
+        // With four nodes, neither region has a majority alone. With five, the first region has one.
         Self { regions: &["us-east-1", "eu-west-1"], nodes: 4 + seed / 8 % 2 }
     }
 
-    pub fn is_wide(&self) -> bool {
+    pub fn is_multi_region(&self) -> bool {
         self.regions.len() > 1
     }
 
@@ -68,40 +68,41 @@ pub fn zone(number: u64) -> String {
 
 impl World {
     pub fn nodes_in(&self, region: &str) -> Vec<NodeId> {
-        self.nodes.keys().copied().filter(|node| self.around.layout.region_of(*node) == region).collect()
+        self.nodes.keys().copied().filter(|node| self.env.layout.region_of(*node) == region).collect()
     }
 
-    /// Every link from one region to another.
-    fn ways(&self) -> Vec<(NodeId, NodeId)> {
-        let (layout, nodes) = (self.around.layout, self.nodes.keys().copied().collect::<Vec<_>>());
+    /// Returns every directed link between nodes of different regions.
+    fn inter_region_links(&self) -> Vec<(NodeId, NodeId)> {
+        let (layout, nodes) = (self.env.layout, self.nodes.keys().copied().collect::<Vec<_>>());
         let links = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
         links.filter(|(from, to)| layout.region_of(*from) != layout.region_of(*to)).collect()
     }
 
-    /// No region reaches another.
-    pub fn part_regions(&self) {
-        self.ways().into_iter().for_each(|(from, to)| self.around.network.cut_one_way(from, to));
+    /// Cuts all links between regions.
+    pub fn partition_regions(&self) {
+        self.inter_region_links().into_iter().for_each(|(from, to)| self.env.network.cut_one_way(from, to));
     }
 
-    /// Something happens to the way between the regions, as a whole.
-    pub fn bend_way(&mut self) {
+    /// Cuts, slows or heals the links between the regions, all at once.
+    pub fn inject_inter_region_fault(&mut self) {
         let all: Vec<NodeId> = self.nodes.keys().copied().collect();
-        self.disturb(&all);
-        let network = self.around.network.clone();
-        match self.dice.below(6) {
+        self.mark_disturbed(&all);
+        let network = self.env.network.clone();
+        match self.rng.below(6) {
             0 | 1 => {
                 self.trace.note("the regions are cut off from each other");
-                self.part_regions();
+                self.partition_regions();
             }
             2 => {
-                let deaf = *self.dice.pick(self.around.layout.regions);
+                let deaf = *self.rng.pick(self.env.layout.regions);
                 self.trace.note(format_args!("{deaf} hears nothing of the other region"));
-                let ways = self.ways().into_iter().filter(|(_, to)| self.around.layout.region_of(*to) == deaf);
-                ways.for_each(|(from, to)| network.cut_one_way(from, to));
+                let inter_region_links =
+                    self.inter_region_links().into_iter().filter(|(_, to)| self.env.layout.region_of(*to) == deaf);
+                inter_region_links.for_each(|(from, to)| network.cut_one_way(from, to));
             }
             3 => {
                 self.trace.note("the way between the regions is slow and loses much");
-                self.ways().into_iter().for_each(|(from, to)| network.slow(from, to, (100, 300)));
+                self.inter_region_links().into_iter().for_each(|(from, to)| network.slow(from, to, (100, 300)));
                 network.set_loss(0.02);
             }
             _ => {
@@ -110,29 +111,30 @@ impl World {
                 return;
             }
         }
-        self.is_bent = true;
+        self.has_network_fault = true;
     }
 
-    /// Whether the node's region can do without it. Who was asked to drain counts as gone, whatever came of it.
-    pub fn may_drain(&mut self, node: NodeId) -> bool {
-        let layout = self.around.layout;
-        if !layout.is_wide() {
+    /// Returns whether the node's region has enough other nodes, and if so records the node as drained. The node counts
+    /// as gone from then on, even if the drain request fails.
+    pub fn try_reserve_drain(&mut self, node: NodeId) -> bool {
+        let layout = self.env.layout;
+        if !layout.is_multi_region() {
             return true;
         }
         let Some(view) = self.newest_view() else { return false };
-        let sharing = view.cluster.map.sharing(layout.region_of(node)).iter().map(|near| near.id);
+        let sharing = view.cluster.map.ring_members(layout.region_of(node)).iter().map(|near| near.id);
         let staying = sharing.filter(|near| *near != node && !self.drained.contains(near)).count();
-        let may_go = staying >= SHARING_LEAST;
+        let may_go = staying >= MIN_NODES_PER_REGION;
         if may_go {
             self.drained.insert(node);
         }
         may_go
     }
 
-    /// Clocks and state time go on where something waits for them: in one region only a scrub does.
-    pub fn pass(&self, time: Duration) {
-        if self.around.layout.is_wide() || self.around.scrubs {
-            self.around.pass(time);
+    /// Advances the clocks and state time, if anything depends on them. In a single region only the scrub does.
+    pub fn advance_time(&self, time: Duration) {
+        if self.env.layout.is_multi_region() || self.env.scrubs {
+            self.env.advance_time(time);
         }
     }
 }

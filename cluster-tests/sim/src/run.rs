@@ -2,15 +2,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::{
     Faults, World,
-    observe::Warnings,
+    lease_warnings::LeaseWarningSubscriber,
     regions::{LOST_REGION, Layout},
     trace::Trace,
 };
 
-/// What a run came to.
+/// The result of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Everything that happened.
+    /// The full trace of the run.
     pub lines: Vec<String>,
 }
 
@@ -20,44 +20,44 @@ pub struct Outcome {
 pub struct Failure {
     pub seed: u64,
     pub why: String,
-    /// What happened last.
+    /// The last lines of the trace.
     pub tail: String,
 }
 
-/// Runs the world of `seed`.
+/// Runs the simulation for `seed`.
 ///
 /// # Errors
-/// [`Failure`]
+/// Fails if an invariant is violated or the run panics.
 pub fn seed(seed: u64) -> Result<Outcome, Failure> {
-    with(seed, Faults::of(seed), |_| {})
+    with(seed, Faults::for_seed(seed), |_| {})
 }
 
-/// As [`seed`], with these faults, and with something changed in the world before it lives.
+/// Like [`seed`], but with the given faults. `change` can modify the world before the scenario starts.
 ///
 /// # Errors
-/// [`Failure`]
+/// Fails if an invariant is violated or the run panics.
 pub fn with(seed: u64, faults: Faults, change: impl FnOnce(&mut World) + Send) -> Result<Outcome, Failure> {
-    // A thread of its own: what threads keep of their randomness begins anew.
-    let lived = std::thread::scope(|scope| scope.spawn(|| live(seed, faults, change)).join());
-    lived.unwrap_or_else(|_| Err(Failure { seed, why: "the run panicked".into(), tail: String::new() }))
+    // Use a new thread, so that thread-local random state starts fresh.
+    let result = std::thread::scope(|scope| scope.spawn(|| run_on_this_thread(seed, faults, change)).join());
+    result.unwrap_or_else(|_| Err(Failure { seed, why: "the run panicked".into(), tail: String::new() }))
 }
 
-fn live(seed: u64, faults: Faults, change: impl FnOnce(&mut World)) -> Result<Outcome, Failure> {
-    let _warnings = tracing::subscriber::set_default(Warnings::default());
+fn run_on_this_thread(seed: u64, faults: Faults, change: impl FnOnce(&mut World)) -> Result<Outcome, Failure> {
+    let _warnings = tracing::subscriber::set_default(LeaseWarningSubscriber::default());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime without threads and sockets");
     let mut kept: Option<Trace> = None;
-    let lived = catch_unwind(AssertUnwindSafe(|| {
+    let result = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(async {
-            let mut world = World::new(seed, Layout::of(seed)).await;
+            let mut world = World::new(seed, Layout::for_seed(seed)).await;
             kept = Some(world.trace.clone());
             change(&mut world);
-            if seed >= LOST_REGION { world.loses_home().await } else { world.live(faults).await }
+            if seed >= LOST_REGION { world.run_region_loss().await } else { world.run_scenario(faults).await }
         })
     }));
     let trace = kept.as_ref();
     let fail = |why: String| Failure { seed, why, tail: trace.map(Trace::tail).unwrap_or_default() };
-    match lived {
+    match result {
         Ok(Ok(())) => {
             let trace = trace.ok_or_else(|| fail("no trace".into()))?;
             Ok(Outcome { lines: trace.lines() })

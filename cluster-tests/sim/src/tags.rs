@@ -1,5 +1,5 @@
-//! Tags as the service validates them: the lease, a barrier, what is held, what upstream says, and one conditional import.
-//! And a judge, who applies every entry at once and sees what each did to a tag.
+//! Simulates tag validation with the steps that `service` takes: claim the lease, pass a barrier, read the tag, ask the
+//! upstream, and propose a conditional import. [`TagChecker`] verifies how each log entry changes the tag.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{
     ByteLen, LogIndex, codec,
-    store::{Memory, Store},
+    store::{InMemoryStore, Store},
 };
 use flotilla_oci::{Digest, MediaType, Name, Tag};
 use flotilla_registry::{cache_rule::Origin, image::ImageId, repository::Mutability};
@@ -17,26 +17,26 @@ use flotilla_state::{CommandBatch, ImportImage, Op, Overlay, Tables, TagUpdate, 
 use flotilla_transfer::LeaseKey;
 use tokio::time::sleep;
 
-use crate::{node::Process, order::Order, world::digest_of};
+use crate::{fake_raft::FakeRaft, node::Process, world::digest_of};
 
 const REPOSITORY: &str = "hub/tagged";
 const TAG: &str = "latest";
-/// What all its manifests name, and no upstream has proven.
+/// The blob that every simulated manifest refers to. No upstream has proven it, so it must never be linked.
 pub const NAMED: Digest = Digest::Sha256([7; 32]);
 
-/// Follows the order entry by entry. Clones are one.
+/// Applies each entry to its own copy of the state, and checks invariants 5 and 14 on the tag. Clones share the state.
 #[derive(Clone, Default)]
-pub struct Judge(Arc<Mutex<State>>);
+pub struct TagChecker(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    store: Memory,
+    store: InMemoryStore,
     applied: u64,
     moves: usize,
     violation: Option<String>,
 }
 
-impl Judge {
+impl TagChecker {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -45,21 +45,23 @@ impl Judge {
         self.state().violation.clone()
     }
 
-    /// Moves of the tag that it has seen.
+    /// Returns how often the tag has moved.
     pub fn moves(&self) -> usize {
         self.state().moves
     }
 
+    /// Applies a committed entry, and records a violation if it moves the tag illegally.
+    ///
     /// # Panics
-    /// When a committed entry cannot be applied.
-    pub fn see(&self, entry: &Bytes) {
+    /// If the entry cannot be applied.
+    pub fn check_entry(&self, entry: &Bytes) {
         let (repository, tag) = names();
         let mut state = self.state();
-        let read = |store: &Memory| {
+        let read = |store: &InMemoryStore| {
             let tables = Tables::of(store);
-            let held = tables.tag(&repository, &tag).expect("a store in memory");
+            let stored = tables.tag(&repository, &tag).expect("a store in memory");
             let frozen = tables.repository(&repository).expect("a store in memory");
-            (held, frozen.is_some_and(|repository| repository.settings.mutability == Mutability::Immutable))
+            (stored, frozen.is_some_and(|repository| repository.settings.mutability == Mutability::Immutable))
         };
         let (before, frozen) = read(&state.store);
         state.applied += 1;
@@ -76,12 +78,12 @@ impl Judge {
         }
         state.moves += 1;
         let expected = expected_version(entry);
-        let held = before.as_ref().map_or(0, |before| before.version);
+        let stored = before.as_ref().map_or(0, |before| before.version);
         let violation = if frozen && before.as_ref().is_some_and(|before| before.digest != now.digest) {
             Some(format!("5: entry {index} moved a frozen tag"))
-        } else if expected != Some(held) {
-            Some(format!("14: entry {index} moved the tag from version {held}, and had read {expected:?}"))
-        } else if now.version <= held {
+        } else if expected != Some(stored) {
+            Some(format!("14: entry {index} moved the tag from version {stored}, and had read {expected:?}"))
+        } else if now.version <= stored {
             Some(format!("14: entry {index} took the tag's version back"))
         } else {
             None
@@ -92,9 +94,9 @@ impl Judge {
     }
 }
 
-/// The version that an import in the entry had read.
+/// Returns the tag version that the import in `entry` expects, if the entry has an import.
 fn expected_version(entry: &Bytes) -> Option<u64> {
-    // The one format of entries that there is so far.
+    // There is only one entry format, version 1.
     let batch: CommandBatch = codec::decode_version(1, ByteLen::kib(64), entry).ok()?;
     batch.commands.iter().find_map(|command| match &command.op {
         Op::ImportImage(import) => import.tag.as_ref().map(|tag| tag.expect_version),
@@ -110,39 +112,39 @@ fn names() -> (Name, Tag) {
     (repository(), TAG.parse().expect("a tag"))
 }
 
-/// What the upstream's tag names, as a number that rises. Clones are one.
+/// The upstream's tag, as a counter that selects the manifest. Clones share the counter.
 #[derive(Clone, Default)]
 pub struct UpstreamTag(Arc<Mutex<u64>>);
 
 impl UpstreamTag {
-    pub fn moves(&self) {
+    pub fn advance(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
     }
 
-    fn now(&self) -> u64 {
+    fn current(&self) -> u64 {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Validates the tag through a node, as a pull does; `slow` is how long upstream takes to answer.
-pub async fn validate(process: Process, order: Order, upstream: UpstreamTag, slow: Duration) {
+/// Validates the tag through a node, as a pull does. `upstream_delay` is how long the upstream takes to answer.
+pub async fn validate(process: Process, raft: FakeRaft, upstream: UpstreamTag, upstream_delay: Duration) {
     let (repository, tag) = names();
     let key = LeaseKey::Tag(repository.clone(), tag.clone());
     let Ok(_lease) = process.transfer.lease().claim(&key).await else { return };
-    if order.barrier(&process.replica).await.is_err() {
+    if raft.barrier(&process.replica).await.is_err() {
         return;
     }
     let (expect_version, expect_incarnation, rule) = {
         let view = process.replica.view.load();
         let tables = view.tables();
-        let held = tables.tag(&repository, &tag).expect("a store in memory");
+        let stored = tables.tag(&repository, &tag).expect("a store in memory");
         let known = tables.repository(&repository).expect("a store in memory");
         let rule = view.rules.rule_of(&repository).map(|rule| (rule.prefix.clone(), rule.version));
-        (held.map_or(0, |held| held.version), known.map(|known| known.incarnation), rule)
+        (stored.map_or(0, |stored| stored.version), known.map(|known| known.incarnation), rule)
     };
     let Some((prefix, expect_rule_version)) = rule else { return };
-    let number = upstream.now();
-    sleep(slow).await;
+    let number = upstream.current();
+    sleep(upstream_delay).await;
     let (bytes, digest) = manifest(number);
     let import = ImportImage {
         repository: repository.clone(),
@@ -155,10 +157,10 @@ pub async fn validate(process: Process, order: Order, upstream: UpstreamTag, slo
         len: ByteLen(bytes.len() as u64),
         bytes: Some(bytes),
     };
-    let _ = order.propose(&process.replica, Op::ImportImage(Box::new(import))).await;
+    let _ = raft.propose(&process.replica, Op::ImportImage(Box::new(import))).await;
 }
 
-/// What a user does to the tag.
+/// Returns a user's change, selected by `number`: delete the tag, make it immutable, or make it mutable.
 pub fn change(number: usize) -> Op {
     let (repository, tag) = names();
     match number % 3 {

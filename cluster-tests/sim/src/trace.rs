@@ -5,12 +5,13 @@ use std::{
 
 use tokio::time::Instant;
 
-/// What happened, in order; what a failed run shows, and what two runs of one seed must agree in. Clones share it.
+/// The timestamped event log of a run. A failure prints its last lines, and two runs of one seed must produce the same
+/// log. Clones share it.
 #[derive(Clone)]
 pub struct Trace(Arc<Mutex<Vec<String>>>, Instant);
 
-/// How much of it a failure shows.
-const SHOWN: usize = 80;
+/// The number of trace lines that a failure prints.
+const TAIL_LINES: usize = 80;
 
 impl Trace {
     pub fn new() -> Self {
@@ -26,10 +27,10 @@ impl Trace {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The last lines.
+    /// Returns the last lines of the trace.
     pub fn tail(&self) -> String {
         let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        lines[lines.len().saturating_sub(SHOWN)..].join("\n")
+        lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
     }
 }
 

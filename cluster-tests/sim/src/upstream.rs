@@ -1,5 +1,5 @@
-//! The world's one upstream, behind the seam at which a fill asks for bytes. It counts what it sends, by digest and by
-//! who took it, and notices when two nodes take one blob at the same time.
+//! The simulated upstream, which implements the `Fetch` trait that fills use. It counts the bytes sent for each digest
+//! and node, and detects when two nodes download one blob at the same time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,58 +12,59 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{BoxFuture, ByteStream, StreamError};
-use flotilla_transfer::{Fetch, Proof, Site, TransferError};
-use flotilla_upstream::{Download, HttpError, Turn, UpstreamError};
+use flotilla_transfer::{Fetch, Proof, TransferError, UpstreamHost};
+use flotilla_upstream::{Download, HttpError, SharedPriority, UpstreamError};
 use tokio::time::{Instant, sleep};
 
-use crate::{dice::Dice, trace::Trace};
+use crate::{rng::SeededRng, trace::Trace};
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// The rule whose host is not believed without its bytes: repositories of it fetch what others have.
-pub const UNBELIEVED: &str = "far";
+/// The rule whose upstream is untrusted: it must prove that it has a blob by sending it, even if the cluster already
+/// stores the blob.
+pub const UNTRUSTED_RULE: &str = "far";
 
-/// Clones are one upstream.
+/// The simulated upstream of all rules. Clones share the state.
 #[derive(Clone)]
 pub struct Upstream(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
-    dice: Dice,
+    rng: SeededRng,
     trace: Trace,
 }
 
 #[derive(Default)]
 struct State {
     blobs: BTreeMap<Digest, Bytes>,
-    /// Origins that do not have a blob.
+    /// The pairs of rule and digest for which the upstream answers "not found".
     lacks: BTreeSet<(String, Digest)>,
     is_off: bool,
-    /// Between two chunks, at most, in milliseconds.
+    /// The maximum delay between two chunks, in milliseconds.
     pace_ms: u64,
-    cuts: f64,
-    lies: f64,
-    opens: Vec<Open>,
+    cut_rate: f64,
+    corruption_rate: f64,
+    downloads: Vec<DownloadRecord>,
 }
 
-/// One body.
+/// The record of one blob download.
 #[derive(Clone, Debug)]
-pub struct Open {
+pub struct DownloadRecord {
     pub node: NodeId,
     pub digest: Digest,
-    is_believed: bool,
+    is_trusted: bool,
     pub from: u64,
     pub at: Instant,
     pub sent_bytes: u64,
     pub last_at: Option<Instant>,
     pub ended: bool,
-    /// Bytes that were taken between two chunks of another node's body.
+    /// The bytes sent while another node was downloading the same blob.
     pub interleaved_bytes: u64,
 }
 
 impl Upstream {
-    pub fn new(dice: Dice, trace: Trace) -> Self {
+    pub fn new(rng: SeededRng, trace: Trace) -> Self {
         let state = Mutex::new(State { pace_ms: 4, ..State::default() });
-        Self(Arc::new(Shared { state, dice, trace }))
+        Self(Arc::new(Shared { state, rng, trace }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -74,7 +75,7 @@ impl Upstream {
         self.state().blobs.insert(digest, bytes);
     }
 
-    pub fn lack(&self, rule: &str, digest: Digest) {
+    pub fn mark_missing(&self, rule: &str, digest: Digest) {
         self.state().lacks.insert((rule.to_owned(), digest));
     }
 
@@ -90,42 +91,42 @@ impl Upstream {
         self.state().pace_ms = pace_ms;
     }
 
-    /// Share of the bodies in which a byte is wrong.
-    pub fn set_lies(&self, lies: f64) {
-        self.state().lies = lies;
+    /// Sets the probability that a download contains a wrong byte.
+    pub fn set_corruption_rate(&self, corruption_rate: f64) {
+        self.state().corruption_rate = corruption_rate;
     }
 
-    /// Share of the chunks that a body is cut at.
-    pub fn set_cuts(&self, cuts: f64) {
-        self.state().cuts = cuts;
+    /// Sets the probability, for each chunk, that the download breaks off there.
+    pub fn set_cut_rate(&self, cut_rate: f64) {
+        self.state().cut_rate = cut_rate;
     }
 
-    /// Bodies, but for those that an upstream had to prove itself by.
-    pub fn opens(&self) -> Vec<Open> {
-        self.state().opens.iter().filter(|open| open.is_believed).cloned().collect()
+    /// Returns all downloads so far, except those from the untrusted upstream.
+    pub fn downloads(&self) -> Vec<DownloadRecord> {
+        self.state().downloads.iter().filter(|open| open.is_trusted).cloned().collect()
     }
 
-    /// As `node` sees it.
-    pub fn seen_by(&self, node: NodeId) -> Arc<dyn Fetch> {
-        Arc::new(Seen { upstream: self.clone(), node })
+    /// Returns the upstream client for `node`.
+    pub fn client_for(&self, node: NodeId) -> Arc<dyn Fetch> {
+        Arc::new(NodeFetcher { upstream: self.clone(), node })
     }
 
-    /// Notes a chunk that is about to be taken; `None` when the body is cut.
-    fn take(&self, number: usize, at: usize, bytes: &Bytes) -> Option<Bytes> {
+    /// Returns the next chunk of download `number` and records it, or `None` if the download breaks off.
+    fn next_chunk(&self, number: usize, at: usize, bytes: &Bytes) -> Option<Bytes> {
         let mut state = self.state();
-        if state.is_off || self.0.dice.chance(state.cuts) {
+        if state.is_off || self.0.rng.chance(state.cut_rate) {
             return None;
         }
         let chunk = bytes.slice(at..bytes.len().min(at + CHUNK_BYTES));
         let now = Instant::now();
-        let open = &state.opens[number];
+        let open = &state.downloads[number];
         let since = open.last_at.unwrap_or(open.at);
-        // Somebody else took bytes since the last chunk of this body, and is not finished.
-        let interleaved = state.opens.iter().enumerate().any(|(other, one)| {
-            let active = one.node != open.node && one.digest == open.digest && !one.ended && one.is_believed;
+        // Check whether another node's unfinished download received bytes since this download's last chunk.
+        let interleaved = state.downloads.iter().enumerate().any(|(other, one)| {
+            let active = one.node != open.node && one.digest == open.digest && !one.ended && one.is_trusted;
             other != number && active && one.last_at.is_some_and(|last| last > since)
         });
-        let open = &mut state.opens[number];
+        let open = &mut state.downloads[number];
         if interleaved && open.last_at.is_some() {
             open.interleaved_bytes += chunk.len() as u64;
         }
@@ -135,12 +136,12 @@ impl Upstream {
     }
 }
 
-struct Seen {
+struct NodeFetcher {
     upstream: Upstream,
     node: NodeId,
 }
 
-/// Marks a body as over when it is dropped.
+/// The state of a running download. Dropping it marks the download as ended.
 struct Body {
     upstream: Upstream,
     number: usize,
@@ -150,11 +151,11 @@ struct Body {
 
 impl Drop for Body {
     fn drop(&mut self) {
-        self.upstream.state().opens[self.number].ended = true;
+        self.upstream.state().downloads[self.number].ended = true;
     }
 }
 
-impl Seen {
+impl NodeFetcher {
     fn refusal(&self, origin: &Origin, digest: &Digest) -> Option<TransferError> {
         let host: Arc<str> = origin.rule.as_str().into();
         let state = self.upstream.state();
@@ -167,29 +168,29 @@ impl Seen {
             })));
         }
         let lacks = state.lacks.contains(&(origin.rule.as_str().to_owned(), *digest));
-        (lacks || !state.blobs.contains_key(digest)).then_some(TransferError::Nowhere(*digest))
+        (lacks || !state.blobs.contains_key(digest)).then_some(TransferError::NotFound(*digest))
     }
 
     async fn open_body(&self, origin: &Origin, digest: &Digest, from: u64) -> Result<Download, TransferError> {
         let upstream = &self.upstream;
-        sleep(upstream.0.dice.millis(1, 30)).await;
+        sleep(upstream.0.rng.millis(1, 30)).await;
         if let Some(refusal) = self.refusal(origin, digest) {
             upstream.0.trace.note(format_args!("{} is refused {digest:.14} by {}", self.node, origin.rule));
             return Err(refusal);
         }
         let (number, bytes) = {
             let mut state = upstream.state();
-            let mut bytes = state.blobs.get(digest).cloned().ok_or(TransferError::Nowhere(*digest))?;
-            if upstream.0.dice.chance(state.lies) {
+            let mut bytes = state.blobs.get(digest).cloned().ok_or(TransferError::NotFound(*digest))?;
+            if upstream.0.rng.chance(state.corruption_rate) {
                 let mut wrong = bytes.to_vec();
-                let at = upstream.0.dice.below(wrong.len());
+                let at = upstream.0.rng.below(wrong.len());
                 wrong[at] ^= 1;
                 bytes = wrong.into();
             }
-            state.opens.push(Open {
+            state.downloads.push(DownloadRecord {
                 node: self.node,
                 digest: *digest,
-                is_believed: self.is_trusted(origin),
+                is_trusted: self.is_trusted(origin),
                 from,
                 at: Instant::now(),
                 sent_bytes: 0,
@@ -197,7 +198,7 @@ impl Seen {
                 ended: false,
                 interleaved_bytes: 0,
             });
-            (state.opens.len() - 1, bytes)
+            (state.downloads.len() - 1, bytes)
         };
         upstream.0.trace.note(format_args!("{} takes {digest:.14} from upstream, from {from}", self.node));
         let len = ByteLen(bytes.len() as u64);
@@ -209,8 +210,8 @@ impl Seen {
                 return None;
             }
             let pace = body.upstream.state().pace_ms;
-            sleep(body.upstream.0.dice.millis(0, pace + 1)).await;
-            match body.upstream.take(body.number, body.at, &body.bytes) {
+            sleep(body.upstream.0.rng.millis(0, pace + 1)).await;
+            match body.upstream.next_chunk(body.number, body.at, &body.bytes) {
                 Some(chunk) => {
                     body.at += chunk.len();
                     Some((Ok(chunk), Some(body)))
@@ -225,13 +226,13 @@ impl Seen {
     }
 }
 
-impl Fetch for Seen {
+impl Fetch for NodeFetcher {
     fn open<'a>(
         &'a self,
         origin: &'a Origin,
         digest: &'a Digest,
         from: u64,
-        _: Turn,
+        _: SharedPriority,
     ) -> BoxFuture<'a, Result<Download, TransferError>> {
         Box::pin(self.open_body(origin, digest, from))
     }
@@ -240,7 +241,7 @@ impl Fetch for Seen {
         &'a self,
         origin: &'a Origin,
         digest: &'a Digest,
-        _: Turn,
+        _: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>> {
         Box::pin(async move {
             sleep(Duration::from_millis(5)).await;
@@ -252,10 +253,10 @@ impl Fetch for Seen {
     }
 
     fn is_trusted(&self, origin: &Origin) -> bool {
-        origin.rule.as_str() != UNBELIEVED
+        origin.rule.as_str() != UNTRUSTED_RULE
     }
 
-    fn site(&self, origin: &Origin) -> Option<Site> {
-        Some(Site { host: origin.rule.as_str().to_owned(), passes: 8 })
+    fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost> {
+        Some(UpstreamHost { host: origin.rule.as_str().to_owned(), max_pass_through: 8 })
     }
 }

@@ -1,4 +1,5 @@
-//! A cluster in one thread and its own time. The seed decides everything: faults, delays, who asks for what and when.
+//! The state of one simulated cluster, which runs on one thread in virtual time. The seed decides all faults, delays
+//! and client requests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use flotilla_base::{ClusterId, NodeId};
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_registry::{
-    Sealed,
+    Encrypted,
     access::{AccessKey, PrincipalArn},
     cache_rule::{CacheRule, Origin},
     repository::RepositorySettings,
@@ -21,104 +22,107 @@ use flotilla_transfer::{Bug, COPIES, LeaseKey, blob_key, keepers};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    client::{Ask, End, Pull, Right},
+    client::{LinkState, Pull, PullRequest, PullResult},
     damage::has_disk_faults,
-    dice::Dice,
+    fake_raft::{FakeRaft, NodeVersion},
     flaw::Flaw,
-    images::{self, Image},
+    images,
+    images::Image,
+    lease_checker::LeaseChecker,
+    lease_warnings::UnleasedKeys,
     links::Lookup,
-    locker::Lockers,
     network::Network,
-    node::{Node, Process, START, Surroundings},
-    observe::Ungoverned,
+    node::{Environment, Node, Process, START},
     oracle::Oracle,
-    order::{Order, Program},
-    push::{self, Push},
+    push,
+    push::Push,
     regions::{Layout, zone},
-    tags::{self, UpstreamTag},
+    rng::SeededRng,
+    tags,
+    tags::UpstreamTag,
     trace::Trace,
-    upstream::{UNBELIEVED, Upstream},
+    upstream::{UNTRUSTED_RULE, Upstream},
 };
 
-/// Rules, and so origins, of the world; beside them there is [`UNBELIEVED`].
+/// The prefixes of the cache rules with trusted upstreams. There is also [`UNTRUSTED_RULE`].
 pub const RULES: [&str; 2] = ["hub", "mirror"];
-/// A node that applies no later than this is heard by those who ask it.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(50);
-/// Of content, so much is left to chance: more would take longer than all that is done with it.
+/// The maximum apply lag at which a node still answers its peers in time.
+const MAX_RESPONSIVE_LAG: Duration = Duration::from_millis(50);
+/// The size of the random block that blob contents repeat. Fully random contents would dominate the run time.
 const BLOCK_BYTES: usize = 4 << 10;
-/// Between two changes of the ring: the leader spaces them (`protocols.md` §1).
-pub const RING_EVERY: Duration = Duration::from_secs(6);
-/// For everything that has to end once nothing fails any more.
-pub const PROGRESS: Duration = Duration::from_secs(30);
+/// The minimum interval between ring changes. The real leader also spaces them out.
+pub const RING_CHANGE_INTERVAL: Duration = Duration::from_secs(6);
+/// The time within which every operation must finish once the faults have ended.
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct World {
     pub seed: u64,
-    pub dice: Dice,
+    pub rng: SeededRng,
     pub trace: Trace,
-    pub around: Surroundings,
+    pub env: Environment,
     pub nodes: BTreeMap<NodeId, Node>,
     pub blobs: Vec<(Digest, Bytes)>,
     pub pulls: Vec<Pull>,
-    /// Those that had to succeed: of what a reachable node held.
-    pub owed: Vec<Pull>,
+    /// The pulls that must succeed, because a reachable node stored the blob.
+    pub required_pulls: Vec<Pull>,
     pub pushes: Vec<Push>,
-    /// They are to be in every region; their blobs are among the pushes.
+    /// The images that must be replicated to every region. Their blobs are also in `pushes`.
     pub images: Vec<Image>,
     pub oracle: Oracle,
     pub lookups: Vec<Lookup>,
-    pub lockers: Lockers,
+    pub lease_checker: LeaseChecker,
     pub upstream_tag: UpstreamTag,
-    pub ungoverned: Ungoverned,
+    pub unleased_keys: UnleasedKeys,
     pub ring_moved_at: Instant,
-    /// Nodes that somebody wanted to drain.
+    /// The nodes for which a drain was requested.
     pub drained: BTreeSet<NodeId>,
     pub healed_at: Option<Instant>,
-    /// Since when a node is known to hold a blob sealed.
-    pub sealed: BTreeMap<(Digest, NodeId), Instant>,
-    /// Blobs of which a disk has damaged a copy at some time.
+    /// The time at which each node was first seen with a complete copy of each blob.
+    pub complete_since: BTreeMap<(Digest, NodeId), Instant>,
+    /// The blobs of which a disk fault has ever damaged a copy.
     pub damaged: BTreeSet<Digest>,
-    /// Some link is cut, slow or lossy; and the last moment in which one was.
-    pub is_bent: bool,
-    pub bent_until: Instant,
-    /// Bugs on purpose, of every node: of the lease, and of anything else.
+    /// Whether any link is cut, slow or lossy. `last_network_fault_at` is the last time that was true.
+    pub has_network_fault: bool,
+    pub last_network_fault_at: Instant,
+    /// A bug injected into every node's lease code. `flaw` is a bug injected anywhere else.
     pub bug: Option<Bug>,
     pub flaw: Option<Flaw>,
 }
 
 impl World {
-    /// Nodes in three zones, founded, all up and with the same state.
+    /// Creates a cluster in three zones. On return, all nodes are running and have the same state.
     pub async fn new(seed: u64, layout: Layout) -> Self {
-        let dice = Dice::new(seed);
+        let rng = SeededRng::new(seed);
         let trace = Trace::new();
-        let network = Network::new(Dice::new(seed ^ 1), layout);
-        let order = Order::new(network.clone(), Dice::new(seed ^ 2), START);
-        let upstream = Upstream::new(Dice::new(seed ^ 3), trace.clone());
+        let network = Network::new(SeededRng::new(seed ^ 1), layout);
+        let raft = FakeRaft::new(network.clone(), SeededRng::new(seed ^ 2), START);
+        let upstream = Upstream::new(SeededRng::new(seed ^ 3), trace.clone());
         let clock = Arc::new(AtomicU64::new(START.0));
         let scrubs = has_disk_faults(seed);
-        let around = Surroundings { layout, network, order, upstream, dice: Dice::new(seed ^ 4), clock, scrubs };
+        let env = Environment { layout, network, raft, upstream, rng: SeededRng::new(seed ^ 4), clock, scrubs };
         let mut world = Self {
             seed,
-            dice,
+            rng,
             trace,
-            around,
+            env,
             nodes: BTreeMap::new(),
             blobs: Vec::new(),
             pulls: Vec::new(),
-            owed: Vec::new(),
+            required_pulls: Vec::new(),
             pushes: Vec::new(),
             images: Vec::new(),
             oracle: Oracle::default(),
             lookups: Vec::new(),
-            lockers: Lockers::default(),
+            lease_checker: LeaseChecker::default(),
             upstream_tag: UpstreamTag::default(),
-            ungoverned: Ungoverned::current(),
+            unleased_keys: UnleasedKeys::current(),
             ring_moved_at: Instant::now(),
             drained: BTreeSet::new(),
             healed_at: None,
-            sealed: BTreeMap::new(),
+            complete_since: BTreeMap::new(),
             damaged: BTreeSet::new(),
-            is_bent: false,
-            bent_until: Instant::now(),
+            has_network_fault: false,
+            last_network_fault_at: Instant::now(),
             bug: None,
             flaw: None,
         };
@@ -126,44 +130,44 @@ impl World {
             world.add_node(number).await;
         }
         let first = NodeId(1);
-        world.ok(first, Op::Found(Box::new(founding(layout)))).await;
-        world.ok(first, Op::RaiseClusterVersion { to: CLUSTER_VERSION }).await;
-        for rule in RULES.into_iter().chain([UNBELIEVED]) {
-            world.ok(first, Op::CreateCacheRule(Box::new(cache_rule(rule)))).await;
+        world.must_propose(first, Op::Found(Box::new(founding(layout)))).await;
+        world.must_propose(first, Op::RaiseClusterVersion { to: CLUSTER_VERSION }).await;
+        for rule in RULES.into_iter().chain([UNTRUSTED_RULE]) {
+            world.must_propose(first, Op::CreateCacheRule(Box::new(cache_rule(rule)))).await;
         }
         for number in 2..=layout.nodes {
-            world.ok(first, Op::PutNode(Box::new(layout.record(number)))).await;
+            world.must_propose(first, Op::PutNode(Box::new(layout.record(number)))).await;
         }
         let settings = Box::new(RepositorySettings::default());
-        world.ok(first, Op::CreateRepository { name: push::repository(), settings }).await;
-        if layout.is_wide() {
-            world.ok(first, images::rule(layout)).await;
+        world.must_propose(first, Op::CreateRepository { name: push::repository(), settings }).await;
+        if layout.is_multi_region() {
+            world.must_propose(first, images::rule(layout)).await;
         }
-        world.converged().await;
-        // Members grant nothing in the first seconds of their life.
+        world.wait_until_converged().await;
+        // Wait out the first seconds after a start, in which nodes grant no leases.
         sleep(Duration::from_secs(4)).await;
         world
     }
 
     pub async fn add_node(&mut self, number: u64) {
         let mut node = Node::new(NodeId(number), zone(number));
-        node.start(&self.around).await;
+        node.start(&self.env).await;
         self.nodes.insert(node.id, node);
     }
 
-    /// A blob that the upstream has.
+    /// Adds a random blob of `len` bytes to the upstream.
     pub fn add_blob(&mut self, len: usize) {
-        let (digest, bytes) = self.content(len);
-        self.around.upstream.put(digest, bytes.clone());
+        let (digest, bytes) = self.random_blob(len);
+        self.env.upstream.put(digest, bytes.clone());
         self.blobs.push((digest, bytes));
     }
 
-    pub fn content(&self, len: usize) -> (Digest, Bytes) {
+    pub fn random_blob(&self, len: usize) -> (Digest, Bytes) {
         let mut bytes = BytesMut::zeroed(len);
         let mut block = [0; BLOCK_BYTES];
-        self.dice.entropy().fill(&mut block);
+        self.rng.entropy().fill(&mut block);
         for (number, part) in bytes.chunks_mut(BLOCK_BYTES).enumerate() {
-            // No two are the same.
+            // Number the blocks, so that no two are equal.
             block[..8].copy_from_slice(&number.to_le_bytes());
             part.copy_from_slice(&block[..part.len()]);
         }
@@ -174,80 +178,80 @@ impl World {
         self.nodes.get(&node)?.process.as_ref()
     }
 
-    /// The process of a node that has joined: before it knows itself by its own state it opens no door.
+    /// Returns the node's process if it accepts clients. A node does so only once its own state lists it as a member.
     pub fn serving(&self, node: NodeId) -> Option<&Process> {
         self.process(node).filter(|process| process.replica.view.load().cluster.get(node).is_some())
     }
 
-    pub fn living(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values().filter(|node| node.lives().is_some())
+    pub fn running_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.values().filter(|node| node.running_process().is_some())
     }
 
     pub fn ring_epoch(&self, node: NodeId) -> u64 {
         self.process(node).map_or(0, |process| process.replica.view.load().cluster.map.epoch())
     }
 
-    /// Proposes through `node`; panics unless it succeeds, which it does while nothing fails.
+    /// Proposes `op` through `node`. Use this only while no faults are active.
     ///
     /// # Panics
-    /// See above.
-    pub async fn ok(&self, node: NodeId, op: Op) -> Outcome {
+    /// If the proposal times out or is refused.
+    pub async fn must_propose(&self, node: NodeId, op: Op) -> Outcome {
         let process = self.process(node).expect("a running node");
-        let reply = process.seat.propose(op.clone()).await;
+        let reply = process.consensus.propose(op.clone()).await;
         let (_, reply) = reply.unwrap_or_else(|error| panic!("seed {}: {op:?}: {error}", self.seed));
         reply.unwrap_or_else(|refusal| panic!("seed {}: {op:?}: {refusal:?}", self.seed))
     }
 
-    /// Begins a pull through a node, unless it is down.
-    pub fn pull(&mut self, node: NodeId, blob: usize, rule: &str, right: Right) {
-        let (digest, truth) = self.blobs[blob].clone();
-        let with_len = self.dice.chance(0.5);
-        self.ask(node, Ask { digest, truth, with_len, origin: Some(origin(rule)), right });
+    /// Starts a pull through `node`, unless the node is down.
+    pub fn pull(&mut self, node: NodeId, blob: usize, rule: &str, link_state: LinkState) {
+        let (digest, expected) = self.blobs[blob].clone();
+        let is_len_known = self.rng.chance(0.5);
+        self.start_pull(node, PullRequest { digest, expected, is_len_known, origin: Some(origin(rule)), link_state });
     }
 
-    pub fn ask(&mut self, node: NodeId, ask: Ask) -> Option<Pull> {
-        let pull = Pull::begin(node, self.serving(node)?, ask, self.flaw, self.trace.clone());
+    pub fn start_pull(&mut self, node: NodeId, request: PullRequest) -> Option<Pull> {
+        let pull = Pull::start(node, self.serving(node)?, request, self.flaw, self.trace.clone());
         self.pulls.push(pull.clone());
         Some(pull)
     }
 
-    /// Claims one of a few leases through a node, unless it is down.
-    pub fn lock(&mut self, node: NodeId) {
+    /// Claims one of three lease keys through `node`, unless the node is down.
+    pub fn claim_random_lease(&mut self, node: NodeId) {
         let Some(process) = self.serving(node) else { return };
-        let tag = *self.dice.pick(&["a", "b", "c"]);
+        let tag = *self.rng.pick(&["a", "b", "c"]);
         let key = LeaseKey::Tag("hub/locked".parse().expect("a name"), tag.parse().expect("a tag"));
-        let hold = self.dice.millis(200, 8_000);
-        self.lockers.begin(node, process, key, hold, self.trace.clone());
+        let hold = self.rng.millis(200, 8_000);
+        self.lease_checker.claim_and_hold(node, process, key, hold, self.trace.clone());
     }
 
-    /// Somebody does something with the tag: upstream moves it, a pull validates it, or a user changes it.
+    /// Performs a random action on the tag: the upstream moves it, a pull validates it, or a user changes it.
     pub fn touch_tag(&mut self, node: NodeId) {
         let Some(process) = self.serving(node).cloned() else { return };
-        let order = self.around.order.clone();
-        match self.dice.below(6) {
-            0 => self.upstream_tag.moves(),
+        let raft = self.env.raft.clone();
+        match self.rng.below(6) {
+            0 => self.upstream_tag.advance(),
             1 => {
-                let op = tags::change(self.dice.below(6));
+                let op = tags::change(self.rng.below(6));
                 let tasks = process.tasks.clone();
                 tasks.spawn("user", async move {
-                    let _ = process.seat.propose(op).await;
+                    let _ = process.consensus.propose(op).await;
                 });
             }
             _ => {
-                let (upstream, slow) = (self.upstream_tag.clone(), self.dice.millis(1, 4_000));
+                let (upstream, upstream_delay) = (self.upstream_tag.clone(), self.rng.millis(1, 4_000));
                 let tasks = process.tasks.clone();
-                tasks.spawn("validation", tags::validate(process, order, upstream, slow));
+                tasks.spawn("validation", tags::validate(process, raft, upstream, upstream_delay));
             }
         }
     }
 
-    /// Nodes that are asked for a blob, as the newest ring has it.
+    /// Returns the nodes that a read of the blob asks, according to the newest ring.
     pub fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         self.newest_view().map_or_else(Vec::new, |view| view.cluster.map.read_set(blob_key(digest), COPIES))
     }
 
-    /// Nodes that have to have a blob of which somebody was told that it is kept, as the newest state has it.
-    pub fn keepers(&self, digest: &Digest) -> Vec<NodeId> {
+    /// Returns the nodes that must store a replica of the blob, according to the newest state.
+    pub fn required_holders(&self, digest: &Digest) -> Vec<NodeId> {
         let Some(view) = self.newest_view() else { return Vec::new() };
         let record = view.tables().blob(digest).expect("a store in memory");
         record.map_or_else(Vec::new, |record| keepers(&view.cluster.map, digest, &record))
@@ -258,52 +262,53 @@ impl World {
         views.max_by_key(|view| view.applied)
     }
 
-    /// Looks at every disk.
-    pub async fn look_at_disks(&mut self) {
+    /// Records which nodes have which complete blobs, and updates the times of the latest faults.
+    pub async fn sample_nodes(&mut self) {
         for (digest, _) in &self.blobs {
             for node in self.nodes.values() {
                 let Some(process) = &node.process else { continue };
-                if process.held(digest).await.1 {
-                    self.sealed.entry((*digest, node.id)).or_insert_with(Instant::now);
+                if process.stored_bytes(digest).await.1 {
+                    self.complete_since.entry((*digest, node.id)).or_insert_with(Instant::now);
                 } else {
-                    self.sealed.remove(&(*digest, node.id));
+                    self.complete_since.remove(&(*digest, node.id));
                 }
             }
         }
-        if self.is_bent {
-            self.bent_until = Instant::now();
+        if self.has_network_fault {
+            self.last_network_fault_at = Instant::now();
         }
-        // Whoever is behind answers when it has caught up, which may be too late for those who ask.
+        // Count a lagging or halted node as disturbed. It answers only after catching up, which may be too late for its
+        // peers.
         for node in self.nodes.values_mut() {
-            let is_late = |process: &Process| *process.lag.borrow() > ANSWERS_WITHIN;
-            if self.around.order.is_halted(node.id) || node.process.as_ref().is_some_and(is_late) {
+            let is_late = |process: &Process| *process.lag.borrow() > MAX_RESPONSIVE_LAG;
+            if self.env.raft.is_halted(node.id) || node.process.as_ref().is_some_and(is_late) {
                 node.disturbed_at = Instant::now();
             }
         }
     }
 
-    /// Every link is as it was at first.
+    /// Removes all network faults.
     pub fn heal_network(&mut self) {
-        self.around.network.heal();
-        self.is_bent = false;
-        self.bent_until = Instant::now();
+        self.env.network.heal();
+        self.has_network_fault = false;
+        self.last_network_fault_at = Instant::now();
     }
 
-    /// Ends every fault.
+    /// Removes all faults, and restarts the nodes that are down or run an old version.
     pub async fn heal(&mut self) {
         self.trace.note("all faults end");
         self.heal_network();
-        self.around.upstream.set_off(false);
-        self.around.upstream.set_cuts(0.0);
-        self.around.upstream.set_lies(0.0);
-        self.around.upstream.set_pace(4);
-        let around = self.around.clone();
+        self.env.upstream.set_off(false);
+        self.env.upstream.set_cut_rate(0.0);
+        self.env.upstream.set_corruption_rate(0.0);
+        self.env.upstream.set_pace(4);
+        let env = self.env.clone();
         for node in self.nodes.values_mut().filter(|node| !node.is_removed) {
             match &node.process {
-                Some(process) if process.replica.program == Program::New => process.gate.thaw(),
+                Some(process) if process.replica.version == NodeVersion::New => process.gate.thaw(),
                 _ => {
-                    node.kill(&around);
-                    node.start(&around).await;
+                    node.kill(&env);
+                    node.start(&env).await;
                 }
             }
         }
@@ -313,30 +318,32 @@ impl World {
         self.healed_at = Some(Instant::now());
     }
 
-    /// Waits until every node has applied everything.
+    /// Waits until every node has applied the whole log.
     ///
     /// # Panics
-    /// When one has stopped, or that takes longer than [`PROGRESS`].
-    pub async fn converged(&self) {
+    /// If a node has stopped, or this takes longer than [`PROGRESS_TIMEOUT`].
+    pub async fn wait_until_converged(&self) {
         let all = async {
             for process in self.nodes.values().filter_map(|node| node.process.as_ref()) {
                 let mut view = process.replica.view.clone();
-                let caught_up = view.wait_until(|view| view.applied.0 >= self.around.order.len()).await;
+                let caught_up = view.wait_until(|view| view.applied.0 >= self.env.raft.len()).await;
                 assert!(caught_up.is_some(), "{} stopped", process.replica.node);
             }
         };
         let seed = self.seed;
-        tokio::time::timeout(PROGRESS, all).await.unwrap_or_else(|_| panic!("seed {seed}: a node never catches up"));
+        tokio::time::timeout(PROGRESS_TIMEOUT, all)
+            .await
+            .unwrap_or_else(|_| panic!("seed {seed}: a node never catches up"));
     }
 
     /// Waits until every pull has ended.
     ///
     /// # Errors
-    /// The pull that does not.
-    pub async fn all_ended(&self) -> Result<(), String> {
-        let begun = Instant::now();
+    /// Names a pull that does not end in time.
+    pub async fn wait_for_pulls(&self) -> Result<(), String> {
+        let started = Instant::now();
         while let Some(pull) = self.pulls.iter().find(|pull| pull.end().is_none()) {
-            if begun.elapsed() > PROGRESS {
+            if started.elapsed() > PROGRESS_TIMEOUT {
                 return Err(format!("a pull of {} from {} does not end", pull.digest, pull.node));
             }
             sleep(Duration::from_millis(100)).await;
@@ -344,9 +351,9 @@ impl World {
         Ok(())
     }
 
-    /// Pulls that ended so.
-    pub fn ended(&self, is: impl Fn(&End) -> bool) -> usize {
-        self.pulls.iter().filter(|pull| pull.end().is_some_and(|(_, end)| is(&end))).count()
+    /// Counts the finished pulls whose result satisfies `predicate`.
+    pub fn count_pulls(&self, predicate: impl Fn(&PullResult) -> bool) -> usize {
+        self.pulls.iter().filter(|pull| pull.end().is_some_and(|(_, end)| predicate(&end))).count()
     }
 }
 
@@ -368,7 +375,7 @@ fn founding(layout: Layout) -> Founding {
         root_key: AccessKey {
             id: "FLOTILLA0001".into(),
             principal: PrincipalArn::root("000000000000"),
-            secret: Sealed { key_id: 1, bytes: vec![1, 2, 3] },
+            secret: Encrypted { key_id: 1, bytes: vec![1, 2, 3] },
             generation: 1,
             enabled: true,
             created_at: START,

@@ -1,6 +1,7 @@
-//! The program of before the last level of the replicated state: what an upgrade begins with. It is today's in all but what
-//! it applies: it does not open a state of a higher level, and stops at an operation of one.
+//! A stand-in for an older release, from which upgrade tests start. It is the current program, limited to an older
+//! level of the replicated state. It refuses to open a state of a higher level, and halts at an operation of a higher
+//! level.
 
 fn main() -> std::process::ExitCode {
-    flotilla::main_speaking(5)
+    flotilla::main_with_max_level(5)
 }

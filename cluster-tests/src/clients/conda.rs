@@ -1,4 +1,4 @@
-//! cosign and Helm, which Debian does not have. Both run with a home folder of their own.
+//! Wrappers for cosign and Helm, which Debian does not package. Each runs with its own home folder.
 
 use std::{
     env, fs,
@@ -24,14 +24,14 @@ fn command(tool: &Tool, home: &TempDir) -> Command {
     command
 }
 
-/// cosign 3 with a key pair. It uses no transparency log, and asks no host but the registry.
+/// cosign 3 with a key pair. It uses no transparency log and contacts only the registry.
 pub struct Cosign {
     tool: Tool,
     home: TempDir,
 }
 
 impl Cosign {
-    /// `None` where cosign is not installed.
+    /// Generates a key pair. Returns `None` if cosign is not installed.
     pub fn with_new_key() -> Option<Self> {
         let cosign = Self { tool: installed("cosign")?, home: TempDir::new().expect("a temporary folder") };
         // Without these two files, which name no service, cosign downloads those of the public Sigstore instance.
@@ -66,7 +66,7 @@ impl Cosign {
         run(self.command(&["sign", "--yes", "--key=cosign.key"]).args(offline).args(images));
     }
 
-    /// The command that verifies the signature of `image`, of either kind.
+    /// Returns the command that verifies the signature of `image`, whether it is stored as a referrer or under a tag.
     pub fn verify(&self, image: &str) -> Command {
         self.command(&["verify", "--key=cosign.pub", "--insecure-ignore-tlog", "--trusted-root=root.json", image])
     }
@@ -79,7 +79,7 @@ pub struct Helm {
 }
 
 impl Helm {
-    /// `None` where Helm is not installed.
+    /// Returns `None` if Helm is not installed.
     pub fn find() -> Option<Self> {
         Some(Self { tool: installed("helm")?, home: TempDir::new().expect("a temporary folder") })
     }

@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use super::{Daemon, find, is_root, run};
 
-/// A containerd of the test's own, driven by `ctr`.
+/// A private containerd daemon for one test, controlled with `ctr`.
 pub struct Containerd {
     _daemon: Daemon,
     ctr: PathBuf,
@@ -12,7 +12,7 @@ pub struct Containerd {
 }
 
 impl Containerd {
-    /// `None` where containerd is not installed or we are not root.
+    /// Starts the daemon. Returns `None` if containerd is not installed or this process is not root.
     pub fn start() -> Option<Self> {
         let (server, ctr) = (find("containerd")?, find("ctr")?);
         if !is_root() {
@@ -36,17 +36,17 @@ impl Containerd {
         Some(Self { _daemon: daemon, ctr: ctr.0, folder })
     }
 
-    /// `ctr ARGUMENTS…`
+    /// Returns a `ctr` command that talks to this daemon.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.ctr);
         command.arg("-a").arg(self.folder.path().join("containerd.sock")).args(arguments);
         command
     }
 
-    /// [`Containerd::command`]; standard output when it succeeds.
+    /// Runs `ctr` and returns its standard output.
     ///
     /// # Panics
-    /// When it fails.
+    /// If the command fails.
     #[track_caller]
     pub fn run(&self, arguments: &[&str]) -> String {
         run(&mut self.command(arguments))

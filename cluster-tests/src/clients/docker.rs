@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::{Daemon, find, is_root, run};
 
-/// A dockerd of the test's own, with the `docker` client pointed at it.
+/// A private dockerd for one test, with a `docker` client that talks to it.
 pub struct Docker {
     _daemon: Daemon,
     client: PathBuf,
@@ -17,13 +17,13 @@ pub struct Docker {
 }
 
 impl Docker {
-    /// `None` where docker is not installed or we are not root.
+    /// Starts the daemon. Returns `None` if Docker is not installed or this process is not root.
     pub fn start() -> Option<Self> {
-        Self::prepared(|_| ())
+        Self::start_with(|_| ())
     }
 
-    /// As [`Docker::start`], after `prepare` had the folder with its daemon.json.
-    pub fn prepared(prepare: impl FnOnce(&Path)) -> Option<Self> {
+    /// Like [`Docker::start`], but first calls `prepare` with the folder that contains `daemon.json`.
+    pub fn start_with(prepare: impl FnOnce(&Path)) -> Option<Self> {
         let (client, server) = (find("docker")?, find("dockerd")?);
         if !is_root() {
             return None;
@@ -37,7 +37,7 @@ impl Docker {
             "hosts": [format!("unix://{}", at("docker.sock").display())],
             "iptables": false,
             "bridge": "none",
-            // Runs where overlay mounts are not allowed, too.
+            // The vfs driver works even where overlay mounts are not allowed.
             "storage-driver": "vfs",
         });
         let file = at("daemon.json");
@@ -49,12 +49,12 @@ impl Docker {
         Some(Self { _daemon: daemon, client: client.0, folder })
     }
 
-    /// For `DOCKER_HOST`.
+    /// Returns the value for `DOCKER_HOST`.
     pub fn address(&self) -> String {
         format!("unix://{}", self.folder.path().join("docker.sock").display())
     }
 
-    /// For `DOCKER_CONFIG`: where `docker login` writes.
+    /// Returns the value for `DOCKER_CONFIG`: the folder to which `docker login` writes.
     pub fn config(&self) -> PathBuf {
         self.folder.path().join("config")
     }
@@ -63,15 +63,17 @@ impl Docker {
         self.folder.path()
     }
 
-    /// `docker ARGUMENTS…`
+    /// Returns a `docker` command that talks to this daemon.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.client);
         command.args(arguments).env("DOCKER_HOST", self.address()).env("DOCKER_CONFIG", self.config());
         command
     }
 
+    /// Runs `docker` and returns its standard output.
+    ///
     /// # Panics
-    /// When it fails.
+    /// If the command fails.
     #[track_caller]
     pub fn run(&self, arguments: &[&str]) -> String {
         run(&mut self.command(arguments))

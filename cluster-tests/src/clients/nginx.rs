@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use super::{Daemon, Tool, find, free_port};
 
-/// nginx with sendfile over a folder: how fast this machine can serve files at all.
+/// nginx serving a folder with `sendfile`. It shows the upper limit for serving files on this machine.
 pub struct Nginx {
     daemon: Daemon,
     port: u16,
@@ -30,9 +30,9 @@ impl Nginx {
         );
         let file = folder.path().join("nginx.conf");
         fs::write(&file, config).expect("a configuration file");
-        // Its workers may run as another user.
-        open(folder.path());
-        open(root);
+        // The nginx workers may run as another user, so the folders must be world-readable.
+        make_world_readable(folder.path());
+        make_world_readable(root);
         let mut command = Command::new(&tool.0);
         command.arg("-c").arg(&file).arg("-p").arg(folder.path());
         let daemon = Daemon::start(&mut command, folder.path(), || TcpStream::connect(("127.0.0.1", port)).is_ok());
@@ -48,7 +48,7 @@ impl Nginx {
     }
 }
 
-fn open(folder: &Path) {
+fn make_world_readable(folder: &Path) {
     use std::os::unix::fs::PermissionsExt;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("a folder of ours");
 }

@@ -9,7 +9,7 @@ use crate::{
     image::{ACCEPT_ALL, OCI_INDEX, OCI_MANIFEST},
 };
 
-/// Debian's `docker-registry`: a real upstream, and what we measure ourselves against.
+/// Debian's `docker-registry`, used as a real upstream and as a benchmark baseline.
 pub struct Registry {
     daemon: Daemon,
     port: u16,
@@ -17,7 +17,8 @@ pub struct Registry {
     _folder: TempDir,
 }
 
-/// The one user of [`Registry::private`], and bcrypt of the password, which is all that this registry takes.
+/// The only user of [`Registry::private`]. The password is hashed with bcrypt, the only scheme that this registry
+/// accepts.
 const HTPASSWD: &str = "robot:$2b$05$abcdefghijklmnopqrstuuJQ0OEfoQ1jvzDwPykoQtl7vEtSYYygy\n";
 
 impl Registry {
@@ -32,7 +33,7 @@ impl Registry {
         Self::configured(tool, "", false)
     }
 
-    /// With one user, by htpasswd.
+    /// Starts a registry that requires the login [`Registry::USER`] and [`Registry::PASSWORD`].
     pub fn private(tool: &Tool) -> Self {
         Self::configured(tool, "", true)
     }
@@ -46,7 +47,7 @@ impl Registry {
         client.with("Authorization", &format!("Basic {login}"))
     }
 
-    /// As a pull-through cache of `origin`, an `http://` address.
+    /// Starts a pull-through cache of `origin`, an `http://` URL.
     pub fn proxy_of(tool: &Tool, origin: &str) -> Self {
         Self::configured(tool, &format!("proxy:\n  remoteurl: {origin}\n"), false)
     }
@@ -55,7 +56,7 @@ impl Registry {
         format!("http://{}", self.host())
     }
 
-    /// `127.0.0.1:PORT`
+    /// Returns the address as `127.0.0.1:PORT`.
     pub fn host(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
@@ -64,19 +65,19 @@ impl Registry {
         self.daemon.pid()
     }
 
-    /// Pushes `image` byte for byte, with all it names.
+    /// Pushes `image` unchanged, with its blobs and child images.
     ///
     /// # Panics
-    /// When the registry refuses it.
+    /// If the registry refuses the push.
     #[track_caller]
     pub fn push(&self, repository: &str, tag: &str, image: &Image) {
         self.push_as(repository, tag, image);
     }
 
-    /// Reads an OCI manifest or index that another program pushed, with all it names.
+    /// Downloads an OCI manifest or index that another program pushed, with its blobs and child images.
     ///
     /// # Panics
-    /// When the registry does not have it.
+    /// If the registry does not have it.
     #[track_caller]
     pub fn read(&self, repository: &str, reference: &str) -> Image {
         let get = |kind: &str, reference: &str| {
@@ -86,14 +87,14 @@ impl Registry {
             response
         };
         let response = get("manifests", reference);
-        let (document, manifest) = (response.json(), Content::held(response.body));
+        let (document, manifest) = (response.json(), Content::from_bytes(response.body));
         let digest = |descriptor: &serde_json::Value| descriptor["digest"].as_str().expect("a digest").to_owned();
         if let Some(children) = document["manifests"].as_array() {
             let children = children.iter().map(|child| self.read(repository, &digest(child)));
             return Image::from_parts(OCI_INDEX, manifest, vec![], children.collect());
         }
         let descriptors = [&document["config"]].into_iter().chain(document["layers"].as_array().into_iter().flatten());
-        let blobs = descriptors.map(|blob| Content::held(get("blobs", &digest(blob)).body));
+        let blobs = descriptors.map(|blob| Content::from_bytes(get("blobs", &digest(blob)).body));
         Image::from_parts(OCI_MANIFEST, manifest, blobs.collect(), vec![])
     }
 
@@ -163,7 +164,7 @@ mod tests {
     };
 
     #[test]
-    fn images_of_every_shape_are_what_a_real_registry_accepts_and_skopeo_copies() {
+    fn generated_images_are_accepted_by_a_real_registry_and_skopeo() {
         let Some(tool) = required(Registry::find(), "docker-registry") else { return };
         let Some(skopeo) = required(find("skopeo"), "skopeo") else { return };
         let registry = Registry::start(&tool);

@@ -8,14 +8,14 @@ use std::{
 
 use crate::{ports, wait_for};
 
-/// What a daemon may take to begin and to end.
+/// How long a daemon may take to start or to stop.
 const DAEMON_DEADLINE: Duration = Duration::from_secs(180);
 
-/// A program that the machine has.
+/// The path of an installed program.
 #[derive(Clone, Debug)]
 pub struct Tool(pub PathBuf);
 
-/// Looks where Debian puts programs, also for users whose `PATH` lacks `sbin`.
+/// Finds a program on `PATH` or in Debian's system folders, since a user's `PATH` may lack `sbin`.
 pub fn find(name: &str) -> Option<Tool> {
     let path = env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(PathBuf::from);
@@ -26,34 +26,33 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// `what` when it is there. When it is not, the caller skips its test and this says so; where the machine promises to
-/// have everything (`CI=true` or `FLOTILLA_REQUIRE_CLIENTS=1`), that is a failure.
+/// Returns `tool` unchanged. If it is `None`, prints a skip message, and the caller should skip its test.
 ///
 /// # Panics
-/// See above.
-pub fn required<T>(what: Option<T>, name: &str) -> Option<T> {
-    if what.is_none() {
-        let promised = |variable: &str, value: &str| env::var(variable).is_ok_and(|set| set == value);
-        let must = promised("CI", "true") || promised("FLOTILLA_REQUIRE_CLIENTS", "1");
+/// If the tool is missing although all tools are mandatory (`CI=true` or `FLOTILLA_REQUIRE_CLIENTS=1`).
+pub fn required<T>(tool: Option<T>, name: &str) -> Option<T> {
+    if tool.is_none() {
+        let env_equals = |variable: &str, value: &str| env::var(variable).is_ok_and(|set| set == value);
+        let must = env_equals("CI", "true") || env_equals("FLOTILLA_REQUIRE_CLIENTS", "1");
         assert!(!must, "{name} is missing; ./cluster-tests/run installs what the tests need");
     }
-    wished(what, name)
+    optional(tool, name)
 }
 
-/// `what` when it is there, of which nobody promises that it is: without it the caller skips a part of its test, and this
-/// says so.
-pub fn wished<T>(what: Option<T>, name: &str) -> Option<T> {
-    if what.is_none() {
-        // Past the capture of the test harness: a skipped test must not look like one that passed.
+/// Like [`required`], but for a tool that may be missing even in CI, so it never panics.
+pub fn optional<T>(tool: Option<T>, name: &str) -> Option<T> {
+    if tool.is_none() {
+        // Write to stderr directly to bypass the test harness's capture. A skipped test must not look like a passed
+        // one.
         let _ = writeln!(std::io::stderr(), "SKIP: {name} is missing");
     }
-    what
+    tool
 }
 
-/// Runs it; standard output when it succeeds.
+/// Runs `command` and returns its standard output.
 ///
 /// # Panics
-/// When it fails.
+/// If the command fails.
 #[track_caller]
 pub fn run(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -62,22 +61,23 @@ pub fn run(command: &mut Command) -> String {
     out.into_owned()
 }
 
-/// A port for programs that cannot be told "0": one that nobody listens on, and that the kernel gives to nobody.
+/// Returns a free port outside the ephemeral range, for programs that cannot listen on port 0.
 pub fn free_port() -> u16 {
     ports::free().port()
 }
 
-/// A program in the background, ended with its handle: asked first, since container daemons have children and mounts.
+/// A background process that is stopped on drop. It gets `SIGTERM` before `SIGKILL`, because container daemons must
+/// clean up children and mounts.
 pub struct Daemon {
     child: Child,
     log: PathBuf,
 }
 
 impl Daemon {
-    /// Starts it, with its output in `folder`, and waits until `ready`.
+    /// Starts `command` with its output logged in `folder`, and waits until `ready` returns true.
     ///
     /// # Panics
-    /// With what it said, when it ends or is not ready in time.
+    /// If the process exits or is not ready in time.
     #[track_caller]
     pub fn start(command: &mut Command, folder: &Path, mut ready: impl FnMut() -> bool) -> Self {
         let name = Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -89,7 +89,7 @@ impl Daemon {
         let mut daemon = Self { child, log };
         wait_for(&format!("{name} to be ready"), DAEMON_DEADLINE, || {
             if let Ok(Some(status)) = daemon.child.try_wait() {
-                panic!("{name} ended with {status}:\n{}", daemon.said());
+                panic!("{name} ended with {status}:\n{}", daemon.output());
             }
             ready()
         });
@@ -100,8 +100,8 @@ impl Daemon {
         self.child.id()
     }
 
-    /// All it has said.
-    pub fn said(&self) -> String {
+    /// Returns the process's output so far.
+    pub fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 }

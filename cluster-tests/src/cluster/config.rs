@@ -5,37 +5,37 @@ use std::{
 };
 
 use super::Builder;
-use crate::{Shaper, ports, wire::End};
+use crate::{Shaper, ports, wire::WireEnd};
 
-/// Where a node lives and how it is reached; the same over all its restarts.
-pub(super) struct Place {
+/// A node's name, location, folder and addresses, which stay the same across restarts.
+pub(super) struct NodeSpec {
     pub name: String,
-    /// What starts it, if not this process does.
+    /// A wrapper command that starts the node, such as `nsenter`. Empty if the node is started directly.
     pub launcher: Vec<String>,
-    /// `None`: the one that a node is in when its file names none.
+    /// The node's region. With `None`, the configuration names no region and the default applies.
     pub region: Option<String>,
     zone: String,
     pub data: PathBuf,
     http: SocketAddr,
-    /// Where it hears other nodes.
+    /// The address on which the node listens for peers.
     pub peer: SocketAddr,
-    /// Where others reach it: itself, or its front in the shaper.
+    /// The address that peers connect to: `peer`, or the node's front socket in the shaper.
     pub advertised: SocketAddr,
 }
 
-/// How a node gets in.
+/// The seed addresses and the token with which a node joins.
 pub(super) struct Join<'a> {
     pub seeds: Vec<String>,
     pub token: &'a str,
 }
 
-impl Place {
+impl NodeSpec {
     pub(super) fn choose(
         index: usize,
         region: Option<String>,
         data: PathBuf,
         shaper: Option<&Shaper>,
-        end: Option<&End>,
+        end: Option<&WireEnd>,
     ) -> Self {
         let address = end.map_or(Ipv4Addr::LOCALHOST, |end| end.address);
         let free = || SocketAddr::from((address, ports::free().port()));
@@ -45,10 +45,11 @@ impl Place {
         Self { name, launcher, region, zone, data, http: free(), peer, advertised }
     }
 
-    /// The node's file, and its token's beside it.
+    /// Writes the node's configuration file, and its join token file if there is a token. Returns the configuration's
+    /// path.
     pub(super) fn write(&self, folder: &Path, builder: &Builder, join: Option<&Join<'_>>) -> PathBuf {
         let Self { name, launcher: _, region, zone, data, http, peer, advertised } = self;
-        let Builder { upstreams, http: http_keys, peer: peer_keys, more, .. } = builder;
+        let Builder { upstreams, http: http_keys, peer: peer_keys, extra_config, .. } = builder;
         let (data, is_open) = (data.display(), !http.ip().is_loopback());
         let place = region.as_ref().map_or_else(String::new, |region| {
             let dr = if region == "dr" { "dr = true\n" } else { "" };
@@ -73,7 +74,7 @@ impl Place {
             let seeds = format!("{:?}", join.seeds);
             text += &format!("[cluster]\njoin = {seeds}\njoin_token_file = \"{}\"\n", token.display());
         }
-        text += more;
+        text += extra_config;
         let file = folder.join(format!("{name}.toml"));
         fs::write(&file, text).expect("a file for the configuration");
         file

@@ -6,24 +6,24 @@ use std::{
 
 use crate::Content;
 
-/// Of a body that is made while it is sent.
+/// The size of each write when a generated body is streamed.
 const PART_BYTES: u64 = 1 << 20;
 
-/// One connection, one request at a time.
+/// An HTTP/1.1 connection that handles one request at a time.
 pub struct Connection {
     stream: BufReader<TcpStream>,
     host: String,
     body: Body,
 }
 
-/// Status and headers, the latter as written.
+/// A response's status and headers. Header names keep their original case.
 #[derive(Clone, Debug)]
 pub struct Head {
     pub status: u16,
     pub headers: Vec<(String, String)>,
 }
 
-/// What is left of the answer being read.
+/// The framing and the remaining length of the response body that is being read.
 enum Body {
     Left(u64),
     Chunked { left: u64 },
@@ -31,28 +31,28 @@ enum Body {
 }
 
 impl Connection {
-    pub(super) fn open(address: SocketAddr, patience: Duration) -> io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&address, patience)?;
+    pub(super) fn open(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
-        stream.set_write_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
         // Body reads larger than this buffer bypass it.
         Ok(Self { stream: BufReader::with_capacity(16 << 10, stream), host: address.to_string(), body: Body::Left(0) })
     }
 
-    /// Sends a request and reads the head of its answer. The body of the answer before must have been read.
+    /// Sends a request and reads the response head. The previous response's body must have been read.
     ///
     /// # Errors
-    /// When the connection breaks, or what comes is not HTTP/1.1.
+    /// Fails if the connection breaks or the response is not HTTP/1.1.
     pub fn send(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> io::Result<Head> {
         let request = self.request(method, path, headers, body.len() as u64);
         self.send_raw(method, &[request.as_bytes(), body].concat())
     }
 
-    /// As [`Connection::send`], with a body that need not fit into memory.
+    /// Like [`Connection::send`], but streams the body, so it need not fit in memory.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Connection::send`].
     pub fn send_content(
         &mut self,
         method: &str,
@@ -61,7 +61,7 @@ impl Connection {
         body: &Content,
     ) -> io::Result<Head> {
         let mut part = self.request(method, path, headers, body.len()).into_bytes();
-        // A short body goes with its head.
+        // Send the request head and the first part of the body in one write.
         let (mut filled, mut sent) = (part.len(), 0);
         part.resize(filled + usize::try_from(body.len().min(PART_BYTES)).unwrap_or_default(), 0);
         loop {
@@ -69,18 +69,18 @@ impl Connection {
             self.stream.get_mut().write_all(&part[..filled + n])?;
             (sent, filled) = (sent + n as u64, 0);
             if sent >= body.len() {
-                return self.answer(method);
+                return self.read_response_head(method);
             }
         }
     }
 
-    /// Sends `bytes` as they are, and reads the head of the answer as one to `method`.
+    /// Sends `bytes` unchanged and reads the response head. `method` determines whether the response has a body.
     ///
     /// # Errors
-    /// When the connection breaks, or what comes is not HTTP/1.1.
+    /// Fails if the connection breaks or the response is not HTTP/1.1.
     pub fn send_raw(&mut self, method: &str, bytes: &[u8]) -> io::Result<Head> {
         self.stream.get_mut().write_all(bytes)?;
-        self.answer(method)
+        self.read_response_head(method)
     }
 
     fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body_bytes: u64) -> String {
@@ -97,7 +97,7 @@ impl Connection {
         request + "\r\n"
     }
 
-    fn answer(&mut self, method: &str) -> io::Result<Head> {
+    fn read_response_head(&mut self, method: &str) -> io::Result<Head> {
         let head = loop {
             let head = self.read_head()?;
             if head.status != 100 {
@@ -110,21 +110,22 @@ impl Connection {
         } else if header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked")) {
             Body::Chunked { left: 0 }
         } else if let Some(length) = header("content-length") {
-            Body::Left(length.parse().map_err(|_| bad("Content-Length"))?)
+            Body::Left(length.parse().map_err(|_| protocol_error("Content-Length"))?)
         } else {
             Body::UntilClose
         };
         Ok(head)
     }
 
-    /// The next bytes of the body; 0 at its proper end.
+    /// Reads the next bytes of the body. Returns 0 once the body is complete.
     ///
     /// # Errors
-    /// `UnexpectedEof` when the body was cut by a FIN, else what the socket says.
+    /// `UnexpectedEof` if the server closed the connection early, or any other socket error.
     pub fn read_body(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if let Body::Chunked { left: 0 } = self.body {
             let size = self.line()?;
-            let size = u64::from_str_radix(size.split(';').next().unwrap_or_default(), 16).map_err(|_| bad("chunk"))?;
+            let size = u64::from_str_radix(size.split(';').next().unwrap_or_default(), 16)
+                .map_err(|_| protocol_error("chunk"))?;
             if size == 0 {
                 while !self.line()?.is_empty() {}
                 self.body = Body::Left(0);
@@ -147,7 +148,7 @@ impl Connection {
         self.body = match self.body {
             Body::Chunked { .. } => {
                 if left == 0 && !self.line()?.is_empty() {
-                    return Err(bad("end of chunk"));
+                    return Err(protocol_error("end of chunk"));
                 }
                 Body::Chunked { left }
             }
@@ -159,14 +160,14 @@ impl Connection {
     fn read_head(&mut self) -> io::Result<Head> {
         let first = self.line()?;
         let status = first.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).and_then(|code| code.parse().ok());
-        let status = status.ok_or_else(|| bad("status line"))?;
+        let status = status.ok_or_else(|| protocol_error("status line"))?;
         let mut headers = Vec::new();
         loop {
             let line = self.line()?;
             if line.is_empty() {
                 return Ok(Head { status, headers });
             }
-            let (name, value) = line.split_once(':').ok_or_else(|| bad("header"))?;
+            let (name, value) = line.split_once(':').ok_or_else(|| protocol_error("header"))?;
             headers.push((name.to_owned(), value.trim().to_owned()));
         }
     }
@@ -181,6 +182,6 @@ impl Connection {
     }
 }
 
-fn bad(what: &str) -> io::Error {
+fn protocol_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("not HTTP/1.1: {what}"))
 }

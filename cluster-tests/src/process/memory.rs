@@ -1,11 +1,11 @@
 use std::{fs, io};
 
-/// Resident memory of a process, in bytes, as `/proc/PID/status` says.
+/// The resident memory of a process in bytes, read from `/proc/PID/status`.
 #[derive(Clone, Copy, Debug)]
 pub struct Memory {
-    /// Heap and stacks: what "in bounded memory" is about.
+    /// Heap and stacks. The memory limits in tests apply to this value.
     pub anonymous: u64,
-    /// Mapped files: the page cache, which costs nobody anything.
+    /// Mapped files. The kernel can reclaim these pages at any time.
     pub file: u64,
 }
 
@@ -18,7 +18,7 @@ impl Memory {
         };
         match (kib("RssAnon:"), kib("RssFile:")) {
             (Some(anonymous), Some(file)) => Ok(Self { anonymous: anonymous << 10, file: file << 10 }),
-            // A process that has ended but was not waited for has no memory lines.
+            // A zombie process has no memory lines.
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }

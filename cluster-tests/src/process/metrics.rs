@@ -1,12 +1,14 @@
 use crate::Client;
 
-/// A reading of `/metrics`.
+/// A snapshot of a node's `/metrics`.
 #[derive(Clone, Debug)]
 pub struct Metrics(Vec<(String, f64)>);
 
 impl Metrics {
+    /// Fetches the metrics.
+    ///
     /// # Panics
-    /// When the node does not answer.
+    /// If the node does not respond.
     #[track_caller]
     pub fn of(client: &Client) -> Self {
         Self::parse(&client.get("/metrics").text())
@@ -22,8 +24,8 @@ impl Metrics {
         )
     }
 
-    /// The sum of all series of `name` that carry every one of `labels`, which are written `key="value"`; `None` when
-    /// there is none.
+    /// Returns the sum of all series of `name` that have all of `labels`, or `None` if no series matches. Labels are
+    /// written as `key="value"`.
     pub fn sum(&self, name: &str, labels: &[&str]) -> Option<f64> {
         let of = |series: &str| {
             let rest = series.strip_prefix(name)?;

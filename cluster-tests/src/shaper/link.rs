@@ -1,4 +1,5 @@
-//! What one direction between two nodes does to a datagram. Pure: the clock and the dice are arguments.
+//! Computes the delay or loss of a datagram on one direction of a link. The time and the random generator are
+//! arguments, so the code is deterministic.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -7,23 +8,23 @@ use std::{
 
 use crate::rng::Rng;
 
-/// One direction between two nodes.
+/// The properties of one direction between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Link {
-    /// One way, of each datagram.
+    /// The one-way delay of each datagram.
     pub delay: Duration,
-    /// Up to this much more, evenly spread. Datagrams keep their order, as they mostly do on a path through the internet.
+    /// The maximum extra delay, uniformly distributed. Datagrams keep their order, as they usually do on the internet.
     pub jitter: Duration,
-    /// `None`: as fast as the machine.
+    /// The rate limit. `None` means unlimited.
     pub bytes_per_second: Option<u64>,
-    /// Share of the datagrams that get lost, 0 to 1.
+    /// The fraction of datagrams that are lost, from 0 to 1.
     pub loss: f64,
-    /// What may wait for its turn on a link with a rate. Datagrams beyond it are dropped, as a router does.
+    /// The queue size of a rate-limited link. Datagrams that do not fit are dropped, as in a router.
     pub queue_bytes: u64,
 }
 
 impl Link {
-    /// Does nothing to anything.
+    /// A link without delay, loss or rate limit.
     pub const PERFECT: Self = Self {
         delay: Duration::ZERO,
         jitter: Duration::ZERO,
@@ -52,29 +53,30 @@ impl Link {
     }
 }
 
-/// What became of the datagrams of one direction.
+/// The datagram counters of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Sent on, or about to be.
+    /// Datagrams that were forwarded or are scheduled to be.
     pub passed: u64,
     pub passed_bytes: u64,
     pub lost: u64,
-    /// The queue was full.
+    /// Datagrams that were dropped because the queue was full.
     pub dropped: u64,
     pub cut: u64,
 }
 
-/// When the last datagram will have left a link with a rate. Directions that have it together share the rate and the queue.
+/// The time at which a rate-limited link will have sent its last queued datagram. Directions that share this value
+/// share the rate and the queue.
 pub(super) type FreeAt = Arc<Mutex<Option<Instant>>>;
 
-/// A [`Link`] at work.
+/// The runtime state of one direction of a [`Link`].
 #[derive(Clone, Debug)]
 pub(super) struct Direction {
     pub link: Link,
     pub is_cut: bool,
     pub counts: Counts,
     free_at: FreeAt,
-    /// When the last datagram arrives: the next arrives no sooner.
+    /// The arrival time of the latest datagram. The next one must not arrive earlier.
     last_due: Option<Instant>,
 }
 
@@ -91,12 +93,12 @@ impl Default for Direction {
 }
 
 impl Direction {
-    /// What it does from now on.
-    pub(super) fn lay(&mut self, link: Link, free_at: FreeAt) {
+    /// Replaces the link's properties and its rate limiter.
+    pub(super) fn configure(&mut self, link: Link, free_at: FreeAt) {
         (self.link, self.free_at) = (link, free_at);
     }
 
-    /// When a datagram that comes `now` is to be sent on; `None`: never.
+    /// Returns the time at which to forward a datagram that arrives at `now`, or `None` to drop it.
     pub(super) fn admit(&mut self, len_bytes: usize, now: Instant, rng: &mut Rng) -> Option<Instant> {
         if self.is_cut {
             self.counts.cut += 1;
@@ -108,7 +110,7 @@ impl Direction {
         }
         let mut due = now;
         if let Some(rate) = self.link.bytes_per_second {
-            // Nobody else has it now: the shaper is locked.
+            // This lock is never contended, because the caller holds the shaper's lock.
             let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
             let start = free_at.map_or(now, |free_at| free_at.max(now));
             let waiting_bytes = start.saturating_duration_since(now).as_secs_f64() * rate as f64;
@@ -146,7 +148,7 @@ mod tests {
         let mut direction = direction(Link { queue_bytes: 10_000, ..Link::PERFECT.bits_per_second(8_000_000) });
         let (now, mut rng) = (Instant::now(), Rng::new(1));
         let due: Vec<_> = (0..20).filter_map(|_| direction.admit(LEN_BYTES, now, &mut rng)).collect();
-        // One on the wire, ten waiting.
+        // One datagram is being sent and ten are queued.
         assert_eq!((due.len(), direction.counts.dropped), (11, 9));
         for (i, due) in due.iter().enumerate() {
             let wanted = Duration::from_millis(1 + i as u64);
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn directions_that_are_one_link_share_its_rate() {
+    fn directions_of_a_shared_link_share_its_rate() {
         let mut one = direction(Link::PERFECT.bits_per_second(8_000_000));
         let mut other = Direction { free_at: Arc::clone(&one.free_at), ..direction(one.link) };
         let (now, mut rng) = (Instant::now(), Rng::new(1));
@@ -178,16 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_the_share_it_says_and_a_seed_repeats_it() {
-        let fates = |seed| {
+    fn loss_matches_the_configured_rate_and_is_reproducible() {
+        let outcomes = |seed| {
             let mut direction = direction(Link::PERFECT.loss(0.2));
             let (now, mut rng) = (Instant::now(), Rng::new(seed));
             (0..10_000).map(|_| direction.admit(1, now, &mut rng).is_some()).collect::<Vec<_>>()
         };
-        let lost = fates(3).iter().filter(|passed| !**passed).count();
+        let lost = outcomes(3).iter().filter(|passed| !**passed).count();
         assert!((1800..2200).contains(&lost), "{lost}");
-        assert_eq!(fates(3), fates(3));
-        assert_ne!(fates(3), fates(4));
+        assert_eq!(outcomes(3), outcomes(3));
+        assert_ne!(outcomes(3), outcomes(4));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The sockets of the shaper, and the queue of what is under way.
+//! The shaper's socket tasks, and its queue of delayed datagrams.
 
 use std::{
     cmp::Reverse,
@@ -11,32 +11,33 @@ use std::{
 
 use tokio::{net::UdpSocket, runtime::Runtime, sync::mpsc, task::JoinHandle};
 
-use super::{Fate, NodeIndex, Shared};
+use super::{NodeIndex, Routing, Shared};
 
-/// The largest datagram there is.
-const DATAGRAM_BYTES: usize = 65_535;
-/// How long a guest that is silent keeps its socket.
-const GUEST_IDLE: Duration = Duration::from_secs(60);
-/// Guests of one node at a time; one more takes the place of any.
-const GUESTS: usize = 64;
-/// What waits between the sockets and the queue; beyond it a socket waits, and the kernel drops.
-const HANDOVER: usize = 4096;
+/// The maximum size of a UDP datagram.
+const MAX_DATAGRAM_BYTES: usize = 65_535;
+/// How long an idle guest keeps its socket.
+const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of guests per node. A further guest evicts an arbitrary one.
+const MAX_GUESTS: usize = 64;
+/// The capacity of the channel from the sockets to the delay queue. When it is full, the sockets stop reading and the
+/// kernel drops datagrams.
+const CHANNEL_CAPACITY: usize = 4096;
 
 #[derive(Clone)]
-pub(super) struct Relay(mpsc::Sender<Held>);
+pub(super) struct Relay(mpsc::Sender<DelayedDatagram>);
 
-/// A datagram under way.
-struct Held {
+/// A datagram that waits for its delivery time.
+struct DelayedDatagram {
     due: Instant,
     from: Arc<UdpSocket>,
     to: SocketAddr,
     bytes: Vec<u8>,
 }
 
-/// By time of arrival; those of the same instant in the order in which they came.
+/// An entry of the delay queue, ordered by delivery time and then by order of arrival.
 struct Queued {
     order: (Instant, u64),
-    held: Held,
+    datagram: DelayedDatagram,
 }
 
 impl PartialEq for Queued {
@@ -61,56 +62,58 @@ impl Ord for Queued {
 
 impl Relay {
     pub(super) fn start(runtime: &Runtime) -> Self {
-        let (send, receive) = mpsc::channel(HANDOVER);
+        let (send, receive) = mpsc::channel(CHANNEL_CAPACITY);
         runtime.spawn(deliver(receive));
         Self(send)
     }
 
-    /// Passes on what comes to the front of `node`, for ever.
-    pub(super) async fn front(self, node: NodeIndex, front: Arc<UdpSocket>, shared: Arc<Shared>) {
+    /// Relays the datagrams that arrive at the front of `node`, until the shaper is dropped.
+    pub(super) async fn run_front(self, node: NodeIndex, front: Arc<UdpSocket>, shared: Arc<Shared>) {
         let mut guests =
             Guests { node, front: Arc::clone(&front), shared: Arc::clone(&shared), known: BTreeMap::new() };
-        let mut buffer = vec![0; DATAGRAM_BYTES];
+        let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         loop {
             let Ok((len_bytes, sender)) = front.recv_from(&mut buffer).await else {
-                // An ICMP "port unreachable" for something sent before: of a node that is down.
+                // The error is an ICMP "port unreachable" for an earlier datagram to a node that is down.
                 continue;
             };
             let now = Instant::now();
-            let fate = shared.lock().fate(sender, node, len_bytes, now);
+            let routing = shared.lock().route(sender, node, len_bytes, now);
             let bytes = &buffer[..len_bytes];
-            match fate {
-                Fate::Dropped => {}
-                Fate::Sent { from, to, due } if due <= now => _ = from.send_to(bytes, to).await,
-                Fate::Sent { from, to, due } => _ = self.0.send(Held { due, from, to, bytes: bytes.to_vec() }).await,
-                Fate::Guest { to } => guests.pass(sender, to, bytes).await,
+            match routing {
+                Routing::Dropped => {}
+                Routing::Sent { from, to, due } if due <= now => _ = from.send_to(bytes, to).await,
+                Routing::Sent { from, to, due } => {
+                    _ = self.0.send(DelayedDatagram { due, from, to, bytes: bytes.to_vec() }).await
+                }
+                Routing::Guest { to } => guests.forward(sender, to, bytes).await,
             }
         }
     }
 }
 
 /// Sends each datagram when it is due.
-async fn deliver(mut arriving: mpsc::Receiver<Held>) {
+async fn deliver(mut arriving: mpsc::Receiver<DelayedDatagram>) {
     let mut queue: BinaryHeap<Reverse<Queued>> = BinaryHeap::new();
     let mut number = 0;
     loop {
-        let next = queue.peek().map(|Reverse(queued)| queued.held.due);
-        let held = match next {
+        let next = queue.peek().map(|Reverse(queued)| queued.datagram.due);
+        let datagram = match next {
             None => arriving.recv().await,
             Some(due) => match tokio::time::timeout_at(due.into(), arriving.recv()).await {
-                Ok(held) => held,
+                Ok(datagram) => datagram,
                 Err(_) => {
                     while let Some(Reverse(queued)) = queue.pop_if_due() {
-                        let Held { from, to, bytes, .. } = queued.held;
+                        let DelayedDatagram { from, to, bytes, .. } = queued.datagram;
                         let _ = from.send_to(&bytes, to).await;
                     }
                     continue;
                 }
             },
         };
-        let Some(held) = held else { return };
+        let Some(datagram) = datagram else { return };
         number += 1;
-        queue.push(Reverse(Queued { order: (held.due, number), held }));
+        queue.push(Reverse(Queued { order: (datagram.due, number), datagram }));
     }
 }
 
@@ -120,12 +123,12 @@ trait PopIfDue {
 
 impl PopIfDue for BinaryHeap<Reverse<Queued>> {
     fn pop_if_due(&mut self) -> Option<Reverse<Queued>> {
-        let is_due = self.peek().is_some_and(|Reverse(queued)| queued.held.due <= Instant::now());
+        let is_due = self.peek().is_some_and(|Reverse(queued)| queued.datagram.due <= Instant::now());
         if is_due { self.pop() } else { None }
     }
 }
 
-/// Senders without an address of a node, each with a socket of its own.
+/// The senders to one node that are not nodes themselves. Each has its own socket towards the node.
 struct Guests {
     node: NodeIndex,
     front: Arc<UdpSocket>,
@@ -134,10 +137,10 @@ struct Guests {
 }
 
 impl Guests {
-    async fn pass(&mut self, guest: SocketAddr, to: SocketAddr, bytes: &[u8]) {
+    async fn forward(&mut self, guest: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         self.known.retain(|_, (_, back)| !back.is_finished());
         if !self.known.contains_key(&guest) {
-            if self.known.len() >= GUESTS
+            if self.known.len() >= MAX_GUESTS
                 && let Some((_, (_, back))) = self.known.pop_first()
             {
                 back.abort();
@@ -145,7 +148,7 @@ impl Guests {
             let Ok(socket) = self.open(to).await else { return };
             let socket = Arc::new(socket);
             let back =
-                answers(self.node, guest, Arc::clone(&socket), Arc::clone(&self.front), Arc::clone(&self.shared));
+                relay_replies(self.node, guest, Arc::clone(&socket), Arc::clone(&self.front), Arc::clone(&self.shared));
             self.known.insert(guest, (socket, tokio::spawn(back)));
         }
         if let Some((socket, _)) = self.known.get(&guest) {
@@ -160,19 +163,19 @@ impl Guests {
     }
 }
 
-/// What the node says to the guest, until it has been silent for long.
-async fn answers(
+/// Relays the node's replies to a guest, until the node has sent none for `GUEST_IDLE_TIMEOUT`.
+async fn relay_replies(
     node: NodeIndex,
     guest: SocketAddr,
     socket: Arc<UdpSocket>,
     front: Arc<UdpSocket>,
     shared: Arc<Shared>,
 ) {
-    let mut buffer = vec![0; DATAGRAM_BYTES];
-    while let Ok(received) = tokio::time::timeout(GUEST_IDLE, socket.recv(&mut buffer)).await {
+    let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+    while let Ok(received) = tokio::time::timeout(GUEST_IDLE_TIMEOUT, socket.recv(&mut buffer)).await {
         let Ok(len_bytes) = received else { continue };
-        let hears = shared.lock().hears(node);
-        if hears {
+        let is_reachable = shared.lock().reaches_guests(node);
+        if is_reachable {
             let _ = front.send_to(&buffer[..len_bytes], guest).await;
         }
     }

@@ -23,7 +23,7 @@ impl Node {
         self.socket.send_to(&what.to_be_bytes(), to.front).unwrap();
     }
 
-    /// Number and sender of the next datagram.
+    /// Returns the number in the next datagram, and its sender.
     fn receive(&self) -> (u64, SocketAddr) {
         let mut buffer = [0; 8];
         let (_, from) = self.socket.recv_from(&mut buffer).unwrap();
@@ -31,7 +31,7 @@ impl Node {
     }
 }
 
-fn three() -> (Shaper, [Node; 3]) {
+fn shaper_with_three_nodes() -> (Shaper, [Node; 3]) {
     let shaper = Shaper::start(1);
     let nodes = [(); 3].map(|()| Node::of(&shaper));
     (shaper, nodes)
@@ -39,7 +39,7 @@ fn three() -> (Shaper, [Node; 3]) {
 
 #[test]
 fn nodes_see_each_other_where_they_are_advertised() {
-    let (_shaper, [a, b, c]) = three();
+    let (_shaper, [a, b, c]) = shaper_with_three_nodes();
     for (i, (from, to)) in [(&a, &b), (&b, &a), (&c, &b)].into_iter().enumerate() {
         from.send(to, i as u64);
         assert_eq!(to.receive(), (i as u64, from.front));
@@ -47,8 +47,8 @@ fn nodes_see_each_other_where_they_are_advertised() {
 }
 
 #[test]
-fn a_cut_has_directions_and_heals() {
-    let (shaper, [a, b, c]) = three();
+fn cuts_are_directional_and_can_be_healed() {
+    let (shaper, [a, b, c]) = shaper_with_three_nodes();
     shaper.cut_one_way(a.index, b.index);
     a.send(&b, 1);
     crate::wait_for("the cut to be counted", Duration::from_secs(60), || shaper.counts(a.index, b.index).cut == 1);
@@ -68,8 +68,8 @@ fn a_cut_has_directions_and_heals() {
 }
 
 #[test]
-fn a_delay_is_no_shorter_than_it_says_and_keeps_the_order() {
-    let (shaper, [a, b, _]) = three();
+fn datagrams_are_delayed_and_stay_in_order() {
+    let (shaper, [a, b, _]) = shaper_with_three_nodes();
     let delay = Duration::from_millis(80);
     shaper.set_one_way(a.index, b.index, Link::delayed(delay).jitter(Duration::from_millis(20)));
     let start = Instant::now();
@@ -83,9 +83,9 @@ fn a_delay_is_no_shorter_than_it_says_and_keeps_the_order() {
 }
 
 #[test]
-fn a_rate_holds() {
-    let (shaper, [a, b, _]) = three();
-    // 8 bytes each: 50 of them take 200 ms.
+fn the_rate_limit_is_enforced() {
+    let (shaper, [a, b, _]) = shaper_with_three_nodes();
+    // Each datagram has 8 bytes, so 50 of them take 200 ms at this rate.
     shaper.set(a.index, b.index, Link::PERFECT.bits_per_second(16_000));
     let start = Instant::now();
     (0..50).for_each(|i| a.send(&b, i));
@@ -95,7 +95,7 @@ fn a_rate_holds() {
 
 #[test]
 fn guests_are_answered_unless_the_node_is_isolated() {
-    let (shaper, [a, b, _]) = three();
+    let (shaper, [a, b, _]) = shaper_with_three_nodes();
     let guest = Socket::bind("127.0.0.1:0").unwrap();
     guest.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     guest.send_to(&1_u64.to_be_bytes(), a.front).unwrap();
@@ -114,8 +114,8 @@ fn guests_are_answered_unless_the_node_is_isolated() {
 }
 
 #[test]
-fn nothing_is_left_of_a_shaper_that_is_gone() {
-    let (shaper, [a, ..]) = three();
+fn dropping_the_shaper_frees_its_ports() {
+    let (shaper, [a, ..]) = shaper_with_three_nodes();
     drop(shaper);
     crate::wait_for("the port of the front to be free", Duration::from_secs(60), || Socket::bind(a.front).is_ok());
 }

@@ -2,13 +2,15 @@ use serde_json::json;
 
 use super::{
     Fault, Shared, lock,
-    wire::{Answer, Head, Manner},
+    wire::{Answer, BodyMode, Head},
 };
 use crate::Content;
 
-/// What to say to the request; `None` is to hang up.
+/// Returns the response to a request, with any matching fault applied. `None` means to close the connection without a
+/// response.
 pub(super) fn decide(shared: &Shared, head: &Head) -> Option<Answer> {
-    // Before the fault is looked up: who heals takes it away first, and then lets go whom it holds.
+    // Subscribe before looking up the fault. `heal` removes the faults and then notifies, so this order cannot miss the
+    // notification.
     let healed = shared.healed.subscribe();
     let fault = lock(&shared.faults).take(head);
     match fault {
@@ -19,32 +21,34 @@ pub(super) fn decide(shared: &Shared, head: &Head) -> Option<Answer> {
             Some(answer)
         }
         Some(Fault::Html) => {
-            let page = Content::held("<!doctype html><title>Sign in</title><p>Please sign in to the hotel's network.");
+            let page =
+                Content::from_bytes("<!doctype html><title>Sign in</title><p>Please sign in to the hotel's network.");
             Some(Answer::new(200, page).with("Content-Type", "text/html; charset=utf-8"))
         }
         Some(Fault::NoHead) => Some(Answer::error(405, "UNSUPPORTED")),
-        Some(Fault::NoRange) => Some(right(shared, head, false)),
-        Some(Fault::HoldHead) => Some(Answer { until: Some(healed), ..right(shared, head, true) }),
-        Some(Fault::HoldBody) => Some(Answer { body_until: Some(healed), ..right(shared, head, true) }),
-        Some(Fault::WrongBytesLater) => {
-            Some(Answer { body_until: Some(healed), ..bend(right(shared, head, true), Fault::WrongBytes) })
-        }
-        None => Some(right(shared, head, true)),
-        Some(fault) => Some(bend(right(shared, head, true), fault)),
+        Some(Fault::NoRange) => Some(normal_answer(shared, head, false)),
+        Some(Fault::HoldHead) => Some(Answer { hold_until: Some(healed), ..normal_answer(shared, head, true) }),
+        Some(Fault::HoldBody) => Some(Answer { hold_body_until: Some(healed), ..normal_answer(shared, head, true) }),
+        Some(Fault::WrongBytesLater) => Some(Answer {
+            hold_body_until: Some(healed),
+            ..apply_fault(normal_answer(shared, head, true), Fault::WrongBytes)
+        }),
+        None => Some(normal_answer(shared, head, true)),
+        Some(fault) => Some(apply_fault(normal_answer(shared, head, true), fault)),
     }
 }
 
-fn bend(mut answer: Answer, fault: Fault) -> Answer {
+fn apply_fault(mut answer: Answer, fault: Fault) -> Answer {
     match fault {
-        Fault::CutBody { after_bytes, how } => answer.manner = Manner::Cut { after_bytes, how },
-        Fault::Stall { after_bytes } => answer.manner = Manner::Stall { after_bytes },
-        Fault::Trickle { step_bytes, every } => answer.manner = Manner::Trickle { step_bytes, every },
+        Fault::CutBody { after_bytes, how } => answer.body_mode = BodyMode::Cut { after_bytes, how },
+        Fault::Stall { after_bytes } => answer.body_mode = BodyMode::Stall { after_bytes },
+        Fault::Trickle { step_bytes, every } => answer.body_mode = BodyMode::Trickle { step_bytes, every },
         Fault::DelayHead(delay) => answer.delay = delay,
         Fault::WrongBytes => answer.body = Content::seeded(0x0bad, answer.body.len()),
         Fault::WrongLength(off) => {
             let length = answer.range.end - answer.range.start;
             answer.claimed_length = Some(length.saturating_add_signed(off));
-            answer.manner = Manner::CloseAfter;
+            answer.body_mode = BodyMode::CloseAfter;
         }
         Fault::Status(..)
         | Fault::Html
@@ -60,8 +64,8 @@ fn bend(mut answer: Answer, fault: Fault) -> Answer {
     answer
 }
 
-/// What a registry that works would say.
-fn right(shared: &Shared, head: &Head, ranges: bool) -> Answer {
+/// Returns the response of a registry without faults. `ranges` is whether to honor `Range` headers.
+fn normal_answer(shared: &Shared, head: &Head, ranges: bool) -> Answer {
     if let Some((site, role)) = &shared.site {
         return site.answer(*role, head);
     }
@@ -75,33 +79,33 @@ fn right(shared: &Shared, head: &Head, ranges: bool) -> Answer {
     let Some(rest) = head.path.strip_prefix("/v2/") else {
         return Answer::error(404, "NOT_FOUND");
     };
-    let what = What::parse(rest);
+    let route = Route::parse(rest);
     let origin = head.header("host").unwrap_or_default();
-    if let Some(refusal) = lock(&shared.auth).refuse(head, what.repository(), origin) {
+    if let Some(refusal) = lock(&shared.auth).refuse(head, route.repository(), origin) {
         return refusal;
     }
     let store = lock(&shared.store);
-    match what {
-        What::Ping => Answer::json(200, &json!({})),
-        What::Manifest(repository, reference) => {
+    match route {
+        Route::Ping => Answer::json(200, &json!({})),
+        Route::Manifest(repository, reference) => {
             let Some((media_type, content)) = store.manifest(repository, reference) else {
                 return Answer::error(404, "MANIFEST_UNKNOWN");
             };
             let digest = content.digest().to_owned();
             Answer::new(200, content).with("Content-Type", media_type).with("Docker-Content-Digest", &digest)
         }
-        What::Blob(repository, digest) => match store.blob(repository, digest) {
+        Route::Blob(repository, digest) => match store.blob(repository, digest) {
             None => Answer::error(404, "BLOB_UNKNOWN"),
             Some(content) => match store.redirect(&content) {
-                Some(location) => Answer::new(307, Content::held("")).with("Location", &location),
+                Some(location) => Answer::new(307, Content::from_bytes("")).with("Location", &location),
                 None => blob(head, content, ranges),
             },
         },
-        What::Tags(repository) => match store.tags(repository) {
+        Route::Tags(repository) => match store.tags(repository) {
             None => Answer::error(404, "NAME_UNKNOWN"),
             Some(tags) => Answer::json(200, &json!({"name": repository, "tags": tags})),
         },
-        What::Other => Answer::error(404, "NOT_FOUND"),
+        Route::Other => Answer::error(404, "NOT_FOUND"),
     }
 }
 
@@ -120,7 +124,7 @@ pub(super) fn blob(head: &Head, content: Content, ranges: bool) -> Answer {
     answer.with("Content-Range", &format!("bytes {start}-{}/{length}", end - 1))
 }
 
-/// One range only; `start..end`.
+/// Parses a `Range` header with a single range. Returns its start and its exclusive end.
 fn parse_range(text: &str, length: u64) -> Option<(u64, u64)> {
     let (start, end) = text.strip_prefix("bytes=")?.split_once('-')?;
     let (start, end) = match (start, end) {
@@ -131,7 +135,7 @@ fn parse_range(text: &str, length: u64) -> Option<(u64, u64)> {
     (start < end).then_some((start, end))
 }
 
-enum What<'a> {
+enum Route<'a> {
     Ping,
     Manifest(&'a str, &'a str),
     Blob(&'a str, &'a str),
@@ -139,7 +143,7 @@ enum What<'a> {
     Other,
 }
 
-impl<'a> What<'a> {
+impl<'a> Route<'a> {
     fn parse(rest: &'a str) -> Self {
         if rest.is_empty() {
             return Self::Ping;

@@ -4,7 +4,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::wire::{Answer, Head};
 
-/// How the upstream asks who is there.
+/// The authentication that the upstream requires.
 #[derive(Clone, Debug, Default)]
 pub enum Auth {
     #[default]
@@ -13,36 +13,36 @@ pub enum Auth {
         user: String,
         password: String,
     },
-    /// As [`Auth::Basic`], for several that may come.
+    /// Like [`Auth::Basic`], but accepts any of several pairs of user and password.
     Logins(Vec<(String, String)>),
     /// The distribution spec's token flow, with `/token` on the same origin.
     Bearer {
-        /// Without it anybody gets a token.
+        /// The user and password that `/token` requires. With `None`, it issues tokens to any client.
         login: Option<(String, String)>,
-        /// As `expires_in` says it.
+        /// The `expires_in` value in token responses.
         expires_in_seconds: u64,
-        /// What a token that was expired by [`super::Upstream::expire_tokens`] is answered with: 401 with a new challenge,
-        /// or what registries were seen to do instead: 400 (ECR Public) or 403.
+        /// The status for a token expired by [`super::Upstream::expire_tokens`]. 401 comes with a new challenge. Some
+        /// real registries answer 400 (ECR Public) or 403 instead.
         expired_status: u16,
     },
 }
 
 impl Auth {
-    /// Tokens for anybody, as Docker Hub gives them.
+    /// Returns token authentication that needs no login, as on Docker Hub.
     pub const fn anonymous_tokens() -> Self {
         Self::Bearer { login: None, expires_in_seconds: 300, expired_status: 401 }
     }
 }
 
 #[derive(Default)]
-pub(super) struct Gate {
+pub(super) struct Authenticator {
     auth: Auth,
     issued: u64,
-    /// Token and scope.
+    /// The valid tokens, each with its scope.
     valid: HashSet<(String, String)>,
 }
 
-impl Gate {
+impl Authenticator {
     pub(super) fn set(&mut self, auth: Auth) {
         *self = Self { auth, issued: self.issued, valid: HashSet::new() };
     }
@@ -51,15 +51,16 @@ impl Gate {
         self.valid.clear();
     }
 
-    /// The refusal of a request for `repository`, if it is refused. `origin` is the address that the client used.
+    /// Returns an error response if the request may not access `repository`. `origin` is the address that the client
+    /// used.
     pub(super) fn refuse(&self, head: &Head, repository: Option<&str>, origin: &str) -> Option<Answer> {
         let presented = head.header("authorization");
         match &self.auth {
             Auth::None => None,
-            Auth::Basic { user, password } => (presented != Some(&basic(user, password))).then(wants_password),
+            Auth::Basic { user, password } => (presented != Some(&basic(user, password))).then(basic_challenge),
             Auth::Logins(logins) => {
                 let known = logins.iter().any(|(user, password)| presented == Some(&basic(user, password)));
-                (!known).then(wants_password)
+                (!known).then(basic_challenge)
             }
             Auth::Bearer { expired_status, .. } => {
                 let scope = repository.map(|name| format!("repository:{name}:pull")).unwrap_or_default();
@@ -83,7 +84,7 @@ impl Gate {
         }
     }
 
-    /// The answer of `/token`.
+    /// Answers a request for `/token`.
     pub(super) fn token(&mut self, head: &Head) -> Answer {
         let Auth::Bearer { login, expires_in_seconds, .. } = &self.auth else {
             return Answer::error(404, "NOT_FOUND");
@@ -110,6 +111,6 @@ fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
 }
 
-fn wants_password() -> Answer {
+fn basic_challenge() -> Answer {
     Answer::error(401, "UNAUTHORIZED").with("WWW-Authenticate", "Basic realm=\"upstream\"")
 }

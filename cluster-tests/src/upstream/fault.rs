@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::wire::Head;
 
-/// Which requests a fault is for.
+/// Selects the requests that a fault applies to.
 #[derive(Clone, Debug)]
 pub struct On {
     method: Option<&'static str>,
@@ -12,12 +12,12 @@ pub struct On {
 #[derive(Clone, Debug)]
 enum Path {
     Any,
-    /// `/manifests/…` and `/blobs/…` of any repository, or one reference of them.
+    /// Matches paths that contain this text, such as `/blobs/`.
     Contains(String),
     Ends(String),
 }
 
-/// How often.
+/// The number of matching requests that a fault applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Times {
     Once,
@@ -32,41 +32,41 @@ pub enum Cut {
     Reset,
 }
 
-/// What to do instead of the right thing.
+/// A way for the upstream to misbehave.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// An answer of this status with these headers and an error of the registry protocol.
+    /// Responds with this status, these headers and an OCI error body.
     Status(u16, Vec<(&'static str, String)>),
-    /// The right head, `after_bytes` of this answer's body, then the end of the connection.
+    /// Sends the correct headers and `after_bytes` of the body, then closes the connection.
     CutBody { after_bytes: u64, how: Cut },
-    /// The right head, `after_bytes` of the body, then silence with an open connection.
+    /// Sends the correct headers and `after_bytes` of the body, then stays silent with the connection open.
     Stall { after_bytes: u64 },
-    /// The body in steps of `step_bytes`, one per `every`.
+    /// Sends `step_bytes` of the body after each pause of `every`.
     Trickle { step_bytes: u64, every: Duration },
-    /// The head comes late.
+    /// Delays the response headers by this time.
     DelayHead(Duration),
-    /// The head comes once the upstream is healed: the test says when, and no clock.
+    /// Holds back the whole response until the test calls `heal`.
     HoldHead,
-    /// The head comes at once, and the body once the upstream is healed.
+    /// Sends the headers at once, and holds back the body until the test calls `heal`.
     HoldBody,
-    /// Other bytes of the right length.
+    /// Sends wrong bytes of the correct length.
     WrongBytes,
-    /// As [`Fault::WrongBytes`], which come once the upstream is healed; the head comes at once.
+    /// Like [`Fault::WrongBytes`], but holds back the body until the test calls `heal`.
     WrongBytesLater,
-    /// A `Content-Length` that is this much off; the body is what it is, and the connection ends after it.
+    /// Adds this offset to `Content-Length`, sends the real body, and closes the connection.
     WrongLength(i64),
-    /// A sign-in page, with 200 and `text/html`.
+    /// Responds with 200 and an HTML sign-in page, like a captive portal.
     Html,
     /// Closes the connection without an answer.
     HangUp,
-    /// 405: registries without HEAD.
+    /// Responds with 405, like a registry that does not support HEAD.
     NoHead,
-    /// 200 with everything, whatever `Range` asks.
+    /// Ignores `Range` and responds with 200 and the full body.
     NoRange,
 }
 
 impl Fault {
-    /// 429 with `Retry-After`.
+    /// Returns a fault that responds with 429 and `Retry-After`.
     pub fn too_many(retry_after_seconds: u64) -> Self {
         Self::Status(429, vec![("Retry-After", retry_after_seconds.to_string())])
     }
@@ -101,7 +101,7 @@ impl On {
         Self { method: None, path: Path::Ends("/token".into()) }
     }
 
-    /// Only requests of `method`.
+    /// Restricts the match to requests with `method`.
     pub const fn by(mut self, method: &'static str) -> Self {
         self.method = Some(method);
         self
@@ -125,7 +125,7 @@ impl Script {
         self.0.push((on, times, fault));
     }
 
-    /// The fault for this request; it is used up by one.
+    /// Returns the first fault that matches the request, and decrements its remaining count.
     pub(super) fn take(&mut self, head: &Head) -> Option<Fault> {
         let at = self.0.iter().position(|(on, times, _)| *times != Times::N(0) && on.matches(head))?;
         let (_, times, fault) = &mut self.0[at];

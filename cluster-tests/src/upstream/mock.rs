@@ -24,13 +24,13 @@ use crate::{Content, Image, image::OCI_INDEX, ports};
 /// The job of one host of a registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// The host that image names begin with.
+    /// The host that appears in image references.
     Registry,
-    /// The registry that it forwards to.
+    /// A second registry, to which the first one redirects.
     Backend,
-    /// A token service on a host of its own, or the ECR API.
+    /// A token service on a separate host, or the ECR API.
     Tokens,
-    /// Blob storage, and other hosts that are no registry.
+    /// Blob storage, or any other host that is not a registry.
     Storage,
 }
 
@@ -48,13 +48,13 @@ pub(super) struct Site {
     /// Descriptors of referrers, by repository and subject.
     referrers: Mutex<HashMap<(String, String), Vec<Value>>>,
     tokens: Mutex<sign_in::Issued>,
-    /// Blobs that a redirect has named, by digest.
+    /// The blobs for which a signed URL was issued, by digest.
     signed: Mutex<HashMap<String, Content>>,
     manifest_gets: Mutex<u64>,
 }
 
 impl Mock {
-    /// An empty registry.
+    /// Starts an empty registry that behaves as `profile` describes.
     pub fn start(profile: &'static Profile) -> Self {
         let tokens_elsewhere =
             matches!(profile.sign_in, SignIn::Ecr) || profile.tokens().is_some_and(|tokens| tokens.on_other_host);
@@ -65,7 +65,8 @@ impl Mock {
             (Role::Storage, matches!(profile.blobs, Blobs::Storage(_))),
         ];
         let addresses = roles.into_iter().filter(|(_, exists)| *exists).map(|(role, _)| {
-            // Clients written in Go keep `Authorization` in a redirect that changes only the port.
+            // Give the storage host another IP address, because Go clients forward `Authorization` if a redirect
+            // changes only the port.
             let ip = if role == Role::Storage { Ipv4Addr::new(127, 0, 0, 2) } else { Ipv4Addr::LOCALHOST };
             (role, SocketAddr::from((ip, ports::free().port())))
         });
@@ -87,9 +88,10 @@ impl Mock {
         Self { hosts: hosts.collect(), site }
     }
 
-    /// The tables of a node's configuration that lead each profile's host to its mock.
+    /// Returns the node configuration that maps each profile's host to its mock.
     pub fn configuration(mocks: &[Self]) -> String {
-        // A node knows the real token services by name; those of the mocks have to be listed.
+        // Nodes allow the real token services by default, but the mocks' token services must be listed in
+        // `realm_allow`.
         let realms = mocks.iter().filter(|mock| mock.profile().tokens().is_some());
         let realms = realms.filter(|mock| mock.site.token_role() != Role::Registry);
         let realms: Vec<_> = realms.map(|mock| mock.site.addresses[&mock.site.token_role()].to_string()).collect();
@@ -115,7 +117,7 @@ impl Mock {
         self.site.addresses[&Role::Registry].to_string()
     }
 
-    /// The value of a secret with which a cache rule signs in.
+    /// Returns the secret value that a cache rule needs to authenticate to this mock.
     pub fn secret(&self) -> Value {
         let (user, password) = self.site.login();
         match self.profile().sign_in {
@@ -129,7 +131,7 @@ impl Mock {
         self.site.owns(authorization)
     }
 
-    /// Holds `image` with all it names in `repository`, and points `tag` at it.
+    /// Stores `image` with its blobs and child images in `repository`, and points `tag` at it.
     pub fn put(&self, repository: &str, tag: &str, image: &Image) {
         let mut store = lock(&self.site.store);
         store.put_image(repository, image);
@@ -140,10 +142,11 @@ impl Mock {
         lock(&self.site.store).put_blob(repository, content);
     }
 
-    /// Holds a manifest that has a `subject`. Without the referrers API it also updates the fallback tag, as clients do.
+    /// Stores a manifest that has a `subject`. If the profile lacks the referrers API, also updates the fallback tag,
+    /// as clients do.
     ///
     /// # Panics
-    /// When the manifest has no subject.
+    /// If the manifest has no subject.
     pub fn put_referrer(&self, repository: &str, referrer: &Image) {
         let manifest: Value = serde_json::from_slice(&referrer.manifest.bytes()).expect("a manifest is JSON");
         let subject = manifest["subject"]["digest"].as_str().expect("a referrer has a subject");
@@ -162,7 +165,7 @@ impl Mock {
         }
     }
 
-    /// Makes every token that was issued so far an expired one.
+    /// Expires every token issued so far.
     pub fn expire_tokens(&self) {
         lock(&self.site.tokens).expire();
     }
@@ -194,7 +197,7 @@ impl Site {
             return Answer::error(400, "UNSUPPORTED");
         }
         let (Role::Registry | Role::Backend, Some(rest)) = (role, head.path.strip_prefix("/v2/")) else {
-            return Answer::new(404, Content::held("<!doctype html><title>Not found</title>"))
+            return Answer::new(404, Content::from_bytes("<!doctype html><title>Not found</title>"))
                 .with("Content-Type", "text/html");
         };
         let forward = |target: &str| content::redirect(307, &format!("{}/v2/{target}", self.url(Role::Backend)));

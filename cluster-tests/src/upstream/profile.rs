@@ -1,4 +1,5 @@
-//! How real registries differ from plain distribution, as data. `docs/upstreams.md` names the source of each entry.
+//! Describes how real registries differ from the reference implementation, `distribution`. `docs/upstreams.md` names
+//! the source of each entry.
 
 /// The behaviour of one registry. Fields that a profile does not set are those of [`PLAIN`].
 #[derive(Clone, Copy, Debug)]
@@ -31,17 +32,17 @@ pub enum SignIn {
     Bearer(Tokens),
 }
 
-/// A token service, and the challenge that leads to it.
+/// A token service, and the `WWW-Authenticate` challenge that points to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Tokens {
     pub path: &'static str,
-    /// The challenge's `service` as it is written, with or without quotes.
+    /// The challenge's `service` value verbatim, including any quotes.
     pub service: Option<&'static str>,
     pub on_other_host: bool,
-    /// The members of the reply that hold the token.
+    /// The JSON members of the token response that contain the token.
     pub members: &'static [&'static str],
     pub expires_in_seconds: Option<u64>,
-    /// One scope that every challenge names; any token is then good for all repositories.
+    /// A scope that every challenge names. If set, any token is valid for all repositories.
     pub fixed_scope: Option<&'static str>,
     /// The action that a token needs for `tags/list`.
     pub list_action: &'static str,
@@ -49,20 +50,20 @@ pub struct Tokens {
     pub needs_scope: bool,
     /// The status for a token that has expired. Only 401 comes with a challenge.
     pub expired_status: u16,
-    /// The challenge for a valid token that lacks the permission, if it is not the Bearer one.
+    /// The challenge sent when a valid token lacks permission. `None` means the usual Bearer challenge.
     pub denial_challenge: Option<&'static str>,
 }
 
 /// The credential that a client must present for a public repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Nothing, although `/v2/` may challenge.
+    /// No credential, although `/v2/` may still send a challenge.
     Open,
-    /// Nothing for GET, an anonymous token for HEAD.
+    /// No credential for GET, but an anonymous token for HEAD.
     OpenButHead,
     /// An anonymous token.
     Token,
-    /// The login: no repository is public.
+    /// A login, because no repository is public.
     Login,
 }
 
@@ -80,12 +81,14 @@ pub enum Unknown {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forward {
     No,
-    /// Everything, to a registry that has its own sign-in.
+    /// Redirects every request to a registry that has its own authentication.
     All,
-    /// Everything but `/v2/`, to an open registry that has the repositories below this path. Only referrers keep their query.
+    /// Redirects everything except `/v2/` to an open registry, which has the repositories below this path. Only
+    /// referrers requests keep their query.
     Below(&'static str),
 }
 
+/// How a registry serves a GET of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blobs {
     Direct,
@@ -95,12 +98,13 @@ pub enum Blobs {
     Relative,
 }
 
+/// How a registry answers a HEAD of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobHead {
     LikeGet,
-    /// The registry answers itself, although it redirects GET.
+    /// The registry answers HEAD itself, although it redirects GET.
     Direct,
-    /// 401, whatever the token.
+    /// The registry answers 401 even with a valid token.
     Unauthorized,
     /// Redirected like GET, to a URL that answers HEAD with 403.
     SignedForGet,
@@ -117,7 +121,7 @@ pub enum DigestHeader {
 /// How `tags/list` is divided into pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tags {
-    /// All at once, unless the client sends `n`.
+    /// All tags on one page, unless the client sends `n`.
     OnRequest,
     /// 100 a page, unless the client sends `n`.
     Default100,
@@ -158,7 +162,7 @@ const fn tokens(path: &'static str, service: &'static str) -> Tokens {
     Tokens { path, service: Some(service), ..TOKENS }
 }
 
-/// The behaviour of distribution with token authentication and a local disk.
+/// The behaviour of `distribution` with token authentication and a local disk.
 const PLAIN: Profile = Profile {
     name: "",
     host: "",
@@ -189,7 +193,7 @@ const GHCR: Profile = Profile {
     ..PLAIN
 };
 
-/// The built-in upstreams, then the three products that operators run themselves.
+/// The profiles of the built-in upstreams, followed by three self-hosted products.
 pub static PROFILES: [Profile; 18] = [
     Profile {
         name: "docker-hub",

@@ -1,13 +1,13 @@
-/// A request as it arrived, and what became of it.
+/// A recorded request, with the status and size of its response.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
-    /// Without the query.
+    /// The path without the query.
     pub path: String,
     pub query: String,
-    /// Names in lower case.
+    /// The headers, with lower-case names.
     pub headers: Vec<(String, String)>,
-    /// 0 until the answer's head is written, and for a connection that was dropped without one.
+    /// The response status. It is 0 until a response is chosen, and stays 0 if the connection is closed without one.
     pub status: u16,
     pub sent_bytes: u64,
 }
@@ -19,33 +19,34 @@ impl Request {
 }
 
 #[derive(Default)]
-pub(super) struct Record {
+pub(super) struct RequestLog {
     requests: Vec<Request>,
-    /// Counts [`Record::clear`], so that an answer still under way does not write into another request's line.
+    /// The number of [`RequestLog::clear`] calls. It keeps a response that began before a clear from updating a later
+    /// request's entry.
     generation: usize,
 }
 
-/// Where one request's line is.
+/// Identifies one request's entry in the log.
 #[derive(Clone, Copy)]
-pub(super) struct Line {
+pub(super) struct EntryId {
     generation: usize,
     index: usize,
 }
 
-impl Record {
-    pub(super) fn begin(&mut self, request: Request) -> Line {
+impl RequestLog {
+    pub(super) fn begin(&mut self, request: Request) -> EntryId {
         self.requests.push(request);
-        Line { generation: self.generation, index: self.requests.len() - 1 }
+        EntryId { generation: self.generation, index: self.requests.len() - 1 }
     }
 
-    pub(super) fn status(&mut self, line: Line, status: u16) {
-        if let Some(request) = self.at(line) {
+    pub(super) fn set_status(&mut self, entry: EntryId, status: u16) {
+        if let Some(request) = self.get_mut(entry) {
             request.status = status;
         }
     }
 
-    pub(super) fn sent(&mut self, line: Line, bytes: u64) {
-        if let Some(request) = self.at(line) {
+    pub(super) fn add_sent_bytes(&mut self, entry: EntryId, bytes: u64) {
+        if let Some(request) = self.get_mut(entry) {
             request.sent_bytes += bytes;
         }
     }
@@ -59,10 +60,10 @@ impl Record {
         self.generation += 1;
     }
 
-    fn at(&mut self, line: Line) -> Option<&mut Request> {
-        if line.generation != self.generation {
+    fn get_mut(&mut self, entry: EntryId) -> Option<&mut Request> {
+        if entry.generation != self.generation {
             return None;
         }
-        self.requests.get_mut(line.index)
+        self.requests.get_mut(entry.index)
     }
 }

@@ -8,7 +8,7 @@ use tokio::{
 
 use super::{
     Request, Shared, answer, lock,
-    wire::{Head, Then},
+    wire::{AfterResponse, Head},
 };
 
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
@@ -25,7 +25,7 @@ async fn connection(mut stream: TcpStream, shared: Arc<Shared>) {
     let _ = stream.set_nodelay(true);
     let mut buffer = Vec::new();
     while let Some(head) = Head::read(&mut stream, &mut buffer).await {
-        let line = lock(&shared.record).begin(Request {
+        let entry = lock(&shared.record).begin(Request {
             method: head.method.clone(),
             path: head.path.clone(),
             query: head.query.clone(),
@@ -34,22 +34,22 @@ async fn connection(mut stream: TcpStream, shared: Arc<Shared>) {
             sent_bytes: 0,
         });
         let Some(answer) = answer::decide(&shared, &head) else { return };
-        lock(&shared.record).status(line, answer.status);
-        let sent = |line, bytes| lock(&shared.record).sent(line, bytes);
-        match answer.write(&mut stream, &head.method, line, sent).await {
-            Ok(Then::Next) => {}
-            Ok(Then::Close) => {
-                // Waits for the client's own end, so that unread bytes of its do not turn the FIN into a RST.
+        lock(&shared.record).set_status(entry, answer.status);
+        let sent = |entry, bytes| lock(&shared.record).add_sent_bytes(entry, bytes);
+        match answer.write(&mut stream, &head.method, entry, sent).await {
+            Ok(AfterResponse::KeepAlive) => {}
+            Ok(AfterResponse::Close) => {
+                // Read until the client closes its side. Closing with unread data would send a RST instead of a FIN.
                 let _ = stream.shutdown().await;
                 let drained = async { while stream.read(&mut [0; 1024]).await.is_ok_and(|n| n > 0) {} };
                 let _ = tokio::time::timeout(Duration::from_secs(10), drained).await;
                 return;
             }
-            Ok(Then::Reset) => {
+            Ok(AfterResponse::Reset) => {
                 let _ = stream.set_zero_linger();
                 return;
             }
-            Ok(Then::Silence) => {
+            Ok(AfterResponse::Stall) => {
                 while stream.read(&mut [0; 1024]).await.is_ok_and(|n| n > 0) {}
                 return;
             }

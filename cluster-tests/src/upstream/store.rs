@@ -9,7 +9,7 @@ use crate::{Content, Image};
 #[derive(Default)]
 pub(super) struct Store {
     repositories: BTreeMap<String, Repository>,
-    /// What `/cdn/` serves: blobs that another upstream sent clients here for.
+    /// The blobs served below `/cdn/`, which another upstream redirected clients to.
     cdn: HashMap<String, Content>,
     redirect: Option<Redirect>,
 }
@@ -35,23 +35,23 @@ impl Store {
         for blob in &image.blobs {
             self.put_blob(repository, blob);
         }
-        let held = self.repositories.entry(repository.to_owned()).or_default();
-        held.manifests.insert(image.digest().to_owned(), (image.media_type, image.manifest.clone()));
+        let stored = self.repositories.entry(repository.to_owned()).or_default();
+        stored.manifests.insert(image.digest().to_owned(), (image.media_type, image.manifest.clone()));
     }
 
     pub(super) fn put_blob(&mut self, repository: &str, content: &Content) {
-        let held = self.repositories.entry(repository.to_owned()).or_default();
-        held.blobs.insert(content.digest().to_owned(), content.clone());
+        let stored = self.repositories.entry(repository.to_owned()).or_default();
+        stored.blobs.insert(content.digest().to_owned(), content.clone());
     }
 
     pub(super) fn tag(&mut self, repository: &str, tag: &str, digest: &str) {
-        let held = self.repositories.entry(repository.to_owned()).or_default();
-        held.tags.insert(tag.to_owned(), digest.to_owned());
+        let stored = self.repositories.entry(repository.to_owned()).or_default();
+        stored.tags.insert(tag.to_owned(), digest.to_owned());
     }
 
     pub(super) fn untag(&mut self, repository: &str, tag: &str) {
-        if let Some(held) = self.repositories.get_mut(repository) {
-            held.tags.remove(tag);
+        if let Some(stored) = self.repositories.get_mut(repository) {
+            stored.tags.remove(tag);
         }
     }
 
@@ -60,9 +60,9 @@ impl Store {
     }
 
     pub(super) fn manifest(&self, repository: &str, reference: &str) -> Option<(&'static str, Content)> {
-        let held = self.repositories.get(repository)?;
-        let digest = if reference.contains(':') { reference } else { held.tags.get(reference)? };
-        held.manifests.get(digest).cloned()
+        let stored = self.repositories.get(repository)?;
+        let digest = if reference.contains(':') { reference } else { stored.tags.get(reference)? };
+        stored.manifests.get(digest).cloned()
     }
 
     pub(super) fn blob(&self, repository: &str, digest: &str) -> Option<Content> {
@@ -81,7 +81,7 @@ impl Store {
         self.redirect = Some(Redirect { url, to });
     }
 
-    /// Where the blob is to be fetched instead; its content is put there first.
+    /// If redirects are enabled, copies the blob to the CDN upstream and returns its URL there.
     pub(super) fn redirect(&self, content: &Content) -> Option<String> {
         let redirect = self.redirect.as_ref()?;
         lock(&redirect.to.store).cdn.insert(content.digest().to_owned(), content.clone());

@@ -23,14 +23,14 @@ fn blob_path(content: &Content) -> String {
 }
 
 #[test]
-fn it_serves_manifests_blobs_and_ranges_and_counts_them() {
+fn manifests_blobs_and_ranges_are_served_and_counted() {
     let (upstream, client, image) = with_image();
     let manifest = client.get("/v2/library/app/manifests/latest");
     assert_eq!((manifest.status, manifest.body), (200, image.manifest.bytes().to_vec()));
     assert_eq!(manifest.headers.iter().find(|(name, _)| name == "Content-Type").unwrap().1, image::OCI_MANIFEST);
     let layer = &image.layers()[0];
     let fetched = client.fetch(&blob_path(layer), &[]);
-    assert!(fetched.is(layer));
+    assert!(fetched.matches(layer));
     let part = client.request("GET", &blob_path(layer), &[("Range", "bytes=1000-1999")], b"");
     assert_eq!((part.status, part.body), (206, layer.range(1000, 2000).to_vec()));
     assert_eq!(client.request("GET", &blob_path(layer), &[("Range", "bytes=999999999-")], b"").status, 416);
@@ -42,7 +42,7 @@ fn it_serves_manifests_blobs_and_ranges_and_counts_them() {
 }
 
 #[test]
-fn bodies_are_cut_both_ways_and_stall() {
+fn bodies_can_end_in_a_fin_or_a_reset_or_stall() {
     let (upstream, client, image) = with_image();
     let layer = &image.layers()[0];
     for how in [Cut::Fin, Cut::Reset] {
@@ -56,15 +56,15 @@ fn bodies_are_cut_both_ways_and_stall() {
     upstream.fault(On::blobs(), Times::Once, Fault::Stall { after_bytes: 1000 });
     let mut stalled = TcpStream::connect(client.address()).unwrap();
     write!(stalled, "GET {} HTTP/1.1\r\nHost: upstream\r\n\r\n", blob_path(layer)).unwrap();
-    let (mut came, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
-    let body_bytes = |came: &[u8]| {
-        let head = came.windows(4).position(|window| window == b"\r\n\r\n")?;
-        Some(came.len() - head - 4)
+    let (mut received, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
+    let body_bytes = |received: &[u8]| {
+        let head = received.windows(4).position(|window| window == b"\r\n\r\n")?;
+        Some(received.len() - head - 4)
     };
-    while body_bytes(&came) != Some(1000) {
+    while body_bytes(&received) != Some(1000) {
         let n = stalled.read(&mut buffer).unwrap();
-        assert!(n > 0, "cut after {} B", came.len());
-        came.extend_from_slice(&buffer[..n]);
+        assert!(n > 0, "cut after {} B", received.len());
+        received.extend_from_slice(&buffer[..n]);
     }
     stalled.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let silence = stalled.read(&mut buffer).unwrap_err().kind();
@@ -73,12 +73,12 @@ fn bodies_are_cut_both_ways_and_stall() {
 }
 
 #[test]
-fn it_lies_about_bytes_length_and_kind() {
+fn faults_change_the_bytes_length_content_type_or_status() {
     let (upstream, client, image) = with_image();
     let layer = &image.layers()[0];
     upstream.fault(On::blobs(), Times::Once, Fault::WrongBytes);
     let wrong = client.fetch(&blob_path(layer), &[]);
-    assert!(wrong.complete && wrong.received_bytes == layer.len() && !wrong.is(layer));
+    assert!(wrong.complete && wrong.received_bytes == layer.len() && !wrong.matches(layer));
     upstream.fault(On::blobs(), Times::Once, Fault::WrongLength(10));
     assert!(!client.fetch(&blob_path(layer), &[]).complete);
     upstream.fault(On::blobs(), Times::Once, Fault::WrongLength(-10));
@@ -98,7 +98,7 @@ fn it_lies_about_bytes_length_and_kind() {
 }
 
 #[test]
-fn it_is_as_slow_as_it_is_told() {
+fn the_trickle_fault_slows_the_body() {
     let (upstream, client, image) = with_image();
     let step = Fault::Trickle { step_bytes: 512, every: Duration::from_millis(10) };
     upstream.fault(On::blobs(), Times::Once, step);
@@ -108,7 +108,7 @@ fn it_is_as_slow_as_it_is_told() {
 }
 
 #[test]
-fn tokens_are_asked_for_scoped_and_expire() {
+fn tokens_are_required_scoped_and_can_expire() {
     let upstream = Upstream::with_auth(Auth::Bearer { login: None, expires_in_seconds: 60, expired_status: 400 });
     upstream.put("library/app", "latest", &image());
     upstream.put("library/other", "latest", &image());
@@ -131,7 +131,7 @@ fn tokens_are_asked_for_scoped_and_expire() {
 }
 
 #[test]
-fn blobs_are_elsewhere_and_the_port_goes_and_comes_back() {
+fn blobs_can_be_redirected_and_the_upstream_can_be_switched_off_and_on() {
     let (mut upstream, client, image) = with_image();
     let cdn = Upstream::start();
     upstream.redirect_blobs_to(&cdn);
@@ -140,7 +140,7 @@ fn blobs_are_elsewhere_and_the_port_goes_and_comes_back() {
     let location = redirect.header("location").unwrap().to_owned();
     assert_eq!(redirect.status, 307);
     let fetched = Client::new(&cdn.url()).fetch(location.strip_prefix(&cdn.url()).unwrap(), &[]);
-    assert!(fetched.is(layer));
+    assert!(fetched.matches(layer));
     assert_eq!((cdn.blob_gets(layer.digest()), cdn.blob_bytes_sent(layer.digest())), (1, layer.len()));
     upstream.off();
     assert!(client.try_request("GET", "/v2/", &[], b"").is_err());

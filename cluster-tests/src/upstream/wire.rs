@@ -7,12 +7,12 @@ use tokio::{
     sync::watch,
 };
 
-use super::{fault::Cut, record::Line};
+use super::{fault::Cut, record::EntryId};
 use crate::Content;
 
-/// More than any client of a registry sends.
+/// The maximum size of a request head, which is more than any registry client sends.
 const HEAD_LIMIT_BYTES: usize = 64 << 10;
-/// Large enough that the system calls do not slow what is measured, small enough for many connections.
+/// The size of each body write: large enough to make system calls negligible, and small enough for many connections.
 const STEP_BYTES: u64 = 256 << 10;
 
 pub(super) struct Head {
@@ -27,13 +27,14 @@ impl Head {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// The next request of the connection, its body read and dropped; `None` when the client has left.
+    /// Reads the next request and discards its body. Returns `None` if the client has disconnected or the request is
+    /// malformed.
     pub(super) async fn read(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<Self> {
         let end = loop {
             if let Some(end) = buffer.windows(4).position(|window| window == b"\r\n\r\n") {
                 break end;
             }
-            // A client that tries TLS first must learn at once that there is none.
+            // Close at once if the data is not HTTP, so that a client that tries TLS first can fall back quickly.
             if buffer.first().is_some_and(|byte| !byte.is_ascii_uppercase()) {
                 return None;
             }
@@ -57,8 +58,9 @@ impl Head {
         let mut first = lines.next()?.split(' ');
         let (method, target) = (first.next()?, first.next()?);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let headers = lines
-            .map(|line| line.split_once(':').map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned())));
+        let headers = lines.map(|entry| {
+            entry.split_once(':').map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
+        });
         Some(Self {
             method: method.to_owned(),
             path: path.to_owned(),
@@ -68,51 +70,61 @@ impl Head {
     }
 }
 
-/// What is written: a head, and a body with the ways in which it can go wrong.
+/// A response to write, with the faults to apply while writing it.
 pub(super) struct Answer {
     pub(super) status: u16,
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Content,
     /// The part of `body` that is sent.
     pub(super) range: std::ops::Range<u64>,
-    /// What `Content-Length` says, when it is not the truth.
+    /// A false `Content-Length` to send instead of the real one.
     pub(super) claimed_length: Option<u64>,
-    pub(super) manner: Manner,
-    /// Before the head.
+    pub(super) body_mode: BodyMode,
+    /// The delay before the head is sent.
     pub(super) delay: Duration,
-    /// Nothing leaves before this changes.
-    pub(super) until: Option<watch::Receiver<()>>,
-    /// Nothing but the head leaves before this changes.
-    pub(super) body_until: Option<watch::Receiver<()>>,
+    /// If set, the whole response is held back until this channel is notified.
+    pub(super) hold_until: Option<watch::Receiver<()>>,
+    /// If set, the body is held back until this channel is notified.
+    pub(super) hold_body_until: Option<watch::Receiver<()>>,
 }
 
 /// How the body is sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Manner {
-    Whole,
+pub(super) enum BodyMode {
+    Complete,
     CloseAfter,
     Cut { after_bytes: u64, how: Cut },
     Stall { after_bytes: u64 },
     Trickle { step_bytes: u64, every: Duration },
 }
 
-/// Whether the connection can be used for another request.
-pub(super) enum Then {
-    Next,
+/// What to do with the connection after a response.
+pub(super) enum AfterResponse {
+    KeepAlive,
     Close,
     Reset,
-    Silence,
+    Stall,
 }
 
 impl Answer {
     pub(super) fn new(status: u16, body: Content) -> Self {
         let range = 0..body.len();
-        let (headers, manner, delay) = (Vec::new(), Manner::Whole, Duration::ZERO);
-        Self { status, headers, body, range, claimed_length: None, manner, delay, until: None, body_until: None }
+        let (headers, body_mode, delay) = (Vec::new(), BodyMode::Complete, Duration::ZERO);
+        Self {
+            status,
+            headers,
+            body,
+            range,
+            claimed_length: None,
+            body_mode,
+            delay,
+            hold_until: None,
+            hold_body_until: None,
+        }
     }
 
     pub(super) fn json(status: u16, value: &Value) -> Self {
-        Self::new(status, Content::held(value.to_string())).with("Content-Type", "application/json")
+        Self::new(status, Content::from_bytes(value.to_string())).with("Content-Type", "application/json")
     }
 
     pub(super) fn error(status: u16, code: &str) -> Self {
@@ -124,17 +136,17 @@ impl Answer {
         self
     }
 
-    /// Writes it for a request of `method`, telling `sent` of every piece.
+    /// Writes the response to a `method` request, and calls `on_sent` with the size of each body chunk.
     pub(super) async fn write(
         self,
         stream: &mut TcpStream,
         method: &str,
-        line: Line,
-        mut sent: impl FnMut(Line, u64),
-    ) -> io::Result<Then> {
+        entry: EntryId,
+        mut on_sent: impl FnMut(EntryId, u64),
+    ) -> io::Result<AfterResponse> {
         tokio::time::sleep(self.delay).await;
-        if let Some(mut healed) = self.until {
-            // Gone with its sender when the upstream is.
+        if let Some(mut healed) = self.hold_until {
+            // An error only means that the upstream was dropped.
             let _ = healed.changed().await;
         }
         let length = self.claimed_length.unwrap_or(self.range.end - self.range.start);
@@ -145,23 +157,24 @@ impl Answer {
         head += "\r\n";
         stream.write_all(head.as_bytes()).await?;
         if method == "HEAD" {
-            return Ok(Then::Next);
+            return Ok(AfterResponse::KeepAlive);
         }
-        if let Some(mut healed) = self.body_until {
+        if let Some(mut healed) = self.hold_body_until {
             let _ = healed.changed().await;
         }
-        let (limit, end) = match self.manner {
-            Manner::Whole | Manner::Trickle { .. } => (u64::MAX, Then::Next),
-            Manner::CloseAfter => (u64::MAX, Then::Close),
-            Manner::Cut { after_bytes, how: Cut::Fin } => (after_bytes, Then::Close),
-            Manner::Cut { after_bytes, how: Cut::Reset } => (after_bytes, Then::Reset),
-            Manner::Stall { after_bytes } => (after_bytes, Then::Silence),
+        let (limit, end) = match self.body_mode {
+            BodyMode::Complete | BodyMode::Trickle { .. } => (u64::MAX, AfterResponse::KeepAlive),
+            BodyMode::CloseAfter => (u64::MAX, AfterResponse::Close),
+            BodyMode::Cut { after_bytes, how: Cut::Fin } => (after_bytes, AfterResponse::Close),
+            BodyMode::Cut { after_bytes, how: Cut::Reset } => (after_bytes, AfterResponse::Reset),
+            BodyMode::Stall { after_bytes } => (after_bytes, AfterResponse::Stall),
         };
         let (mut at, stop) = (self.range.start, self.range.end.min(self.range.start.saturating_add(limit)));
-        // A fault beyond the end of the body is none: silence after a whole answer would swallow the next request.
-        let end = if stop == self.range.end && limit != u64::MAX { Then::Next } else { end };
-        let (step, pause) = match self.manner {
-            Manner::Trickle { step_bytes, every } => (step_bytes, every),
+        // Ignore a fault whose offset is beyond the end of the body. Stalling after a complete response would swallow
+        // the next request.
+        let end = if stop == self.range.end && limit != u64::MAX { AfterResponse::KeepAlive } else { end };
+        let (step, pause) = match self.body_mode {
+            BodyMode::Trickle { step_bytes, every } => (step_bytes, every),
             _ => (STEP_BYTES, Duration::ZERO),
         };
         let mut buffer = vec![0; usize::try_from(step.min(stop.saturating_sub(at))).unwrap_or(0)];
@@ -171,8 +184,9 @@ impl Answer {
             }
             let wanted = usize::try_from(stop - at).unwrap_or(usize::MAX).min(buffer.len());
             let n = self.body.read_at(at, &mut buffer[..wanted]);
-            // Counted before it is written: what a client has received is never missing from the count.
-            sent(line, n as u64);
+            // Count the bytes before writing them, so that the count always includes everything the client has
+            // received.
+            on_sent(entry, n as u64);
             stream.write_all(&buffer[..n]).await?;
             at += n as u64;
         }

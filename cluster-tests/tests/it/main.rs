@@ -16,5 +16,5 @@ mod upstreams;
 /// The binary under test.
 pub const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
 
-/// The one before it, whose nodes are upgraded.
-pub const FLOTILLA_OF_BEFORE: &str = env!("CARGO_BIN_EXE_flotilla-of-before");
+/// A binary that acts as an older release, from which upgrade tests start.
+pub const FLOTILLA_PREVIOUS: &str = env!("CARGO_BIN_EXE_flotilla-of-before");

@@ -11,10 +11,11 @@ use cluster_tests::{
 };
 use serde_json::json;
 
-use crate::support::common::{SOON, create_rule};
+use crate::support::common::{WAIT_TIMEOUT, create_rule};
 
-/// Starts a cluster with one rule for each mock, named like its profile. A rule has a credential only where the registry has
-/// no public repositories. Tags are due after a second, so that later pulls ask the upstream again.
+/// Starts a cluster with one rule per mock, named after the mock's profile. A rule has a credential only if its
+/// registry has no public repositories. Tags are revalidated after one second, so that later pulls contact the upstream
+/// again.
 fn cluster_in_front_of(mocks: &[Mock], nodes: usize) -> Cluster {
     let builder = Builder::new(crate::FLOTILLA, nodes).config(&Mock::configuration(mocks));
     let cluster = builder.config("[pull]\nrevalidate_after_seconds = 1").start();
@@ -39,11 +40,11 @@ fn create_rule_with_credential(cluster: &Cluster, prefix: &str, mock: &Mock) {
     cluster.node(0).run(&["rule", "set", prefix, "--anonymous"]);
 }
 
-/// Waits until the cluster reports that it has all blobs of `image`. Asking does not make it fetch any.
+/// Waits until the cluster reports that it has all blobs of `image`. The check itself does not trigger any fetch.
 #[track_caller]
 fn wait_until_complete(cluster: &Cluster, repository: &str, image: &Image) {
     let (aws, input) = (cluster.aws(0), json!({"repositoryName": repository, "imageDigests": [image.digest()]}));
-    wait_for(&format!("the image in {repository} to be complete"), SOON, || {
+    wait_for(&format!("the image in {repository} to be complete"), WAIT_TIMEOUT, || {
         aws.try_flotilla("CheckImages", &input).is_ok_and(|checked| checked["complete"][0] == true)
     });
 }

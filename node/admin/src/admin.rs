@@ -17,7 +17,7 @@ pub struct Admin {
 impl Admin {
     /// Creates the use cases. They record their changes in `audit`.
     pub fn new(parts: &Parts, audit: &Arc<Audit>, registry: &mut Registry) -> Self {
-        let proposer = Proposer::new(parts).noted_in(audit);
+        let proposer = Proposer::new(parts).with_audit(audit);
         let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
         let authorities = Authorities { proposer: proposer.clone(), ..authorities };
         Self {

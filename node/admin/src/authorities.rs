@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
-use flotilla_peer::{ClusterAuthority, IdentityError, Issued, is_signed};
+use flotilla_peer::{ClusterAuthority, IdentityError, IssuedCertificate, is_signed};
 use flotilla_registry::Refusal;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{Proposer, ServiceError};
@@ -32,7 +32,7 @@ pub struct Authorities {
 
 /// A node's certificate and the authorities that it trusts.
 #[derive(Clone, Debug)]
-pub struct Papers {
+pub struct NodeCredentials {
     /// The node's certificate, in DER.
     pub certificate: Bytes,
     /// The certificates of the trusted authorities, in DER, newest first.
@@ -47,7 +47,7 @@ impl Authorities {
             host: host.clone(),
             view: consensus.view(),
             keyring: keyring.clone(),
-            proposer: Proposer::over(consensus.clone()),
+            proposer: Proposer::from_consensus(consensus.clone()),
         }
     }
 
@@ -56,7 +56,7 @@ impl Authorities {
     ///
     /// # Errors
     /// Fails if the authority cannot be generated or committed. The cluster must be at level 3 or higher.
-    pub async fn found(&self) -> Result<(), ServiceError> {
+    pub async fn create_first(&self) -> Result<(), ServiceError> {
         // Another node may have created the authority already.
         self.proposer.barrier().await?;
         if self.view.load().cluster.trusted().next().is_some() {
@@ -75,15 +75,18 @@ impl Authorities {
     /// As [`Authorities::found`]; `Refused(Limit)`.
     pub async fn create(&self) -> Result<u64, ServiceError> {
         let view = self.view.load();
-        let cluster = view.meta.cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
+        let cluster = view
+            .meta
+            .cluster
+            .ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
         let id =
             view.cluster.authorities.iter().map(|authority| authority.id).max().unwrap_or_default().saturating_add(1);
         let now = self.host.clock.now();
-        let made = ClusterAuthority::create(cluster, id, now).map_err(ServiceError::Authority)?;
+        let generated = ClusterAuthority::create(cluster, id, now).map_err(ServiceError::Authority)?;
         let authority = Authority {
             id,
-            certificate: Bytes::copy_from_slice(made.certificate()),
-            key: self.keyring.seal(PURPOSE, made.key().expose()),
+            certificate: Bytes::copy_from_slice(generated.certificate()),
+            key: self.keyring.encrypt(PURPOSE, generated.key().expose()),
             not_after: ClusterAuthority::not_after(now),
             retired: false,
         };
@@ -96,16 +99,16 @@ impl Authorities {
     ///
     /// # Errors
     /// `Authority` for an invalid request; `Refused(NoNode | NodeGone | NodeExists)`.
-    pub async fn certify(&self, node: NodeId, request: &[u8]) -> Result<Papers, ServiceError> {
+    pub async fn certify(&self, node: NodeId, request: &[u8]) -> Result<NodeCredentials, ServiceError> {
         let (authority, issued) = self.issue(node, request)?;
-        let Issued { certificate, spki, serial, not_after } = issued;
+        let IssuedCertificate { certificate, spki, serial, not_after } = issued;
         self.proposer.propose_as_node(Op::PutCertificate { node, spki, authority, serial, not_after }).await?;
-        Ok(self.papers(certificate))
+        Ok(self.credentials(certificate))
     }
 
     /// Signs a promotion with the newest authority, which all members trust.
     pub(crate) fn sign(&self, promotion: Promotion) -> Result<Promotion, ServiceError> {
-        let (authority, opened) = self.open_newest()?;
+        let (authority, opened) = self.decrypt_newest()?;
         let signature = opened.sign(&promotion.message()).map_err(ServiceError::Authority)?;
         Ok(Promotion { authority, signature, ..promotion })
     }
@@ -118,21 +121,22 @@ impl Authorities {
             && signer.is_some_and(|signer| is_signed(&signer.certificate, &promotion.message(), &promotion.signature))
     }
 
-    fn open_newest(&self) -> Result<(u64, ClusterAuthority), ServiceError> {
+    fn decrypt_newest(&self) -> Result<(u64, ClusterAuthority), ServiceError> {
         let view = self.view.load();
         let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
         let authority = newest.ok_or(ServiceError::Unexpected("issuing a certificate without an authority"))?;
         let key =
-            self.keyring.open(PURPOSE, &authority.key).map_err(|error| ServiceError::Unseal(error.to_string()))?;
+            self.keyring.decrypt(PURPOSE, &authority.key).map_err(|error| ServiceError::Decrypt(error.to_string()))?;
         let opened = ClusterAuthority::open(&authority.certificate, &key).map_err(ServiceError::Authority)?;
         Ok((authority.id, opened))
     }
 
     /// Issues a certificate without recording it. The caller must record it before handing it out.
-    pub(crate) fn issue(&self, node: NodeId, request: &[u8]) -> Result<(u64, Issued), ServiceError> {
+    pub(crate) fn issue(&self, node: NodeId, request: &[u8]) -> Result<(u64, IssuedCertificate), ServiceError> {
         let cluster = self.view.load().meta.cluster;
-        let cluster = cluster.ok_or(ServiceError::Unexpected("issuing a certificate before the cluster was founded"))?;
-        let (authority, opened) = self.open_newest()?;
+        let cluster =
+            cluster.ok_or(ServiceError::Unexpected("issuing a certificate before the cluster was founded"))?;
+        let (authority, opened) = self.decrypt_newest()?;
         let issued = opened.issue(request, node, cluster, self.serial(), self.host.clock.now());
         Ok((authority, issued.map_err(ServiceError::Authority)?))
     }
@@ -155,12 +159,12 @@ impl Authorities {
         }
     }
 
-    pub(crate) fn papers(&self, certificate: Bytes) -> Papers {
+    pub(crate) fn credentials(&self, certificate: Bytes) -> NodeCredentials {
         let view = self.view.load();
         let mut trusted: Vec<_> = view.cluster.trusted().collect();
         trusted.sort_by_key(|authority| std::cmp::Reverse(authority.id));
         let authorities = trusted.into_iter().map(|authority| authority.certificate.clone()).collect();
-        Papers { certificate, authorities }
+        NodeCredentials { certificate, authorities }
     }
 }
 

@@ -18,8 +18,8 @@ use flotilla_runtime::{File, Host, Published};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, View};
 use flotilla_storage::Keyring;
-use flotilla_transfer::{Blob, Reader, Transfer, TransferError, Wanted};
-use flotilla_upstream::Class;
+use flotilla_transfer::{Blob, BlobRequest, Reader, Transfer, TransferError};
+use flotilla_upstream::Priority;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep_until},
@@ -28,11 +28,11 @@ use tokio::{
 /// Maximum payload of one response. Building the response holds three copies of it in memory.
 const PART_BYTES: u64 = 2 << 20;
 /// Maximum number of exports that can be open at once. Each takes as much disk space as a snapshot.
-const LENT_MOST: usize = 4;
+const MAX_OPEN_EXPORTS: usize = 4;
 /// An export that has not been read for this long is deleted.
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The suggested retry delay when the state changes too quickly to be exported. The value is a guess.
-const CALMS_DOWN: Duration = Duration::from_secs(60);
+const BUSY_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 pub struct Backups {
     host: Host,
@@ -42,11 +42,11 @@ pub struct Backups {
     keyring: Arc<Keyring>,
     audit: Arc<Audit>,
     /// Allows only one export to be written at a time.
-    making: Semaphore,
-    lent: Mutex<BTreeMap<String, Lent>>,
+    export_slot: Semaphore,
+    exports: Mutex<BTreeMap<String, OpenExport>>,
 }
 
-struct Lent {
+struct OpenExport {
     file: Arc<dyn File>,
     read_at: Instant,
 }
@@ -66,7 +66,7 @@ pub struct NewBackup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupBlob {
     /// One part of the blob. `len` is the length of the entire blob. Only the last part is shorter than the part size.
-    Held { len: ByteLen, part: Vec<u8> },
+    Stored { len: ByteLen, part: Vec<u8> },
     /// No reachable node has the blob.
     Absent,
     /// The blob exists, but none of its copies could be read.
@@ -84,8 +84,8 @@ impl Backups {
             transfer: parts.transfer.clone(),
             keyring: parts.keyring.clone(),
             audit: audit.clone(),
-            making: Semaphore::new(1),
-            lent: Mutex::default(),
+            export_slot: Semaphore::new(1),
+            exports: Mutex::default(),
         })
     }
 
@@ -99,9 +99,9 @@ impl Backups {
         passphrase: Option<Secret>,
     ) -> Result<NewBackup, ServiceError> {
         let not_now = |why: &str| ServiceError::NotNow(why.to_owned());
-        let making = self.making.try_acquire();
-        let _making = making.map_err(|_| not_now("this node is exporting its state for another backup; try again"))?;
-        if self.lent().len() >= LENT_MOST {
+        let slot = self.export_slot.try_acquire();
+        let _slot = slot.map_err(|_| not_now("this node is exporting its state for another backup; try again"))?;
+        if self.exports().len() >= MAX_OPEN_EXPORTS {
             return Err(not_now(
                 "four backups are already being read from this node; an idle one expires after ten minutes",
             ));
@@ -110,7 +110,7 @@ impl Backups {
         // as it is.
         let _ = self.consensus.read_barrier().await;
         let keys = self.keyring.export();
-        let exported = self.consensus.export().await.map_err(not_exported)?;
+        let exported = self.consensus.export().await.map_err(export_error)?;
         // If the keyring changed during the export, the exported keys may not decrypt all secrets in the state.
         if passphrase.is_some() && self.keyring.export() != keys {
             return Err(not_now("the cluster key is being rotated; try again"));
@@ -122,11 +122,11 @@ impl Backups {
             }
             None => None,
         };
-        self.audit.took(permit, if keys.is_some() { "backup/with-keys" } else { "backup" });
+        self.audit.record_export(permit, if keys.is_some() { "backup/with-keys" } else { "backup" });
         let ExportedState { file, len, applied, meta } = exported;
         let id = format!("{:032x}", self.host.entropy.u128());
-        self.lent().insert(id.clone(), Lent { file, read_at: Instant::now() });
-        self.let_go_of(id.clone());
+        self.exports().insert(id.clone(), OpenExport { file, read_at: Instant::now() });
+        self.spawn_expiry(id.clone());
         Ok(NewBackup { id, len, applied, meta, keys })
     }
 
@@ -136,12 +136,12 @@ impl Backups {
     /// `Invalid` if the backup is unknown to this node or has expired.
     pub async fn read(&self, _: Permit<'_>, id: &str, first_byte: u64) -> Result<Vec<u8>, ServiceError> {
         let file = {
-            let mut lent = self.lent();
+            let mut exports = self.exports();
             let why = "is not in progress on this node; a backup that is not read for ten minutes must be restarted";
             let unknown = || ServiceError::Invalid { member: "backupId", why: why.to_owned() };
-            let held = lent.get_mut(id).ok_or_else(unknown)?;
-            held.read_at = Instant::now();
-            held.file.clone()
+            let export = exports.get_mut(id).ok_or_else(unknown)?;
+            export.read_at = Instant::now();
+            export.file.clone()
         };
         let read = self.host.blocking.run(move || read_part(&*file, first_byte)).await;
         Ok(read.map_err(|source| StoreError::Io { operation: "read the state of a backup", source })?)
@@ -154,49 +154,49 @@ impl Backups {
     /// `Transfer` if the blob cannot be read at the moment.
     pub async fn read_blob(&self, _: Permit<'_>, digest: &Digest, first_byte: u64) -> Result<BackupBlob, ServiceError> {
         let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
-        match self.transfer.held(digest).await {
+        match self.transfer.open_local(digest).await {
             Ok(Some(reader)) => return read_blob_part(reader, range).await,
             Ok(None) => {}
             Err(error) => return unreadable(digest, error),
         }
-        let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_held()) else {
+        let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_referenced()) else {
             return Ok(BackupBlob::Gone);
         };
-        let wanted = Wanted { digest: *digest, len: record.size, origin: None, class: Class::Authenticated };
+        let wanted = BlobRequest { digest: *digest, len: record.size, origin: None, class: Priority::Authenticated };
         match self.transfer.open(&wanted).await {
             Ok(Blob::Local(reader)) => read_blob_part(reader, range).await,
-            Ok(Blob::Through { .. }) => {
+            Ok(Blob::PassThrough { .. }) => {
                 let text = "this node has no room to copy blobs from other nodes; run the backup through another node";
                 Err(ServiceError::NotNow(text.into()))
             }
-            Err(TransferError::Nowhere(_)) => Ok(BackupBlob::Absent),
+            Err(TransferError::NotFound(_)) => Ok(BackupBlob::Absent),
             Err(error) => unreadable(digest, error),
         }
     }
 
     /// Spawns a task that deletes the export once it has been idle for [`IDLE_TIMEOUT`], or when the node stops.
-    fn let_go_of(self: &Arc<Self>, id: String) {
+    fn spawn_expiry(self: &Arc<Self>, id: String) {
         let (backups, drain) = (self.clone(), self.host.tasks.drain());
         self.host.tasks.spawn("backup", async move {
-            while let Some(until) = backups.is_read_until(&id) {
+            while let Some(until) = backups.expires_at(&id) {
                 tokio::select! {
                     () = sleep_until(until) => {}
                     () = drain.begun() => break,
                 }
             }
-            backups.lent().remove(&id);
+            backups.exports().remove(&id);
         });
     }
 
     /// Returns when the export will expire, or `None` if it already has.
-    fn is_read_until(&self, id: &str) -> Option<Instant> {
-        let until = self.lent().get(id)?.read_at + IDLE;
+    fn expires_at(&self, id: &str) -> Option<Instant> {
+        let until = self.exports().get(id)?.read_at + IDLE_TIMEOUT;
         (until > Instant::now()).then_some(until)
     }
 
     /// Locks the open exports, ignoring poisoning: each critical section makes a single change.
-    fn lent(&self) -> MutexGuard<'_, BTreeMap<String, Lent>> {
-        self.lent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn exports(&self) -> MutexGuard<'_, BTreeMap<String, OpenExport>> {
+        self.exports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -222,7 +222,7 @@ async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob, 
             Err(error) => return unreadable(reader.digest(), error),
         }
     }
-    Ok(BackupBlob::Held { len: reader.len(), part })
+    Ok(BackupBlob::Stored { len: reader.len(), part })
 }
 
 /// Reports the blob as unreadable, so that the backup continues with the other blobs. Fails instead if the problem lies
@@ -235,9 +235,9 @@ fn unreadable(digest: &Digest, error: TransferError) -> Result<BackupBlob, Servi
     Ok(BackupBlob::Unreadable)
 }
 
-fn not_exported(error: SnapshotError) -> ServiceError {
+fn export_error(error: SnapshotError) -> ServiceError {
     match error {
-        SnapshotError::Store(StoreError::FrozenTooLong) => ServiceError::Unavailable { retry_after: CALMS_DOWN },
+        SnapshotError::Store(StoreError::FrozenTooLong) => ServiceError::Unavailable { retry_after: BUSY_RETRY_AFTER },
         SnapshotError::Store(error) => error.into(),
         SnapshotError::Io { source, .. }
             if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>

@@ -1,5 +1,6 @@
 //! Cluster administration: the status of this node and the cluster, operator actions on both, and the account settings.
 
+mod backlog;
 mod cache;
 mod fence;
 mod integrity;
@@ -13,15 +14,17 @@ mod rotation;
 #[cfg(test)]
 mod tests;
 mod tokens;
-mod work;
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
 };
 
+pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
+pub use cache::{CacheReport, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
+pub use fence::{Fence, RecoveryUpdate};
 use flotilla_base::Timestamp;
-use flotilla_consensus::{Consensus, Health};
+use flotilla_consensus::{Consensus, ConsensusHealth};
 use flotilla_peer::{Peers, Router};
 use flotilla_registry::{RepositoryCreation, Settings};
 use flotilla_runtime::{Host, Published};
@@ -30,22 +33,18 @@ use flotilla_state::{Op, View};
 use flotilla_storage::BlobStore;
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
+pub use integrity::{DamagedBlob, GetIntegrityReport, Integrity, IntegrityReport, NodeIntegrity, ScrubProgress};
+pub use keys::{ChangeKeys, GetKeys, KeyChange};
+pub use levels::{ClusterLevels, SupportedLevel};
+pub use nodes::{CompromisedRemoval, NodeRole, NodeView};
+pub use overview::Overview;
+pub use recovery::{PromotionOptions, PromotionOutcome, RecoveryStatus, RegionStatus};
+pub use report::{GetNodeReport, NodeReport};
+pub use rotation::{AuthorityRotation, ExposedCredentials, KeyRotation};
+pub use tokens::{JoinTokenOptions, NewJoinToken};
 use tokio::sync::Semaphore;
 
 use crate::Authorities;
-
-pub use cache::{AskHoldings, CacheReport, Evict, EvictionOrder, NodeCache, RuleCache};
-pub use fence::{Fence, RecoveryWish};
-pub use integrity::{AskIntegrity, DamagedBlob, Integrity, IntegrityReport, NodeIntegrity, ScrubProgress};
-pub use keys::{AskKeys, ChangeKeys, KeyChange};
-pub use levels::{Level, Levels};
-pub use nodes::{NodeRole, NodeView, Theft};
-pub use overview::Overview;
-pub use recovery::{Promoted, PromotionWish, RecoveryStatus, RegionStatus};
-pub use report::{AskReport, NodeReport};
-pub use rotation::{AuthorityRotation, Exposed, KeyRotation};
-pub use tokens::{NewJoinToken, TokenWish};
-pub use work::{AskWork, Moving, Work};
 
 /// Account settings and the defaults that AWS returns for an account that never set them.
 const DEFAULT_SETTINGS: [(&str, &str); 5] = [
@@ -72,7 +71,7 @@ pub struct Cluster {
     upstreams: Upstreams,
     blobs: BlobStore,
     authorities: Authorities,
-    work: OnceLock<AskWork>,
+    work: OnceLock<BacklogSource>,
     integrity: OnceLock<Arc<dyn Integrity>>,
     /// Allows only one rotation of the cluster key at a time.
     rotating: Semaphore,
@@ -83,7 +82,7 @@ pub struct Cluster {
 pub struct NodeStatus {
     pub node: NodeIdentity,
     pub started_at: Timestamp,
-    pub raft: flotilla_consensus::Status,
+    pub raft: flotilla_consensus::ConsensusStatus,
     pub storage: flotilla_storage::BlobUsage,
     pub counts: Counts,
     /// The upstreams of all cache rules, ordered by host.
@@ -136,9 +135,9 @@ impl Cluster {
     /// with theirs.
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
-        self.keep_keys();
-        let router = router.mount::<AskReport>(self).mount::<AskHoldings>(self).mount::<Evict>(self);
-        router.mount::<ChangeKeys>(self).mount::<AskKeys>(self).mount::<AskIntegrity>(self)
+        self.spawn_key_sync();
+        let router = router.mount::<GetNodeReport>(self).mount::<GetCacheReport>(self).mount::<Evict>(self);
+        router.mount::<ChangeKeys>(self).mount::<GetKeys>(self).mount::<GetIntegrityReport>(self)
     }
 
     /// Returns this node's status.
@@ -184,7 +183,7 @@ impl Cluster {
     }
 
     /// Returns the Raft status. It needs no permit, because it is meant for the node's own log and health checks.
-    pub fn raft(&self) -> flotilla_consensus::Status {
+    pub fn raft(&self) -> flotilla_consensus::ConsensusStatus {
         self.consensus.status()
     }
 
@@ -199,9 +198,9 @@ impl Cluster {
             return Err("no cluster is founded here yet");
         }
         match self.consensus.status().health {
-            Health::Healthy if self.consensus.is_ready() => Ok(()),
-            Health::Healthy => Err("catching up with the cluster"),
-            Health::Stopped(_) => Err("the state machine has stopped; see the log"),
+            ConsensusHealth::Healthy if self.consensus.is_ready() => Ok(()),
+            ConsensusHealth::Healthy => Err("catching up with the cluster"),
+            ConsensusHealth::Stopped(_) => Err("the state machine has stopped; see the log"),
         }
     }
 

@@ -15,7 +15,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{NodeId, Timestamp, causes};
-use flotilla_peer::{Enrol, Fault, FaultKind, Issued, Proven, request_pin};
+use flotilla_peer::{Enrol, Fault, FaultKind, IssuedCertificate, ProvenIdentity, request_pin};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Permit, ServiceError};
@@ -23,18 +23,17 @@ use flotilla_state::{ClusterNode, Join, JoinRequest, JoinToken, Op, Outcome, Pro
 use ipnet::IpNet;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
+pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinParams, RejoinParams};
 
 use crate::{
-    Authorities, Papers,
+    Authorities, NodeCredentials,
     authorities::is_bad_request,
-    enrol::metrics::{Metrics, Told},
+    enrol::metrics::{EnrolOutcome, Metrics},
     sha256::sha256,
 };
 
-pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinAsk, RejoinAsk};
-
 /// The suggested retry delay when another node may be able to answer the request.
-const ELSEWHERE: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub struct Enrolment {
     authorities: Authorities,
@@ -42,12 +41,12 @@ pub struct Enrolment {
 }
 
 impl Enrol for Enrolment {
-    fn enrol(&self, from: SocketAddr, proven: Proven, request: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+    fn enrol(&self, from: SocketAddr, proven: ProvenIdentity, request: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
         Box::pin(async move {
             let answered = match EnrolRequest::decode(&request) {
                 Ok(request) => self.answer(from, proven, request).await,
                 Err(error) => {
-                    self.metrics.told(Told::Malformed);
+                    self.metrics.count(EnrolOutcome::Malformed);
                     return Err(Fault::new(FaultKind::Malformed, error.to_string()));
                 }
             };
@@ -56,21 +55,21 @@ impl Enrol for Enrolment {
                 // Return a refusal as a normal response, so that the joining node can report why it was rejected.
                 Err(ServiceError::Refused(refusal)) => EnrolAnswer::Refused(refusal),
                 Err(error) if is_bad_request(&error) => {
-                    self.metrics.told(Told::Malformed);
+                    self.metrics.count(EnrolOutcome::Malformed);
                     return Err(Fault::new(FaultKind::Malformed, causes(&error)));
                 }
                 Err(error @ (ServiceError::Unavailable { .. } | ServiceError::Apart(_))) => {
-                    self.metrics.told(Told::Failed);
+                    self.metrics.count(EnrolOutcome::Failed);
                     return Err(Fault::new(FaultKind::Busy, error.to_string()));
                 }
                 Err(error) => {
-                    self.metrics.told(Told::Failed);
+                    self.metrics.count(EnrolOutcome::Failed);
                     tracing::error!(%from, error = causes(&error), "enrolment failed");
                     // Do not reveal internal details to an unauthenticated peer.
                     return Err(Fault::new(FaultKind::Failed, "enrolment failed; see the node's log"));
                 }
             };
-            self.note(from, &answer);
+            self.log_answer(from, &answer);
             answer.encode().map_err(|error| Fault::failed(&error))
         })
     }
@@ -92,24 +91,24 @@ impl Enrolment {
     async fn answer(
         &self,
         from: SocketAddr,
-        proven: Proven,
+        proven: ProvenIdentity,
         request: EnrolRequest,
     ) -> Result<EnrolAnswer, ServiceError> {
         match (request, proven.node) {
-            (EnrolRequest::Join(ask), _) => self.join(from, proven.spki, *ask).await,
+            (EnrolRequest::Join(params), _) => self.join(from, proven.spki, *params).await,
             (EnrolRequest::Renew { certificate_request }, Some(node)) => {
-                let papers = self.authorities.certify(node, &certificate_request).await?;
-                self.admitted(node, papers)
+                let credentials = self.authorities.certify(node, &certificate_request).await?;
+                self.admitted(node, credentials)
             }
-            (EnrolRequest::Rejoin(ask), Some(node)) => self.rejoin(node, proven.spki, *ask).await,
-            (EnrolRequest::Return(ask), Some(node)) => {
-                let is_gone = self.view().cluster.get(node).is_some_and(|held| held.record.state.is_gone());
+            (EnrolRequest::Rejoin(params), Some(node)) => self.rejoin(node, proven.spki, *params).await,
+            (EnrolRequest::Return(params), Some(node)) => {
+                let is_gone = self.view().cluster.get(node).is_some_and(|existing| existing.record.state.is_gone());
                 if !is_gone {
-                    return Err(ServiceError::Unavailable { retry_after: ELSEWHERE });
+                    return Err(ServiceError::Unavailable { retry_after: RETRY_AFTER });
                 }
-                self.rejoin(node, proven.spki, *ask).await
+                self.rejoin(node, proven.spki, *params).await
             }
-            (EnrolRequest::Promoted(promotion), _) => Ok(self.promoted(&proven.spki, &promotion).await),
+            (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
             (EnrolRequest::Renew { .. } | EnrolRequest::Rejoin(_) | EnrolRequest::Return(_), None) => {
                 Ok(EnrolAnswer::Unproven)
             }
@@ -119,26 +118,26 @@ impl Enrolment {
     /// Handles the notice that another node was promoted. The notice must be signed by a trusted authority, and its
     /// sender must hold the key pair of a known node. A stolen authority key alone is therefore not enough to stop a
     /// cluster.
-    async fn promoted(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
+    async fn handle_promotion_notice(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
         let view = self.view();
-        let is_news = promotion.epoch > view.meta.cluster_epoch;
+        let is_newer = promotion.epoch > view.meta.cluster_epoch;
         let has_key = |node: &ClusterNode| node.member.as_ref().is_some_and(|member| member.spki == *proven);
         let mut known = view.cluster.nodes.values().filter(|node| node.record.state != NodeState::Removed);
-        if !is_news || !known.any(has_key) || !self.authorities.has_signed(promotion) {
+        if !is_newer || !known.any(has_key) || !self.authorities.has_signed(promotion) {
             return EnrolAnswer::Unproven;
         }
         self.authorities.proposer.left_behind(promotion).await;
         EnrolAnswer::LeftBehind
     }
 
-    async fn join(&self, from: SocketAddr, proven: [u8; 32], ask: JoinAsk) -> Result<EnrolAnswer, ServiceError> {
-        let spki = pin(&ask.certificate_request)?;
+    async fn join(&self, from: SocketAddr, proven: [u8; 32], params: JoinParams) -> Result<EnrolAnswer, ServiceError> {
+        let spki = pin(&params.certificate_request)?;
         // The sender does not hold the key in the certificate request, so this may be a replay.
         if spki != proven {
             return Ok(EnrolAnswer::Unproven);
         }
-        let token = self.token(ask.secret.as_ref()).await?;
-        if !is_from(&token, from) || token.name.as_ref().is_some_and(|name| *name != ask.name) {
+        let token = self.find_token(params.secret.as_ref()).await?;
+        if !is_allowed_source(&token, from) || token.name.as_ref().is_some_and(|name| *name != params.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
         // The state machine checks expiry too, but its time stops while the voters' clocks are unknown or disagree.
@@ -148,66 +147,71 @@ impl Enrolment {
         }
         // The node is already a member: the first response was lost, or an operator has approved it in the meantime.
         if let Some(node) = self.view().cluster.by_spki(&spki).map(ClusterNode::id) {
-            let papers = self.authorities.certify(node, &ask.certificate_request).await?;
-            return self.admitted(node, papers);
+            let credentials = self.authorities.certify(node, &params.certificate_request).await?;
+            return self.admitted(node, credentials);
         }
         if token.approve {
-            let request = request_of(from, &token, spki, ask);
+            let request = pending_request(from, &token, spki, params);
             let certificate_request = request.certificate_request.clone();
             return match self.propose(Op::RequestJoin(Box::new(request))).await? {
                 Outcome::Joined(node) => {
-                    let papers = self.authorities.certify(node.id(), &certificate_request).await?;
-                    self.admitted(node.id(), papers)
+                    let credentials = self.authorities.certify(node.id(), &certificate_request).await?;
+                    self.admitted(node.id(), credentials)
                 }
                 _ => Ok(EnrolAnswer::Waiting { fingerprint: spki }),
             };
         }
-        let (authority, issued) = self.authorities.issue(ask.node, &ask.certificate_request)?;
+        let (authority, issued) = self.authorities.issue(params.node, &params.certificate_request)?;
         let record = NodeRecord {
-            id: ask.node,
-            name: ask.name,
-            region: ask.region,
-            zone: ask.zone,
-            speaks: ask.speaks,
+            id: params.node,
+            name: params.name,
+            region: params.region,
+            zone: params.zone,
+            speaks: params.speaks,
             state: NodeState::Joining,
             // The state machine sets this when it applies the change.
             joined_at: Timestamp::default(),
         };
-        let member = member(ask.node, ask.peer_addresses, ask.http_addresses, authority, &issued);
-        let member = Member { weight: ask.weight, dr: ask.dr, ..member };
+        let member = member(params.node, params.peer_addresses, params.http_addresses, authority, &issued);
+        let member = Member { weight: params.weight, dr: params.dr, ..member };
         let join = Join { token: Some(token.hash), record, member };
         let node = match self.propose(Op::Join(Box::new(join))).await? {
             Outcome::Joined(node) => node,
             _ => return Err(ServiceError::Unexpected("Join")),
         };
-        let is_this = node.member.as_ref().is_some_and(|member| member.serial == issued.serial);
-        let papers = match is_this {
-            true => self.authorities.papers(issued.certificate),
-            false => self.authorities.certify(node.id(), &ask.certificate_request).await?,
+        let is_recorded = node.member.as_ref().is_some_and(|member| member.serial == issued.serial);
+        let credentials = match is_recorded {
+            true => self.authorities.credentials(issued.certificate),
+            false => self.authorities.certify(node.id(), &params.certificate_request).await?,
         };
-        self.admitted(node.id(), papers)
+        self.admitted(node.id(), credentials)
     }
 
     /// Readmits a member that lost its log. It gets a new id, and keeps its name, location and key pair.
-    async fn rejoin(&self, old: NodeId, proven: [u8; 32], ask: RejoinAsk) -> Result<EnrolAnswer, ServiceError> {
-        if pin(&ask.certificate_request)? != proven {
+    async fn rejoin(&self, old: NodeId, proven: [u8; 32], params: RejoinParams) -> Result<EnrolAnswer, ServiceError> {
+        if pin(&params.certificate_request)? != proven {
             return Err(Refusal::OtherKeyPair(old).into());
         }
         let view = self.view();
-        let held = view.cluster.get(old).ok_or(Refusal::NoNode(old))?;
-        let (authority, issued) = self.authorities.issue(ask.node, &ask.certificate_request)?;
-        let record = NodeRecord { id: ask.node, speaks: ask.speaks, state: NodeState::Joining, ..held.record.clone() };
-        let was = held.member.as_ref();
-        let member = member(ask.node, ask.peer_addresses, ask.http_addresses, authority, &issued);
-        let member = Member { weight: was.map_or(1, |was| was.weight), dr: was.is_some_and(|was| was.dr), ..member };
+        let existing = view.cluster.get(old).ok_or(Refusal::NoNode(old))?;
+        let (authority, issued) = self.authorities.issue(params.node, &params.certificate_request)?;
+        let record =
+            NodeRecord { id: params.node, speaks: params.speaks, state: NodeState::Joining, ..existing.record.clone() };
+        let previous = existing.member.as_ref();
+        let member = member(params.node, params.peer_addresses, params.http_addresses, authority, &issued);
+        let member = Member {
+            weight: previous.map_or(1, |previous| previous.weight),
+            dr: previous.is_some_and(|previous| previous.dr),
+            ..member
+        };
         let op = Op::Rejoin { old, record: Box::new(record), member: Box::new(member) };
         match self.propose(op).await? {
-            Outcome::Joined(node) if node.id() == ask.node => {
-                self.admitted(node.id(), self.authorities.papers(issued.certificate))
+            Outcome::Joined(node) if node.id() == params.node => {
+                self.admitted(node.id(), self.authorities.credentials(issued.certificate))
             }
             Outcome::Joined(node) => {
-                let papers = self.authorities.certify(node.id(), &ask.certificate_request).await?;
-                self.admitted(node.id(), papers)
+                let credentials = self.authorities.certify(node.id(), &params.certificate_request).await?;
+                self.admitted(node.id(), credentials)
             }
             _ => Err(ServiceError::Unexpected("Rejoin")),
         }
@@ -215,7 +219,7 @@ impl Enrolment {
 
     /// Finds a join token by the hash of its secret. Reports it as unknown only after a read barrier, because another
     /// node may have just created it.
-    async fn token(&self, secret: &[u8]) -> Result<JoinToken, ServiceError> {
+    async fn find_token(&self, secret: &[u8]) -> Result<JoinToken, ServiceError> {
         let hash = sha256(secret);
         let look_up = || self.view().tables().join_token(&hash);
         let mut found = look_up()?;
@@ -228,38 +232,45 @@ impl Enrolment {
         Ok(found.ok_or(Refusal::NoJoinToken)?)
     }
 
-    fn admitted(&self, node: NodeId, papers: Papers) -> Result<EnrolAnswer, ServiceError> {
+    fn admitted(&self, node: NodeId, credentials: NodeCredentials) -> Result<EnrolAnswer, ServiceError> {
         let keys = self.authorities.keys_for(node)?;
         let view = self.view();
-        let members = view.cluster.present().filter_map(EnrolledMember::of).take(EnrolledMember::MOST).collect();
+        let members = view.cluster.present().filter_map(EnrolledMember::of).take(EnrolledMember::MAX).collect();
         Ok(EnrolAnswer::Admitted(Box::new(Admitted {
-            cluster: view.meta.cluster.ok_or(ServiceError::Unexpected("enrolling a node before the cluster was founded"))?,
+            cluster: view
+                .meta
+                .cluster
+                .ok_or(ServiceError::Unexpected("enrolling a node before the cluster was founded"))?,
             node,
             level: view.meta.cluster_version,
             account_id: view.settings.account_id.clone(),
             home_region: view.settings.home_region.clone(),
-            certificate: papers.certificate,
-            authorities: papers.authorities,
+            certificate: credentials.certificate,
+            authorities: credentials.authorities,
             members,
             keys,
         })))
     }
 
-    fn note(&self, from: SocketAddr, answer: &EnrolAnswer) {
+    fn log_answer(&self, from: SocketAddr, answer: &EnrolAnswer) {
         match answer {
             EnrolAnswer::Admitted(admitted) => {
                 tracing::info!(%from, node = %admitted.node, "admitted a node or renewed its credentials");
-                self.metrics.told(Told::Admitted);
+                self.metrics.count(EnrolOutcome::Admitted);
             }
             EnrolAnswer::Waiting { fingerprint } => {
                 tracing::info!(%from, fingerprint = hex::encode(fingerprint), "a node is waiting for approval to join");
-                self.metrics.told(Told::Waiting);
+                self.metrics.count(EnrolOutcome::Waiting);
             }
             EnrolAnswer::Refused(refusal) => {
                 tracing::info!(%from, %refusal, "refused an enrolment request");
-                self.metrics.told(if *refusal == Refusal::NoJoinToken { Told::UnknownToken } else { Told::Refused });
+                self.metrics.count(if *refusal == Refusal::NoJoinToken {
+                    EnrolOutcome::UnknownToken
+                } else {
+                    EnrolOutcome::Refused
+                });
             }
-            EnrolAnswer::Unproven => self.metrics.told(Told::Unproven),
+            EnrolAnswer::Unproven => self.metrics.count(EnrolOutcome::Unproven),
             EnrolAnswer::LeftBehind => tracing::warn!(%from, "another node was promoted; this node was left behind"),
         }
     }
@@ -300,7 +311,7 @@ fn pin(certificate_request: &[u8]) -> Result<[u8; 32], ServiceError> {
     request_pin(certificate_request).map_err(ServiceError::Authority)
 }
 
-fn is_from(token: &JoinToken, from: SocketAddr) -> bool {
+fn is_allowed_source(token: &JoinToken, from: SocketAddr) -> bool {
     let network = token.network.as_ref().map(|network| network.parse::<IpNet>());
     match network {
         None => true,
@@ -309,17 +320,17 @@ fn is_from(token: &JoinToken, from: SocketAddr) -> bool {
     }
 }
 
-fn request_of(from: SocketAddr, token: &JoinToken, spki: [u8; 32], ask: JoinAsk) -> JoinRequest {
+fn pending_request(from: SocketAddr, token: &JoinToken, spki: [u8; 32], params: JoinParams) -> JoinRequest {
     JoinRequest {
         token: token.hash,
         spki,
-        certificate_request: ask.certificate_request,
-        name: ask.name,
-        region: ask.region,
-        zone: ask.zone,
-        peer_addresses: ask.peer_addresses,
-        http_addresses: ask.http_addresses,
-        speaks: ask.speaks,
+        certificate_request: params.certificate_request,
+        name: params.name,
+        region: params.region,
+        zone: params.zone,
+        peer_addresses: params.peer_addresses,
+        http_addresses: params.http_addresses,
+        speaks: params.speaks,
         source: from.ip().to_canonical().to_string(),
         // The state machine sets this when it applies the change.
         at: Timestamp::default(),
@@ -332,7 +343,7 @@ fn member(
     peer_addresses: Vec<String>,
     http_addresses: Vec<String>,
     authority: u64,
-    issued: &Issued,
+    issued: &IssuedCertificate,
 ) -> Member {
     Member {
         node,

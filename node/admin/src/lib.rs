@@ -14,13 +14,14 @@ mod enrol;
 mod sha256;
 
 pub use admin::Admin;
-pub use authorities::{Authorities, Papers};
+pub use authorities::{Authorities, NodeCredentials};
 pub use backups::{BackupBlob, Backups, NewBackup};
 pub use cluster::{
-    AskHoldings, AskKeys, AskReport, AskWork, AuthorityRotation, CacheReport, ChangeKeys, Cluster, Counts, DamagedBlob,
-    Evict, EvictionOrder, Exposed, Fence, Integrity, IntegrityReport, KeyChange, KeyRotation, Level, Levels, Moving,
-    NewJoinToken, NodeCache, NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Overview, Promoted,
-    PromotionWish, RecoveryStatus, RecoveryWish, RegionStatus, RuleCache, ScrubProgress, Theft, TokenWish,
-    UpstreamHealth, Work,
+    AuthorityRotation, BacklogSource, CacheReport, ChangeKeys, Cluster, ClusterLevels, CompromisedRemoval,
+    CopyProgress, Counts, DamagedBlob, Evict, EvictCacheRequest, ExposedCredentials, Fence, GetCacheReport, GetKeys,
+    GetNodeReport, Integrity, IntegrityReport, JoinTokenOptions, KeyChange, KeyRotation, NewJoinToken, NodeCache,
+    NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Overview, PromotionOptions, PromotionOutcome,
+    RecoveryStatus, RecoveryUpdate, RegionStatus, ReplicaBacklog, RuleCache, ScrubProgress, SupportedLevel,
+    UpstreamHealth,
 };
-pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinAsk, RejoinAsk};
+pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams};

@@ -4,36 +4,20 @@
 //! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
 //! resource.
 
-mod account;
-mod authorization;
-mod cache_rules;
+mod ecr;
 mod error;
-mod explain;
 mod flotilla;
 mod handle;
 mod iam;
 mod image_name;
-mod images;
-mod layers;
-mod lifecycle;
 mod page;
 mod payload;
-mod policies;
 mod protocol;
-mod quotas;
-mod replication;
-mod repositories;
-mod rule_options;
-mod scanning;
 mod secrets;
 mod shapes;
 mod signer;
-mod signing;
 mod sts;
 mod table;
-mod tags;
-mod templates;
-mod usage;
 
 use flotilla_aws::{ErrorCode, sigv4};
 use flotilla_registry::access::PrincipalArn;
@@ -49,9 +33,9 @@ use self::{
     table::Row,
 };
 use crate::{
-    Door,
+    AppState,
     http::{
-        Arrival, Body, Entrance,
+        Body, ListenerKind, RequestContext,
         request_body::{CollectError, collect, discard},
     },
 };
@@ -59,14 +43,14 @@ use crate::{
 /// Maximum body size of an unsigned request: enough for a percent-encoded identity token and session policy.
 const UNSIGNED_LIMIT_BYTES: usize = 32 << 10;
 
-pub(crate) async fn serve(door: &Door, arrival: &Arrival, request: Request<Incoming>) -> Response<Body> {
-    arrival.record.note(|facts| facts.api = "aws");
+pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Request<Incoming>) -> Response<Body> {
+    context.log.update(|fields| fields.api = "aws");
     let protocol = Protocol::of(request.headers());
-    match answer(door, arrival, protocol, request).await {
+    match dispatch(app, context, protocol, request).await {
         Ok(reply) => protocol.success(reply),
         Err(error) => {
-            arrival.record.note(|facts| facts.error = Some(error.logged()));
-            protocol.failure(&error, arrival.request)
+            context.log.update(|fields| fields.error = Some(error.log_text()));
+            protocol.failure(&error, context.request_id)
         }
     }
 }
@@ -78,29 +62,29 @@ pub(crate) fn operations()
     table::TABLE.iter().map(|row| (row.service, row.name, row.action))
 }
 
-async fn answer(
-    door: &Door,
-    arrival: &Arrival,
+async fn dispatch(
+    app: &AppState,
+    context: &RequestContext,
     protocol: Protocol,
     request: Request<Incoming>,
 ) -> Result<Vec<u8>, AwsError> {
     let (head, body) = request.into_parts();
-    if head.headers.contains_key(header::AUTHORIZATION) && door.refuses_credentials(arrival) {
+    if head.headers.contains_key(header::AUTHORIZATION) && app.refuses_credentials(context) {
         discard(body).await;
         let text = "Credentials are not accepted over plain HTTP; use TLS, or set http.allow_plaintext.";
         return Err(AwsError::new(ErrorCode::ACCESS_DENIED, text));
     }
-    if arrival.entrance == Entrance::Socket {
-        return by_socket(door, arrival, protocol, &head, body).await;
+    if context.listener_kind == ListenerKind::Socket {
+        return serve_socket(app, context, protocol, &head, body).await;
     }
     if protocol == Protocol::Query && !head.headers.contains_key(header::AUTHORIZATION) {
-        return Box::pin(unsigned(door, arrival, &head, body)).await;
+        return Box::pin(serve_unsigned(app, context, &head, body)).await;
     }
     // Look up the key first, so that no body is buffered for a caller with an unknown key.
-    let signer = match Signer::find(door, &head).await {
+    let signer = match Signer::find(app, &head).await {
         Ok(signer) => signer,
         Err(error) => {
-            note_wrong_key(door, arrival, &head, &error);
+            audit_wrong_key(app, context, &head, &error);
             discard(body).await;
             return Err(error);
         }
@@ -108,67 +92,72 @@ async fn answer(
     // The body limit comes from the unverified operation header. A caller that signed for a different operation is
     // rejected when the signature is verified.
     let limit_bytes = protocol.body_limit_bytes(&head.headers);
-    let room = if limit_bytes > handle::BODY_LIMIT_BYTES { &door.parts } else { &door.calls };
-    let body = collect(body, limit_bytes, room).await.map_err(|error| not_collected(&error))?;
+    let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
+    let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
     let (row, payload) = protocol.read(&head, &body)?;
-    arrival.record.note(|facts| facts.operation = Some(row.action.0));
-    let caller = signer.verify(door, arrival, &head, &body, row);
-    let caller = caller.inspect_err(|error| note_wrong_key(door, arrival, &head, error))?;
-    arrival.record.note(|facts| facts.principal = Some(caller.principal.to_string()));
-    (row.run)(door, arrival, &caller, payload).await
+    context.log.update(|fields| fields.operation = Some(row.action.0));
+    let caller = signer.verify(app, context, &head, &body, row);
+    let caller = caller.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
+    context.log.update(|fields| fields.principal = Some(caller.principal.to_string()));
+    (row.run)(app, context, &caller, payload).await
 }
 
 /// Records an audit event if `error` means an unknown access key or a wrong signature.
-fn note_wrong_key(door: &Door, arrival: &Arrival, head: &request::Parts, error: &AwsError) {
+fn audit_wrong_key(app: &AppState, context: &RequestContext, head: &request::Parts, error: &AwsError) {
     if [ErrorCode::UNRECOGNIZED_CLIENT, ErrorCode::INVALID_SIGNATURE].contains(&error.code()) {
         let claim = sigv4::claim(head).ok();
         let key = claim.as_ref().map(|claim| claim.access_key_id.as_str());
-        door.services.audit.wrong_key(key, arrival.client, arrival.request);
+        app.services.audit.record_wrong_key(key, context.client, context.request_id);
     }
 }
 
 /// Serves an unsigned form. Only `AssumeRoleWithWebIdentity` accepts one, because a token in the form authenticates the
 /// caller.
-async fn unsigned(door: &Door, arrival: &Arrival, head: &request::Parts, body: Incoming) -> Result<Vec<u8>, AwsError> {
-    let body = collect(body, UNSIGNED_LIMIT_BYTES, &door.forms).await.map_err(|error| not_collected(&error))?;
-    let read = Protocol::Query.read(head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Anybody);
+async fn serve_unsigned(
+    app: &AppState,
+    context: &RequestContext,
+    head: &request::Parts,
+    body: Incoming,
+) -> Result<Vec<u8>, AwsError> {
+    let body = collect(body, UNSIGNED_LIMIT_BYTES, &app.form_budget).await.map_err(|error| body_error(&error))?;
+    let read = Protocol::Query.read(head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
     let Some((row, payload)) = read else {
         let missing = sigv4::SignatureError::Missing;
         return Err(AwsError::new(missing.code(), missing.to_string()));
     };
-    if door.refuses_credentials(arrival) {
+    if app.refuses_credentials(context) {
         let text = "Tokens are not accepted over plain HTTP; use TLS, or set http.allow_plaintext.";
         return Err(AwsError::new(ErrorCode::ACCESS_DENIED, text));
     }
-    arrival.record.note(|facts| facts.operation = Some(row.action.0));
-    (row.run)(door, arrival, &arrival.caller(PrincipalArn::anonymous()), payload).await
+    context.log.update(|fields| fields.operation = Some(row.action.0));
+    (row.run)(app, context, &context.caller(PrincipalArn::anonymous()), payload).await
 }
 
 /// Serves a call on the node's Unix socket. Any process that can open the socket acts as root; signatures are ignored.
-async fn by_socket(
-    door: &Door,
-    arrival: &Arrival,
+async fn serve_socket(
+    app: &AppState,
+    context: &RequestContext,
     protocol: Protocol,
     head: &request::Parts,
     body: Incoming,
 ) -> Result<Vec<u8>, AwsError> {
     let limit_bytes = protocol.body_limit_bytes(&head.headers);
-    let room = if limit_bytes > handle::BODY_LIMIT_BYTES { &door.parts } else { &door.calls };
-    let body = collect(body, limit_bytes, room).await.map_err(|error| not_collected(&error))?;
+    let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
+    let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
     let (row, payload) = protocol.read(head, &body)?;
-    let caller = arrival.caller(PrincipalArn::root(&door.account_id()));
-    arrival.record.note(|facts| {
-        facts.operation = Some(row.action.0);
-        facts.principal = Some(caller.principal.to_string());
+    let caller = context.caller(PrincipalArn::root(&app.account_id()));
+    context.log.update(|fields| {
+        fields.operation = Some(row.action.0);
+        fields.principal = Some(caller.principal.to_string());
     });
-    (row.run)(door, arrival, &caller, payload).await
+    (row.run)(app, context, &caller, payload).await
 }
 
-fn not_collected(error: &CollectError) -> AwsError {
+fn body_error(error: &CollectError) -> AwsError {
     let code = match error {
         CollectError::TooLong(_) => error::TOO_LARGE,
         CollectError::Busy => ErrorCode::THROTTLING,
-        CollectError::Slow | CollectError::Cut => ErrorCode::SERIALIZATION,
+        CollectError::Slow | CollectError::Truncated => ErrorCode::SERIALIZATION,
     };
     AwsError::new(code, error.to_string())
 }

@@ -2,22 +2,19 @@
 
 mod bind_error;
 pub(crate) mod body;
+mod client_limit;
 mod config;
 mod connection;
-mod expiry;
-mod forwarded;
-mod gate;
-mod issued;
+mod joining;
 mod listener;
-mod live;
-pub(crate) mod multipart;
 mod ns;
 pub(crate) mod observe;
 mod origin;
-mod places;
-mod proxy_protocol;
+mod proxy;
+mod reloadable;
 pub(crate) mod request_body;
 mod respond;
+mod serve_connection;
 mod server;
 mod shared;
 mod socket;
@@ -26,26 +23,23 @@ pub(crate) mod test_client;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod tls_config;
-mod waiting;
 
 use std::net::IpAddr;
 
-use flotilla_base::RequestId;
-
 pub use bind_error::BindError;
 pub(crate) use body::Body;
-pub use config::{AdminConfig, DoorsConfig, HttpConfig, MirrorConfig};
-pub use listener::Bound;
+pub use config::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
+use flotilla_base::RequestId;
+pub use listener::BoundListeners;
 pub(crate) use ns::Ns;
 pub use origin::{InvalidHost, Origin};
 pub use server::Server;
-pub(crate) use shared::Answer;
-pub use tls_config::{TlsConfig, TlsFiles};
+pub(crate) use shared::RequestHandler;
+pub use tls::config::{TlsConfig, TlsFiles};
 
 /// The kind of listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Entrance {
+pub(crate) enum ListenerKind {
     /// The main listener: repositories under their own names, the AWS API, and metrics unless `[admin]` has its own
     /// listener.
     Registry,
@@ -58,8 +52,8 @@ pub(crate) enum Entrance {
 }
 
 /// Everything that is known about a request before authentication.
-pub(crate) struct Arrival {
-    pub(crate) entrance: Entrance,
+pub(crate) struct RequestContext {
+    pub(crate) listener_kind: ListenerKind,
     /// Whether `mirror.hosts` is set, so that some Host names select the mirror on the main listener.
     pub(crate) has_mirror_hosts: bool,
     /// The registry that the client believes it is talking to (`?ns=`).
@@ -67,9 +61,9 @@ pub(crate) struct Arrival {
     pub(crate) client: IpAddr,
     /// Whether the connection is safe from eavesdropping: TLS or loopback.
     pub(crate) private: bool,
-    pub(crate) request: RequestId,
+    pub(crate) request_id: RequestId,
     /// The scheme and authority under which replies to this client refer to this node.
     pub(crate) origin: Origin,
     pub(crate) ecr_hosts: origin::EcrHosts,
-    pub(crate) record: observe::Record,
+    pub(crate) log: observe::RequestLog,
 }

@@ -11,8 +11,8 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
+mod app_state;
 mod aws;
-mod door;
 mod http;
 mod metrics;
 mod oci;
@@ -21,8 +21,9 @@ mod routing;
 #[cfg(test)]
 mod tests;
 
-pub use door::Door;
+pub use app_state::AppState;
 pub use http::{
-    AdminConfig, BindError, Bound, DoorsConfig, HttpConfig, InvalidHost, MirrorConfig, Server, TlsConfig, TlsFiles,
+    AdminConfig, BindError, BoundListeners, HttpConfig, InvalidHost, ListenersConfig, MirrorConfig, Server, TlsConfig,
+    TlsFiles,
 };
 pub use metrics::ApiMetrics;

@@ -77,7 +77,7 @@ impl ApiMetrics {
         metrics
     }
 
-    pub(crate) fn refuse(&self, reason: &'static str) {
+    pub(crate) fn count_refused(&self, reason: &'static str) {
         self.refused.get_or_create(&RefusedLabels { reason }).inc();
     }
 }

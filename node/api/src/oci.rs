@@ -23,61 +23,61 @@ use hyper::body::Incoming;
 
 use self::{
     blobs::BlobFailure,
-    endpoint::{Endpoint, SEE_REPOSITORIES},
+    endpoint::{Endpoint, LIST_REPOSITORIES},
     error::OciError,
-    lists::Page,
-    sign_in::{Sent, Wish},
+    lists::PageParams,
+    sign_in::RequestCredentials,
 };
 use crate::{
-    Door,
-    door::LAYER_TOKEN,
-    http::{Arrival, Body, Entrance, Ns, request_body::discard},
+    AppState,
+    app_state::LAYER_TOKEN,
+    http::{Body, ListenerKind, Ns, RequestContext, request_body::discard},
 };
 
-pub(crate) async fn serve(door: &Door, arrival: &Arrival, request: Request<Incoming>) -> Response<Body> {
-    arrival.record.note(|facts| facts.api = "oci");
+pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Request<Incoming>) -> Response<Body> {
+    context.log.update(|fields| fields.api = "oci");
     let mut principal = None;
-    let answer = route(door, arrival, request, &mut principal).await;
-    let mut response = answer.unwrap_or_else(|error| error.into_response(arrival, principal.as_ref()));
+    let result = route(app, context, request, &mut principal).await;
+    let mut response = result.unwrap_or_else(|error| error.into_response(context, principal.as_ref()));
     response.headers_mut().insert("docker-distribution-api-version", HeaderValue::from_static("registry/2.0"));
-    if door.services.pull.is_isolated() {
+    if app.services.pull.is_isolated() {
         response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
     }
     response
 }
 
 /// Rejects a request that has looped back to this cluster, or has passed through too many caches.
-pub(crate) fn refuse_loop(arrival: &Arrival) -> Response<Body> {
-    arrival.record.note(|facts| facts.api = "oci");
+pub(crate) fn refuse_loop(context: &RequestContext) -> Response<Body> {
+    context.log.update(|fields| fields.api = "oci");
     let text = "this request has come through this cluster before, or through too many: a cache rule leads back to it";
-    OciError::new(StatusCode::LOOP_DETECTED, ErrorCode::Unsupported, text).into_response(arrival, None)
+    OciError::new(StatusCode::LOOP_DETECTED, ErrorCode::Unsupported, text).into_response(context, None)
 }
 
 async fn route(
-    door: &Door,
-    arrival: &Arrival,
+    app: &AppState,
+    context: &RequestContext,
     request: Request<Incoming>,
     principal: &mut Option<PrincipalArn>,
 ) -> Result<Response<Body>, OciError> {
     let (head, body) = request.into_parts();
     let endpoint = Endpoint::parse(&head.method, head.uri.path())?;
     if endpoint == Endpoint::Token {
-        return Box::pin(sign_in::token(door, arrival, &head, body)).await;
+        return Box::pin(sign_in::token(app, context, &head, body)).await;
     }
-    let sent = sign_in::without_foreign(door, arrival, Sent::read(&head.headers)).await?;
-    let wish = Wish(endpoint.wanted());
-    if matches!((&endpoint, &sent), (Endpoint::Ping, Sent::None)) {
+    let credentials = sign_in::drop_foreign_credentials(app, context, RequestCredentials::read(&head.headers)).await?;
+    let required = endpoint.required_scope();
+    if matches!((&endpoint, &credentials), (Endpoint::Ping, RequestCredentials::None)) {
         let text = "sign in, or ask for an anonymous token";
-        return Err(OciError::unauthorized(text, sign_in::challenge(door, arrival, wish)));
+        return Err(OciError::unauthorized(text, sign_in::challenge(app, context, required)));
     }
-    let who = match layer_token(door, &endpoint, &head).await {
-        Some(who) => who,
-        None => match sign_in::sign_in(door, arrival, &sent, wish).await {
-            Ok(who) => who,
+    let identity = match sign_in_with_layer_token(app, &endpoint, &head).await {
+        Some(identity) => identity,
+        None => match sign_in::sign_in(app, context, &credentials, required).await {
+            Ok(identity) => identity,
             Err(error) => {
                 // A request without credentials only gets the sign-in challenge, which is not counted as a denial.
-                if !matches!(sent, Sent::None) {
-                    count_denied(door, &endpoint, &error);
+                if !matches!(credentials, RequestCredentials::None) {
+                    count_denied(app, &endpoint, &error);
                 }
                 // Boxed, so that this rare path does not enlarge the future of every pull.
                 Box::pin(discard(body)).await;
@@ -85,20 +85,20 @@ async fn route(
             }
         },
     };
-    let session_policy = who.session_policy();
-    let SignedIn { principal: who, scope, .. } = who;
-    let who = principal.insert(who).clone();
-    arrival.record.note(|facts| {
-        facts.principal = Some(who.to_string());
-        facts.reference = endpoint.reference();
+    let session_policy = identity.session_policy();
+    let SignedIn { principal: identity, scope, .. } = identity;
+    let identity = principal.insert(identity).clone();
+    context.log.update(|fields| {
+        fields.principal = Some(identity.to_string());
+        fields.reference = endpoint.reference();
     });
-    if !scope.covers(wish.0) {
-        let error = sign_in::insufficient_scope(arrival, wish);
-        count_denied(door, &endpoint, &error);
+    if !scope.covers(required) {
+        let error = sign_in::insufficient_scope(context, required);
+        count_denied(app, &endpoint, &error);
         return Err(error);
     }
-    let caller = Caller { session_policy, ..arrival.caller(who) };
-    let namespace = namespace(door, arrival)?;
+    let caller = Caller { session_policy, ..context.caller(identity) };
+    let namespace = namespace(app, context)?;
     match &endpoint {
         Endpoint::Ping | Endpoint::Token => Ok(json(&serde_json::json!({}))),
         endpoint if endpoint.is_write() => {
@@ -106,7 +106,7 @@ async fn route(
                 let text = "a mirror accepts no pushes: push under a name of this registry";
                 return Err(OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, text));
             }
-            let push = pushes::Request { door, arrival, caller: &caller, scope: &scope, head: &head };
+            let push = pushes::WriteRequest { app, context, caller: &caller, scope: &scope, head: &head };
             Box::pin(push.serve(endpoint, body)).await
         }
         Endpoint::Catalog if namespace != Namespace::Own => {
@@ -114,10 +114,10 @@ async fn route(
             Err(OciError::new(StatusCode::NOT_FOUND, ErrorCode::Unsupported, text))
         }
         Endpoint::Catalog => {
-            let page = Page::read(&head.uri)?;
-            let allowed = door.services.access.allow(&caller, SEE_REPOSITORIES, &Resource::Registry).await;
-            let permit = allowed.map_err(|error| refused(door, arrival, &caller, &endpoint, error))?;
-            lists::catalog(door, permit, &caller, &page).await
+            let page = PageParams::read(&head.uri)?;
+            let allowed = app.services.access.allow(&caller, LIST_REPOSITORIES, &Resource::Registry).await;
+            let permit = allowed.map_err(|error| authorization_error(app, context, &caller, &endpoint, error))?;
+            lists::catalog(app, permit, &caller, &page).await
         }
         Endpoint::Tags { name }
         | Endpoint::Manifest { name, .. }
@@ -129,34 +129,35 @@ async fn route(
         | Endpoint::PutManifest { name, .. }
         | Endpoint::DeleteManifest { name, .. }
         | Endpoint::DeleteBlob { name, .. } => {
-            let mapped = door.services.pull.map(namespace, name);
+            let mapped = app.services.pull.map(namespace, name);
             let mut target = mapped.map_err(|error| {
-                if let Some(kind) = endpoint.pulled() {
-                    door.services.pull.count_unmapped(kind);
+                if let Some(kind) = endpoint.pull_kind() {
+                    app.services.pull.count_unmapped(kind);
                 }
-                OciError::from_service(&error, &door.account_id())
+                OciError::from_service(&error, &app.account_id())
             })?;
             loop {
-                arrival.record.note(|facts| facts.repository = Some(target.repository.to_string()));
+                context.log.update(|fields| fields.repository = Some(target.repository.to_string()));
                 let actions = endpoint.actions(target.origin.is_some());
-                let allowed = door.services.access.allow_pull(&caller, actions, target, endpoint.sought()).await;
-                let (permit, within) = allowed
-                    .map_err(|error| refused(door, arrival, &caller, &endpoint, error))
-                    .inspect_err(|error| count_denied(door, &endpoint, error))?;
-                target = within;
-                let error = match content(door, arrival, permit, &target, &endpoint, &head).await {
+                let allowed =
+                    app.services.access.allow_pull(&caller, actions, target, endpoint.requested_content()).await;
+                let (permit, allowed_target) = allowed
+                    .map_err(|error| authorization_error(app, context, &caller, &endpoint, error))
+                    .inspect_err(|error| count_denied(app, &endpoint, error))?;
+                target = allowed_target;
+                let error = match serve_content(app, context, permit, &target, &endpoint, &head).await {
                     Ok(served) => return Ok(served),
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(error)) => error,
                 };
                 // The read barrier before a "not found" may have brought a cache rule that covers this name. If so,
                 // retry with it (invariant 13).
-                match door.services.pull.covered_since(&target, &error) {
+                match app.services.pull.newly_covered_target(&target, &error) {
                     Some(covered) => target = covered,
                     None if namespace != Namespace::Own && matches!(error, ServiceError::Unavailable { .. }) => {
                         return Err(OciError::mirror_without_leader());
                     }
-                    None => return Err(OciError::from_service(&error, &door.account_id())),
+                    None => return Err(OciError::from_service(&error, &app.account_id())),
                 }
             }
         }
@@ -164,34 +165,34 @@ async fn route(
 }
 
 /// Authenticates a blob request by the token in a `GetDownloadUrlForLayer` URL, if it has a valid one.
-async fn layer_token(door: &Door, endpoint: &Endpoint, head: &request::Parts) -> Option<SignedIn> {
+async fn sign_in_with_layer_token(app: &AppState, endpoint: &Endpoint, head: &request::Parts) -> Option<SignedIn> {
     let Endpoint::Blob { name, digest } = endpoint else { return None };
     let mut query = url::form_urlencoded::parse(head.uri.query()?.as_bytes());
     let (_, token) = query.find(|(parameter, _)| parameter == LAYER_TOKEN)?;
-    door.services.access.sign_in_for_layer(name, digest, &token).await
+    app.services.access.sign_in_for_layer(name, digest, &token).await
 }
 
 /// Returns the registry whose names the request uses. The `ns` parameter takes precedence. The mirror listener defaults
 /// to its upstream, and never serves this cluster's own names.
-fn namespace<'a>(door: &'a Door, arrival: &'a Arrival) -> Result<Namespace<'a>, OciError> {
-    let namespace = match (&arrival.ns, arrival.entrance) {
-        (Ns::Unreadable, _) => {
+fn namespace<'a>(app: &'a AppState, context: &'a RequestContext) -> Result<Namespace<'a>, OciError> {
+    let namespace = match (&context.ns, context.listener_kind) {
+        (Ns::Invalid, _) => {
             let text = "ns must be a single registry host";
             return Err(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::NameInvalid, text));
         }
-        (Ns::Of(host), _) | (Ns::Own(host), Entrance::Mirror) => Namespace::Of(host),
-        (Ns::Absent, Entrance::Mirror) => Namespace::Of(&door.mirror_upstream),
+        (Ns::Other(host), _) | (Ns::Own(host), ListenerKind::Mirror) => Namespace::Other(host),
+        (Ns::Absent, ListenerKind::Mirror) => Namespace::Other(&app.mirror_upstream),
         (Ns::Absent | Ns::Own(_), _) => Namespace::Own,
     };
-    if let Namespace::Of(host) = namespace {
-        arrival.record.note(|facts| facts.ns = Some(host.to_owned()));
+    if let Namespace::Other(host) = namespace {
+        context.log.update(|fields| fields.ns = Some(host.to_owned()));
     }
     Ok(namespace)
 }
 
-async fn content(
-    door: &Door,
-    arrival: &Arrival,
+async fn serve_content(
+    app: &AppState,
+    context: &RequestContext,
     permit: Permit<'_>,
     target: &Target,
     endpoint: &Endpoint,
@@ -199,20 +200,20 @@ async fn content(
 ) -> Result<Response<Body>, BlobFailure> {
     match endpoint {
         Endpoint::Manifest { reference, .. } => {
-            Ok(manifests::get(door, arrival, permit, target, reference, &head.headers).await?)
+            Ok(manifests::get(app, context, permit, target, reference, &head.headers).await?)
         }
         Endpoint::Blob { digest, .. } => {
-            let response = blobs::get(door, arrival, permit, target, digest, &head.headers).await?;
+            let response = blobs::get(app, context, permit, target, digest, &head.headers).await?;
             Ok(blobs::with_location(response, &head.uri))
         }
-        Endpoint::BlobHead { digest, .. } => Ok(blobs::head(door, permit, target, digest, &head.headers).await?),
+        Endpoint::BlobHead { digest, .. } => Ok(blobs::head(app, permit, target, digest, &head.headers).await?),
         Endpoint::Referrers { digest, .. } => {
-            Ok(Box::pin(lists::referrers(door, permit, target, digest, &head.uri)).await?)
+            Ok(Box::pin(lists::referrers(app, permit, target, digest, &head.uri)).await?)
         }
         Endpoint::Tags { .. } => {
-            let page = Page::read(&head.uri).map_err(BlobFailure::Request)?;
+            let page = PageParams::read(&head.uri).map_err(BlobFailure::Request)?;
             let after = page.last("tag").map_err(BlobFailure::Request)?;
-            Ok(Box::pin(lists::tags(door, permit, target, &page, after.as_ref())).await?)
+            Ok(Box::pin(lists::tags(app, permit, target, &page, after.as_ref())).await?)
         }
         _ => Err(BlobFailure::Service(ServiceError::Unexpected("an endpoint without content"))),
     }
@@ -221,37 +222,43 @@ async fn content(
 /// Checks every action that a push or deletion needs. Returns the permit of the first action, which identifies the
 /// request.
 async fn allow_write<'a>(
-    door: &Door,
-    arrival: &Arrival,
+    app: &AppState,
+    context: &RequestContext,
     caller: &'a Caller,
     endpoint: &Endpoint,
     resource: &Resource,
 ) -> Result<Permit<'a>, OciError> {
     let mut permit = None;
     for action in endpoint.actions(false) {
-        let allowed = door.services.access.allow(caller, *action, resource).await;
-        let allowed = allowed.map_err(|error| refused(door, arrival, caller, endpoint, error))?;
+        let allowed = app.services.access.allow(caller, *action, resource).await;
+        let allowed = allowed.map_err(|error| authorization_error(app, context, caller, endpoint, error))?;
         permit = permit.or(Some(allowed));
     }
     permit
-        .ok_or_else(|| OciError::from_service(&ServiceError::Unexpected("a write without actions"), &door.account_id()))
+        .ok_or_else(|| OciError::from_service(&ServiceError::Unexpected("a write without actions"), &app.account_id()))
 }
 
 /// Converts an authorization error. An anonymous caller gets a sign-in challenge instead of a denial.
-fn refused(door: &Door, arrival: &Arrival, caller: &Caller, endpoint: &Endpoint, error: ServiceError) -> OciError {
+fn authorization_error(
+    app: &AppState,
+    context: &RequestContext,
+    caller: &Caller,
+    endpoint: &Endpoint,
+    error: ServiceError,
+) -> OciError {
     match error {
         ServiceError::Denied { .. } if caller.principal.is_anonymous() => {
-            let challenge = sign_in::challenge(door, arrival, Wish(endpoint.wanted()));
+            let challenge = sign_in::challenge(app, context, endpoint.required_scope());
             OciError::unauthorized("anonymous callers may not do this", challenge)
         }
-        error => OciError::from_service(&error, &door.account_id()),
+        error => OciError::from_service(&error, &app.account_id()),
     }
 }
 
-fn count_denied(door: &Door, endpoint: &Endpoint, error: &OciError) {
+fn count_denied(app: &AppState, endpoint: &Endpoint, error: &OciError) {
     let is_denial = matches!(error.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
-    if let Some(kind) = endpoint.pulled().filter(|_| is_denial) {
-        door.services.pull.count_denied(kind);
+    if let Some(kind) = endpoint.pull_kind().filter(|_| is_denial) {
+        app.services.pull.count_denied(kind);
     }
 }
 

@@ -7,8 +7,8 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use serde_json::json;
 
 use crate::{
-    Door,
-    http::{Arrival, Body, Entrance},
+    AppState,
+    http::{Body, ListenerKind, RequestContext},
 };
 
 const WELCOME: &str = "flotilla: a pull through container registry cache\n\n\
@@ -16,24 +16,23 @@ const WELCOME: &str = "flotilla: a pull through container registry cache\n\n\
     AWS_ENDPOINT_URL=http://HOST     makes the aws command line manage this registry\n\
     /healthz /readyz /metrics        for those who run it\n";
 
-pub(crate) fn serve<B>(door: &Door, arrival: &Arrival, request: &Request<B>) -> Response<Body> {
-    arrival.record.note(|facts| facts.api = "operations");
-    let at = arrival.entrance;
-    let details = matches!(at, Entrance::Admin | Entrance::Socket) || (at == Entrance::Registry && !door.admin_apart);
+pub(crate) fn serve<B>(app: &AppState, context: &RequestContext, request: &Request<B>) -> Response<Body> {
+    context.log.update(|fields| fields.api = "operations");
+    let at = context.listener_kind;
+    let details = matches!(at, ListenerKind::Admin | ListenerKind::Socket)
+        || (at == ListenerKind::Registry && !app.has_admin_listener);
     match request.uri().path() {
-        "/" if at != Entrance::Mirror => plain(StatusCode::OK, WELCOME),
+        "/" if at != ListenerKind::Mirror => plain(StatusCode::OK, WELCOME),
         // Liveness only means that the process responds.
         "/healthz" => plain(StatusCode::OK, "ok\n"),
-        "/readyz" => {
-            ready(door, details && request.uri().query().is_some_and(|query| query.split('&').any(is_verbose)))
-        }
-        "/metrics" if details => metrics(door),
-        _ => not_found(arrival),
+        "/readyz" => ready(app, details && request.uri().query().is_some_and(|query| query.split('&').any(is_verbose))),
+        "/metrics" if details => metrics(app),
+        _ => not_found(context),
     }
 }
 
-pub(crate) fn not_found(arrival: &Arrival) -> Response<Body> {
-    arrival.record.note(|facts| facts.api = "operations");
+pub(crate) fn not_found(context: &RequestContext) -> Response<Body> {
+    context.log.update(|fields| fields.api = "operations");
     plain(StatusCode::NOT_FOUND, "not found\n")
 }
 
@@ -43,19 +42,19 @@ fn is_verbose(parameter: &str) -> bool {
 
 /// Answers `/readyz`. A node is ready when it can serve its stored content: it has caught up since it started, or is
 /// isolated.
-fn ready(door: &Door, verbose: bool) -> Response<Body> {
+fn ready(app: &AppState, verbose: bool) -> Response<Body> {
     let not_ready =
-        if door.draining.load(Ordering::Relaxed) { Some("stopping") } else { door.admin.cluster.ready().err() };
+        if app.draining.load(Ordering::Relaxed) { Some("stopping") } else { app.admin.cluster.ready().err() };
     let status = if not_ready.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !verbose {
         let mut response = plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
-        if door.services.pull.is_isolated() {
+        if app.services.pull.is_isolated() {
             response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
         }
         return response;
     }
-    let raft = door.admin.cluster.raft();
-    let node = door.admin.cluster.node();
+    let raft = app.admin.cluster.raft();
+    let node = app.admin.cluster.node();
     let fields = json!({
         "ready": not_ready.is_none(),
         "reason": not_ready,
@@ -69,7 +68,7 @@ fn ready(door: &Door, verbose: bool) -> Response<Body> {
         "term": raft.term,
         "lastLog": raft.last_log.map(|index| index.0),
         "applied": raft.applied.map(|index| index.0),
-        "mirrors": door.mirror_upstream,
+        "mirrors": app.mirror_upstream,
         "health": format!("{:?}", raft.health),
     });
     let mut response = plain(status, format!("{fields:#}\n"));
@@ -77,10 +76,10 @@ fn ready(door: &Door, verbose: bool) -> Response<Body> {
     response
 }
 
-fn metrics(door: &Door) -> Response<Body> {
-    door.measure();
+fn metrics(app: &AppState) -> Response<Body> {
+    app.refresh_metrics();
     let mut text = String::with_capacity(16 << 10);
-    if let Err(error) = prometheus_client::encoding::text::encode(&mut text, &door.registry) {
+    if let Err(error) = prometheus_client::encoding::text::encode(&mut text, &app.registry) {
         tracing::error!(%error, "failed to encode metrics");
         return plain(StatusCode::INTERNAL_SERVER_ERROR, "failed to encode metrics\n");
     }

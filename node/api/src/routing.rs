@@ -6,26 +6,26 @@ use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::Incoming;
 
 use crate::{
-    Door, aws,
-    http::{Answer, Arrival, Body, Bound, Entrance, Server},
+    AppState, aws,
+    http::{Body, BoundListeners, ListenerKind, RequestContext, RequestHandler, Server},
     oci, operations,
 };
 
-impl Bound {
+impl BoundListeners {
     /// Starts accepting connections. If `http.tls` is `"internal"`, first tries to issue a certificate.
-    pub async fn serve(self, door: Door) -> Server {
-        let (host, observer) = (door.host.clone(), door.observer.clone());
+    pub async fn serve(self, app: AppState) -> Server {
+        let (host, observer) = (app.host.clone(), app.observer.clone());
         // Boxed, because few nodes need this future and it would enlarge the future of every caller.
-        let certified = Box::pin(self.certified_by(&door.admin.authorities, &host)).await;
-        Server::start(certified, Arc::new(door), host, observer)
+        let certified = Box::pin(self.with_internal_certificate(&app.admin.authorities, &host)).await;
+        Server::start(certified, Arc::new(app), host, observer)
     }
 }
 
-impl Answer for Door {
-    async fn answer(&self, arrival: Arrival, request: Request<Incoming>) -> Response<Body> {
+impl RequestHandler for AppState {
+    async fn handle(&self, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         match self.trail(request.headers()) {
-            Some(trail) => Box::pin(trail.scope(self.route(arrival, request))).await,
-            None => oci::refuse_loop(&arrival),
+            Some(trail) => Box::pin(trail.scope(self.route(context, request))).await,
+            None => oci::refuse_loop(&context),
         }
     }
 
@@ -34,24 +34,24 @@ impl Answer for Door {
     }
 }
 
-impl Door {
-    async fn route(&self, arrival: Arrival, request: Request<Incoming>) -> Response<Body> {
+impl AppState {
+    async fn route(&self, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         let path = request.uri().path();
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-        let is_registry = !matches!(arrival.entrance, Entrance::Admin | Entrance::Socket);
+        let is_registry = !matches!(context.listener_kind, ListenerKind::Admin | ListenerKind::Socket);
         if (path == "/v2" || path.starts_with("/v2/")) && is_registry {
-            return oci::serve(self, &arrival, request).await;
+            return oci::serve(self, &context, request).await;
         }
         // The mirror and admin listeners do not serve the AWS API.
-        if matches!(arrival.entrance, Entrance::Mirror | Entrance::Admin) && !is_read {
-            return operations::not_found(&arrival);
+        if matches!(context.listener_kind, ListenerKind::Mirror | ListenerKind::Admin) && !is_read {
+            return operations::not_found(&context);
         }
         match *request.method() {
             // Accept any path, because AWS clients post to the path of their configured endpoint URL.
-            Method::POST => Box::pin(aws::serve(self, &arrival, request)).await,
-            Method::GET | Method::HEAD => operations::serve(self, &arrival, &request),
+            Method::POST => Box::pin(aws::serve(self, &context, request)).await,
+            Method::GET | Method::HEAD => operations::serve(self, &context, &request),
             _ => {
-                arrival.record.note(|facts| facts.api = "http");
+                context.log.update(|fields| fields.api = "http");
                 let mut response = Response::new(Body::from("only GET, HEAD and POST are supported here\n"));
                 *response.status_mut() = http::StatusCode::METHOD_NOT_ALLOWED;
                 response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD, POST"));

@@ -1,4 +1,5 @@
-//! The doors over a whole node: a group of one, a store on disk, a scripted upstream.
+//! Tests of the HTTP APIs against a complete node: a single-member Raft group, a blob store on disk and a mock
+//! upstream.
 
 mod access;
 mod audit;
@@ -11,10 +12,10 @@ mod contract;
 mod deleted;
 mod errors;
 mod events;
-mod hostile;
 mod iam;
 mod image_names;
 mod lifecycle;
+mod malformed_pushes;
 mod mirror;
 mod oci;
 mod operations;

@@ -18,9 +18,9 @@ impl RepositoryArn {
     pub fn parse(text: &str) -> Option<Self> {
         let arn = Arn::parse(text)?;
         let name = arn.resource.strip_prefix("repository/")?;
-        let whole =
+        let is_valid =
             arn.service == "ecr" && is_region(arn.region) && is_account(arn.account) && is_repository_name(name);
-        whole.then(|| Self { region: arn.region.to_owned(), account: arn.account.to_owned(), name: name.to_owned() })
+        is_valid.then(|| Self { region: arn.region.to_owned(), account: arn.account.to_owned(), name: name.to_owned() })
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repository_arns_read_any_region_and_write_the_given_one() {
+    fn repository_arns_round_trip_with_any_region() {
         for text in [
             "arn:aws:ecr:us-east-1:000000000000:repository/a/b",
             "arn:aws:ecr:local-1:123456789012:repository/docker-hub/library/nginx",
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn principals_read_and_print() {
+    fn principal_arns_round_trip() {
         for text in [
             "arn:aws:iam::000000000000:root",
             "arn:aws:iam::000000000000:user/ci",

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_code_follows_the_hash() {
+    fn the_error_code_is_the_part_after_the_hash_sign() {
         let body: ErrorBody =
             serde_json::from_str(r#"{"__type":"com.amazonaws.ecr#ServerException","Message":"no"}"#).unwrap();
         assert_eq!((body.bare_code(), body.message.as_str()), ("ServerException", "no"));
@@ -133,13 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn only_server_exceptions_are_retried() {
+    fn server_exceptions_are_500_and_limit_errors_400() {
         assert_eq!(ErrorCode::SERVER.status(), 500);
         assert_eq!(ErrorCode::LIMIT_EXCEEDED.status(), 400);
     }
 
     #[test]
-    fn query_services_have_names_of_their_own() {
+    fn query_services_use_different_error_codes() {
         assert_eq!(ErrorCode::INVALID_SIGNATURE.query_code(), "SignatureDoesNotMatch");
         assert_eq!(ErrorCode::INCOMPLETE_SIGNATURE.query_code(), "IncompleteSignature");
         assert_eq!(ErrorCode::MISSING_AUTHENTICATION_TOKEN.query_code(), "MissingAuthenticationToken");

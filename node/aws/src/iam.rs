@@ -4,18 +4,18 @@
 //! Features that Flotilla would not enforce, such as permissions boundaries, are rejected rather than ignored.
 
 mod common;
-mod held;
 mod keys;
 mod other_credentials;
 mod policies;
+mod principal_operations;
 mod roles;
 mod users;
 
 pub use common::*;
-pub use held::{role, user};
 pub use keys::*;
 pub use other_credentials::*;
 pub use policies::*;
+pub use principal_operations::{role, user};
 pub use roles::*;
 pub use users::*;
 

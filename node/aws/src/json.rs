@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_bodies_are_told_apart() {
+    fn malformed_bodies_get_distinct_errors() {
         assert!(matches!(decode::<CreateRepositoryInput>(b"{"), Err(MalformedBody::Syntax(_))));
         assert!(matches!(decode::<CreateRepositoryInput>(b"[]"), Err(MalformedBody::NotAnObject)));
         assert!(matches!(decode::<CreateRepositoryInput>(br#"{"repositoryName": 5}"#), Err(MalformedBody::Type(_))));

@@ -78,7 +78,7 @@ pub(crate) fn members<T: de::DeserializeOwned>() -> Vec<&'static str> {
 }
 
 /// Asserts that every member of `T` exists in the model's shape. `T` may omit members.
-pub(crate) fn hold_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) {
+pub(crate) fn assert_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) {
     let known = model.shapes.get(shape).map(|shape| shape.members.as_slice()).unwrap_or_default();
     for member in members::<T>() {
         assert!(known.iter().any(|name| name == member), "{shape} has no {member}");
@@ -86,7 +86,7 @@ pub(crate) fn hold_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) {
 }
 
 /// Asserts that an empty request is rejected for one of the model's required members, or accepted if there are none.
-pub(crate) fn hold_required<O: Operation>(model: &Model) {
+pub(crate) fn assert_required<O: Operation>(model: &Model) {
     let required = &model.shapes[&model.operations[O::NAME].input].required;
     match refusal::<O>("{}") {
         None => assert!(required.is_empty(), "{} demands {required:?}", O::NAME),
@@ -96,13 +96,13 @@ pub(crate) fn hold_required<O: Operation>(model: &Model) {
 
 /// Asserts that an operation's shapes and required members agree with the model, and adds its name to `checked`. The
 /// shapes may omit members.
-pub(crate) fn hold<O: Operation>(service: Service, model: &Model, held: &mut Vec<&'static str>) {
+pub(crate) fn assert_operation<O: Operation>(service: Service, model: &Model, checked: &mut Vec<&'static str>) {
     assert_eq!(O::SERVICE, service);
     let operation = &model.operations[O::NAME];
-    hold_shape::<O::Input>(model, &operation.input);
-    hold_shape::<O::Output>(model, &operation.output);
-    hold_required::<O>(model);
-    held.push(O::NAME);
+    assert_shape::<O::Input>(model, &operation.input);
+    assert_shape::<O::Output>(model, &operation.output);
+    assert_required::<O>(model);
+    checked.push(O::NAME);
 }
 
 /// Returns the member for which `check` rejects the request `body`, if any.

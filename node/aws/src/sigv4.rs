@@ -16,12 +16,11 @@ mod sign;
 pub(crate) mod time;
 
 use aws_lc_rs::hmac;
+pub use claim::{Claim, Scope, claim};
 use flotilla_base::Secret;
+pub use sign::{Credentials, Unsignable, sign};
 
 use crate::ErrorCode;
-
-pub use claim::{Claim, Scope, claim};
-pub use sign::{Credentials, Unsignable, sign};
 
 pub(crate) const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// Maximum difference between a signature's time and the node's clock, as in ECR. It tolerates inaccurate clocks while

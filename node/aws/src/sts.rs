@@ -200,7 +200,7 @@ mod tests {
     use crate::{Operation, json, query};
 
     #[test]
-    fn a_session_is_asked_for_by_form() {
+    fn an_assume_role_form_is_parsed() {
         let body = b"Action=AssumeRole&Version=2011-06-15&RoleArn=arn%3Aaws%3Aiam%3A%3A000000000000%3Arole%2Fci\
                      &RoleSessionName=me&DurationSeconds=900";
         let input: AssumeRoleInput = query::parse(body).unwrap().decode().unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_ignored_is_refused() {
+    fn unsupported_and_out_of_range_members_are_rejected() {
         let refusal = |more: &str| {
             let body =
                 format!(r#"{{"RoleArn": "arn:aws:iam::000000000000:role/ci", "RoleSessionName": "me", {more}}}"#);

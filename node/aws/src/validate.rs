@@ -3,9 +3,9 @@
 
 mod grammar;
 
-use crate::arn::{Arn, PrincipalArn, RepositoryArn, is_account, is_region};
-
 pub use grammar::{is_digest, is_exclusion_filter, is_ptc_prefix, is_repository_name, is_template_prefix};
+
+use crate::arn::{Arn, PrincipalArn, RepositoryArn, is_account, is_region};
 
 /// A violated constraint, reported as `InvalidParameterException` with AWS's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_live_under_their_prefix() {
+    fn credential_arns_need_the_pull_through_cache_prefix() {
         let good = "arn:aws:secretsmanager:us-east-1:012345678910:secret:ecr-pullthroughcache/dh-abc";
         assert!(credential_arn("credentialArn", Some(good)).is_ok());
         assert!(credential_arn("credentialArn", Some(&good.replace("arn:aws:", "arn:aws-us-gov:"))).is_ok());
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn naming_things_excludes_paging() {
+    fn explicit_ids_cannot_be_combined_with_paging() {
         assert!(no_paging_with("imageIds", true, None, Some(5)).is_err());
         assert_eq!(no_paging_with("imageIds", true, Some("t"), None).unwrap_err().member, "nextToken");
         assert!(no_paging_with("imageIds", true, None, None).is_ok());

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_named() {
+    fn an_unknown_format_version_is_reported() {
         let bytes = encode(2, &7u64).unwrap();
         assert!(matches!(decode_version::<u64>(1, LIMIT, &bytes), Err(CodecError::Version { found: 2, known: 1 })));
     }

@@ -40,7 +40,7 @@ mod tests {
 
     use super::*;
 
-    /// The definition, exponential and obvious.
+    /// A reference implementation: obviously correct, but exponential in time.
     fn oracle(pattern: &[u8], text: &[u8]) -> bool {
         match pattern.split_first() {
             None => text.is_empty(),
@@ -51,7 +51,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn globs_match_as_their_definition_says(pattern in "[ab*]{0,8}", text in "[ab]{0,8}") {
+        fn globs_match_like_the_reference_implementation(pattern in "[ab*]{0,8}", text in "[ab]{0,8}") {
             prop_assert_eq!(Glob(pattern.clone()).matches(&text), oracle(pattern.as_bytes(), text.as_bytes()));
         }
     }

@@ -41,7 +41,7 @@ pub struct LogIndex(pub u64);
 /// How much of the log a node has applied. Positions are ordered by epoch first, because log indexes of different
 /// epochs are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Seen {
+pub struct AppliedPosition {
     pub epoch: Epoch,
     pub index: LogIndex,
 }

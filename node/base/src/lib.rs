@@ -16,8 +16,8 @@ mod time;
 
 pub use causes::causes;
 pub use glob::Glob;
-pub use id::{BootId, ClusterId, Epoch, LogIndex, NodeId, OpId, RequestId, Seen};
-pub use pause::Pause;
+pub use id::{AppliedPosition, BootId, ClusterId, Epoch, LogIndex, NodeId, OpId, RequestId};
+pub use pause::UpstreamPause;
 pub use secret::Secret;
 pub use size::{ByteLen, ByteRange};
 pub use time::Timestamp;

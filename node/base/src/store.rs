@@ -13,7 +13,7 @@ mod memory;
 #[cfg(any(test, feature = "test-support"))]
 pub use contract::check_contract;
 #[cfg(any(test, feature = "test-support"))]
-pub use memory::Memory;
+pub use memory::InMemoryStore;
 
 /// A key space within one store. Each user of a store assigns its own table numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,7 +56,7 @@ pub trait Store: Rows + 'static {
     ///
     /// # Errors
     /// [`StoreError::Io`], in which case any write since the last successful call may be lost.
-    fn durable(&self) -> Result<(), StoreError>;
+    fn make_durable(&self) -> Result<(), StoreError>;
 
     /// Returns a snapshot that later writes do not change. It is cheap to create but expensive to keep, so drop it
     /// soon.

@@ -15,7 +15,7 @@ use crate::{
 /// File name of the admin socket in a node's data folder.
 pub(crate) const SOCKET: &str = "admin.sock";
 /// Default data folders: that of `flotilla dev` (relative to [`DATA_FOLDER`]) and that of `flotilla config default`.
-const FOLDERS: [&str; 2] = ["n1", "/var/lib/flotilla"];
+const DEFAULT_FOLDERS: [&str; 2] = ["n1", "/var/lib/flotilla"];
 
 #[derive(Args, Clone, Debug)]
 pub struct AdminOptions {
@@ -29,7 +29,7 @@ pub struct AdminOptions {
 
 #[derive(Parser)]
 #[command(name = "flotilla admin", disable_help_subcommand = true)]
-struct Line {
+struct AdminCommandLine {
     #[command(flatten)]
     options: ClientOptions,
     #[command(subcommand)]
@@ -41,17 +41,18 @@ struct Line {
 ///
 /// # Errors
 /// Returns [`CliError::Usage`] if the arguments are not a valid command.
-pub(crate) fn command_of(
+pub(crate) fn parse_command(
     admin: AdminOptions,
     options: &ClientOptions,
     environment: &Environment,
 ) -> Result<Option<(ClientCommand, ClientOptions)>, CliError> {
     let name = ["flotilla admin".to_owned()];
-    let Line { options: own, command } = match Line::try_parse_from(name.into_iter().chain(admin.line)) {
-        Ok(line) => line,
-        Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string())),
-        Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
-    };
+    let AdminCommandLine { options: own, command } =
+        match AdminCommandLine::try_parse_from(name.into_iter().chain(admin.line)) {
+            Ok(line) => line,
+            Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string())),
+            Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
+        };
     // Global options may appear before or after `admin`.
     let options = ClientOptions {
         socket: Some(socket(admin.data, environment)),
@@ -63,15 +64,15 @@ pub(crate) fn command_of(
 }
 
 /// Returns the default data folder of a node on this machine, whether or not the node is running.
-pub fn usual_folder() -> PathBuf {
-    let [first, last] = FOLDERS.map(|folder| Path::new(DATA_FOLDER).join(folder));
+pub fn default_data_folder() -> PathBuf {
+    let [first, last] = DEFAULT_FOLDERS.map(|folder| Path::new(DATA_FOLDER).join(folder));
     if first.is_dir() { first } else { last }
 }
 
 /// Returns the path of the admin socket in the folder `data`, or in a default data folder if `data` is `None`.
 pub(crate) fn socket(data: Option<PathBuf>, environment: &Environment) -> PathBuf {
     let folder = data.map(|data| environment.path(data)).unwrap_or_else(|| {
-        let folders = FOLDERS.map(|folder| environment.path(DATA_FOLDER).join(folder));
+        let folders = DEFAULT_FOLDERS.map(|folder| environment.path(DATA_FOLDER).join(folder));
         let [first, last] = folders;
         if first.join(SOCKET).exists() { first } else { last }
     });
@@ -81,16 +82,16 @@ pub(crate) fn socket(data: Option<PathBuf>, environment: &Environment) -> PathBu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{dr::DrCommand, settings::tests::environment, status::StatusOptions};
+    use crate::{cluster::status::StatusOptions, dr::DrCommand, settings::tests::environment};
 
     fn unwrap_line(line: &[&str], options: &ClientOptions) -> Result<Option<(ClientCommand, ClientOptions)>, CliError> {
         let line = line.iter().map(|word| (*word).to_owned()).collect();
         let admin = AdminOptions { data: Some("/data".into()), line };
-        command_of(admin, options, &environment(Path::new("/"), &[]))
+        parse_command(admin, options, &environment(Path::new("/"), &[]))
     }
 
     #[test]
-    fn options_count_before_admin_and_after_it() {
+    fn options_are_accepted_before_and_after_admin() {
         let outer = ClientOptions { region: Some("eu".into()), json: true, ..ClientOptions::default() };
         let (command, options) = unwrap_line(&["dr", "promote"], &outer).unwrap().unwrap();
         assert!(matches!(command, ClientCommand::Dr(DrCommand::Promote(_))));
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn help_is_no_failure_and_a_wrong_word_is_one() {
+    fn help_succeeds_and_an_unknown_subcommand_is_a_usage_error() {
         assert!(unwrap_line(&["key", "--help"], &ClientOptions::default()).unwrap().is_none());
         assert_eq!(unwrap_line(&["kex"], &ClientOptions::default()).unwrap_err().code(), 2);
     }

@@ -17,13 +17,13 @@ mod parameter;
 mod pattern;
 mod plan;
 mod property;
+mod resource;
 mod short_form;
 mod show;
 mod source;
 mod template;
 #[cfg(test)]
 mod tests;
-mod thing;
 mod validate;
 
 use std::{collections::BTreeMap, path::PathBuf};
@@ -31,24 +31,23 @@ use std::{collections::BTreeMap, path::PathBuf};
 use clap::Args;
 use flotilla_aws::sts::{GetCallerIdentity, GetCallerIdentityInput};
 
+pub use self::error::TemplateError;
 use self::{
-    evaluate::World,
+    evaluate::DeployContext,
     execute::Executor,
     plan::Plan,
-    show::{Shown, stack},
+    show::{PlanReport, stack},
 };
 use crate::{
     error::CliError,
-    progress::Progress,
+    output::progress::Progress,
     session::{Report, Session},
     settings::Environment,
 };
 
-pub use self::error::TemplateError;
-
 /// Maximum number of concurrent API calls. This is enough for nodes to batch the calls into few log entries, and far
 /// below the connection limit of a client.
-const WIDTH: usize = 32;
+const MAX_CONCURRENT_CALLS: usize = 32;
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ApplyOptions {
@@ -94,19 +93,19 @@ pub(crate) async fn run(
 
 async fn apply(options: &ApplyOptions, session: &Session, environment: &Environment) -> Result<Report, CliError> {
     let stacks = source::read(&options.file, options.stack.as_deref(), environment)?;
-    let world = World {
+    let context = DeployContext {
         parameters: parameters(&options.parameter)?,
         account: session.call::<GetCallerIdentity>(&GetCallerIdentityInput {}).await?.account,
         region: session.client.region().to_owned(),
     };
-    let mut plan = plan::plan(stacks, &world, options, session).await?;
+    let mut plan = plan::plan(stacks, &context, options, session).await?;
     let mut report = if options.drift {
         plan.keep_only_known();
-        looked(&plan, options, session, "the cluster differs from the templates")
+        preview(&plan, options, session, "the cluster differs from the templates")
     } else if options.dry_run {
-        looked(&plan, options, session, "there are changes to apply")
+        preview(&plan, options, session, "there are changes to apply")
     } else {
-        execute(&mut plan, &world, session).await
+        execute(&mut plan, &context, session).await
     };
     if !plan.ignored.is_empty() {
         let ignored: Vec<String> = plan.ignored.into_iter().collect();
@@ -115,23 +114,24 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
     Ok(report)
 }
 
-fn looked(plan: &Plan, options: &ApplyOptions, session: &Session, news: &str) -> Report {
-    let shown = Shown { stacks: plan.stacks.iter().map(|plan| stack(plan, None)).collect() };
+fn preview(plan: &Plan, options: &ApplyOptions, session: &Session, changes_message: &str) -> Report {
+    let shown = PlanReport { stacks: plan.stacks.iter().map(|plan| stack(plan, None)).collect() };
     let mut report = session.report(&shown, || shown.text());
     if options.exit_code && shown.has_changes() {
-        report.outcome = Err(CliError::Changes(news.to_owned()));
+        report.outcome = Err(CliError::Changes(changes_message.to_owned()));
     }
     report
 }
 
 /// Executes the plan stack by stack, and stops after the first stack that fails.
-async fn execute(plan: &mut Plan, world: &World, session: &Session) -> Report {
-    let all = plan.changes();
-    let mut executor = Executor { session, world, progress: Progress::new(), done: 0, all, imports: BTreeMap::new() };
-    let mut shown = Shown { stacks: Vec::new() };
+async fn execute(plan: &mut Plan, context: &DeployContext, session: &Session) -> Report {
+    let total = plan.changes();
+    let mut executor =
+        Executor { session, context, progress: Progress::new(), done: 0, total, imports: BTreeMap::new() };
+    let mut shown = PlanReport { stacks: Vec::new() };
     let mut outcome = Ok(());
     for plan in &mut plan.stacks {
-        let done = executor.stack(plan).await;
+        let done = executor.apply_stack(plan).await;
         shown.stacks.push(stack(plan, Some(&done)));
         if let Some(failure) = done.failure {
             outcome = Err(failure);

@@ -1,3 +1,5 @@
+pub(crate) mod transport;
+
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -14,7 +16,7 @@ use flotilla_base::{Secret, Timestamp};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
 
-use crate::transport::{Endpoint, Transport, TransportError};
+use crate::client::transport::{Endpoint, Transport, TransportError};
 
 /// Timeout of one API call. It is longer than a node waits for a slow upstream in `rule validate` and `rule refresh`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_servers_are_recognised() {
+    async fn replies_from_servers_that_are_not_nodes_are_detected() {
         let node = FakeNode::start(&[(404, "<html>"), (404, "{}"), (200, "<html>")]).await;
         let client = node.client();
         assert!(matches!(call(&client).await, Err(CallError::NotANode { .. })));
@@ -189,8 +191,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_not_there_is_named_with_what_to_do() {
-        // Bound, so that nobody else gets the port, and nobody listens.
+    async fn the_error_for_an_unreachable_node_has_its_endpoint_and_a_hint() {
+        // Bind the port without listening: connections are refused, and no other process can take the port.
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let endpoint: Endpoint = format!("http://{}", closed.local_addr().unwrap()).parse().unwrap();
@@ -205,8 +207,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cut_replies_are_no_output() {
-        let node = FakeNode::start(&[(FakeNode::CUT, "")]).await;
+    async fn a_dropped_connection_is_a_transport_error() {
+        let node = FakeNode::start(&[(FakeNode::DISCONNECT, "")]).await;
         let error = call(&node.client()).await.unwrap_err();
         assert!(matches!(error, CallError::Transport(TransportError::Exchange { .. })), "{error:?}");
     }

@@ -1,13 +1,25 @@
 use clap::Subcommand;
 
 use crate::{
-    admin::AdminOptions, apply::ApplyOptions, audit::AuditOptions, authority::CaCommand, cache::CacheCommand,
-    credential_provider::CredentialProviderOptions, doctor::DoctorOptions, dr::DrCommand, env::EnvCommand,
-    events::EventsCommand, explain::ExplainCommand, image::ImageCommand, key::KeyCommand, lifecycle::LifecycleCommand,
-    mirror::MirrorCommand, node::NodeCommand, policy::PolicyCommand, quota::QuotaCommand,
-    replication::ReplicationCommand, repository::RepositoryCommand, rewrite::RewriteOptions, role::RoleCommand,
-    rule::RuleCommand, scrub::ScrubOptions, secret::SecretCommand, status::StatusOptions, template::TemplateCommand,
-    token::TokenCommand, upgrade::UpgradeCommand, user::UserCommand,
+    access::{
+        credential_provider::CredentialProviderOptions, env::EnvCommand, key::KeyCommand, policy::PolicyCommand,
+        role::RoleCommand, secret::SecretCommand, user::UserCommand,
+    },
+    admin::AdminOptions,
+    apply::ApplyOptions,
+    cluster::{
+        audit::AuditOptions, authority::CaCommand, doctor::DoctorOptions, node::NodeCommand, scrub::ScrubOptions,
+        status::StatusOptions, token::TokenCommand, upgrade::UpgradeCommand,
+    },
+    dr::DrCommand,
+    image::ImageCommand,
+    mirror::MirrorCommand,
+    registry::{
+        cache::CacheCommand, events::EventsCommand, explain::ExplainCommand, lifecycle::LifecycleCommand,
+        quota::QuotaCommand, replication::ReplicationCommand, repository::RepositoryCommand, rule::RuleCommand,
+        template::TemplateCommand,
+    },
+    rewrite::RewriteOptions,
 };
 
 /// The commands that act as a client of a node.

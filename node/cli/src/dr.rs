@@ -1,6 +1,8 @@
 //! `flotilla dr`: shows what each region would have after a disaster, and promotes a surviving node.
 
 mod configure;
+pub(crate) mod divergence;
+pub(crate) mod drill;
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -9,6 +11,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+pub use configure::ConfigureOptions;
 use flotilla_aws::flotilla::{
     AbortPromotion, AbortPromotionInput, GetRecoveryStatus, GetRecoveryStatusInput, GetRecoveryStatusOutput, GetStatus,
     GetStatusInput, PromoteNode, PromoteNodeInput, PromoteNodeOutput, RecoveryFence, RegionRecovery,
@@ -17,21 +20,21 @@ use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{
     admin,
-    divergence::DivergenceOptions,
-    drill::DrillOptions,
+    dr::{divergence::DivergenceOptions, drill::DrillOptions},
     error::CliError,
     options::ClientOptions,
-    output::{age, duration, facts, plain, plain_lines, table, yes},
-    progress::{Progress, Step},
+    output::{
+        age, duration, facts, plain, plain_lines,
+        progress::{Progress, ProgressUpdate},
+        table, yes_no,
+    },
     session::{Report, Session},
     settings::Environment,
 };
 
-pub use configure::ConfigureOptions;
-
 /// Maximum number of polls while the promoted node restarts. At the default interval this is two minutes, since the
 /// node may have a long log to apply.
-const LOOKS_MOST: u32 = 1_200;
+const MAX_POLLS: u32 = 1_200;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum DrCommand {
@@ -110,20 +113,24 @@ pub(crate) async fn run(
         DrCommand::Status => status(&Session::with(options.one_endpoint()?, options, environment)?).await,
         DrCommand::Promote(promotion) => {
             let promotion = PromoteOptions { region: options.region.clone(), ..promotion };
-            promote(&promotion, &local(promotion.data.clone(), options, environment)?, ask).await
+            promote(&promotion, &local_session(promotion.data.clone(), options, environment)?, confirm).await
         }
         DrCommand::Configure(wanted) => {
             configure::run(&wanted, &Session::with(options.one_endpoint()?, options, environment)?).await
         }
-        DrCommand::Drill(_) | DrCommand::Divergence(_) => {
-            Err(CliError::Usage("this command does not work through `admin`: use --data to name a node's folder".into()))
-        }
-        DrCommand::Abort { data } => abort(&local(data, options, environment)?).await,
+        DrCommand::Drill(_) | DrCommand::Divergence(_) => Err(CliError::Usage(
+            "this command does not work through `admin`: use --data to name a node's folder".into(),
+        )),
+        DrCommand::Abort { data } => abort(&local_session(data, options, environment)?).await,
     }
 }
 
 /// Opens a session with the node on this machine through its admin socket.
-fn local(data: Option<PathBuf>, options: &ClientOptions, environment: &Environment) -> Result<Session, CliError> {
+fn local_session(
+    data: Option<PathBuf>,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<Session, CliError> {
     let socket = options.socket.clone().unwrap_or_else(|| admin::socket(data, environment));
     Session::with(None, &ClientOptions { socket: Some(socket), ..options.clone() }, environment)
 }
@@ -140,14 +147,17 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
         ("epoch", Some(status.cluster_epoch.to_string())),
         ("promoted", promoted),
         ("leader", Some(if status.has_leader { "yes".to_owned() } else { heard })),
-        ("promised", status.promised_to.as_ref().map(|node| format!("to {node}, which may be promoted; this node is waiting"))),
+        (
+            "promised",
+            status.promised_to.as_ref().map(|node| format!("to {node}, which may be promoted; this node is waiting")),
+        ),
         ("fence", (status.settings.fence == RecoveryFence::Lease).then(|| configure::fence_text(&status.settings))),
         (
             "changes",
             (status.has_leader && status.lease_left_seconds == Some(0))
                 .then(|| "not acknowledged by this node: its lease has expired".into()),
         ),
-        ("sync", status.settings.sync.then(|| yes(true))),
+        ("sync", status.settings.sync.then(|| yes_no(true))),
         ("missing", (status.missing_blobs > 0).then(|| missing_blobs(status))),
         ("blobs", (!status.complete).then(|| format!("only the first {} were checked", status.blobs))),
     ]);
@@ -163,7 +173,7 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
             region.oldest_at.map_or_else(|| "-".to_owned(), |at| age(at, now)),
             region.last_heard_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", age(at, now))),
             region.verified_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", age(at, now))),
-            yes(region.safe),
+            yes_no(region.safe),
         ]
     };
     let header = ["REGION", "NODES", "CHANGES BEHIND", "BLOBS BEHIND", "SIZE", "OLDEST", "HEARD", "VERIFIED", "SAFE"];
@@ -180,14 +190,14 @@ fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
 async fn promote(
     options: &PromoteOptions,
     session: &Session,
-    ask: impl FnOnce(&str, bool) -> Result<bool, CliError>,
+    confirm: impl FnOnce(&str, bool) -> Result<bool, CliError>,
 ) -> Result<Report, CliError> {
     let status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await?;
     if status.has_leader {
         return Err(CliError::Outcome("there is a leader with a majority: nothing has to be promoted".into()));
     }
     let by_lease = status.settings.fence == RecoveryFence::Lease && !options.yes;
-    if !ask(&losses(&status, by_lease), options.yes || by_lease)? {
+    if !confirm(&losses(&status, by_lease), options.yes || by_lease)? {
         return Err(CliError::Outcome("nothing was done".into()));
     }
     let PromoteOptions { nodes, region, force, .. } = options.clone();
@@ -236,10 +246,10 @@ fn done_text(status: &GetRecoveryStatusOutput, done: &PromoteNodeOutput) -> Stri
 
 /// Prints `losses` and, unless `is_confirmed`, asks for confirmation. Fails if it has to ask and standard input is not
 /// a terminal.
-fn ask(losses: &str, is_sure: bool) -> Result<bool, CliError> {
+fn confirm(losses: &str, is_confirmed: bool) -> Result<bool, CliError> {
     let mut out = io::stderr();
     out.write_all(plain_lines(losses).as_bytes()).and_then(|()| out.write_all(b"\n")).map_err(CliError::Write)?;
-    if is_sure {
+    if is_confirmed {
         return Ok(true);
     }
     if !io::stdin().is_terminal() {
@@ -257,8 +267,11 @@ fn ask(losses: &str, is_sure: bool) -> Result<bool, CliError> {
 /// Waits until the promoted node is ready in the new epoch, which may take a minute or two.
 async fn wait(epoch: u64, every: Duration, session: &Session) -> Result<(), CliError> {
     let mut progress = Progress::new();
-    progress.show(&Step { text: "the promotion is decided, and the node is restarting".into(), ..Step::default() });
-    let serves = serves(epoch, every, session).await;
+    progress.show(&ProgressUpdate {
+        text: "the promotion is decided, and the node is restarting".into(),
+        ..ProgressUpdate::default()
+    });
+    let serves = becomes_ready(epoch, every, session).await;
     progress.end();
     if serves {
         return Ok(());
@@ -268,8 +281,8 @@ async fn wait(epoch: u64, every: Duration, session: &Session) -> Result<(), CliE
     ))
 }
 
-async fn serves(epoch: u64, every: Duration, session: &Session) -> bool {
-    for _ in 0..LOOKS_MOST {
+async fn becomes_ready(epoch: u64, every: Duration, session: &Session) -> bool {
+    for _ in 0..MAX_POLLS {
         // Errors are expected while the node restarts.
         if let Ok(status) = session.call::<GetStatus>(&GetStatusInput::default()).await
             && status.ready
@@ -303,7 +316,7 @@ mod tests {
     const DONE: &str = r#"{"promotion": {"clusterEpoch": 2, "nodeId": "04", "lastIndex": 41}, "agreed": ["n4", "n5"]}"#;
 
     #[tokio::test]
-    async fn a_status_says_region_by_region_what_would_be_left() {
+    async fn status_shows_how_far_each_region_is_behind() {
         let safe = r#"{"clusterEpoch": 1, "hasLeader": true, "complete": true,
             "regions": [{"region": "eu", "nodes": 3, "answering": 3, "changesBehind": 0, "safe": true}]}"#;
         let node = FakeNode::start(&[(200, safe), (200, LEFT)]).await;
@@ -327,7 +340,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_lost_is_said_before_anything_is_done() {
+    async fn losses_are_shown_before_a_promotion_starts() {
         let node = FakeNode::start(&[(200, LEFT)]).await;
         let mut shown = String::new();
         let refuse = |losses: &str, _: bool| {
@@ -345,7 +358,7 @@ mod tests {
     async fn a_promotion_ends_when_the_node_serves_again() {
         let before = r#"{"ready": true, "cluster": {"clusterEpoch": 1}}"#;
         let after = r#"{"ready": true, "cluster": {"clusterEpoch": 2}}"#;
-        let replies = [(200, LEFT), (200, DONE), (200, before), (FakeNode::CUT, ""), (200, after)];
+        let replies = [(200, LEFT), (200, DONE), (200, before), (FakeNode::DISCONNECT, ""), (200, after)];
         let node = FakeNode::start(&replies).await;
         let options =
             PromoteOptions { nodes: vec!["n4".into(), "n5".into()], every_ms: 1, ..PromoteOptions::default() };
@@ -357,21 +370,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn with_a_lease_nobody_has_to_say_that_the_lost_ones_are_off() {
+    async fn with_a_lease_a_promotion_needs_no_confirmation() {
         let left = LEFT.replacen('{', r#"{"settings": {"fence": "LEASE", "leaseSeconds": 30},"#, 1);
         let after = r#"{"ready": true, "cluster": {"clusterEpoch": 2}}"#;
         let node = FakeNode::start(&[(200, left.as_str()), (200, DONE), (200, after)]).await;
         let options = PromoteOptions { every_ms: 1, ..PromoteOptions::default() };
-        let sure = |losses: &str, is_sure: bool| {
+        let sure = |losses: &str, is_confirmed: bool| {
             assert!(losses.contains("until their lease is over") && !losses.contains("Make sure"), "{losses}");
-            Ok(is_sure)
+            Ok(is_confirmed)
         };
         promote(&options, &session(&node), sure).await.unwrap();
         assert_eq!(calls(&node)[1].1, r#"{"force":false,"byLease":true}"#);
     }
 
     #[tokio::test]
-    async fn nobody_is_asked_while_there_is_a_leader() {
+    async fn promotion_is_refused_while_there_is_a_leader() {
         let node = FakeNode::start(&[(200, r#"{"hasLeader": true}"#)]).await;
         let refused = promote(&PromoteOptions::default(), &session(&node), |_, _| Ok(true)).await.unwrap_err();
         assert!(refused.to_string().contains("nothing has to be promoted"), "{refused}");

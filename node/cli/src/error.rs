@@ -4,10 +4,9 @@ use flotilla_aws::ErrorCode;
 
 use crate::{
     apply::TemplateError,
-    client::CallError,
+    client::{CallError, transport::TransportError},
     image::CopyError,
     settings::{CredentialsError, EndpointError},
-    transport::TransportError,
 };
 
 /// The exit code (`EX_USAGE`) for errors that a restart cannot fix: an invalid configuration or command line, or a
@@ -107,13 +106,13 @@ impl CliError {
     }
 
     /// Returns whether the node answered that the resource already exists.
-    pub(crate) fn is_already_there(&self) -> bool {
+    pub(crate) fn is_already_exists(&self) -> bool {
         self.service_code().is_some_and(|code| code.contains("Exists"))
     }
 
     /// Returns whether the same call may succeed later, for example after a node has restarted or a rate limit has
     /// recovered.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         let is_service = [ErrorCode::THROTTLING.0, ErrorCode::SERVER.0].map(Some).contains(&self.service_code());
         is_service || (matches!(self, Self::Call(_)) && self.code() == 3)
     }
@@ -149,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_tell_whose_fault_it_was() {
+    fn exit_codes_distinguish_service_usage_and_transport_errors() {
         let service = CallError::Service { code: "X".into(), message: "y".into(), request_id: None };
         assert_eq!(CliError::Call(service).code(), 1);
         assert_eq!(CliError::Usage("x".into()).code(), 2);

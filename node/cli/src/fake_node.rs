@@ -1,5 +1,5 @@
-//! A node that answers what a test scripted, in order, and remembers what it was asked. It checks every signature with
-//! the verifier the real server uses.
+//! A fake node that sends scripted replies and records the calls it receives. It checks every signature with the real
+//! server's verifier.
 
 use std::{
     collections::VecDeque,
@@ -15,7 +15,10 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpListener, task::JoinHandle};
 
-use crate::{Client, client::now, transport::Endpoint};
+use crate::{
+    Client,
+    client::{now, transport::Endpoint},
+};
 
 pub(crate) fn credentials() -> Credentials {
     Credentials {
@@ -46,16 +49,16 @@ pub(crate) struct FakeNode {
 }
 
 impl FakeNode {
-    /// Instead of a status: the connection ends without a reply.
-    pub(crate) const CUT: u16 = 0;
+    /// A pseudo status code that makes the node close the connection without a reply.
+    pub(crate) const DISCONNECT: u16 = 0;
 
-    /// `/readyz` always answers 200; every other request takes the next reply.
+    /// Starts a node that sends `replies` in order. `/readyz` always answers 200 and uses up no reply.
     pub(crate) async fn start(replies: &[(u16, &str)]) -> Self {
         let mut replies: VecDeque<_> = replies.iter().map(|(status, body)| (*status, (*body).to_owned())).collect();
         Self::answering(move |_| replies.pop_front()).await
     }
 
-    /// As [`FakeNode::start`], for calls whose order is not told.
+    /// Like [`FakeNode::start`], but `script` computes each reply. Use this when the order of calls is not fixed.
     pub(crate) async fn answering(script: impl FnMut(&Call) -> Option<(u16, String)> + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
@@ -93,14 +96,14 @@ impl Drop for FakeNode {
 
 #[derive(Debug, thiserror::Error)]
 #[error("cut")]
-struct Cut;
+struct Disconnect;
 
-async fn answer(script: Arc<Mutex<Script>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Cut> {
+async fn answer(script: Arc<Mutex<Script>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Disconnect> {
     let (head, body) = request.into_parts();
     if head.uri.path() == "/readyz" {
         return Ok(Response::new(Full::default()));
     }
-    let body = body.collect().await.map_err(|_| Cut)?.to_bytes();
+    let body = body.collect().await.map_err(|_| Disconnect)?.to_bytes();
     let signed =
         sigv4::claim(&head).and_then(|claim| claim.verify(&head, &body, &credentials().secret_access_key, now()));
     let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok()).unwrap_or_default();
@@ -109,15 +112,15 @@ async fn answer(script: Arc<Mutex<Script>>, request: Request<Incoming>) -> Resul
         let mut script = script.lock().unwrap_or_else(PoisonError::into_inner);
         let answer = (script.answer)(&call);
         script.calls.push(call);
-        let (status, body) = answer.ok_or(Cut)?;
+        let (status, body) = answer.ok_or(Disconnect)?;
         (status, body, script.calls.len())
     };
-    if status == FakeNode::CUT {
-        return Err(Cut);
+    if status == FakeNode::DISCONNECT {
+        return Err(Disconnect);
     }
     Response::builder()
         .status(status)
         .header("x-amzn-requestid", format!("fake-{number}"))
         .body(Full::new(Bytes::from(body)))
-        .map_err(|_| Cut)
+        .map_err(|_| Disconnect)
 }

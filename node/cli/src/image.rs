@@ -19,14 +19,13 @@ mod tar;
 
 use clap::Subcommand;
 
+pub(crate) use self::registry::ACCEPT;
+pub use self::{error::CopyError, export::ExportOptions, import::ImportOptions, pull::Puller};
 use crate::{
     error::CliError,
     session::{Report, Session},
     settings::Environment,
 };
-
-pub(crate) use self::registry::ACCEPT;
-pub use self::{error::CopyError, export::ExportOptions, import::ImportOptions, pull::Puller};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ImageCommand {

@@ -21,17 +21,17 @@ use clap::{Args, Subcommand};
 use flotilla_aws::flotilla::{ListNodes, ListNodesInput};
 use serde_json::json;
 
-use self::plan::{Engine, Plan, Wish};
+pub use self::check::CheckOptions;
+use self::plan::{Engine, MirrorConfig, MirrorPlan};
 use crate::{
+    client::transport::Endpoint,
     error::CliError,
     options::ClientOptions,
-    rule,
-    session::{self, Report, Session, WARNING},
+    registry::rule,
+    session,
+    session::{Report, Session, WARNING},
     settings::Environment,
-    transport::Endpoint,
 };
-
-pub use self::check::CheckOptions;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum MirrorCommand {
@@ -118,7 +118,7 @@ pub(crate) async fn run(
         let removed = write::remove(engine, folder)?;
         return Ok(report(options, removed, Vec::new()));
     }
-    let mut wish = wish(mirror, options, environment)?;
+    let mut wish = config(mirror, options, environment)?;
     let ca_warning = check_ca(&wish, options, environment)?;
     // This command asks the same nodes for rules and regions that the engine will use, so it also trusts `--ca`.
     let usable_ca = wish.ca.clone().filter(|_| ca_warning.is_none());
@@ -137,16 +137,17 @@ pub(crate) async fn run(
         Engine::K3s => k3s::plan(&wish)?,
         Engine::Podman | Engine::Crio => {
             let routes = if podman::are_routes(&wish.registries) {
-                podman::given(&wish.registries)?
+                podman::parse_routes(&wish.registries)?
             } else {
-                let rules =
-                    ask(&wish, options, environment, async |session: &Session| rule::describe(session, None).await);
-                podman::of_rules(&rules.await?, &wish)?
+                let rules = call_first_reachable(&wish, options, environment, async |session: &Session| {
+                    rule::describe(session, None).await
+                });
+                podman::routes_from_rules(&rules.await?, &wish)?
             };
             podman::plan(&wish, engine, &routes)
         }
     };
-    let Plan { files, mut notes } = plan;
+    let MirrorPlan { files, mut notes } = plan;
     if !mirror.fallback_region.is_empty() {
         let regions = mirror.fallback_region.join(", ");
         notes.push(format!("the current nodes of {regions} are listed: run this again when they change"));
@@ -169,7 +170,11 @@ pub(crate) async fn run(
     }
 }
 
-fn wish(mirror: &MirrorOptions, options: &ClientOptions, environment: &Environment) -> Result<Wish, CliError> {
+fn config(
+    mirror: &MirrorOptions,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<MirrorConfig, CliError> {
     let mut endpoints: Vec<Endpoint> = Vec::new();
     for text in &options.endpoint {
         let endpoint = crate::settings::parse_endpoint_option(text)?;
@@ -183,7 +188,7 @@ fn wish(mirror: &MirrorOptions, options: &ClientOptions, environment: &Environme
     let ecr_hosts = distinct(&mirror.ecr_hosts);
     ecr_hosts.iter().try_for_each(|name| plan::host(name).map(drop))?;
     let authorization = mirror.authorization_file.as_ref().map(|file| plan::authorization(&environment.path(file)));
-    Ok(Wish {
+    Ok(MirrorConfig {
         endpoints,
         registries: distinct(&mirror.registry),
         ecr_hosts,
@@ -191,7 +196,7 @@ fn wish(mirror: &MirrorOptions, options: &ClientOptions, environment: &Environme
         // Make the path absolute, because engines resolve a relative path from their own folder.
         ca: mirror.ca.as_ref().map(|file| environment.path(file)),
         authorization: authorization.transpose()?,
-        prints: mirror.write.is_none(),
+        print_only: mirror.write.is_none(),
     })
 }
 
@@ -202,9 +207,13 @@ fn distinct(names: &[String]) -> Vec<String> {
 
 /// Rejects a `--ca` file that cannot be used. When the configuration is only printed, returns a warning instead, since
 /// it may be meant for another machine.
-fn check_ca(wish: &Wish, options: &ClientOptions, environment: &Environment) -> Result<Option<String>, CliError> {
-    let Some(file) = &wish.ca else {
-        let is_needed = wish.endpoints.iter().any(Endpoint::is_tls);
+fn check_ca(
+    config: &MirrorConfig,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<Option<String>, CliError> {
+    let Some(file) = &config.ca else {
+        let is_needed = config.endpoints.iter().any(Endpoint::is_tls);
         let own = environment.ca_file(options.ca_file.as_deref()).filter(|_| is_needed);
         let warning = |file: PathBuf| {
             format!("{WARNING}only this command trusts {}: --ca passes it on to the engine", file.display())
@@ -212,13 +221,13 @@ fn check_ca(wish: &Wish, options: &ClientOptions, environment: &Environment) -> 
         return Ok(own.map(warning));
     };
     match ca::check(file).map_err(CliError::from) {
-        Err(error) if wish.prints => Ok(Some(format!("{WARNING}--ca: {}", error.chain()))),
+        Err(error) if config.print_only => Ok(Some(format!("{WARNING}--ca: {}", error.chain()))),
         checked => checked.map(|()| None),
     }
 }
 
-fn plain_http_warning(wish: &Wish, engine: Engine) -> Option<String> {
-    let exposed = wish.endpoints.iter().filter(|endpoint| !endpoint.is_tls() && !fallback::is_loopback(endpoint));
+fn plain_http_warning(config: &MirrorConfig, engine: Engine) -> Option<String> {
+    let exposed = config.endpoints.iter().filter(|endpoint| !endpoint.is_tls() && !fallback::is_loopback(endpoint));
     let exposed: Vec<String> = exposed.map(ToString::to_string).collect();
     let risk = match engine {
         Engine::Docker => "docker sends its Docker Hub login to a mirror, and anybody on the network can read it",
@@ -229,19 +238,22 @@ fn plain_http_warning(wish: &Wish, engine: Engine) -> Option<String> {
 
 /// Appends the endpoints of the nodes in `regions` to the given endpoints, in the order of the regions.
 async fn add_fallbacks(
-    wish: &mut Wish,
+    config: &mut MirrorConfig,
     regions: &[String],
     options: &ClientOptions,
     environment: &Environment,
 ) -> Result<(), CliError> {
     let input = ListNodesInput { include_gone: false };
-    let nodes =
-        ask(wish, options, environment, async |session: &Session| session.call::<ListNodes>(&input).await).await?.nodes;
-    let on_this_machine = wish.endpoints.iter().all(fallback::is_loopback);
+    let nodes = call_first_reachable(config, options, environment, async |session: &Session| {
+        session.call::<ListNodes>(&input).await
+    })
+    .await?
+    .nodes;
+    let on_this_machine = config.endpoints.iter().all(fallback::is_loopback);
     for region in regions {
         for endpoint in fallback::endpoints(&nodes, region, on_this_machine)? {
-            if !wish.endpoints.contains(&endpoint) {
-                wish.endpoints.push(endpoint);
+            if !config.endpoints.contains(&endpoint) {
+                config.endpoints.push(endpoint);
             }
         }
     }
@@ -249,16 +261,16 @@ async fn add_fallbacks(
 }
 
 /// Runs `call` against each endpoint in turn, and returns the result from the first node that is reachable.
-async fn ask<T>(
-    wish: &Wish,
+async fn call_first_reachable<T>(
+    config: &MirrorConfig,
     options: &ClientOptions,
     environment: &Environment,
-    question: impl AsyncFn(&Session) -> Result<T, CliError>,
+    call: impl AsyncFn(&Session) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let mut unreachable = None;
-    for endpoint in &wish.endpoints {
+    for endpoint in &config.endpoints {
         let session = Session::with(Some(&endpoint.to_string()), options, environment)?;
-        match question(&session).await {
+        match call(&session).await {
             Err(error) if error.code() == 3 => unreachable = Some(error),
             answer => return answer,
         }
@@ -266,7 +278,7 @@ async fn ask<T>(
     Err(unreachable.unwrap_or_else(|| CliError::Usage("no endpoint is given".into())))
 }
 
-fn report(options: &ClientOptions, lines: Vec<write::Done>, notes: Vec<String>) -> Report {
+fn report(options: &ClientOptions, lines: Vec<write::FileChange>, notes: Vec<String>) -> Report {
     let text = if options.json {
         let shown: Vec<_> = lines.iter().map(|done| json!({ "file": done.path, "outcome": done.outcome })).collect();
         session::json(&json!({ "files": shown }))
@@ -280,11 +292,11 @@ fn show(options: &ClientOptions, engine: Engine, files: &[plan::File], notes: Ve
     let at = |file: &plan::File| format!("{}/{}", engine.folder(), file.name);
     let text = if options.json {
         let shown: Vec<_> =
-            files.iter().map(|file| json!({ "file": at(file), "content": file.content.alone() })).collect();
+            files.iter().map(|file| json!({ "file": at(file), "content": file.content.standalone() })).collect();
         session::json(&json!({ "files": shown }))
     } else {
         let verb = if engine == Engine::Docker { "merge into " } else { "" };
-        files.iter().map(|file| format!("# {verb}{}\n{}\n", at(file), file.content.alone())).collect()
+        files.iter().map(|file| format!("# {verb}{}\n{}\n", at(file), file.content.standalone())).collect()
     };
     Report { text, notes, outcome: Ok(()) }
 }

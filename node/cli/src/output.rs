@@ -1,5 +1,7 @@
 //! Formats text output: tables, name-value lists, durations and digests.
 
+pub(crate) mod progress;
+
 use comfy_table::{CellAlignment, Table, presets};
 use flotilla_base::Timestamp;
 
@@ -59,7 +61,7 @@ pub(crate) fn short_digest(digest: &str) -> String {
     }
 }
 
-pub(crate) fn yes(flag: bool) -> String {
+pub(crate) fn yes_no(flag: bool) -> String {
     if flag { "yes" } else { "no" }.to_owned()
 }
 
@@ -75,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_skip_what_is_unknown() {
+    fn missing_values_are_omitted() {
         assert_eq!(facts([("a", Some("1".into())), ("bcd", None), ("ef", Some("2".into()))]), "a   1\nef  2\n");
     }
 

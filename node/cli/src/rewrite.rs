@@ -10,9 +10,9 @@ mod dockerfile;
 mod edit;
 mod format;
 mod mention;
-mod places;
 mod reference;
 mod rules;
+mod yaml_images;
 
 use std::{
     collections::BTreeSet,
@@ -26,23 +26,22 @@ use clap::Args;
 use flotilla_base::{ByteLen, text};
 use serde::Serialize;
 
+pub(crate) use self::reference::is_host;
 use self::{
-    edit::{Direction, Edited, LeftAlone, Rewritten, edit},
+    edit::{Direction, Edited, Rewritten, SkipReason, edit},
     format::{Format, is_helm_template},
     rules::{Listing, Rule, Rules},
 };
 use crate::{
     error::CliError,
-    input,
+    files::{atomic_file, input},
     options::ClientOptions,
     output::plain,
-    rule::describe,
+    registry::rule::describe,
     session::{Report, Session, json},
-    settings::{self, Environment},
-    whole_file,
+    settings,
+    settings::Environment,
 };
-
-pub(crate) use self::reference::is_host;
 
 /// Maximum size of an input file. A bundle of custom resource definitions has a few MiB.
 const FILE_LIMIT: ByteLen = ByteLen::mib(64);
@@ -74,7 +73,7 @@ pub struct RewriteOptions {
 /// The result for one file.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct File {
+struct FileResult {
     file: String,
     references: Vec<Rewritten>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,55 +83,58 @@ struct File {
 }
 
 #[derive(Serialize)]
-struct Files {
-    files: Vec<File>,
+struct FileResults {
+    files: Vec<FileResult>,
 }
 
 pub(crate) async fn run(
-    wish: &RewriteOptions,
+    command: &RewriteOptions,
     options: &ClientOptions,
     environment: &Environment,
 ) -> Result<Report, CliError> {
-    let rules = rules(wish, options, environment).await?;
-    let direction = if wish.reverse { Direction::Reverse } else { Direction::Forward };
-    let changes_files = !wish.check && !wish.diff;
-    let mut files = Files { files: Vec::new() };
+    let rules = rules(command, options, environment).await?;
+    let direction = if command.reverse { Direction::Reverse } else { Direction::Forward };
+    let changes_files = !command.check && !command.diff;
+    let mut files = FileResults { files: Vec::new() };
     let (mut output, mut without_rule, mut variable) = (Vec::new(), BTreeSet::new(), Vec::new());
-    for given in find(&wish.files, environment)? {
+    for given in find(&command.files, environment)? {
         let is_stdin = given.as_os_str() == input::STDIN;
         let name = given.display().to_string();
         let path = if is_stdin { given } else { environment.path(&given) };
         let before = input::bytes(&path, FILE_LIMIT)?;
-        let mut file = File { file: name.clone(), references: Vec::new(), left_alone: None, is_helm_template: false };
+        let mut file =
+            FileResult { file: name.clone(), references: Vec::new(), left_alone: None, is_helm_template: false };
         let edited = match edit(&before, Format::of_name(&path), &rules, direction) {
             Ok(edited) => edited,
-            Err(LeftAlone::Encoding(source)) if is_stdin && changes_files => return Err(input::failed(&path, source)),
+            Err(SkipReason::Encoding(source)) if is_stdin && changes_files => return Err(input::failed(&path, source)),
             Err(why) => {
-                file.is_helm_template = matches!(why, LeftAlone::Yaml(_))
+                file.is_helm_template = matches!(why, SkipReason::Yaml(_))
                     && text::decode(&before).is_ok_and(|text| is_helm_template(&path, &text));
                 file.left_alone = Some(why.to_string());
                 Edited { bytes: before.clone(), ..Edited::default() }
             }
         };
-        if wish.diff && edited.bytes != before {
+        if command.diff && edited.bytes != before {
             output.extend(diff::unified(&name, &before, &edited.bytes));
         } else if changes_files && is_stdin {
             output.extend(edited.bytes);
         } else if changes_files && edited.bytes != before {
-            let path = whole_file::real(path);
-            whole_file::put(&path, &edited.bytes, whole_file::mode(&path).unwrap_or(MODE))?;
+            let path = atomic_file::resolve_links(path);
+            atomic_file::put(&path, &edited.bytes, atomic_file::mode(&path).unwrap_or(MODE))?;
         }
         without_rule.extend(edited.without_rule);
         let left = edited.variable.into_iter();
-        variable.extend(left.map(|(line, image)| format!("{name}:{line}: {image} is left alone: its name contains a variable")));
+        variable.extend(
+            left.map(|(line, image)| format!("{name}:{line}: {image} is left alone: its name contains a variable")),
+        );
         file.references = edited.references;
         files.files.push(file);
     }
-    let reads_stdin = wish.files.iter().any(|file| file.as_os_str() == input::STDIN);
+    let reads_stdin = command.files.iter().any(|file| file.as_os_str() == input::STDIN);
     let text = if options.json {
         json(&files)
-    } else if wish.check || (changes_files && !reads_stdin) {
-        files.list(wish.check)
+    } else if command.check || (changes_files && !reads_stdin) {
+        files.list(command.check)
     } else {
         report_text(output)?
     };
@@ -143,7 +145,7 @@ pub(crate) async fn run(
         let hosts: Vec<String> = without_rule.into_iter().collect();
         report.notes.push(format!("no cache rule covers images of {}", hosts.join(", ")));
     }
-    if wish.check {
+    if command.check {
         report.outcome = files.check(direction);
     }
     Ok(report)
@@ -161,13 +163,13 @@ fn report_text(output: Vec<u8>) -> Result<String, CliError> {
     })
 }
 
-impl Files {
+impl FileResults {
     fn check(&self, direction: Direction) -> Result<(), CliError> {
         let references: usize = self.files.iter().map(|file| file.references.len()).sum();
         let unchecked = self.files.iter().filter(|file| file.left_alone.is_some() && !file.is_helm_template).count();
-        let way = if direction == Direction::Reverse { "use the cache" } else { "bypass the cache" };
+        let problem = if direction == Direction::Reverse { "use the cache" } else { "bypass the cache" };
         let failures = [
-            (references > 0).then(|| format!("{references} references {way}")),
+            (references > 0).then(|| format!("{references} references {problem}")),
             (unchecked > 0).then(|| format!("{unchecked} of {} files could not be checked", self.files.len())),
         ];
         let failures: Vec<String> = failures.into_iter().flatten().collect();
@@ -178,7 +180,7 @@ impl Files {
     /// otherwise one line per changed file.
     fn list(&self, each: bool) -> String {
         let mut text = String::new();
-        for File { file, references, .. } in self.files.iter().filter(|file| !file.references.is_empty()) {
+        for FileResult { file, references, .. } in self.files.iter().filter(|file| !file.references.is_empty()) {
             if each {
                 for Rewritten { line, from, to } in references {
                     let _ = writeln!(text, "{}:{line}: {} -> {}", plain(file), plain(from), plain(to));
@@ -191,7 +193,7 @@ impl Files {
     }
 
     fn notes(&self) -> Vec<String> {
-        let note = |file: &File| {
+        let note = |file: &FileResult| {
             let hint = if file.is_helm_template { "; it is a Helm template, so rewrite its values" } else { "" };
             Some(format!("{} is left alone: {}{hint}", file.file, file.left_alone.as_ref()?))
         };
@@ -199,18 +201,24 @@ impl Files {
     }
 }
 
-async fn rules(wish: &RewriteOptions, options: &ClientOptions, environment: &Environment) -> Result<Rules, CliError> {
+async fn rules(
+    command: &RewriteOptions,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<Rules, CliError> {
     let endpoint = options.one_endpoint()?;
-    let registry = match &wish.registry {
+    let registry = match &command.registry {
         Some(registry) => registry.clone(),
         None => settings::find_endpoint(endpoint, environment)?.authority().to_owned(),
     };
     if !is_host(&registry) {
-        let text = format!("'{registry}' cannot be a registry host: docker reads a host without a dot or a port as part of \
-             the image name");
+        let text = format!(
+            "'{registry}' cannot be a registry host: docker reads a host without a dot or a port as part of \
+             the image name"
+        );
         return Err(CliError::Usage(text));
     }
-    let rules = match &wish.rules {
+    let rules = match &command.rules {
         Some(path) => {
             let path = environment.path(path);
             let text = input::read(&path, FILE_LIMIT)?;
@@ -320,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_of_a_file_need_no_node() {
+    async fn rules_from_a_file_need_no_node() {
         let folder = folder();
         let (rules, file) = (folder.path().join("rules.json"), folder.path().join("a.yaml"));
         fs::write(

@@ -7,19 +7,22 @@ use std::{
 };
 
 use crate::{
-    admin, apply, audit, authority, cache,
+    access::{credential_provider, env, key, login, policy, role, secret, user},
+    admin, apply,
     client::Client,
+    cluster::{audit, authority, doctor, node, scrub, status, status::StatusOptions, token, upgrade},
     command::ClientCommand,
-    credential_provider, doctor, dr, env,
+    dr,
     error::CliError,
-    events::{self, EventsCommand},
-    explain, image, key, lifecycle, login, mirror, node,
+    image, mirror,
     options::ClientOptions,
-    output, policy, quota, replication, repository, rewrite, role, rule, scrub, secret,
+    output,
+    registry::{
+        cache, events, events::EventsCommand, explain, lifecycle, quota, replication, repository, rule, template,
+    },
+    rewrite,
     session::{Report, Session, WARNING},
     settings::Environment,
-    status::{self, StatusOptions},
-    template, token, upgrade, user,
 };
 
 /// Runs a command with [`run`] on a new tokio runtime. Prints any error to standard error and returns the exit code.
@@ -40,9 +43,9 @@ pub fn main(command: ClientCommand, options: &ClientOptions) -> ExitCode {
 /// # Errors
 /// Returns the command's [`CliError`]. The caller prints [`CliError::chain`] and exits with [`CliError::exit_code`].
 pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), CliError> {
-    let environment = Environment::of_process().map_err(CliError::WorkingDirectory)?;
+    let environment = Environment::from_process().map_err(CliError::WorkingDirectory)?;
     let (command, options) = match command {
-        ClientCommand::Admin(admin) => match admin::command_of(admin, options, &environment)? {
+        ClientCommand::Admin(admin) => match admin::parse_command(admin, options, &environment)? {
             Some(command) => command,
             None => return Ok(()),
         },
@@ -79,7 +82,7 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
 /// # Errors
 /// Fails if there is no usable endpoint or keys.
 pub fn connect(options: &ClientOptions, folder: Option<&Path>) -> Result<Client, CliError> {
-    let environment = Environment::of_process().map_err(CliError::WorkingDirectory)?;
+    let environment = Environment::from_process().map_err(CliError::WorkingDirectory)?;
     let socket = folder.map(|folder| environment.path(folder).join(admin::SOCKET));
     let options = ClientOptions { socket, ..options.clone() };
     Ok(Session::new(&options, &environment)?.client)
@@ -134,9 +137,9 @@ pub(crate) mod tests {
     use super::*;
     use crate::{fake_node::FakeNode, settings};
 
-    /// The command line as the binary takes it.
+    /// The command line, parsed as the binary parses it.
     #[derive(Parser)]
-    struct Line {
+    struct TestCommandLine {
         #[command(flatten)]
         options: ClientOptions,
         #[command(subcommand)]
@@ -145,8 +148,10 @@ pub(crate) mod tests {
 
     /// Runs a command line against a scripted node.
     pub(crate) async fn execute_line(node: &FakeNode, line: &[&str]) -> Result<Report, CliError> {
-        let line = Line::try_parse_from(["flotilla", "--endpoint", &node.endpoint().to_string()].iter().chain(line))
-            .map_err(|error| CliError::Usage(error.to_string()))?;
+        let line = TestCommandLine::try_parse_from(
+            ["flotilla", "--endpoint", &node.endpoint().to_string()].iter().chain(line),
+        )
+        .map_err(|error| CliError::Usage(error.to_string()))?;
         let variables = [("AWS_ACCESS_KEY_ID", "AKIDTEST"), ("AWS_SECRET_ACCESS_KEY", "secret")];
         let environment = settings::tests::environment(Path::new("/nowhere"), &variables);
         let report = execute(line.command, &line.options, &environment).await;
@@ -156,7 +161,7 @@ pub(crate) mod tests {
         report
     }
 
-    /// What a command that asks `node` stands on.
+    /// Returns a session connected to `node`.
     pub(crate) fn session(node: &FakeNode) -> Session {
         let options = ClientOptions { endpoint: vec![node.endpoint().to_string()], ..ClientOptions::default() };
         let variables = [("AWS_ACCESS_KEY_ID", "AKIDTEST"), ("AWS_SECRET_ACCESS_KEY", "secret")];
@@ -164,7 +169,7 @@ pub(crate) mod tests {
         Session::new(&options, &environment).unwrap()
     }
 
-    /// Target without its prefix, and body, of all calls.
+    /// Returns the operation name and body of every call that `node` has received.
     pub(crate) fn calls(node: &FakeNode) -> Vec<(String, String)> {
         let name = |target: &str| target.split('.').next_back().unwrap().to_owned();
         node.calls().into_iter().map(|call| (name(&call.target), call.body)).collect()
@@ -173,7 +178,7 @@ pub(crate) mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         use clap::CommandFactory;
-        Line::command().debug_assert();
+        TestCommandLine::command().debug_assert();
     }
 
     #[tokio::test]
@@ -204,14 +209,14 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn one_node_is_asked_by_commands_that_ask() {
+    async fn api_commands_reject_several_endpoints() {
         let node = FakeNode::start(&[]).await;
         let error = execute_line(&node, &["status", "--endpoint", "http://a", "--endpoint", "http://b"]).await;
         assert_eq!((error.unwrap_err().code(), node.calls().len()), (2, 0));
     }
 
     #[tokio::test]
-    async fn what_the_contract_forbids_is_not_sent() {
+    async fn invalid_input_is_rejected_before_it_is_sent() {
         let node = FakeNode::start(&[]).await;
         let error = execute_line(&node, &["rule", "remove", "Bad!"]).await.unwrap_err();
         assert_eq!((error.code(), node.calls().len()), (2, 0));
@@ -219,7 +224,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_keys_are_named_by_where_they_came_from() {
+    async fn the_error_for_unknown_keys_names_their_source() {
         let node = FakeNode::start(&[(400, r#"{"__type": "UnrecognizedClientException", "message": "no"}"#)]).await;
         let error = execute_line(&node, &["status"]).await.unwrap_err();
         assert_eq!(error.code(), 1);

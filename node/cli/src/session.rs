@@ -8,7 +8,7 @@ use crate::{
     client::{self, CallError, Client},
     error::CliError,
     options::ClientOptions,
-    settings::{self, Environment, Source},
+    settings::{self, CredentialsSource, Environment},
 };
 
 /// Maximum number of pages in one listing. At the smallest page size, this covers a hundred times the repositories that
@@ -35,7 +35,7 @@ impl Report {
 /// The context of a command: the API client, the source of its keys, the output format and the current time.
 pub(crate) struct Session {
     pub(crate) client: Client,
-    pub(crate) keys: Source,
+    pub(crate) keys: CredentialsSource,
     pub(crate) json: bool,
     pub(crate) now: Timestamp,
 }
@@ -53,7 +53,8 @@ impl Session {
         environment: &Environment,
     ) -> Result<Self, CliError> {
         if let Some(socket) = &options.socket {
-            let (client, keys) = (Client::by_socket(socket, environment.region(None)), Source::Socket(socket.clone()));
+            let (client, keys) =
+                (Client::by_socket(socket, environment.region(None)), CredentialsSource::Socket(socket.clone()));
             return Ok(Self { client, keys, json: options.json, now: client::now() });
         }
         let endpoint = settings::find_endpoint(endpoint, environment)?;
@@ -97,7 +98,7 @@ impl Session {
     /// Builds a report with `output` as JSON if `--json` is set, and otherwise with the result of `text`.
     pub(crate) fn report<T: Serialize>(&self, output: &T, text: impl FnOnce() -> String) -> Report {
         let mut report = Report::of(if self.json { json(output) } else { text() });
-        if let Source::Data(path) = &self.keys {
+        if let CredentialsSource::Data(path) = &self.keys {
             report.notes.push(format!("using the keys in {}", path.display()));
         }
         report

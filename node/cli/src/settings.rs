@@ -12,7 +12,7 @@ use std::{
 };
 
 pub use credentials::{CredentialsError, read as read_credentials};
-pub(crate) use credentials::{Source, find as find_credentials};
+pub(crate) use credentials::{CredentialsSource, find as find_credentials};
 pub(crate) use endpoint::{
     EndpointError, find as find_endpoint, parse_option as parse_endpoint_option, read_file as read_endpoint_file,
 };
@@ -35,7 +35,7 @@ impl Environment {
     ///
     /// # Errors
     /// Fails if the working directory no longer exists.
-    pub fn of_process() -> io::Result<Self> {
+    pub fn from_process() -> io::Result<Self> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();

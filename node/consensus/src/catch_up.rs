@@ -5,16 +5,16 @@ use std::time::Duration;
 use flotilla_runtime::{Published, Publisher};
 use tokio::sync::watch;
 
-use crate::{Consensus, way::Way};
+use crate::{Consensus, proposal::leader_client::LeaderClient};
 
 /// How often to check whether the node is isolated.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes `true` once, when the node has caught up with a leader.
-pub(crate) async fn run(way: Way, caught_up: Publisher<bool>, mut stopping: watch::Receiver<bool>) {
+pub(crate) async fn run(leader_client: LeaderClient, caught_up: Publisher<bool>, mut stopping: watch::Receiver<bool>) {
     let catch_up = async {
-        let index = way.read_index().await;
-        way.view.clone().wait_until(|view| view.applied >= index).await
+        let index = leader_client.read_index().await;
+        leader_client.view.clone().wait_until(|view| view.applied >= index).await
     };
     tokio::select! {
         _ = stopping.wait_for(|stopping| *stopping) => {}
@@ -43,7 +43,7 @@ impl Consensus {
         while !self.is_ready() {
             tokio::select! {
                 Some(_) = caught_up.wait_until(|caught_up| *caught_up) => {}
-                () = tokio::time::sleep(CHECK_EVERY) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }

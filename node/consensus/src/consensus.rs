@@ -20,35 +20,36 @@ use tokio::{
 };
 
 use crate::{
-    Apart, ConsensusConfig, ProposeError, StartError, Unavailable, barrier,
-    candidacy::Candidacy,
-    collector::{Pending, RETRY_AFTER},
-    fence::Fence,
-    greeting::Greetings,
+    ConsensusConfig, DisasterRecoveryError, ProposeError, StartError, Unavailable,
+    election::{candidacy::Candidacy, last_contact::LastContact},
     halt::Halt,
-    heard::Heard,
-    home::{Home, SledHome},
-    lease::Lease,
     log_store::LogStore,
     metrics::Metrics,
-    promise::Promises,
+    network::rollback_check::RollbackChecker,
+    promotion::{fence::Fence, lease::RecoveryLease, promise::PromiseStore},
+    proposal::{
+        leader_client::LeaderClient,
+        proposal_batcher::{PendingOp, RETRY_AFTER},
+        read_barrier, visibility,
+    },
     start,
-    state_machine::Inner,
+    state_machine::{
+        StateMachineInner,
+        store_factory::{SledStoreFactory, StoreFactory},
+    },
     types::Raft,
-    visibility,
-    way::Way,
 };
 
 /// How long a caller waits for the outcome of a proposal.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long founding waits for a new group's first command. No other node can take over, and the disk may be busy with
 /// other work.
-const FOUNDED: Duration = Duration::from_secs(60);
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a stopping node waits for in-flight proposals, and then for the leadership hand-over.
-const DRAIN: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies and settings of a [`Consensus`].
-pub struct Parts {
+pub struct ConsensusParts {
     pub node: NodeId,
     pub host: Host,
     /// The folder that holds `boot`, `raft/` (vote and log), `state/` (sled) and `snapshot/`.
@@ -59,14 +60,14 @@ pub struct Parts {
     /// The failure detector's view of the other nodes.
     pub health: Published<PeersHealth>,
     /// The highest cluster level that this build can apply.
-    pub speaks: u16,
+    pub max_level: u16,
 }
 
-impl Parts {
+impl ConsensusParts {
     /// Returns the parts for a node without a peer port.
     pub fn alone(node: NodeId, host: Host, dir: PathBuf, config: ConsensusConfig) -> Self {
         let health = Publisher::new(PeersHealth::default()).1;
-        Self { node, host, dir, config, connect: Box::new(Peers::none), health, speaks: CLUSTER_VERSION }
+        Self { node, host, dir, config, connect: Box::new(Peers::none), health, max_level: CLUSTER_VERSION }
     }
 }
 
@@ -76,30 +77,30 @@ pub struct Consensus {
     pub(crate) blocking: Blocking,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
-    pub(crate) state: Arc<Inner>,
+    pub(crate) state: Arc<StateMachineInner>,
     pub(crate) view: Published<View>,
-    pub(crate) way: Way,
-    pub(crate) heard: Heard,
+    pub(crate) leader_client: LeaderClient,
+    pub(crate) leader_contact: LastContact,
     pub(crate) caught_up: Published<bool>,
     /// Set if the node was isolated before it had caught up.
     pub(crate) was_isolated: OnceLock<()>,
-    pub(crate) lease: Arc<Lease>,
+    pub(crate) lease: Arc<RecoveryLease>,
     pub(crate) candidacy: Arc<Candidacy>,
     pub(crate) heartbeat: Duration,
-    pub(crate) greetings: Greetings,
+    pub(crate) rollback_checker: RollbackChecker,
     pub(crate) peers_health: Published<PeersHealth>,
     /// Limits the number of snapshots that are received at once.
-    pub(crate) receiving: Semaphore,
+    pub(crate) snapshot_permits: Semaphore,
     /// Limits the number of batches forwarded by other nodes that are waiting to be committed.
-    pub(crate) forwarded: Semaphore,
+    pub(crate) forward_permits: Semaphore,
     pub(crate) halt: Halt,
-    pub(crate) promises: Promises,
+    pub(crate) promises: PromiseStore,
     pub(crate) fence: Fence,
     pub(crate) metrics: Metrics,
     /// The batcher's input. It is removed when the node stops, because the batcher ends when its last sender is
     /// dropped.
-    pub(crate) queue: Mutex<Option<mpsc::Sender<Pending>>>,
-    pub(crate) barriers: mpsc::Sender<barrier::Waiting>,
+    pub(crate) queue: Mutex<Option<mpsc::Sender<PendingOp>>>,
+    pub(crate) barriers: mpsc::Sender<read_barrier::Waiter>,
     pub(crate) stopping: watch::Sender<bool>,
     /// Resolves when the batcher has answered all operations and ended.
     pub(crate) drained: Mutex<Option<oneshot::Receiver<()>>>,
@@ -111,10 +112,10 @@ impl Consensus {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start(parts: Parts, registry: &mut Registry) -> Result<Arc<Self>, StartError> {
+    pub async fn start(parts: ConsensusParts, registry: &mut Registry) -> Result<Arc<Self>, StartError> {
         let dir = parts.dir.join("state");
-        let home = parts.host.blocking.run(move || SledHome::open(&dir)).await?;
-        start::start(parts, Arc::new(home) as Arc<dyn Home>, registry).await
+        let store_factory = parts.host.blocking.run(move || SledStoreFactory::open(&dir)).await?;
+        start::start(parts, Arc::new(store_factory) as Arc<dyn StoreFactory>, registry).await
     }
 
     /// Returns the replicated state as applied on this node.
@@ -128,8 +129,8 @@ impl Consensus {
     }
 
     /// Returns the highest cluster level that this build can apply. The node's record should contain this value.
-    pub fn speaks(&self) -> u16 {
-        self.state.speaks
+    pub fn max_level(&self) -> u16 {
+        self.state.max_level
     }
 
     /// Founds a cluster: makes this node a group of one and commits the first command, allowing a minute for a slow
@@ -151,8 +152,8 @@ impl Consensus {
             }
             Err(RaftError::Fatal(_)) => return Err(ProposeError::Stopped),
         }
-        let until = Instant::now() + FOUNDED;
-        let wait = self.raft.wait(Some(FOUNDED));
+        let until = Instant::now() + FOUNDING_TIMEOUT;
+        let wait = self.raft.wait(Some(FOUNDING_TIMEOUT));
         wait.current_leader(self.node, "the founding node becomes leader").await.map_err(|_| unavailable())?;
         let (by, cluster) = (PrincipalArn::root(&founding.account_id), founding.cluster);
         let op = Op::Found(Box::new(founding));
@@ -192,9 +193,9 @@ impl Consensus {
         idempotency: Option<IdempotencyKey>,
         op: Op,
     ) -> Result<Outcome, ProposeError> {
-        let OpProperties { level: needed, is_obeyed_at_once, is_relied_on } = op.properties();
-        if is_relied_on {
-            self.lease.hold().await.map_err(|apart| self.apart(apart))?;
+        let OpProperties { level: needed, waits_for_all_nodes, must_survive_region_loss } = op.properties();
+        if must_survive_region_loss {
+            self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
         }
         let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
@@ -204,7 +205,7 @@ impl Consensus {
         if view.is_founded() && needed > cluster {
             return Err(ProposeError::Level { needed, cluster });
         }
-        let (pending, answer) = Pending::new(by.clone(), idempotency, op)?;
+        let (pending, answer) = PendingOp::new(by.clone(), idempotency, op)?;
         match queue.try_send(pending) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => {
@@ -214,35 +215,36 @@ impl Consensus {
             Err(mpsc::error::TrySendError::Closed(_)) => return Err(ProposeError::Stopped),
         }
         drop(queue);
-        let outcome = match timeout(DEADLINE, answer).await {
+        let outcome = match timeout(PROPOSE_TIMEOUT, answer).await {
             Ok(Ok(outcome)) => outcome?,
             Ok(Err(_)) => return Err(ProposeError::Stopped),
             Err(_) => return Err(unavailable().into()),
         };
-        if is_obeyed_at_once {
-            self.seen_by_others().await;
+        if waits_for_all_nodes {
+            self.wait_until_applied_everywhere().await;
         }
-        if is_relied_on {
-            self.until_synced().await.map_err(|apart| self.apart(apart))?;
+        if must_survive_region_loss {
+            self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
             // Check the lease last, because the process may have been suspended since the first check.
-            self.lease.hold().await.map_err(|apart| self.apart(apart))?;
+            self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
         }
         Ok(outcome)
     }
 
-    fn apart(&self, apart: Apart) -> Apart {
+    fn count_unacknowledged(&self, error: DisasterRecoveryError) -> DisasterRecoveryError {
         self.metrics.unacknowledged.inc();
-        apart
+        error
     }
 
-    async fn seen_by_others(&self) {
+    async fn wait_until_applied_everywhere(&self) {
         let others: Vec<NodeId> =
             self.raft.metrics().borrow().membership_config.nodes().map(|(node, _)| *node).collect();
         let others = others.into_iter().filter(|node| *node != self.node).collect();
-        let silent = visibility::seen_by(&self.way.peers, &self.peers_health, others).await;
-        if !silent.is_empty() {
+        let unconfirmed =
+            visibility::wait_until_applied_on(&self.leader_client.peers, &self.peers_health, others).await;
+        if !unconfirmed.is_empty() {
             self.metrics.visibility_timeouts.inc();
-            tracing::debug!(nodes = ?silent, "acknowledged a change before these nodes confirmed applying it");
+            tracing::debug!(nodes = ?unconfirmed, "acknowledged a change before these nodes confirmed applying it");
         }
     }
 
@@ -254,7 +256,7 @@ impl Consensus {
     pub async fn read_barrier(&self) -> Result<LogIndex, Unavailable> {
         let (waiting, answer) = oneshot::channel();
         self.barriers.try_send(waiting).map_err(|_| unavailable())?;
-        match timeout(barrier::DEADLINE, answer).await {
+        match timeout(read_barrier::BARRIER_TIMEOUT, answer).await {
             Ok(Ok(answer)) => answer,
             _ => Err(unavailable()),
         }
@@ -267,14 +269,14 @@ impl Consensus {
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
         let drained = self.drained.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(drained) = drained
-            && timeout(DRAIN, drained).await.is_err()
+            && timeout(DRAIN_TIMEOUT, drained).await.is_err()
         {
-            tracing::warn!(waited = ?DRAIN, "proposals were still unanswered when the node stopped");
+            tracing::warn!(waited = ?DRAIN_TIMEOUT, "proposals were still unanswered when the node stopped");
         }
         // Without a hand-over, the other nodes elect a leader after a timeout. After a forced promotion, on either
         // side, there is no node to hand over to.
-        if self.fence.turned().is_none() {
-            let _ = timeout(DRAIN, self.hand_over()).await;
+        if self.fence.restart_reason().is_none() {
+            let _ = timeout(DRAIN_TIMEOUT, self.hand_over()).await;
         }
         if self.raft.shutdown().await.is_err() {
             tracing::warn!("consensus ended with a panic");

@@ -34,8 +34,10 @@ pub enum StartError {
         dir.display()
     )]
     LogLost { dir: PathBuf, last: Option<LogIndex>, applied: LogIndex },
-    #[error("the state was written at cluster version {state}, but this build supports only up to {program}: \
-         run a newer flotilla")]
+    #[error(
+        "the state was written at cluster version {state}, but this build supports only up to {program}: \
+         run a newer flotilla"
+    )]
     Downgrade { state: u16, program: u16 },
     #[error("cannot write a snapshot")]
     Snapshot(#[source] SnapshotError),
@@ -43,7 +45,7 @@ pub enum StartError {
     Raft(String),
     /// This node is the only voter, but did not become leader and apply its log in time.
     #[error("the log was not replayed within {0:?}")]
-    Slow(Duration),
+    ReplayTimeout(Duration),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,7 +57,7 @@ pub enum ProposeError {
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
     #[error(transparent)]
-    Apart(#[from] Apart),
+    DisasterRecovery(#[from] DisasterRecoveryError),
     /// The operation needs a higher cluster version than the current one.
     #[error("this needs cluster version {needed}, the cluster is at {cluster}: upgrade all nodes first")]
     Level { needed: u16, cluster: u16 },
@@ -74,7 +76,7 @@ pub struct Unavailable {
 /// A change cannot be acknowledged, even if it was committed, because a disaster recovery requirement (`dr.fence` or
 /// `dr.sync`) is not met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Apart {
+pub enum DisasterRecoveryError {
     /// This node's lease has lapsed, so a disaster recovery region may have been promoted. Usually nothing was written.
     #[error("the disaster recovery regions are unreachable: no change is acknowledged until they answer; retry")]
     Unheard,
@@ -94,8 +96,10 @@ pub enum SnapshotError {
     Record(#[from] CodecError),
     #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
-    #[error("the state is at cluster version {state}, but this build supports only up to {program}: run a newer \
-         flotilla")]
+    #[error(
+        "the state is at cluster version {state}, but this build supports only up to {program}: run a newer \
+         flotilla"
+    )]
     Newer { state: u16, program: u16 },
 }
 

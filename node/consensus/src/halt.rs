@@ -7,7 +7,7 @@ use flotilla_base::causes;
 use tokio::sync::watch;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Health {
+pub enum ConsensusHealth {
     Healthy,
     /// Consensus has halted on this node for the given reason. An operator must intervene.
     Stopped(String),
@@ -16,10 +16,10 @@ pub enum Health {
 /// The reason why consensus has halted on this node. Only the first reason is kept. openraft stops on any storage
 /// error, and this preserves the full message for the operator.
 #[derive(Clone, Default)]
-pub(crate) struct Halt(Arc<Inner>);
+pub(crate) struct Halt(Arc<HaltInner>);
 
 #[derive(Default)]
-struct Inner {
+struct HaltInner {
     reason: OnceLock<String>,
     is_set: watch::Sender<bool>,
 }
@@ -33,8 +33,8 @@ impl Halt {
         }
     }
 
-    pub(crate) fn health(&self) -> Health {
-        self.0.reason.get().map_or(Health::Healthy, |reason| Health::Stopped(reason.clone()))
+    pub(crate) fn health(&self) -> ConsensusHealth {
+        self.0.reason.get().map_or(ConsensusHealth::Healthy, |reason| ConsensusHealth::Stopped(reason.clone()))
     }
 
     pub(crate) fn reason(&self) -> Option<&str> {

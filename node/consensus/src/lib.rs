@@ -14,68 +14,41 @@
 //! - A node that knows it was left behind by a forced promotion acknowledges nothing (invariant 15). If the cluster
 //!   uses a disaster recovery lease (`promotion::lease`), the same holds for a node whose lease has lapsed.
 
-mod alone;
-mod applied_mark;
-mod barrier;
 mod boot;
-mod builder;
-mod candidacy;
 mod catch_up;
 mod clocks;
-mod collector;
 mod config;
 mod consensus;
-mod contacts;
+mod election;
 mod error;
-mod export;
-mod fence;
-mod former_log;
-mod greeting;
 mod halt;
-mod hand_over;
-mod hashes;
-mod heard;
-mod home;
-mod keeper;
-mod lease;
 mod log_store;
-mod looks;
-mod marks;
-mod members;
+mod maintenance;
+mod membership;
 mod metrics;
 mod network;
-mod numbers;
-mod promise;
 mod promotion;
-mod protocol;
-mod receive;
-mod recent;
-mod record;
+mod proposal;
 mod recover;
 mod refound;
-mod serve;
 mod snapshot;
 mod start;
 mod state_machine;
 mod status;
-mod sync;
 #[cfg(test)]
 mod tests;
+mod ticker;
 mod types;
-mod visibility;
-mod way;
-mod witness;
-mod word;
-mod writer;
 
 pub use config::{ConsensusConfig, Profile};
-pub use consensus::{Consensus, Parts};
-pub use error::{Apart, ProposeError, RefoundError, SnapshotError, StartError, Unavailable};
-pub use export::ExportedState;
-pub use fence::Turn;
-pub use former_log::{FormerLog, FormerLogError};
-pub use halt::Health;
-pub use promotion::{Consent, PromotionError};
+pub use consensus::{Consensus, ConsensusParts};
+pub use error::{DisasterRecoveryError, ProposeError, RefoundError, SnapshotError, StartError, Unavailable};
+pub use halt::ConsensusHealth;
+pub use promotion::{
+    PromotionConsent, PromotionError,
+    fence::RestartReason,
+    former_log::{FormerLog, FormerLogError},
+};
 pub use refound::refound;
-pub use snapshot::{StateRows, TableRow};
-pub use status::{MemberStatus, Status};
+pub use snapshot::{StateRows, TableRow, export::ExportedState};
+pub use status::{ConsensusStatus, MemberStatus};

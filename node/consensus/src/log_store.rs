@@ -3,6 +3,9 @@
 //! Invariant: every method returns only after its writes are synced, so votes, entries and purges reach the disk in
 //! openraft's order. A failed write halts the node, because the log's contents are unknown until it is reopened.
 
+pub(crate) mod applied_mark;
+pub(crate) mod entry_cache;
+
 use std::{
     fmt::Debug,
     ops::{Bound, RangeBounds},
@@ -20,14 +23,17 @@ use flotilla_base::{
 };
 use flotilla_runtime::{Blocking, Disk};
 use flotilla_storage::{LogError, SegmentLog, SegmentLogConfig, Slot};
-use openraft::{LogState, OptionalSend, RaftLogReader, storage::LogFlushed, storage::RaftLogStorage};
+use openraft::{
+    LogState, OptionalSend, RaftLogReader,
+    storage::{LogFlushed, RaftLogStorage},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 
 use crate::{
     StartError,
     halt::Halt,
-    recent::Recent,
+    log_store::entry_cache::EntryCache,
     types::{Entry, LogId, StorageError, StorageIoError, TypeConfig, Vote},
 };
 
@@ -36,26 +42,26 @@ const FORMAT: u8 = 1;
 /// smaller.
 const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
 /// Maximum number of bytes in one append to a follower. It is small because heartbeats queue behind appends.
-const READ_BYTES: u64 = 128 << 10;
+const MAX_APPEND_BYTES: u64 = 128 << 10;
 /// The committed index is saved once per this many entries, because saving it each time would cost a second sync per
 /// proposal. `applied_mark` covers the entries in between.
-const COMMITTED_EVERY: u64 = 256;
+const SAVE_COMMITTED_INTERVAL: u64 = 256;
 
 /// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
 #[derive(Clone)]
-pub(crate) struct LogStore(Arc<Inner>);
+pub(crate) struct LogStore(Arc<LogStoreInner>);
 
-struct Inner {
+struct LogStoreInner {
     blocking: Blocking,
     halt: Halt,
     /// The last log id of the newest snapshot on disk. Entries up to it may be purged.
     snapshot_end: watch::Receiver<Option<LogId>>,
     // Lock order: `segments`, then `recent`. Hold `segments` across disk I/O only on the blocking pool.
     segments: Mutex<Segments>,
-    recent: Mutex<Recent>,
+    recent: Mutex<EntryCache>,
     len_bytes: AtomicU64,
     /// Number of bytes appended since the last compaction began.
-    fresh_bytes: AtomicU64,
+    bytes_since_compaction: AtomicU64,
 }
 
 struct Segments {
@@ -67,7 +73,7 @@ struct Segments {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum LogFailure {
     #[error("a log operation failed")]
     Log(#[from] LogError),
     #[error("failed to encode or decode a log record")]
@@ -112,20 +118,20 @@ impl LogStore {
         let committed = committed.filter(|committed| Some(*committed) <= last);
         let len_bytes = log.len_bytes();
         let committed_saved = committed.map_or(0, |id| id.index);
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(LogStoreInner {
             blocking,
             halt,
             snapshot_end,
             segments: Mutex::new(Segments { log, last, purged, committed, committed_saved }),
             recent: Mutex::default(),
             len_bytes: len_bytes.into(),
-            fresh_bytes: len_bytes.into(),
+            bytes_since_compaction: len_bytes.into(),
         })))
     }
 
     /// Creates a log in an empty folder that has no entries and is purged up to `end`. A snapshot must cover everything
     /// up to `end`. Blocks.
-    pub(crate) fn begin_after(disk: Arc<dyn Disk>, dir: &Path, end: LogId, vote: &Vote) -> Result<(), StartError> {
+    pub(crate) fn create_purged(disk: Arc<dyn Disk>, dir: &Path, end: LogId, vote: &Vote) -> Result<(), StartError> {
         let mut log = SegmentLog::open(disk, dir, SegmentLogConfig::default())?;
         log.save(Slot::Vote, &encode(vote).map_err(StartError::LogRecord)?)?;
         log.purge(LogIndex(end.index), &encode(&end).map_err(StartError::LogRecord)?)?;
@@ -162,7 +168,12 @@ impl LogStore {
     ///
     /// `applied` can lie beyond the log if a snapshot was installed but the log was not purged yet. The log is then
     /// purged up to `applied` first.
-    pub(crate) fn force(&self, applied: Option<LogId>, vote: &Vote, entries: &[Entry]) -> Result<(), StartError> {
+    pub(crate) fn force_append(
+        &self,
+        applied: Option<LogId>,
+        vote: &Vote,
+        entries: &[Entry],
+    ) -> Result<(), StartError> {
         let mut segments = self.0.segments();
         if let Some(applied) = applied.filter(|applied| Some(*applied) > segments.last) {
             segments.log.purge(LogIndex(applied.index), &encode(&applied).map_err(StartError::LogRecord)?)?;
@@ -183,18 +194,18 @@ impl LogStore {
 
     /// Returns `true` once each time another `bytes` of log have been written.
     pub(crate) fn compaction_due(&self, bytes: u64) -> bool {
-        let due = self.0.fresh_bytes.load(Ordering::Relaxed) >= bytes.max(1);
+        let due = self.0.bytes_since_compaction.load(Ordering::Relaxed) >= bytes.max(1);
         if due {
-            self.0.fresh_bytes.store(0, Ordering::Relaxed);
+            self.0.bytes_since_compaction.store(0, Ordering::Relaxed);
         }
         due
     }
 
     /// Runs `work` on the log, on the blocking pool. A failure halts the node.
-    async fn with<T: Send + 'static>(
+    async fn with_segments<T: Send + 'static>(
         &self,
-        error: fn(&Failure) -> StorageIoError,
-        work: impl FnOnce(&Inner, &mut Segments) -> Result<T, Failure> + Send + 'static,
+        error: fn(&LogFailure) -> StorageIoError,
+        work: impl FnOnce(&LogStoreInner, &mut Segments) -> Result<T, LogFailure> + Send + 'static,
     ) -> Result<T, StorageError> {
         let inner = self.0.clone();
         let done = self.0.blocking.run(move || {
@@ -217,7 +228,7 @@ impl LogStore {
         if let Some(entries) = self.0.recent().range(from, end, limit_bytes) {
             return Ok(entries);
         }
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::read_logs(failure),
             move |_, segments| {
                 let from = from.max(segments.purged.map_or(0, |purged| purged.index.saturating_add(1)));
@@ -233,13 +244,13 @@ impl LogStore {
     }
 }
 
-impl Inner {
+impl LogStoreInner {
     // Ignoring poisoning is safe: the log protects its own invariants and refuses further use after a failed write.
     fn segments(&self) -> MutexGuard<'_, Segments> {
         self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent> {
+    fn recent(&self) -> MutexGuard<'_, EntryCache> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -263,7 +274,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.read(start, end, READ_BYTES).await
+        self.read(start, end, MAX_APPEND_BYTES).await
     }
 }
 
@@ -281,7 +292,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let vote = *vote;
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::write_vote(failure),
             move |_, segments| Ok(segments.log.save(Slot::Vote, &encode(&vote)?)?),
         )
@@ -289,7 +300,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::read_vote(failure),
             |_, segments| Ok(segments.log.slot(Slot::Vote).map(|bytes| decode(&bytes)).transpose()?),
         )
@@ -301,11 +312,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut segments = self.0.segments();
             segments.committed = Some(id);
-            if id.index < segments.committed_saved.saturating_add(COMMITTED_EVERY) {
+            if id.index < segments.committed_saved.saturating_add(SAVE_COMMITTED_INTERVAL) {
                 return Ok(());
             }
         }
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::write_logs(failure),
             move |_, segments| {
                 segments.log.save(Slot::Committed, &encode(&id)?)?;
@@ -326,7 +337,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let mut entries: Vec<Entry> = entries.into_iter().collect();
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::write_logs(failure),
             move |inner, segments| {
                 // Skip entries that a snapshot has already replaced.
@@ -339,7 +350,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 segments.last = entries.last().map(|entry| entry.log_id).or(segments.last);
                 let mut recent = inner.recent();
                 for (entry, (_, record)) in entries.into_iter().zip(&records) {
-                    inner.fresh_bytes.fetch_add(record.len() as u64, Ordering::Relaxed);
+                    inner.bytes_since_compaction.fetch_add(record.len() as u64, Ordering::Relaxed);
                     recent.push(entry, record.len());
                 }
                 Ok(())
@@ -351,7 +362,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::write_logs(failure),
             move |inner, segments| {
                 inner.recent().clear();
@@ -377,11 +388,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         tokio::select! {
             biased;
             end = snapshot_end.wait_for(|end| *end >= Some(log_id)) => {
-                end.map(drop).map_err(|_| StorageIoError::write_logs(&Failure::NoSnapshot(log_id)))?;
+                end.map(drop).map_err(|_| StorageIoError::write_logs(&LogFailure::NoSnapshot(log_id)))?;
             }
-            () = self.0.halt.wait() => return Err(StorageIoError::write_logs(&Failure::NoSnapshot(log_id)).into()),
+            () = self.0.halt.wait() => return Err(StorageIoError::write_logs(&LogFailure::NoSnapshot(log_id)).into()),
         }
-        self.with(
+        self.with_segments(
             |failure| StorageIoError::write_logs(failure),
             move |inner, segments| {
                 inner.recent().purge(log_id.index);

@@ -5,7 +5,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use crate::clocks::Verdict;
+use crate::clocks::ClockStatus;
 
 /// The consensus metrics. Clones update the same values.
 #[derive(Clone, Default)]
@@ -25,62 +25,67 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
-        let own = Self::default();
-        registry.register("flotilla_raft_has_leader", "1 while this node knows a leader", own.has_leader.clone());
+        let metrics = Self::default();
+        registry.register("flotilla_raft_has_leader", "1 while this node knows a leader", metrics.has_leader.clone());
         registry.register(
             "flotilla_raft_apply_lag_entries",
             "Log entries that have not been applied yet",
-            own.apply_lag.clone(),
+            metrics.apply_lag.clone(),
         );
-        registry.register_with_unit("flotilla_raft_log", "Size of the Raft log on disk", Unit::Bytes, own.log_bytes.clone());
+        registry.register_with_unit(
+            "flotilla_raft_log",
+            "Size of the Raft log on disk",
+            Unit::Bytes,
+            metrics.log_bytes.clone(),
+        );
         registry.register(
             "flotilla_raft_stopped",
             "1 when this node had to stop applying the log: an operator must act",
-            own.stopped.clone(),
+            metrics.stopped.clone(),
         );
         registry.register(
             "flotilla_raft_snapshot_errors",
             "Snapshots that could not be written",
-            own.snapshot_errors.clone(),
+            metrics.snapshot_errors.clone(),
         );
         registry.register(
             "flotilla_raft_proposals_refused_busy",
             "Proposals refused because too many were queued",
-            own.proposals_refused.clone(),
+            metrics.proposals_refused.clone(),
         );
         registry.register(
             "flotilla_visibility_timeouts",
             "Changes acknowledged before every reachable node confirmed applying them",
-            own.visibility_timeouts.clone(),
+            metrics.visibility_timeouts.clone(),
         );
         registry.register(
             "flotilla_clock_offset_seconds",
             "Offset of this node's clock from the median of the voters' clocks",
-            own.clock_offset.clone(),
+            metrics.clock_offset.clone(),
         );
         registry.register(
             "flotilla_clock_wrong",
             "1 while this node's clock differs too much from the other nodes' clocks: an operator must act",
-            own.clock_wrong.clone(),
+            metrics.clock_wrong.clone(),
         );
         registry.register(
             "flotilla_dr_lease_lapsed",
             "1 while this node acknowledges no changes because the disaster recovery regions are unreachable",
-            own.lease_lapsed.clone(),
+            metrics.lease_lapsed.clone(),
         );
         registry.register(
             "flotilla_dr_unacknowledged",
             "Changes not acknowledged because the disaster recovery regions were unreachable or did not have them",
-            own.unacknowledged.clone(),
+            metrics.unacknowledged.clone(),
         );
-        own
+        metrics
     }
 
-    pub(crate) fn observe_clock(&self, verdict: Verdict) {
-        if let Verdict::Right(offset_ms) | Verdict::Wrong(offset_ms) = verdict {
+    pub(crate) fn observe_clock(&self, status: ClockStatus) {
+        if let ClockStatus::InSync(offset_ms) | ClockStatus::Skewed(offset_ms) = status {
             self.clock_offset.set(offset_ms as f64 / 1000.0);
         }
-        self.clock_wrong.set(matches!(verdict, Verdict::Wrong(_)).into());
+        self.clock_wrong.set(matches!(status, ClockStatus::Skewed(_)).into());
     }
 
     pub(crate) fn observe(&self, leader: bool, last: Option<u64>, applied: Option<u64>, log_bytes: u64, stopped: bool) {

@@ -1,6 +1,10 @@
 //! openraft's network layer, implemented over [`Peers`].
 
 mod append;
+pub(crate) mod contacts;
+pub(crate) mod protocol;
+pub(crate) mod rollback_check;
+pub(crate) mod serve;
 
 use std::{
     future::Future,
@@ -28,19 +32,21 @@ use tokio::{
 
 use self::append::Appender;
 use crate::{
-    contacts::Contacts,
-    fence::Fence,
-    greeting::Greetings,
-    protocol::{Announced, Install, Vote as VoteProtocol},
+    network::{
+        contacts::MemberContacts,
+        protocol::{Install, SnapshotHeader, Vote as VoteProtocol},
+        rollback_check::RollbackChecker,
+    },
+    promotion::fence::Fence,
     types::{Snapshot, SnapshotFile, TypeConfig, Vote},
 };
 
 /// A snapshot transfer is aborted after this long without progress, and openraft starts it again. openraft's own
 /// timeout is not used, because it is meant for single chunks.
-pub(crate) const SILENCE: Duration = Duration::from_secs(30);
+pub(crate) const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take after the last byte to verify, store and sync a snapshot. Many GiB take minutes on a
 /// slow disk.
-const INSTALL: Duration = Duration::from_secs(15 * 60);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Number of bytes of a snapshot file that are read at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -48,16 +54,16 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub(crate) struct Network {
     pub peers: Peers,
     pub blocking: Blocking,
-    pub contacts: Contacts,
-    pub greetings: Greetings,
+    pub contacts: MemberContacts,
+    pub rollback_checker: RollbackChecker,
     pub fence: Fence,
     /// The delay before retrying an unreachable member. It is one heartbeat, so that a returning member hears from the
     /// leader before its election timeout.
-    pub pause: Duration,
+    pub retry_delay: Duration,
 }
 
 /// openraft's client for one member.
-pub(crate) struct Link {
+pub(crate) struct MemberClient {
     network: Network,
     target: NodeId,
     appender: Appender,
@@ -66,14 +72,14 @@ pub(crate) struct Link {
 type RpcError = RPCError<NodeId, EmptyNode, RaftError<NodeId>>;
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Link;
+    type Network = MemberClient;
 
-    async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> Link {
-        Link { network: self.clone(), target, appender: Appender::new(self.clone(), target) }
+    async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> MemberClient {
+        MemberClient { network: self.clone(), target, appender: Appender::new(self.clone(), target) }
     }
 }
 
-impl RaftNetwork<TypeConfig> for Link {
+impl RaftNetwork<TypeConfig> for MemberClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -86,8 +92,8 @@ impl RaftNetwork<TypeConfig> for Link {
         let answer = self.network.peers.call::<VoteProtocol>(self.target, &request).await;
         match &answer {
             // The other node wrote this vote to disk before it answered.
-            Ok(answer) => self.network.greetings.voted(self.target, answer.head.vote),
-            Err(error) => self.network.fence.look_at(self.target, error),
+            Ok(answer) => self.network.rollback_checker.record_vote(self.target, answer.head.vote),
+            Err(error) => self.network.fence.check_error(self.target, error),
         }
         answer.map(|answer| answer.head).map_err(rpc_error)
     }
@@ -104,9 +110,9 @@ impl RaftNetwork<TypeConfig> for Link {
         let Ok(len) = file.len() else {
             return Err(unreachable(PeerError::unreachable(self.target, "the snapshot's file cannot be read")));
         };
-        let (sent, progress) = watch::channel(Sent::default());
-        let body = Body { file, blocking: self.network.blocking, len, sent, reading: None };
-        let announced = Announced { vote, meta: snapshot.meta, len: ByteLen(len) };
+        let (sent, progress) = watch::channel(SendProgress::default());
+        let body = SnapshotBody { file, blocking: self.network.blocking, len, sent, reading: None };
+        let announced = SnapshotHeader { vote, meta: snapshot.meta, len: ByteLen(len) };
         let exchange = self.network.peers.send::<Install>(self.target, &announced, ByteStream::new(body));
         tokio::select! {
             closed = pin!(cancel) => Err(closed.into()),
@@ -114,7 +120,7 @@ impl RaftNetwork<TypeConfig> for Link {
                 Ok(answer) => Ok(SnapshotResponse::new(answer.head)),
                 Err(error) => Err(unreachable(error)),
             },
-            () = silence(progress) => {
+            () = wait_for_stall(progress) => {
                 tracing::warn!(to = %self.target, "aborting a snapshot transfer because the receiver stopped reading");
                 Err(unreachable(PeerError::TimedOut(self.target)))
             }
@@ -122,7 +128,7 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.network.pause))
+        Backoff::new(std::iter::repeat(self.network.retry_delay))
     }
 }
 
@@ -136,34 +142,34 @@ fn rpc_error(error: PeerError) -> RpcError {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Sent {
+struct SendProgress {
     bytes: u64,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 /// Resolves when the snapshot transfer has made no progress for too long.
-async fn silence(mut progress: watch::Receiver<Sent>) {
+async fn wait_for_stall(mut progress: watch::Receiver<SendProgress>) {
     loop {
-        let bound = if progress.borrow_and_update().is_whole { INSTALL } else { SILENCE };
+        let bound = if progress.borrow_and_update().is_complete { INSTALL_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
         match timeout(bound, progress.changed()).await {
             Ok(Ok(())) => {}
             // The body was dropped. Either it was fully sent, or the request has ended and reports its own error.
-            Ok(Err(_)) => return sleep(INSTALL).await,
+            Ok(Err(_)) => return sleep(INSTALL_TIMEOUT).await,
             Err(_) => return,
         }
     }
 }
 
 /// Streams a snapshot file, with one chunk in memory at a time.
-struct Body {
+struct SnapshotBody {
     file: Arc<dyn File>,
     blocking: Blocking,
     len: u64,
-    sent: watch::Sender<Sent>,
+    sent: watch::Sender<SendProgress>,
     reading: Option<BoxFuture<'static, std::io::Result<Vec<u8>>>>,
 }
 
-impl Stream for Body {
+impl Stream for SnapshotBody {
     type Item = Result<Bytes, StreamError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -188,7 +194,7 @@ impl Stream for Body {
             Ok(chunk) if chunk.is_empty() => Err(StreamError("the snapshot's file is too short".into())),
             Ok(chunk) => {
                 let bytes = offset + chunk.len() as u64;
-                this.sent.send_replace(Sent { bytes, is_whole: bytes >= this.len });
+                this.sent.send_replace(SendProgress { bytes, is_complete: bytes >= this.len });
                 Ok(chunk.into())
             }
             Err(error) => Err(StreamError(error.into())),

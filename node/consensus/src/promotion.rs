@@ -7,6 +7,14 @@
 //!    rest.
 //! 3. The other nodes are told that they are lost, and rejoin by themselves as new nodes.
 
+pub(crate) mod fence;
+pub(crate) mod former_log;
+pub(crate) mod lease;
+pub(crate) mod promise;
+pub(crate) mod promise_cleanup;
+pub(crate) mod region_sync;
+pub(crate) mod sole_member;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -18,22 +26,22 @@ use flotilla_state::{ClusterNode, Promotion};
 use tokio::task::JoinSet;
 
 use crate::{
-    Consensus, Turn,
-    protocol::{AskPromise, Follows, PromiseAsked, Promised, ReturnPromise},
+    Consensus, RestartReason,
+    network::protocol::{AskPromise, FollowedLeader, PromiseRequest, PromiseResponse, ReturnPromise},
     types::LogId,
 };
 
 /// The result of successfully collecting promises for a promotion.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Consent {
+pub struct PromotionConsent {
     /// The epoch that this node may start.
     pub epoch: Epoch,
     /// The last index of this node's log, which is the longest among the promising nodes.
     pub last: LogIndex,
     /// The term and the leader that created that last entry.
-    pub last_made: (u64, NodeId),
+    pub last_term_and_leader: (u64, NodeId),
     /// The nodes that gave their promise, including this node.
-    pub by: BTreeSet<NodeId>,
+    pub promised_by: BTreeSet<NodeId>,
     /// How long until the lost nodes' leases have expired, so that they can acknowledge nothing more. `None` if no
     /// lease guarantees that, and an operator must confirm that they are off.
     pub fenced_in: Option<Duration>,
@@ -55,10 +63,10 @@ pub enum PromotionError {
     TooFew { promised: usize, of: usize },
     /// Another node has already started the epoch.
     #[error("node {0} is in a later epoch")]
-    Later(NodeId),
+    LaterEpoch(NodeId),
     /// The promotion was never prepared, or was withdrawn.
     #[error("no promotion is prepared on this node, or it was withdrawn")]
-    NotAsked,
+    NotPrepared,
     #[error("failed to write the promotion promise to disk")]
     Disk(#[from] std::io::Error),
     #[error("consensus has stopped on this node")]
@@ -73,33 +81,41 @@ impl Consensus {
     /// # Errors
     /// [`PromotionError`]. All promises are then released, as far as their nodes are reachable, and this node takes
     /// part in Raft as before.
-    pub async fn stand(&self, among: &BTreeSet<NodeId>, by_force: bool) -> Result<Consent, PromotionError> {
-        self.ask_for_words(among, by_force, false).await
+    pub async fn prepare_promotion(
+        &self,
+        among: &BTreeSet<NodeId>,
+        by_force: bool,
+    ) -> Result<PromotionConsent, PromotionError> {
+        self.request_promises(among, by_force, false).await
     }
 
     /// Like [`Consensus::prepare_promotion`], for a node that has already prepared and has been waiting since.
     ///
     /// # Errors
     /// Also `NotPrepared`, if this node's own promise was withdrawn meanwhile.
-    pub async fn stand_again(&self, among: &BTreeSet<NodeId>, by_force: bool) -> Result<Consent, PromotionError> {
-        self.ask_for_words(among, by_force, true).await
+    pub async fn reconfirm_promotion(
+        &self,
+        among: &BTreeSet<NodeId>,
+        by_force: bool,
+    ) -> Result<PromotionConsent, PromotionError> {
+        self.request_promises(among, by_force, true).await
     }
 
-    async fn ask_for_words(
+    async fn request_promises(
         &self,
         among: &BTreeSet<NodeId>,
         by_force: bool,
         is_again: bool,
-    ) -> Result<Consent, PromotionError> {
+    ) -> Result<PromotionConsent, PromotionError> {
         let epoch = Epoch(self.view.load().meta.cluster_epoch.0.saturating_add(1));
-        let (others, own) = (self.others(), self.node);
-        let has_word = || self.promised_to() == Some(own);
-        let answering = match self.check_need(&others).await {
+        let (others, own) = (self.other_nodes(), self.node);
+        let has_own_promise = || self.promised_to() == Some(own);
+        let answering = match self.check_majority_lost(&others).await {
             Ok(answering) => answering,
             Err(error) => {
                 // An earlier attempt may have left promises on the other nodes, so release them.
-                if has_word() {
-                    self.give_back(epoch, &others).await?;
+                if has_own_promise() {
+                    self.release_promises(epoch, &others).await?;
                 }
                 return Err(error);
             }
@@ -114,30 +130,30 @@ impl Consensus {
         // may have the longest log.
         let health = self.peers_health.load();
         let may_answer = |node: &NodeId| answering.contains(node) || !health.is_suspect(*node);
-        let left: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
-        let consent = match has_word() {
-            true => self.gather(epoch, &left, among, by_force).await,
-            false => Err(PromotionError::NotAsked),
+        let reachable: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
+        let consent = match has_own_promise() {
+            true => self.collect_promises(epoch, &reachable, among, by_force).await,
+            false => Err(PromotionError::NotPrepared),
         };
         // If this node's own promise was withdrawn meanwhile, the attempt fails even though other nodes may have
         // promised.
-        if consent.is_ok() && has_word() {
+        if consent.is_ok() && has_own_promise() {
             return consent;
         }
-        self.give_back(epoch, &others).await?;
-        consent.and(Err(PromotionError::NotAsked))
+        self.release_promises(epoch, &others).await?;
+        consent.and(Err(PromotionError::NotPrepared))
     }
 
     /// Makes the promotion final. The process then has to restart, which [`Consensus::restart_required`] signals.
     ///
     /// # Errors
     /// `NotPrepared` without a [`PromotionConsent`] for that epoch, or `Disk`.
-    pub async fn go_on(&self, promotion: Promotion) -> Result<(), PromotionError> {
+    pub async fn commit_promotion(&self, promotion: Promotion) -> Result<(), PromotionError> {
         let promises = self.promises.clone();
         if !self.blocking.run(move || promises.decide(promotion)).await? {
-            return Err(PromotionError::NotAsked);
+            return Err(PromotionError::NotPrepared);
         }
-        self.fence.turn_to(Turn::Alone);
+        self.fence.request_restart(RestartReason::Promoted);
         Ok(())
     }
 
@@ -146,13 +162,15 @@ impl Consensus {
     ///
     /// # Errors
     /// `Disk` if the promise file cannot be removed.
-    pub async fn withdraw(&self) -> Result<Option<NodeId>, PromotionError> {
-        let Some(promise) = self.promises.held().filter(|promise| promise.decided.is_none()) else { return Ok(None) };
+    pub async fn withdraw_promise(&self) -> Result<Option<NodeId>, PromotionError> {
+        let Some(promise) = self.promises.current().filter(|promise| promise.decided.is_none()) else {
+            return Ok(None);
+        };
         if promise.to == self.node {
-            self.give_back(promise.epoch, &self.others()).await?;
+            self.release_promises(promise.epoch, &self.other_nodes()).await?;
         } else {
             let promises = self.promises.clone();
-            self.blocking.run(move || promises.take_back(|_| true)).await?;
+            self.blocking.run(move || promises.release_if(|_| true)).await?;
         }
         Ok(Some(promise.to))
     }
@@ -160,7 +178,7 @@ impl Consensus {
     /// Returns the candidate that this node has promised to support, if any. While there is one, this node takes no
     /// part in Raft.
     pub fn promised_to(&self) -> Option<NodeId> {
-        self.promises.held().map(|promise| promise.to)
+        self.promises.current().map(|promise| promise.to)
     }
 
     /// Fences this node because of a promotion that it did not know about. The caller must have verified the
@@ -181,43 +199,43 @@ impl Consensus {
     }
 
     /// Like [`Consensus::left_behind`], but because the member `by` reports that it considers this node lost.
-    pub fn hear_lost(&self, by: NodeId) {
+    pub fn reported_lost(&self, by: NodeId) {
         self.fence.left_behind(by);
     }
 
     /// Waits until the process has to restart, and returns the reason. Cancel safe.
-    pub async fn turned(&self) -> Turn {
+    pub async fn restart_required(&self) -> RestartReason {
         self.fence.wait().await
     }
 
     /// Returns the reason why the process has to restart, if it has to.
-    pub fn turn(&self) -> Option<Turn> {
-        self.fence.turned()
+    pub fn restart_reason(&self) -> Option<RestartReason> {
+        self.fence.restart_reason()
     }
 
-    fn others(&self) -> Vec<NodeId> {
+    fn other_nodes(&self) -> Vec<NodeId> {
         let view = self.view.load();
         view.cluster.present().map(ClusterNode::id).filter(|node| *node != self.node).collect()
     }
 
-    pub(crate) fn follows(&self) -> Option<NodeId> {
-        let writer = &self.way.writer;
+    pub(crate) fn followed_leader(&self) -> Option<NodeId> {
+        let writer = &self.leader_client.writer;
         let metrics = self.raft.metrics();
         let now = metrics.borrow();
         match now.current_leader {
-            Some(leader) if leader == self.node => writer.leads(&now).is_ok().then_some(leader),
-            leader => leader.filter(|_| self.heard.since() < writer.quorum_within),
+            Some(leader) if leader == self.node => writer.check_leadership(&now).is_ok().then_some(leader),
+            leader => leader.filter(|_| self.leader_contact.elapsed() < writer.quorum_timeout),
         }
     }
 
     /// Checks that a promotion is needed: no node follows a leader that may have a majority, and too few voters answer
     /// to elect one. Returns the nodes that answered.
-    async fn check_need(&self, others: &[NodeId]) -> Result<BTreeSet<NodeId>, PromotionError> {
-        let mut follows = BTreeMap::from([(self.node, self.follows())]);
-        for (node, answer) in self.ask_all::<Follows>(others, ()).await {
+    async fn check_majority_lost(&self, others: &[NodeId]) -> Result<BTreeSet<NodeId>, PromotionError> {
+        let mut follows = BTreeMap::from([(self.node, self.followed_leader())]);
+        for (node, answer) in self.call_all::<FollowedLeader>(others, ()).await {
             match answer {
                 Ok(leader) => drop(follows.insert(node, leader)),
-                Err(error) if error.fault() == Some(FaultKind::Fenced) => return Err(PromotionError::Later(node)),
+                Err(error) if error.fault() == Some(FaultKind::Fenced) => return Err(PromotionError::LaterEpoch(node)),
                 Err(_) => {}
             }
         }
@@ -242,26 +260,26 @@ impl Consensus {
     }
 
     /// Collects the other nodes' promises. This node must already have given its own.
-    async fn gather(
+    async fn collect_promises(
         &self,
         epoch: Epoch,
         others: &[NodeId],
         among: &BTreeSet<NodeId>,
         by_force: bool,
-    ) -> Result<Consent, PromotionError> {
-        let mut by = BTreeSet::from([self.node]);
+    ) -> Result<PromotionConsent, PromotionError> {
+        let mut promised_by = BTreeSet::from([self.node]);
         let mut longest: Option<(LogId, NodeId)> = None;
-        let mut fenced = BTreeMap::from([(self.node, self.lease.ends_in())]);
-        for (node, answer) in self.ask_all::<AskPromise>(others, PromiseAsked { epoch, by_force }).await {
+        let mut fenced = BTreeMap::from([(self.node, self.lease.grants_expire_in())]);
+        for (node, answer) in self.call_all::<AskPromise>(others, PromiseRequest { epoch, by_force }).await {
             match answer {
-                Ok(Promised::Given { last, fenced_in }) => {
-                    by.insert(node);
+                Ok(PromiseResponse::Given { last, fenced_in }) => {
+                    promised_by.insert(node);
                     fenced.insert(node, fenced_in);
                     longest = longest.max(last.map(|last| (last, node)));
                 }
-                Ok(Promised::ToAnother(to)) => return Err(PromotionError::Promised { node, to }),
-                Ok(Promised::Leads) => return Err(PromotionError::HasLeader(node)),
-                Err(error) if error.fault() == Some(FaultKind::Fenced) => return Err(PromotionError::Later(node)),
+                Ok(PromiseResponse::ToAnother(to)) => return Err(PromotionError::Promised { node, to }),
+                Ok(PromiseResponse::IsLeader) => return Err(PromotionError::HasLeader(node)),
+                Err(error) if error.fault() == Some(FaultKind::Fenced) => return Err(PromotionError::LaterEpoch(node)),
                 Err(error) => tracing::debug!(%node, %error, "failed to get a promotion promise from a node"),
             }
         }
@@ -272,33 +290,39 @@ impl Consensus {
             let entries = longer.index.saturating_sub(last.map_or(0, |last| last.index)).max(1);
             return Err(PromotionError::Behind { node, entries });
         }
-        let promised = among.intersection(&by).count();
+        let promised = among.intersection(&promised_by).count();
         if promised * 2 <= among.len() && !by_force {
             return Err(PromotionError::TooFew { promised, of: among.len() });
         }
         let last = last.unwrap_or_default();
-        let last_made = (last.leader_id.term, last.leader_id.node_id);
-        Ok(Consent { epoch, last: LogIndex(last.index), last_made, by, fenced_in: self.fenced_in(&fenced) })
+        let last_term_and_leader = (last.leader_id.term, last.leader_id.node_id);
+        Ok(PromotionConsent {
+            epoch,
+            last: LogIndex(last.index),
+            last_term_and_leader,
+            promised_by,
+            fenced_in: self.fenced_in(&fenced),
+        })
     }
 
     /// Returns how long until the lost nodes' leases have expired. Returns `None` unless more than half of the disaster
     /// recovery nodes reported a time.
-    fn fenced_in(&self, told: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
+    fn fenced_in(&self, reported: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
-        let known: Vec<Duration> = nodes.iter().filter_map(|node| *told.get(node)?).collect();
+        let known: Vec<Duration> = nodes.iter().filter_map(|node| *reported.get(node)?).collect();
         known.iter().max().copied().filter(|_| known.len() * 2 > nodes.len())
     }
 
-    async fn give_back(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
+    async fn release_promises(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
         // Release this node's own promise first, so that the promotion can no longer be decided. If it is already
         // decided, the other nodes must keep their promises.
         let (promises, own) = (self.promises.clone(), self.node);
-        self.blocking.run(move || promises.take_back(|promise| promise.to == own)).await?;
-        if self.promises.held().is_some_and(|promise| promise.decided.is_some()) {
+        self.blocking.run(move || promises.release_if(|promise| promise.to == own)).await?;
+        if self.promises.current().is_some_and(|promise| promise.decided.is_some()) {
             return Ok(());
         }
-        for (node, answer) in self.ask_all::<ReturnPromise>(others, epoch).await {
+        for (node, answer) in self.call_all::<ReturnPromise>(others, epoch).await {
             if let Err(error) = answer {
                 tracing::debug!(%node, %error, "failed to release a node's promotion promise");
             }
@@ -307,7 +331,7 @@ impl Consensus {
     }
 
     /// Sends the request to all `nodes` concurrently and collects their results.
-    async fn ask_all<P: Protocol>(
+    async fn call_all<P: Protocol>(
         &self,
         nodes: &[NodeId],
         request: P::Request,
@@ -315,13 +339,13 @@ impl Consensus {
     where
         P::Request: Clone,
     {
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         for node in nodes.iter().copied() {
-            let (peers, request) = (self.way.peers.clone(), request.clone());
-            asked.spawn(async move { (node, peers.call::<P>(node, &request).await.map(|answer| answer.head)) });
+            let (peers, request) = (self.leader_client.peers.clone(), request.clone());
+            requests.spawn(async move { (node, peers.call::<P>(node, &request).await.map(|answer| answer.head)) });
         }
         let mut answers = Vec::with_capacity(nodes.len());
-        while let Some(answer) = asked.join_next().await {
+        while let Some(answer) = requests.join_next().await {
             answers.extend(answer.ok());
         }
         answers

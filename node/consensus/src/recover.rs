@@ -12,16 +12,18 @@ use flotilla_storage::SegmentLogConfig;
 
 use crate::{
     ConsensusConfig, StartError,
-    applied_mark::AppliedMark,
-    builder::Control,
     halt::Halt,
-    hashes::Hashes,
-    home::{Generation, Home},
-    log_store::LogStore,
-    marks::{Mark, Marks, caught, is_damage},
-    record::Record,
-    snapshot::Folder,
-    state_machine::{Applied, Inner, POINTER_FORMAT, StateMachine, point, restore, vacate},
+    log_store::{LogStore, applied_mark::AppliedMark},
+    snapshot::{SnapshotFolder, builder::SnapshotBuilderContext},
+    state_machine::{
+        AppliedState, POINTER_FORMAT, StateMachine, StateMachineInner,
+        applied_record::AppliedRecord,
+        clear_generation,
+        hash_history::HashHistory,
+        marker_files::{Marker, MarkerFiles, catch_store_panic, is_damage},
+        restore, set_current_generation,
+        store_factory::{Generation, StoreFactory},
+    },
     types::{LogId, SnapshotFile, SnapshotMeta},
 };
 
@@ -40,9 +42,9 @@ pub(crate) fn recover(
     host: &Host,
     dir: &Path,
     config: &ConsensusConfig,
-    home: Arc<dyn Home>,
-    control: Control,
-    speaks: u16,
+    store_factory: Arc<dyn StoreFactory>,
+    builder_context: SnapshotBuilderContext,
+    max_level: u16,
 ) -> Result<Recovered, StartError> {
     let halt = Halt::default();
     let (log_dir, state_dir) = (dir.join("raft"), dir.join("state"));
@@ -52,28 +54,34 @@ pub(crate) fn recover(
     }
     // Only whole segments are purged, so keep them small enough that a compaction frees most of the log.
     let segments = SegmentLogConfig { segment_bytes: (config.compact_after.0 / 8).clamp(4096, LARGEST_SEGMENT) };
-    let snapshots = Folder::open(host.disk.clone(), dir.join("snapshot")).map_err(StartError::Snapshot)?;
+    let snapshots = SnapshotFolder::open(host.disk.clone(), dir.join("snapshot")).map_err(StartError::Snapshot)?;
     let snapshot = snapshots.current().map_err(StartError::Snapshot)?;
     let snapshot_end = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
     let log = LogStore::open(host.disk.clone(), host.blocking, &log_dir, segments, halt.clone(), snapshots.end())?;
 
-    let marks = Marks::of(host.disk.clone(), &state_dir);
+    let markers = MarkerFiles::new(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
-    let number = pointed(host, &pointer)?;
+    let number = read_current_generation(host, &pointer)?;
     // The state must reach the purged part of the log. It must also reach a snapshot beyond the log's end, which
     // openraft considers installed.
-    let floor = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
-    let mark_error = |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
-    let is_marked = marks.is_set(Mark::Damaged).map_err(mark_error)?;
-    let is_clean = marks.content(Mark::Clean).is_some_and(|then| home.fingerprint(number).is_ok_and(|now| now == then));
+    let min_applied = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
+    let mark_error =
+        |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
+    let is_marked = markers.is_set(Marker::Damaged).map_err(mark_error)?;
+    let is_clean = markers
+        .content(Marker::Clean)
+        .is_some_and(|then| store_factory.fingerprint(number).is_ok_and(|now| now == then));
     // Remove the marker before anything is applied.
-    marks.remove(Mark::Clean).map_err(mark_error)?;
-    let opened = if is_marked { None } else { open_state(&home, number, floor, is_clean, speaks)? };
+    markers.remove(Marker::Clean).map_err(mark_error)?;
+    let opened = if is_marked { None } else { open_state(&store_factory, number, min_applied, is_clean, max_level)? };
     let (generation, view, record) = match opened {
         Some(opened) => opened,
-        None => read_state(rebuild(host, &home, &pointer, number, dir, log.purged(), snapshot.as_ref())?, speaks)?,
+        None => read_state(
+            rebuild(host, &store_factory, &pointer, number, dir, log.purged(), snapshot.as_ref())?,
+            max_level,
+        )?,
     };
-    marks.remove(Mark::Damaged).map_err(mark_error)?;
+    markers.remove(Marker::Damaged).map_err(mark_error)?;
     // The state may only be ahead of the log through an installed snapshot, and a node that installed one has stored a
     // vote. Anything else means that the log was lost.
     if let Some(applied) = record.applied
@@ -84,39 +92,42 @@ pub(crate) fn recover(
         return Err(StartError::LogLost { dir: log_dir, last, applied: LogIndex(applied.index) });
     }
     let applied_mark = AppliedMark::open(&*host.disk, &log_dir);
-    let applied_mark =
-        applied_mark.map_err(|source| StartError::Io { operation: "open the applied mark in", path: log_dir, source })?;
+    let applied_mark = applied_mark.map_err(|source| StartError::Io {
+        operation: "open the applied mark in",
+        path: log_dir,
+        source,
+    })?;
     // Restore the committed index. openraft applies all committed entries before it starts.
     for committed in snapshot_end.into_iter().chain(applied_mark.read()) {
         log.raise_committed(committed);
     }
-    discard_others(&*home, generation.number());
+    discard_old_generations(&*store_factory, generation.number());
 
-    let (publisher, view_of_all) = Publisher::new(view.clone());
-    let inner = Arc::new(Inner {
+    let (publisher, published_view) = Publisher::new(view.clone());
+    let inner = Arc::new(StateMachineInner {
         blocking: host.blocking,
         disk: host.disk.clone(),
         halt: halt.clone(),
-        home,
+        store_factory,
         pointer,
-        marks,
+        markers,
         applied_mark,
         snapshots,
         publisher,
-        applied: Applied { generation, view, record }.into(),
-        hashes: Hashes::default(),
-        builder: control,
-        speaks,
+        applied: AppliedState { generation, view, record }.into(),
+        hashes: HashHistory::default(),
+        builder_context,
+        max_level,
     });
     // Write the missing snapshot here. openraft would write it too, but treats a failure as fatal.
     if log.purged().is_some() && snapshot.is_none() {
         let frozen = flotilla_base::store::Store::freeze(&*inner.applied().generation.clone())?;
         inner.write_snapshot(&*frozen).map_err(StartError::Snapshot)?;
     }
-    Ok(Recovered { log, state: StateMachine(inner), view: view_of_all, halt })
+    Ok(Recovered { log, state: StateMachine(inner), view: published_view, halt })
 }
 
-fn pointed(host: &Host, pointer: &Path) -> Result<u64, StartError> {
+fn read_current_generation(host: &Host, pointer: &Path) -> Result<u64, StartError> {
     let io = |source| StartError::Io { operation: "read", path: pointer.to_owned(), source };
     match read_file(&*host.disk, pointer, POINTER_LIMIT.0).map_err(io)? {
         None => Ok(0),
@@ -125,27 +136,27 @@ fn pointed(host: &Host, pointer: &Path) -> Result<u64, StartError> {
     }
 }
 
-type Opened = (Arc<Generation>, View, Record);
+type OpenedState = (Arc<Generation>, View, AppliedRecord);
 
 /// Opens the state. Returns `None` if it needs a rebuild, because it is damaged or ends before `min_applied`, so that
 /// the log cannot bring it up to date.
 fn open_state(
-    home: &Arc<dyn Home>,
+    store_factory: &Arc<dyn StoreFactory>,
     number: u64,
-    floor: Option<LogId>,
+    min_applied: Option<LogId>,
     is_clean: bool,
-    speaks: u16,
-) -> Result<Option<Opened>, StartError> {
-    let opened = caught(|| {
-        let opened = read_state(Generation::open(home.clone(), number)?, speaks)?;
+    max_level: u16,
+) -> Result<Option<OpenedState>, StartError> {
+    let opened = catch_store_panic(|| {
+        let opened = read_state(Generation::open(store_factory.clone(), number)?, max_level)?;
         if !is_clean {
-            check(&opened.1.tables())?;
+            verify_hash(&opened.1.tables())?;
         }
         Ok::<_, StartError>(opened)
     });
     match opened {
-        Ok((_, _, record)) if record.applied < floor => {
-            tracing::warn!(applied = ?record.applied, ?floor, "the state is older than the log");
+        Ok((_, _, record)) if record.applied < min_applied => {
+            tracing::warn!(applied = ?record.applied, floor = ?min_applied, "the state is older than the log");
             Ok(None)
         }
         Ok(opened) => Ok(Some(opened)),
@@ -158,28 +169,28 @@ fn open_state(
 }
 
 /// Reads all rows and checks them against the stored hash. A store that was not closed cleanly may have lost data.
-fn check(tables: &Tables<'_>) -> Result<(), StoreError> {
-    if tables.counted_hash()? != tables.hash()? {
+fn verify_hash(tables: &Tables<'_>) -> Result<(), StoreError> {
+    if tables.compute_hash()? != tables.hash()? {
         let reason = "its stored hash does not match its rows".to_owned();
         return Err(StoreError::Corrupt { table: BOOKKEEPING, reason });
     }
     Ok(())
 }
 
-fn read_state(generation: Arc<Generation>, speaks: u16) -> Result<Opened, StartError> {
+fn read_state(generation: Arc<Generation>, max_level: u16) -> Result<OpenedState, StartError> {
     // Check the version first, because data from a newer build could look like damage.
     let state = Tables::of(&*generation).meta()?.cluster_version;
-    if state > speaks {
-        return Err(StartError::Downgrade { state, program: speaks });
+    if state > max_level {
+        return Err(StartError::Downgrade { state, program: max_level });
     }
     let view = View::load(generation.clone())?;
-    let record = Record::load(&*generation)?;
+    let record = AppliedRecord::load(&*generation)?;
     Ok((generation, view, record))
 }
 
 fn rebuild(
     host: &Host,
-    home: &Arc<dyn Home>,
+    store_factory: &Arc<dyn StoreFactory>,
     pointer: &Path,
     number: u64,
     dir: &Path,
@@ -193,7 +204,7 @@ fn rebuild(
         return Err(StartError::StateLost { dir: dir.join("state"), snapshot: None, purged: lost });
     }
     let next = number.saturating_add(1);
-    let restored = snapshot.map(|(_, file)| restore(home, next, file, None));
+    let restored = snapshot.map(|(_, file)| restore(store_factory, next, file, None));
     let generation = match (restored, purged) {
         (Some(Ok(generation)), _) => generation,
         (Some(Err(error)), Some(purged)) if error.is_damage() => {
@@ -204,12 +215,12 @@ fn rebuild(
         (Some(Err(error)), _) if !error.is_damage() => return Err(StartError::Snapshot(error)),
         // The log has never been purged, so the state can be rebuilt without a snapshot.
         _ => {
-            vacate(home, next).map_err(StartError::Snapshot)?;
-            Generation::open(home.clone(), next)?
+            clear_generation(store_factory, next).map_err(StartError::Snapshot)?;
+            Generation::open(store_factory.clone(), next)?
         }
     };
-    point(&*host.disk, pointer, next).map_err(StartError::Snapshot)?;
-    match home.set_aside(number) {
+    set_current_generation(&*host.disk, pointer, next).map_err(StartError::Snapshot)?;
+    match store_factory.set_aside(number) {
         Ok(aside) => tracing::warn!(aside = %aside.display(), "the unusable state was set aside"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => tracing::warn!(%error, "failed to set the unusable state aside"),
@@ -219,10 +230,10 @@ fn rebuild(
 }
 
 /// Deletes all generations except `current`. A failure only wastes disk space.
-fn discard_others(home: &dyn Home, current: u64) {
-    let others = home.generations().unwrap_or_default().into_iter().filter(|number| *number != current);
+fn discard_old_generations(store_factory: &dyn StoreFactory, current: u64) {
+    let others = store_factory.generations().unwrap_or_default().into_iter().filter(|number| *number != current);
     for number in others {
-        if let Err(error) = home.discard(number) {
+        if let Err(error) = store_factory.discard(number) {
             tracing::warn!(generation = number, %error, "failed to remove an old state");
         }
     }

@@ -22,12 +22,14 @@ use openraft::{CommittedLeaderId, EmptyNode, Membership};
 
 use crate::{
     RefoundError, SnapshotError, StartError, StateRows,
-    home::{Generation, Home, SledHome},
     log_store::LogStore,
-    record::Record,
-    snapshot::Folder,
-    state_machine::{point, vacate},
-    types::{LogId, Members, Vote},
+    snapshot::SnapshotFolder,
+    state_machine::{
+        applied_record::AppliedRecord,
+        clear_generation, set_current_generation,
+        store_factory::{Generation, SledStoreFactory, StoreFactory},
+    },
+    types::{LogId, StoredMembers, Vote},
 };
 
 /// The generation of the new state. Until the pointer is written, the empty generation 0 is in effect.
@@ -44,39 +46,39 @@ const TERM: u64 = 1;
 /// # Errors
 /// [`RefoundError`]. The folder cannot be started after an error.
 pub fn refound(host: &Host, dir: &Path, from: &dyn File, refounding: &Refounding) -> Result<(), RefoundError> {
-    let home: Arc<dyn Home> = Arc::new(SledHome::open(&dir.join("state"))?);
-    refound_in(host, dir, &home, from, refounding)
+    let store_factory: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&dir.join("state"))?);
+    refound_in(host, dir, &store_factory, from, refounding)
 }
 
 pub(crate) fn refound_in(
     host: &Host,
     dir: &Path,
-    home: &Arc<dyn Home>,
+    store_factory: &Arc<dyn StoreFactory>,
     from: &dyn File,
     refounding: &Refounding,
 ) -> Result<(), RefoundError> {
-    let end = write_state(host, dir, home, from, refounding)?;
+    let end = write_state(host, dir, store_factory, from, refounding)?;
     let vote = Vote::new(TERM, refounding.node.id);
-    LogStore::begin_after(host.disk.clone(), &dir.join("raft"), end, &vote)?;
+    LogStore::create_purged(host.disk.clone(), &dir.join("raft"), end, &vote)?;
     let state = dir.join("state");
     host.disk.create_dir(&state).map_err(|source| StartError::Io {
         operation: "create",
         path: state.clone(),
         source,
     })?;
-    Ok(point(&*host.disk, &state.join("current"), GENERATION)?)
+    Ok(set_current_generation(&*host.disk, &state.join("current"), GENERATION)?)
 }
 
 /// Writes the state and its snapshot, and returns the id of their last entry.
 fn write_state(
     host: &Host,
     dir: &Path,
-    home: &Arc<dyn Home>,
+    store_factory: &Arc<dyn StoreFactory>,
     from: &dyn File,
     refounding: &Refounding,
 ) -> Result<LogId, SnapshotError> {
-    vacate(home, GENERATION)?;
-    let generation = Generation::open(home.clone(), GENERATION)?;
+    clear_generation(store_factory, GENERATION)?;
+    let generation = Generation::open(store_factory.clone(), GENERATION)?;
     let mut rows = StateRows::over(from)?;
     while let Some(page) = rows.page()? {
         let mut batch = Batch::default();
@@ -93,11 +95,11 @@ fn write_state(
     }
     let node = refounding.node.id;
     let end = LogId::new(CommittedLeaderId::new(TERM, node), rows.applied().0);
-    let alone = Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, EmptyNode {})]));
-    let record = Record { applied: Some(end), members: Members::new(Some(end), alone) };
+    let membership = Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, EmptyNode {})]));
+    let record = AppliedRecord { applied: Some(end), members: StoredMembers::new(Some(end), membership) };
     refounding.finish(&*generation, LogIndex(end.index), &record.encode()?)?;
-    generation.durable()?;
-    let snapshots = Folder::open(host.disk.clone(), dir.join("snapshot"))?;
+    generation.make_durable()?;
+    let snapshots = SnapshotFolder::open(host.disk.clone(), dir.join("snapshot"))?;
     snapshots.write(&record.snapshot_meta(), &*generation)?;
     Ok(end)
 }

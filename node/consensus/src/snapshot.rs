@@ -4,9 +4,12 @@
 //! Invariant: a file named `*.snapshot` is complete and synced, because it is written under a temporary name and then
 //! renamed.
 
+pub(crate) mod builder;
+pub(crate) mod export;
 mod folder;
 mod frames;
+pub(crate) mod receive;
 
-pub(crate) use folder::Folder;
+pub(crate) use folder::SnapshotFolder;
 pub use frames::{StateRows, TableRow};
 pub(crate) use frames::{load, verify, write_error};

@@ -11,129 +11,128 @@ use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::{
-    Consensus, Parts, StartError,
-    alone::go_on_alone,
-    barrier,
+    Consensus, ConsensusParts, StartError,
     boot::next_boot,
-    builder::Control,
-    candidacy::Candidacy,
     catch_up,
-    collector::Collector,
-    contacts::Contacts,
-    fence::Fence,
-    greeting::Greetings,
+    election::{candidacy::Candidacy, last_contact::LastContact},
     halt::Halt,
-    heard::Heard,
-    home::Home,
-    keeper::{Keeper, kept_entries, openraft_config},
-    lease::Lease,
-    members::Members,
+    maintenance::{Maintenance, kept_entries, openraft_config},
+    membership::MembershipManager,
     metrics::Metrics,
-    network::Network,
-    numbers::Numbers,
-    promise::Promises,
+    network::{Network, contacts::MemberContacts, rollback_check::RollbackChecker},
+    promotion::{
+        fence::Fence, lease::RecoveryLease, promise::PromiseStore, promise_cleanup,
+        sole_member::write_promotion_entries,
+    },
+    proposal::{
+        leader_client::LeaderClient, op_ids::OpIdAllocator, proposal_batcher::ProposalBatcher, read_barrier,
+        writer::LeaderWriter,
+    },
     recover::{Recovered, recover},
+    snapshot::builder::SnapshotBuilderContext,
+    state_machine::{state_hash_check::StateHashChecker, store_factory::StoreFactory},
     types::Raft,
-    way::Way,
-    witness::Witness,
-    word,
-    writer::Writer,
 };
 
 /// How long a single node may take to replay its log. A full log takes seconds. After a timeout, the replayed entries
 /// stay applied.
-const REPLAY: Duration = Duration::from_secs(120);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of batches forwarded by other nodes that wait at once. Each node sends at most four, so reaching this
 /// means that the leader is overloaded.
-const FORWARDED: usize = 256;
+const MAX_FORWARDED_BATCHES: usize = 256;
 
 /// Implements [`Consensus::start`] for any store factory.
 pub(crate) async fn start(
-    parts: Parts,
-    home: Arc<dyn Home>,
+    parts: ConsensusParts,
+    store_factory: Arc<dyn StoreFactory>,
     registry: &mut Registry,
 ) -> Result<Arc<Consensus>, StartError> {
-    let Parts { node, host, dir, config, connect, health, speaks } = parts;
+    let ConsensusParts { node, host, dir, config, connect, health, max_level } = parts;
     let metrics = Metrics::register(registry);
     let (stopping, stopped) = watch::channel(false);
-    let control = Control { stopping: stopped.clone(), metrics: metrics.clone() };
+    let builder_context = SnapshotBuilderContext { stopping: stopped.clone(), metrics: metrics.clone() };
     let (own_host, own_config) = (host.clone(), config.clone());
     let opened = host.blocking.run(move || {
         let mut boot = next_boot(&*own_host.disk, &dir)?;
-        let greetings = Greetings::open(own_host.disk.clone(), dir.join("acknowledged"));
-        let recovered = recover(&own_host, &dir, &own_config, home, control, speaks)?;
-        let promises = Promises::open(own_host.disk.clone(), &dir.join("state"))?;
+        let rollback_checker = RollbackChecker::open(own_host.disk.clone(), dir.join("acknowledged"));
+        let recovered = recover(&own_host, &dir, &own_config, store_factory, builder_context, max_level)?;
+        let promises = PromiseStore::open(own_host.disk.clone(), &dir.join("state"))?;
         // Drop an undecided promise to this node itself: the attempt ended with the previous process. The other nodes
         // release theirs in `promotion::promise_cleanup`.
-        let forgotten = promises.take_back(|promise| promise.to == node);
-        forgotten.map_err(|source| StartError::Io {
+        let released = promises.release_if(|promise| promise.to == node);
+        released.map_err(|source| StartError::Io {
             operation: "remove a promise from",
             path: dir.join("state"),
             source,
         })?;
         let epoch = recovered.view.load().meta.cluster_epoch;
-        let decided = promises.held().and_then(|promise| promise.decided).filter(|promotion| promotion.epoch > epoch);
+        let decided =
+            promises.current().and_then(|promise| promise.decided).filter(|promotion| promotion.epoch > epoch);
         let is_promoted = decided.is_some();
         if let Some(promotion) = decided {
-            tracing::warn!(epoch = promotion.epoch.0, last = promotion.last.0, "carrying out a forced promotion: this node continues without the others");
+            tracing::warn!(
+                epoch = promotion.epoch.0,
+                last = promotion.last.0,
+                "carrying out a forced promotion: this node continues without the others"
+            );
             let applied = recovered.state.0.applied().record.applied;
-            go_on_alone(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
+            write_promotion_entries(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
             // Take a new boot id, because the promotion used sequence number 0 and this process's operations also start
             // at 0.
             boot = next_boot(&*own_host.disk, &dir)?;
         }
-        Ok::<_, StartError>((boot, greetings, recovered, promises, is_promoted))
+        Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted))
     });
-    let (boot, greetings, Recovered { log, state, view, halt }, promises, is_promoted) = opened.await?;
+    let (boot, rollback_checker, Recovered { log, state, view, halt }, promises, is_promoted) = opened.await?;
 
     let raft_config = openraft_config(config.profile, kept_entries(config.compact_after))?;
     let inner = state.0.clone();
     let peers = connect(view.clone());
-    let contacts = Contacts::default();
-    let pause = config.profile.heartbeat();
+    let contacts = MemberContacts::default();
+    let retry_delay = config.profile.heartbeat();
     let fence = Fence::new(node, view.clone(), halt.clone());
     let network = Network {
         peers: peers.clone(),
         blocking: host.blocking,
         contacts: contacts.clone(),
-        greetings: greetings.clone(),
+        rollback_checker: rollback_checker.clone(),
         fence: fence.clone(),
-        pause,
+        retry_delay,
     };
-    let begun_after = log.last();
+    let last_log_at_start = log.last();
     let raft = Raft::new(node, raft_config, network, log.clone(), state).await;
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
-    let is_alone = replay(&raft, node, &halt).await?;
+    let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
         // All other nodes will rejoin with an empty log, and installing a snapshot is much faster than replaying the
         // log. openraft purges the log afterwards. This fails only if Raft has shut down.
         let _ = raft.trigger().snapshot().await;
     }
     let (begun, epoch) = (promises.clone(), view.load().meta.cluster_epoch);
-    let begun = host.blocking.run(move || begun.begun(epoch)).await;
+    let begun = host.blocking.run(move || begun.on_epoch_started(epoch)).await;
     begun.map_err(|source| StartError::Io { operation: "remove a promise from", path: "the state".into(), source })?;
 
     let (queue, proposals) = mpsc::channel(config.max_pending.max(1));
-    let (barriers, waiting) = mpsc::channel(barrier::WAITING);
+    let (barriers, waiting) = mpsc::channel(read_barrier::MAX_WAITERS);
     let (done, drained) = oneshot::channel();
-    let numbers = Arc::new(Numbers::of(node, boot));
-    let writer = Arc::new(Writer {
+    let op_ids = Arc::new(OpIdAllocator::new(node, boot));
+    let writer = Arc::new(LeaderWriter {
         node,
         raft: raft.clone(),
         view: view.clone(),
         clock: host.clock.clone(),
         health: health.clone(),
-        numbers: numbers.clone(),
-        quorum_within: config.profile.election().1,
-        stamped: Mutex::default(),
-        begun_after,
+        op_ids: op_ids.clone(),
+        quorum_timeout: config.profile.election().1,
+        last_timestamp: Mutex::default(),
+        last_log_at_start,
         promises: promises.clone(),
-        is_leaving: AtomicBool::new(false),
+        is_handing_over: AtomicBool::new(false),
     });
-    let way = Way { writer, peers, view: view.clone(), halt: halt.clone(), fence: fence.clone() };
-    let members = Members {
-        way: way.clone(),
+    let leader_client = LeaderClient { writer, peers, view: view.clone(), halt: halt.clone(), fence: fence.clone() };
+    let members = MembershipManager {
+        leader_client: leader_client.clone(),
         view: view.clone(),
         queue: queue.clone(),
         contacts,
@@ -141,37 +140,41 @@ pub(crate) async fn start(
         heartbeat: config.profile.heartbeat(),
         lost_after: Duration::from_secs(config.lost_after_seconds),
         upgrade_after: Duration::from_secs(config.upgrade_after_seconds),
-        speaks,
+        max_level,
         stopping: stopped.clone(),
     };
-    let collector = Collector::new(way.clone(), numbers, proposals);
+    let batcher = ProposalBatcher::new(leader_client.clone(), op_ids, proposals);
     host.tasks.spawn("propose", async move {
-        collector.run().await;
+        batcher.run().await;
         // The receiver is only awaited when the node stops.
         let _ = done.send(());
     });
-    host.tasks.spawn("barrier", barrier::run(way.clone(), view.clone(), waiting, stopped.clone()));
+    host.tasks.spawn("barrier", read_barrier::run(leader_client.clone(), view.clone(), waiting, stopped.clone()));
     host.tasks.spawn("members", members.run());
     host.tasks.spawn("fence", fence.clone().run(raft.clone(), stopped.clone()));
-    let heard = Heard::now();
-    let candidacy = Candidacy::new(way.clone(), heard.clone(), log.clone());
+    let leader_contact = LastContact::now();
+    let candidacy = Candidacy::new(leader_client.clone(), leader_contact.clone(), log.clone());
     host.tasks
         .spawn("stand for election", candidacy.clone().run(config.profile, host.entropy.clone(), stopped.clone()));
     let (has_caught_up, caught_up) = Publisher::new(is_alone);
     if !is_alone {
-        host.tasks.spawn("catch up", catch_up::run(way.clone(), has_caught_up, stopped.clone()));
+        host.tasks.spawn("catch up", catch_up::run(leader_client.clone(), has_caught_up, stopped.clone()));
     }
-    host.tasks.spawn("promise", word::look_after(way.clone(), host.blocking, stopped.clone()));
-    let lease = Lease::new(way.clone(), heard.clone(), metrics.clone());
+    host.tasks.spawn("promise", promise_cleanup::run(leader_client.clone(), host.blocking, stopped.clone()));
+    let lease = RecoveryLease::new(leader_client.clone(), leader_contact.clone(), metrics.clone());
     host.tasks.spawn("lease", lease.clone().run(stopped.clone()));
-    let witness =
-        Witness { way: way.clone(), hashes: inner.hashes.clone(), halt: halt.clone(), stopping: stopped.clone() };
-    host.tasks.spawn("compare states", witness.run());
-    let keeper = Keeper {
+    let hash_checker = StateHashChecker {
+        leader_client: leader_client.clone(),
+        hashes: inner.hashes.clone(),
+        halt: halt.clone(),
+        stopping: stopped.clone(),
+    };
+    host.tasks.spawn("compare states", hash_checker.run());
+    let maintenance = Maintenance {
         blocking: host.blocking,
-        greetings: greetings.clone(),
-        way: way.clone(),
-        heard: heard.clone(),
+        rollback_checker: rollback_checker.clone(),
+        leader_client: leader_client.clone(),
+        leader_contact: leader_contact.clone(),
         log: log.clone(),
         view: view.clone(),
         queue: queue.clone(),
@@ -180,7 +183,7 @@ pub(crate) async fn start(
         halt: halt.clone(),
         stopping: stopped,
     };
-    host.tasks.spawn("keep", keeper.run());
+    host.tasks.spawn("keep", maintenance.run());
     let consensus = Arc::new(Consensus {
         node,
         blocking: host.blocking,
@@ -188,17 +191,17 @@ pub(crate) async fn start(
         log,
         state: inner,
         view,
-        way,
-        heard,
+        leader_client,
+        leader_contact,
         caught_up,
         was_isolated: OnceLock::new(),
         lease,
         heartbeat: config.profile.heartbeat(),
         candidacy,
-        greetings,
+        rollback_checker,
         peers_health: health,
-        receiving: Semaphore::new(1),
-        forwarded: Semaphore::new(FORWARDED),
+        snapshot_permits: Semaphore::new(1),
+        forward_permits: Semaphore::new(MAX_FORWARDED_BATCHES),
         halt,
         promises,
         fence,
@@ -220,7 +223,7 @@ pub(crate) async fn start(
 
 /// Returns whether this node is the only voter. If so, it first becomes leader and applies its entire log, all of which
 /// counts as committed. Other nodes catch up from a leader later.
-async fn replay(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartError> {
+async fn replay_if_sole_voter(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartError> {
     let stopped = || StartError::Raft(halt.reason().unwrap_or("Raft stopped").to_owned());
     // Ask Raft's core, because the metrics contain no members until its first report.
     let alone = raft.with_raft_state(move |state| {
@@ -234,14 +237,14 @@ async fn replay(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartErr
     if raft.metrics().borrow().current_leader != Some(node) {
         raft.trigger().elect().await.map_err(|_| stopped())?;
     }
-    let wait = raft.wait(Some(REPLAY));
+    let wait = raft.wait(Some(REPLAY_TIMEOUT));
     let caught_up = wait.metrics(
         |now| now.current_leader == Some(node) && now.last_applied.map(|id| id.index) >= now.last_log_index,
         "the log is replayed",
     );
     match caught_up.await {
         Ok(_) => Ok(true),
-        Err(openraft::metrics::WaitError::Timeout(..)) => Err(StartError::Slow(REPLAY)),
+        Err(openraft::metrics::WaitError::Timeout(..)) => Err(StartError::ReplayTimeout(REPLAY_TIMEOUT)),
         Err(_) => Err(stopped()),
     }
 }

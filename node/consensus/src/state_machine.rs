@@ -4,6 +4,12 @@
 //! synced, because the log is. After a power loss the log is replayed from the store's last applied entry. The log is
 //! only purged up to a snapshot on disk, so a lost store can be rebuilt (see `recover`).
 
+pub(crate) mod applied_record;
+pub(crate) mod hash_history;
+pub(crate) mod marker_files;
+pub(crate) mod state_hash_check;
+pub(crate) mod store_factory;
+
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -15,54 +21,60 @@ use flotilla_base::{
     store::{Store, StoreError},
 };
 use flotilla_runtime::{Blocking, Disk, Publisher, write_file};
-use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, apply_speaking};
+use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, apply_at_level};
 use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
 
 use crate::{
     SnapshotError,
-    applied_mark::AppliedMark,
-    builder::Builder,
     halt::Halt,
-    hashes::{EVERY, Hashes},
-    home::{Generation, Home},
-    marks::{Mark, Marks, caught},
-    record::Record,
-    snapshot::{self, Folder},
+    log_store::applied_mark::AppliedMark,
+    snapshot,
+    snapshot::{
+        SnapshotFolder,
+        builder::{SnapshotBuilder, SnapshotBuilderContext},
+    },
+    state_machine::{
+        applied_record::AppliedRecord,
+        hash_history::{HASH_INTERVAL, HashHistory},
+        marker_files::{Marker, MarkerFiles, catch_store_panic},
+        store_factory::{Generation, StoreFactory},
+    },
     types::{
-        Entry, LogId, Members, Replies, Snapshot, SnapshotFile, SnapshotMeta, StorageError, StorageIoError, TypeConfig,
+        Entry, LogId, Replies, Snapshot, SnapshotFile, SnapshotMeta, StorageError, StorageIoError, StoredMembers,
+        TypeConfig,
     },
 };
 
 pub(crate) const POINTER_FORMAT: u8 = 1;
 /// Maximum bytes of log entries applied in one store batch. This bounds the memory of the overlay.
-const RUN_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
-pub(crate) struct StateMachine(pub(crate) Arc<Inner>);
+pub(crate) struct StateMachine(pub(crate) Arc<StateMachineInner>);
 
-pub(crate) struct Inner {
+pub(crate) struct StateMachineInner {
     pub blocking: Blocking,
     pub disk: Arc<dyn Disk>,
     pub halt: Halt,
-    pub home: Arc<dyn Home>,
+    pub store_factory: Arc<dyn StoreFactory>,
     /// The path of the file that names the current generation.
     pub pointer: PathBuf,
-    pub marks: Marks,
+    pub markers: MarkerFiles,
     pub applied_mark: AppliedMark,
-    pub snapshots: Folder,
+    pub snapshots: SnapshotFolder,
     pub publisher: Publisher<View>,
     /// The applied state. The lock is held across disk I/O only on the blocking pool.
-    pub applied: Mutex<Applied>,
-    pub hashes: Hashes,
-    pub builder: crate::builder::Control,
+    pub applied: Mutex<AppliedState>,
+    pub hashes: HashHistory,
+    pub builder_context: SnapshotBuilderContext,
     /// The highest cluster level that this build can apply.
-    pub speaks: u16,
+    pub max_level: u16,
 }
 
-pub(crate) struct Applied {
+pub(crate) struct AppliedState {
     pub generation: Arc<Generation>,
     pub view: View,
-    pub record: Record,
+    pub record: AppliedRecord,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,20 +87,20 @@ pub(crate) enum ApplyFailure {
     Record(#[from] CodecError),
 }
 
-impl Inner {
+impl StateMachineInner {
     // Ignoring poisoning is safe: only a panic in the store can leave this inconsistent, and the next batch then starts
     // from the store's own record.
-    pub(crate) fn applied(&self) -> MutexGuard<'_, Applied> {
+    pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Syncs the state to disk and marks it as cleanly closed. Blocks. Nothing may be applied afterwards.
     pub(crate) fn close(&self) -> Result<(), StoreError> {
         let applied = self.applied();
-        applied.generation.durable()?;
+        applied.generation.make_durable()?;
         let operation = "mark the state as cleanly closed";
-        let fingerprint = self.home.fingerprint(applied.generation.number());
-        let marked = fingerprint.and_then(|fingerprint| self.marks.set(Mark::Clean, &fingerprint));
+        let fingerprint = self.store_factory.fingerprint(applied.generation.number());
+        let marked = fingerprint.and_then(|fingerprint| self.markers.set(Marker::Clean, &fingerprint));
         marked.map_err(|source| StoreError::Io { operation, source })
     }
 
@@ -105,24 +117,24 @@ impl Inner {
 
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<(), SnapshotError> {
         let mut applied = self.applied();
-        let generation = restore(&self.home, applied.generation.number().saturating_add(1), file, Some(meta))?;
+        let generation = restore(&self.store_factory, applied.generation.number().saturating_add(1), file, Some(meta))?;
         // Refuse a newer state, because this build would apply later entries differently from the other nodes
         // (invariant 18).
         let state = Tables::of(&*generation).meta()?.cluster_version;
-        if state > self.speaks {
-            return Err(SnapshotError::Newer { state, program: self.speaks });
+        if state > self.max_level {
+            return Err(SnapshotError::Newer { state, program: self.max_level });
         }
         // Store the snapshot before switching the pointer. A state without its snapshot would look like a lost log at
         // the next start.
-        self.snapshots.keep(meta, &*file.0)?;
-        point(&*self.disk, &self.pointer, generation.number())?;
+        self.snapshots.store_copy(meta, &*file.0)?;
+        set_current_generation(&*self.disk, &self.pointer, generation.number())?;
         let view = View::load(generation.clone())?;
-        let record = Record { applied: meta.last_log_id, members: meta.last_membership.clone() };
+        let record = AppliedRecord { applied: meta.last_log_id, members: meta.last_membership.clone() };
         if let Some(end) = meta.last_log_id {
             self.hashes.push(LogIndex(end.index), &view.tables().hash()?);
         }
         applied.generation.supersede();
-        *applied = Applied { generation, view: view.clone(), record };
+        *applied = AppliedState { generation, view: view.clone(), record };
         self.publisher.publish(view);
         Ok(())
     }
@@ -131,18 +143,18 @@ impl Inner {
 fn is_obeyed_at_once(entry: &Entry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else { return false };
     let batch = CommandBatch::decode(&proposal.0);
-    batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().is_obeyed_at_once))
+    batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().waits_for_all_nodes))
 }
 
 /// Creates and syncs a new generation with the rows of a snapshot. It does not make that generation current.
 pub(crate) fn restore(
-    home: &Arc<dyn Home>,
+    store_factory: &Arc<dyn StoreFactory>,
     number: u64,
     file: &SnapshotFile,
     expected: Option<&SnapshotMeta>,
 ) -> Result<Arc<Generation>, SnapshotError> {
-    vacate(home, number)?;
-    let generation = Generation::open(home.clone(), number)?;
+    clear_generation(store_factory, number)?;
+    let generation = Generation::open(store_factory.clone(), number)?;
     let meta = snapshot::load(&*file.0, &*generation)?;
     if expected.is_some_and(|expected| *expected != meta) {
         return Err(SnapshotError::Damaged("it is not the one that was announced"));
@@ -151,55 +163,64 @@ pub(crate) fn restore(
 }
 
 /// Removes anything that an earlier attempt left of this generation.
-pub(crate) fn vacate(home: &Arc<dyn Home>, number: u64) -> Result<(), SnapshotError> {
+pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u64) -> Result<(), SnapshotError> {
     let io = |source| SnapshotError::Io { operation: "clear the folder for", path: PathBuf::from("the state"), source };
-    if home.generations().map_err(io)?.contains(&number) {
-        home.discard(number).map_err(io)?;
+    if store_factory.generations().map_err(io)?.contains(&number) {
+        store_factory.discard(number).map_err(io)?;
     }
     Ok(())
 }
 
 /// Makes `number` the current generation.
-pub(crate) fn point(disk: &dyn Disk, pointer: &std::path::Path, number: u64) -> Result<(), SnapshotError> {
+pub(crate) fn set_current_generation(
+    disk: &dyn Disk,
+    pointer: &std::path::Path,
+    number: u64,
+) -> Result<(), SnapshotError> {
     let content = codec::encode(POINTER_FORMAT, &number)?;
     let io = |source| SnapshotError::Io { operation: "write", path: pointer.to_owned(), source };
     write_file(disk, pointer, &content).map_err(io)
 }
 
-impl Applied {
-    fn run(
+impl AppliedState {
+    fn apply_entries(
         &mut self,
         entries: Vec<Entry>,
         publisher: &Publisher<View>,
-        hashes: &Hashes,
-        speaks: u16,
+        hashes: &HashHistory,
+        max_level: u16,
     ) -> Result<Vec<Replies>, ApplyFailure> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut entries = entries.into_iter().peekable();
         while entries.peek().is_some() {
             let mut run = Vec::new();
             let mut run_bytes = 0;
-            while run_bytes < RUN_BYTES
+            while run_bytes < MAX_BATCH_BYTES
                 && let Some(entry) = entries.next()
             {
                 run_bytes += match &entry.payload {
                     EntryPayload::Normal(proposal) => proposal.0.len(),
                     _ => 0,
                 };
-                let ends_here = entry.log_id.index.is_multiple_of(EVERY);
+                let ends_here = entry.log_id.index.is_multiple_of(HASH_INTERVAL);
                 run.push(entry);
                 if ends_here {
                     break;
                 }
             }
-            replies.extend(self.batch(run, hashes, speaks)?);
+            replies.extend(self.apply_batch(run, hashes, max_level)?);
             publisher.publish(self.view.clone());
         }
         Ok(replies)
     }
 
     /// Applies `entries` atomically, in one store batch.
-    fn batch(&mut self, entries: Vec<Entry>, hashes: &Hashes, speaks: u16) -> Result<Vec<Replies>, ApplyFailure> {
+    fn apply_batch(
+        &mut self,
+        entries: Vec<Entry>,
+        hashes: &HashHistory,
+        max_level: u16,
+    ) -> Result<Vec<Replies>, ApplyFailure> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut record = self.record.clone();
         let mut overlay = Overlay::over(&*self.generation)?;
@@ -207,9 +228,9 @@ impl Applied {
             record.applied = Some(entry.log_id);
             replies.push(match entry.payload {
                 EntryPayload::Blank => Replies::default(),
-                EntryPayload::Normal(proposal) => Replies(apply_speaking(&mut overlay, &proposal.0, speaks)?),
+                EntryPayload::Normal(proposal) => Replies(apply_at_level(&mut overlay, &proposal.0, max_level)?),
                 EntryPayload::Membership(members) => {
-                    record.members = Members::new(Some(entry.log_id), members);
+                    record.members = StoredMembers::new(Some(entry.log_id), members);
                     Replies::default()
                 }
             });
@@ -225,9 +246,9 @@ impl Applied {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Members), StorageError> {
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembers), StorageError> {
         let applied = self.0.applied();
         Ok((applied.record.applied, applied.record.members.clone()))
     }
@@ -242,9 +263,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let last = entries.last().map(|entry| entry.log_id).unwrap_or_default();
         let done = self.0.blocking.run(move || {
             inner.mark_applied(&entries)?;
-            let done = caught(|| inner.applied().run(entries, &inner.publisher, &inner.hashes, inner.speaks));
+            let done = catch_store_panic(|| {
+                inner.applied().apply_entries(entries, &inner.publisher, &inner.hashes, inner.max_level)
+            });
             if let Err(ApplyFailure::Store(error) | ApplyFailure::Apply(ApplyError::Store(error))) = &done {
-                inner.marks.note(error);
+                inner.markers.mark_if_damaged(error);
             }
             done
         });
@@ -254,23 +277,23 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         })
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let inner = self.0.clone();
         // Freeze the state here, not when the snapshot is built, because openraft relies on the order of applies and
         // snapshots.
         let frozen = self.0.blocking.run(move || inner.applied().generation.freeze()).await;
-        Builder::new(self.0.clone(), frozen)
+        SnapshotBuilder::new(self.0.clone(), frozen)
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
         let inner = self.0.clone();
-        let file = self.0.blocking.run(move || inner.snapshots.receive()).await;
+        let file = self.0.blocking.run(move || inner.snapshots.create_receive_file()).await;
         file.map(Box::new).map_err(|error| StorageIoError::write_snapshot(None, &error).into())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<SnapshotFile>) -> Result<(), StorageError> {
         let (inner, own) = (self.0.clone(), meta.clone());
-        let done = self.0.blocking.run(move || caught(|| inner.install(&own, &snapshot))).await;
+        let done = self.0.blocking.run(move || catch_store_panic(|| inner.install(&own, &snapshot))).await;
         done.map_err(|error| {
             self.0.halt.set(&error);
             StorageIoError::write_snapshot(Some(meta.signature()), &error).into()

@@ -3,14 +3,14 @@ use std::time::Duration;
 use flotilla_base::{LogIndex, NodeId};
 
 use crate::{
-    Consensus, Health,
-    clocks::Verdict,
-    writer::{ISOLATED_AFTER, Metrics},
+    Consensus, ConsensusHealth,
+    clocks::ClockStatus,
+    proposal::writer::{ISOLATED_AFTER, RaftMetricsSnapshot},
 };
 
 /// This node's status in the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct ConsensusStatus {
     /// The leader as far as this node knows. It may have failed since.
     pub leader: Option<NodeId>,
     pub is_leader: bool,
@@ -20,7 +20,7 @@ pub struct Status {
     /// The latest log index applied since this start, and the state hash there. The hash is the same on every node at
     /// the same index (invariant 9).
     pub state_hash: Option<(LogIndex, [u8; 32])>,
-    pub health: Health,
+    pub health: ConsensusHealth,
     pub log_bytes: u64,
     /// Whether the node is cut off. That is the case after 10 s without a leader that has a majority, or right after a
     /// start if a majority of the voters is unreachable.
@@ -50,31 +50,32 @@ impl Consensus {
     /// Returns [`ConsensusStatus::is_isolated`]. This is cheap enough to call for every pull, as it takes only a few
     /// briefly held locks.
     pub fn is_isolated(&self) -> bool {
-        self.is_on_its_own(&self.raft.metrics().borrow())
+        self.check_isolated(&self.raft.metrics().borrow())
     }
 
-    fn is_on_its_own(&self, raft: &Metrics) -> bool {
-        let writer = &self.way.writer;
-        let follows_none = || raft.current_leader.is_some_and(|leader| writer.has_lost_majority(leader));
-        let starts_alone = || !*self.caught_up.load() && self.misses_most_voters(raft);
-        writer.leads(raft).is_err() && (self.heard.since() >= ISOLATED_AFTER || follows_none() || starts_alone())
+    fn check_isolated(&self, raft: &RaftMetricsSnapshot) -> bool {
+        let writer = &self.leader_client.writer;
+        let leader_lost_majority = || raft.current_leader.is_some_and(|leader| writer.has_lost_majority(leader));
+        let starts_alone = || !*self.caught_up.load() && self.lacks_voter_majority(raft);
+        writer.check_leadership(raft).is_err()
+            && (self.leader_contact.elapsed() >= ISOLATED_AFTER || leader_lost_majority() || starts_alone())
     }
 
     /// Returns whether no leader is heard and at least half of the voters are unreachable. A node that starts in this
     /// situation reports itself isolated and ready without waiting for [`ISOLATED_AFTER`].
-    fn misses_most_voters(&self, raft: &Metrics) -> bool {
+    fn lacks_voter_majority(&self, raft: &RaftMetricsSnapshot) -> bool {
         let (health, membership) = (self.peers_health.load(), raft.membership_config.membership());
         let silent = membership.voter_ids().filter(|voter| *voter != self.node && health.is_suspect(*voter)).count();
-        let hears_leader = self.heard.since() < self.way.writer.quorum_within;
+        let hears_leader = self.leader_contact.elapsed() < self.leader_client.writer.quorum_timeout;
         !hears_leader && silent > 0 && silent * 2 >= membership.voter_ids().count()
     }
 
-    pub fn status(&self) -> Status {
-        let verdict = self.way.writer.verdict(self.way.writer.clock.now());
+    pub fn status(&self) -> ConsensusStatus {
+        let clock_status = self.leader_client.writer.clock_status(self.leader_client.writer.clock.now());
         let metrics = self.raft.metrics();
         let raft = metrics.borrow();
         let is_leader = raft.current_leader == Some(self.node);
-        let leads = self.way.writer.leads(&raft).is_ok();
+        let leads = self.leader_client.writer.check_leadership(&raft).is_ok();
         let membership = raft.membership_config.membership();
         let last = raft.last_log_index;
         let members = membership.nodes().map(|(node, _)| {
@@ -91,8 +92,8 @@ impl Consensus {
                 lag: matched.map(behind),
             }
         });
-        Status {
-            leader: self.way.writer.leader(&raft, &self.heard),
+        ConsensusStatus {
+            leader: self.leader_client.writer.leader(&raft, &self.leader_contact),
             is_leader,
             term: raft.current_term,
             last_log: last.map(LogIndex),
@@ -100,12 +101,12 @@ impl Consensus {
             state_hash: self.state.hashes.newest(),
             health: self.halt.health(),
             log_bytes: self.log.len_bytes(),
-            is_isolated: self.is_on_its_own(&raft),
-            leader_heard: if leads { Duration::ZERO } else { self.heard.since() },
+            is_isolated: self.check_isolated(&raft),
+            leader_heard: if leads { Duration::ZERO } else { self.leader_contact.elapsed() },
             last_quorum_ack: raft.millis_since_quorum_ack.filter(|_| is_leader).map(Duration::from_millis),
-            clock_offset_ms: match verdict {
-                Verdict::Right(offset) | Verdict::Wrong(offset) => Some(offset),
-                Verdict::Unknown => None,
+            clock_offset_ms: match clock_status {
+                ClockStatus::InSync(offset) | ClockStatus::Skewed(offset) => Some(offset),
+                ClockStatus::Unknown => None,
             },
             members: members.collect(),
         }

@@ -44,7 +44,7 @@ openraft::declare_raft_types!(
 pub(crate) type LogId = openraft::LogId<NodeId>;
 pub(crate) type Vote = openraft::Vote<NodeId>;
 pub(crate) type Entry = openraft::Entry<TypeConfig>;
-pub(crate) type Members = openraft::StoredMembership<NodeId, openraft::EmptyNode>;
+pub(crate) type StoredMembers = openraft::StoredMembership<NodeId, openraft::EmptyNode>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::EmptyNode>;
 pub(crate) type Snapshot = openraft::Snapshot<TypeConfig>;
 pub(crate) type StorageError = openraft::StorageError<NodeId>;

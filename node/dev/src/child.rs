@@ -21,7 +21,7 @@ use tokio::{
 
 /// How long to wait after SIGTERM before killing a node. It exceeds the time that a node needs to drain, stop its tasks
 /// and hand over leadership.
-const STOP_WITHIN: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of a forwarded line. Longer lines are split.
 const LINE_LIMIT_BYTES: u64 = 64 * 1024;
 /// ANSI colours for the log prefixes: green, yellow, blue, magenta, cyan, and their bright variants. Red is left for
@@ -30,10 +30,10 @@ const COLOURS: [u8; 10] = [32, 33, 34, 35, 36, 92, 93, 94, 95, 96];
 
 /// Something that a child process reports to the supervisor.
 #[derive(Debug)]
-pub(super) enum Said {
+pub(super) enum EventKind {
     /// A status line from standard output: its keyword (`ready` or `mirror`) and the rest of the line.
     Line(&'static str, String),
-    Ended(io::Result<ExitStatus>),
+    Exited(io::Result<ExitStatus>),
 }
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) struct Event {
     pub index: usize,
     /// Which start of this node the event belongs to, so that events from an earlier process can be ignored.
     pub run: u64,
-    pub said: Said,
+    pub kind: EventKind,
 }
 
 /// The parameters for starting one node's process.
@@ -71,7 +71,7 @@ impl Launch {
     pub(super) fn start(
         self,
         host: &Host,
-        mut wish: watch::Receiver<Wish>,
+        mut desired: watch::Receiver<DesiredState>,
         events: &mpsc::Sender<Event>,
     ) -> io::Result<Option<u32>> {
         let mut child = Command::new(&self.program)
@@ -88,10 +88,10 @@ impl Launch {
         if let Some(err) = err {
             let prefix = prefix.clone();
             host.tasks.spawn("child-log", async move {
-                lines(err, |line| show(&mut io::stderr(), prefix.as_deref(), line)).await;
+                for_each_line(err, |line| write_line(&mut io::stderr(), prefix.as_deref(), line)).await;
             });
         }
-        let (lines_to, mut lines_of) = mpsc::channel(64);
+        let (line_sender, mut line_receiver) = mpsc::channel(64);
         if let Some(out) = out {
             host.tasks.spawn("child-output", async move {
                 let (words, mut rest) = (["ready", "mirror"], Vec::new());
@@ -102,33 +102,33 @@ impl Launch {
                         words.iter().find_map(|word| Some((*word, line.strip_prefix(word)?.strip_prefix(' ')?)));
                     match known {
                         Some((word, rest)) => {
-                            if lines_to.send((word, rest.to_owned())).await.is_err() {
+                            if line_sender.send((word, rest.to_owned())).await.is_err() {
                                 return;
                             }
                         }
-                        None => show(&mut io::stdout(), prefix.as_deref(), line.as_bytes()),
+                        None => write_line(&mut io::stdout(), prefix.as_deref(), line.as_bytes()),
                     }
                 }
             });
         }
         let events = events.clone();
         host.tasks.spawn("child", async move {
-            let event = |said| Event { index, run, said };
+            let event = |kind| Event { index, run, kind };
             // Hold the child's standard input here, because `Child::wait` would close it and so stop the node.
-            let _lives_as_long_as_we_do = stdin;
+            let _stdin = stdin;
             let ended = loop {
                 tokio::select! {
                     ended = child.wait() => break ended,
-                    () = at_least(&mut wish, Wish::Stop) => break end(&mut child, &mut wish).await,
-                    Some((word, rest)) = lines_of.recv() => {
+                    () = wait_for_state(&mut desired, DesiredState::Stop) => break terminate(&mut child, &mut desired).await,
+                    Some((word, rest)) = line_receiver.recv() => {
                         // The supervisor has exited, so stop the node.
-                        if events.send(event(Said::Line(word, rest))).await.is_err() {
-                            break end(&mut child, &mut wish).await;
+                        if events.send(event(EventKind::Line(word, rest))).await.is_err() {
+                            break terminate(&mut child, &mut desired).await;
                         }
                     }
                 }
             };
-            let _supervisor_gone = events.send(event(Said::Ended(ended))).await;
+            let _supervisor_gone = events.send(event(EventKind::Exited(ended))).await;
         });
         Ok(pid)
     }
@@ -136,7 +136,7 @@ impl Launch {
 
 /// The state that the supervisor wants a process to be in. It only ever advances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wish {
+pub(super) enum DesiredState {
     Run,
     /// Send SIGTERM, then SIGKILL after a timeout.
     Stop,
@@ -144,15 +144,15 @@ pub(super) enum Wish {
     Kill,
 }
 
-async fn end(child: &mut Child, wish: &mut watch::Receiver<Wish>) -> io::Result<ExitStatus> {
-    if *wish.borrow() < Wish::Kill {
+async fn terminate(child: &mut Child, desired: &mut watch::Receiver<DesiredState>) -> io::Result<ExitStatus> {
+    if *desired.borrow() < DesiredState::Kill {
         // The child has not been reaped yet, so its process id cannot have been reused.
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
             let _ended_meanwhile = kill_process(pid, Signal::TERM);
         }
         tokio::select! {
-            ended = timeout(STOP_WITHIN, child.wait()) => if let Ok(ended) = ended { return ended },
-            () = at_least(wish, Wish::Kill) => {}
+            ended = timeout(STOP_TIMEOUT, child.wait()) => if let Ok(ended) = ended { return ended },
+            () = wait_for_state(desired, DesiredState::Kill) => {}
         }
     }
     child.kill().await?;
@@ -160,11 +160,11 @@ async fn end(child: &mut Child, wish: &mut watch::Receiver<Wish>) -> io::Result<
 }
 
 /// Waits until the desired state reaches `level`, or the supervisor has dropped the sender.
-async fn at_least(wish: &mut watch::Receiver<Wish>, level: Wish) {
-    let _ = wish.wait_for(|wish| *wish >= level).await;
+async fn wait_for_state(desired: &mut watch::Receiver<DesiredState>, level: DesiredState) {
+    let _ = desired.wait_for(|desired| *desired >= level).await;
 }
 
-async fn lines(stream: impl AsyncRead + Unpin, mut each: impl FnMut(&[u8])) {
+async fn for_each_line(stream: impl AsyncRead + Unpin, mut each: impl FnMut(&[u8])) {
     let (mut reader, mut line) = (BufReader::new(stream), Vec::new());
     while read_line(&mut reader, &mut line).await {
         each(&line);
@@ -182,7 +182,7 @@ async fn read_line(reader: &mut (impl AsyncBufReadExt + Unpin), line: &mut Vec<u
 }
 
 /// Writes a prefixed line with a single write, so that lines from different nodes do not interleave.
-fn show(to: &mut dyn Write, prefix: Option<&str>, line: &[u8]) {
+fn write_line(to: &mut dyn Write, prefix: Option<&str>, line: &[u8]) {
     let mut text = prefix.unwrap_or_default().as_bytes().to_vec();
     text.extend_from_slice(line);
     text.push(b'\n');
@@ -195,11 +195,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn lines_are_whole_and_long_ones_come_in_pieces() {
+    async fn output_is_split_into_lines_and_long_lines_into_pieces() {
         let long = vec![b'x'; usize::try_from(LINE_LIMIT_BYTES).unwrap() + 3];
         let text = [b"a\r\n\n".as_slice(), &long, b"\nlast"].concat();
         let mut found: Vec<Vec<u8>> = Vec::new();
-        lines(text.as_slice(), |line| found.push(line.to_vec())).await;
+        for_each_line(text.as_slice(), |line| found.push(line.to_vec())).await;
         let lens: Vec<usize> = found.iter().map(Vec::len).collect();
         assert_eq!(lens, [1, 0, usize::try_from(LINE_LIMIT_BYTES).unwrap(), 3, 4]);
     }

@@ -27,30 +27,30 @@ use crate::DevError;
 
 /// Maximum length of a request or response.
 const LINE_LIMIT_BYTES: u64 = 1024;
-const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed `accept`, because with too many open files an immediate retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the client waits for a response. It allows for a node to stop and start on a busy machine.
-const ANSWER_WITHIN: Duration = Duration::from_secs(180);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A request line, and the channel for its response. An `Err` response gives the reason for the failure.
-pub(super) struct Request {
+pub(super) struct ControlRequest {
     pub line: String,
     pub answer: oneshot::Sender<Result<String, String>>,
 }
 
 /// The control socket. Its file is removed on drop.
-pub(super) struct Control {
+pub(super) struct ControlSocket {
     path: PathBuf,
     listener: Option<UnixListener>,
 }
 
 /// Returns a short path to the socket through `/proc`. It is valid while `folder` is open.
-fn short(folder: &File) -> PathBuf {
+fn short_socket_path(folder: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/control", folder.as_raw_fd()))
 }
 
-impl Control {
+impl ControlSocket {
     /// # Errors
     /// [`DevError::Usage`] when another process runs the nodes of `data`.
     pub(super) fn bind(data: &Path) -> Result<Self, DevError> {
@@ -64,7 +64,7 @@ impl Control {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
-            let listener = UnixListener::bind(short(&folder))?;
+            let listener = UnixListener::bind(short_socket_path(&folder))?;
             fs::set_permissions(&path, Permissions::from_mode(0o600))?;
             Ok(listener)
         })();
@@ -73,7 +73,7 @@ impl Control {
     }
 
     /// Spawns a task that forwards each request to `requests`, until shutdown.
-    pub(super) fn serve(&mut self, host: &Host, requests: mpsc::Sender<Request>) {
+    pub(super) fn serve(&mut self, host: &Host, requests: mpsc::Sender<ControlRequest>) {
         let Some(listener) = self.listener.take() else { return };
         let (drain, tasks) = (host.tasks.drain(), host.clone());
         host.tasks.spawn("control", async move {
@@ -96,19 +96,19 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
         let _absent = fs::remove_file(&self.path);
     }
 }
 
-async fn answer(mut stream: UnixStream, requests: &mpsc::Sender<Request>) -> io::Result<()> {
+async fn answer(mut stream: UnixStream, requests: &mpsc::Sender<ControlRequest>) -> io::Result<()> {
     let mut line = String::new();
-    let (reading, mut writing) = stream.split();
+    let (reading, mut writer) = stream.split();
     let mut reader = tokio::io::BufReader::new(reading.take(LINE_LIMIT_BYTES));
-    timeout(REQUEST_WITHIN, reader.read_line(&mut line)).await??;
+    timeout(REQUEST_TIMEOUT, reader.read_line(&mut line)).await??;
     let (answer, answered) = oneshot::channel();
-    let request = Request { line: line.trim().to_owned(), answer };
+    let request = ControlRequest { line: line.trim().to_owned(), answer };
     let stopping = || Err("`flotilla dev` is stopping".to_owned());
     let answer = match requests.send(request).await {
         Ok(()) => answered.await.unwrap_or_else(|_| stopping()),
@@ -118,20 +118,20 @@ async fn answer(mut stream: UnixStream, requests: &mpsc::Sender<Request>) -> io:
         Ok(text) => format!("ok {text}\n"),
         Err(why) => format!("error {}\n", why.replace('\n', " ")),
     };
-    writing.write_all(text.as_bytes()).await
+    writer.write_all(text.as_bytes()).await
 }
 
 fn connect(data: &Path) -> Option<BlockingStream> {
     let folder = File::open(data).ok()?;
-    BlockingStream::connect(short(&folder)).ok()
+    BlockingStream::connect(short_socket_path(&folder)).ok()
 }
 
 /// Sends a request to the `flotilla dev` running in `data`, and returns `None` if there is none. Blocks for up to
 /// [`RESPONSE_TIMEOUT`].
-pub(super) fn ask(data: &Path, line: &str) -> Option<Result<String, String>> {
+pub(super) fn send_request(data: &Path, line: &str) -> Option<Result<String, String>> {
     let mut stream = connect(data)?;
     let mut exchange = || {
-        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(format!("{line}\n").as_bytes())?;
         let mut answer = String::new();
         BufReader::new((&stream).take(LINE_LIMIT_BYTES)).read_line(&mut answer)?;
@@ -152,28 +152,28 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_request_is_answered_and_a_socket_left_behind_is_no_obstacle() {
+    async fn requests_are_answered_and_a_stale_socket_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        // Longer than a socket's path may be.
+        // Use a path that exceeds the length limit for Unix sockets.
         let data = dir.path().join("d".repeat(120));
         fs::create_dir(&data).unwrap();
-        assert!(ask(&data, "x").is_none());
-        // As a process that was killed leaves it.
-        drop(std::os::unix::net::UnixListener::bind(short(&File::open(&data).unwrap())).unwrap());
-        assert!(ask(&data, "x").is_none());
+        assert!(send_request(&data, "x").is_none());
+        // Leave a stale socket file behind, as a killed process would.
+        drop(std::os::unix::net::UnixListener::bind(short_socket_path(&File::open(&data).unwrap())).unwrap());
+        assert!(send_request(&data, "x").is_none());
 
         let host = Host::system();
-        let mut control = Control::bind(&data).unwrap();
+        let mut control = ControlSocket::bind(&data).unwrap();
         let (sender, mut requests) = mpsc::channel(1);
         control.serve(&host, sender);
-        assert!(matches!(Control::bind(&data), Err(DevError::Usage(_))));
+        assert!(matches!(ControlSocket::bind(&data), Err(DevError::Usage(_))));
         for (given, expected) in [(Ok("u"), Ok("u")), (Err("no\nway"), Err("no way"))] {
             let asking = data.clone();
-            let asked = host.clone().blocking.run(move || ask(&asking, "restart n2"));
+            let asked = host.clone().blocking.run(move || send_request(&asking, "restart n2"));
             let answering = async {
                 loop {
                     let request = requests.recv().await.unwrap();
-                    // The second bind above only looked whether somebody answers.
+                    // Skip the empty request from the second `bind` above, which only probed the socket.
                     if request.line.is_empty() {
                         continue;
                     }
@@ -184,7 +184,7 @@ mod tests {
             let (answer, ()) = tokio::join!(asked, answering);
             assert_eq!(answer.unwrap(), expected.map(str::to_owned).map_err(str::to_owned));
         }
-        // Whoever only looked may come last, and is not to wait for an answer.
+        // The probe's request may arrive last. Dropping the receiver keeps it from waiting for an answer.
         drop(requests);
         assert!(host.tasks.finish(Duration::from_secs(60)).await);
         drop(control);

@@ -18,14 +18,14 @@ use toml::{Table, Value};
 use crate::{DevArguments, DevError};
 
 /// Maximum number of nodes. More would overload one machine, and run out of zone letters.
-pub(super) const MOST_NODES: usize = 16;
+pub(super) const MAX_NODES: usize = 16;
 /// Disk space that blobs leave free. It is small because a laptop's disk is often nearly full, and a development
 /// cluster has little state.
 pub const RESERVE: ByteLen = ByteLen::mib(512);
 /// Maximum size of a configuration file that is read back from an earlier run.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
 /// The region used without `--regions`, and for a folder that was created by a single-node `flotilla dev`.
-const REGION: &str = "us-east-1";
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// The plan for one node's process.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub struct DevNode {
     pub peer: SocketAddr,
     pub mirror: Option<SocketAddr>,
     /// Whether this node creates, or has created, the cluster. The other nodes join it.
-    pub founds: bool,
+    pub is_founder: bool,
 }
 
 pub fn config_file(data: &Path, name: &str) -> PathBuf {
@@ -61,18 +61,18 @@ pub(super) fn is_used(folder: &Path) -> bool {
 /// Returns the number of the last node (n1, n2, …) that has a folder in `data`. Earlier nodes may be missing if they
 /// were removed from the cluster.
 pub(super) fn nodes_found(data: &Path) -> usize {
-    let last = (0..MOST_NODES).rev().find(|index| is_used(&data.join(name(*index))));
+    let last = (0..MAX_NODES).rev().find(|index| is_used(&data.join(name(*index))));
     last.map_or(0, |last| last + 1)
 }
 
 /// Returns whether the first node creates, or has created, the cluster. If its folder was deleted while other nodes
 /// kept theirs, it must join them instead of creating a second cluster. Its token file marks it as a joiner from then
 /// on.
-fn first_founds(data: &Path) -> bool {
+fn first_is_founder(data: &Path) -> bool {
     let first = data.join(name(0));
     match is_used(&first) {
         true => !token_file(&first).is_file(),
-        false => (1..MOST_NODES).all(|index| !has_joined(&data.join(name(index)))),
+        false => (1..MAX_NODES).all(|index| !has_joined(&data.join(name(index)))),
     }
 }
 
@@ -102,13 +102,13 @@ pub fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, DevError> 
 /// # Errors
 /// [`DevError::Usage`].
 pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevError> {
-    if count > MOST_NODES {
-        return Err(DevError::Usage(format!("--nodes {count}: at most {MOST_NODES}")));
+    if count > MAX_NODES {
+        return Err(DevError::Usage(format!("--nodes {count}: at most {MAX_NODES}")));
     }
     let data = std::path::absolute(&arguments.data)
         .map_err(|error| DevError::Usage(format!("{}: {error}", arguments.data.display())))?;
     let regions: Vec<&str> = match arguments.regions.as_slice() {
-        [] => vec![REGION],
+        [] => vec![DEFAULT_REGION],
         regions => regions.iter().map(String::as_str).collect(),
     };
     // Keep each chosen port bound until all are chosen, so that no port is chosen twice.
@@ -117,18 +117,20 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
     for index in 0..count {
         let name = name(index);
         let folder = data.join(&name);
-        let kept = Kept::read(&config_file(&data, &name));
+        let previous = PreviousConfig::read(&config_file(&data, &name));
         // A used folder without a configuration file comes from a single-node run, which used the default region.
-        let alone = is_used(&folder).then(|| REGION.to_owned());
-        let region = kept.region.or(alone).unwrap_or_else(|| regions[index % regions.len()].to_owned());
-        let peers_there = nodes.iter().filter(|other| other.region == region).count();
-        let zone = kept.zone.unwrap_or_else(|| char::from(b"abcdefghijklmnop"[peers_there % MOST_NODES]).to_string());
+        let standalone_region = is_used(&folder).then(|| DEFAULT_REGION.to_owned());
+        let region = previous.region.or(standalone_region).unwrap_or_else(|| regions[index % regions.len()].to_owned());
+        let nodes_in_region = nodes.iter().filter(|other| other.region == region).count();
+        let zone =
+            previous.zone.unwrap_or_else(|| char::from(b"abcdefghijklmnop"[nodes_in_region % MAX_NODES]).to_string());
         let port = |base: u16, what: &str| {
             let offset = u16::try_from(index).unwrap_or(u16::MAX);
-            base.checked_add(offset).ok_or_else(|| DevError::Usage(format!("{what} {base}: not enough ports above it for {count} nodes")))
+            base.checked_add(offset)
+                .ok_or_else(|| DevError::Usage(format!("{what} {base}: not enough ports above it for {count} nodes")))
         };
         let http = match arguments.port {
-            0 => free_tcp(kept.http, &mut held)?,
+            0 => free_tcp(previous.http, &mut held)?,
             base => local(port(base, "--port")?),
         };
         let mirror = match arguments.mirror_port {
@@ -136,12 +138,12 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
             Some(0) => Some(free_tcp(None, &mut held)?),
             Some(base) => Some(local(port(base, "--mirror-port")?)),
         };
-        let peer = match kept.peer {
+        let peer = match previous.peer {
             Some(peer) => peer,
             None => free_udp(http.port(), &mut held)?,
         };
-        let founds = index == 0 && first_founds(&data);
-        nodes.push(DevNode { name, region, zone, folder, http, peer, mirror, founds });
+        let is_founder = index == 0 && first_is_founder(&data);
+        nodes.push(DevNode { name, region, zone, folder, http, peer, mirror, is_founder });
     }
     Ok(nodes)
 }
@@ -156,9 +158,9 @@ enum HeldPort {
     Udp(#[expect(dead_code, reason = "held, not used")] UdpSocket),
 }
 
-fn free_tcp(wish: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
-    let wished = wish.and_then(|address| TcpListener::bind(address).ok());
-    let socket = wished.map_or_else(|| TcpListener::bind(local(0)), Ok);
+fn free_tcp(preferred: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
+    let preferred_socket = preferred.and_then(|address| TcpListener::bind(address).ok());
+    let socket = preferred_socket.map_or_else(|| TcpListener::bind(local(0)), Ok);
     let address = socket.and_then(|socket| {
         let address = socket.local_addr()?;
         held.push(HeldPort::Tcp(socket));
@@ -168,8 +170,8 @@ fn free_tcp(wish: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<Socket
 }
 
 /// Chooses a free UDP port. It prefers the number of the node's HTTP port, which is easy to remember.
-fn free_udp(wish: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
-    let socket = UdpSocket::bind(local(wish)).or_else(|_| UdpSocket::bind(local(0)));
+fn free_udp(preferred: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
+    let socket = UdpSocket::bind(local(preferred)).or_else(|_| UdpSocket::bind(local(0)));
     let address = socket.and_then(|socket| {
         let address = socket.local_addr()?;
         held.push(HeldPort::Udp(socket));
@@ -184,14 +186,14 @@ fn no_port(error: std::io::Error) -> DevError {
 
 /// The settings that could be read from a node's previous configuration file.
 #[derive(Default)]
-struct Kept {
+struct PreviousConfig {
     region: Option<String>,
     zone: Option<String>,
     http: Option<SocketAddr>,
     peer: Option<SocketAddr>,
 }
 
-impl Kept {
+impl PreviousConfig {
     fn read(file: &Path) -> Self {
         let read = fs::File::open(file).and_then(|file| flotilla_base::text::read(file, FILE_LIMIT));
         let Some(table) = read.ok().and_then(|text| text.parse::<Table>().ok()) else {
@@ -247,7 +249,7 @@ fn file(arguments: &DevArguments, upstreams: &[(String, url::Url)], nodes: &[Dev
     );
     let seeds = nodes.iter().filter(|other| other.name != node.name).map(|other| other.peer.to_string()).collect();
     // The founding node needs no join settings.
-    if !node.founds {
+    if !node.is_founder {
         section(
             "cluster",
             vec![("join", texts(seeds)), ("join_token_file", token_file(&node.folder).display().to_string().into())],
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_run_keeps_place_and_peer_port() {
+    fn a_later_run_keeps_region_zone_and_peer_port() {
         let dir = tempfile::tempdir().unwrap();
         let first = arguments(dir.path(), &["--port", "0", "--regions", "r1,r2"]);
         let before = plan(&first, 2).unwrap();
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_a_node_alone_stays_where_it_was() {
+    fn an_existing_standalone_node_keeps_its_region() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("n1")).unwrap();
         fs::write(dir.path().join("n1/node"), "x").unwrap();
@@ -324,32 +326,32 @@ mod tests {
     }
 
     #[test]
-    fn who_was_deleted_joins_the_others_again() {
+    fn a_deleted_first_node_joins_the_others_instead_of_founding() {
         let dir = tempfile::tempdir().unwrap();
         let arguments = arguments(dir.path(), &["--port", "0"]);
-        let founds = || plan(&arguments, 3).unwrap().iter().map(|node| node.founds).collect::<Vec<_>>();
-        assert_eq!((nodes_found(dir.path()), founds()), (0, vec![true, false, false]));
+        let is_founder = || plan(&arguments, 3).unwrap().iter().map(|node| node.is_founder).collect::<Vec<_>>();
+        assert_eq!((nodes_found(dir.path()), is_founder()), (0, vec![true, false, false]));
         let begins = |name: &str| {
             let folder = dir.path().join(name);
             fs::create_dir_all(folder.join("identity")).unwrap();
             fs::write(folder.join("node"), "").unwrap();
             fs::write(folder.join("identity/certificates.pem"), "").unwrap();
         };
-        // The others are there without n1: what it finds when it begins is a way to them.
+        // Other nodes exist but n1 does not, so n1 must be configured to join them instead of founding a cluster.
         begins("n3");
-        assert_eq!((nodes_found(dir.path()), founds()), (3, vec![false; 3]));
+        assert_eq!((nodes_found(dir.path()), is_founder()), (3, vec![false; 3]));
         write(&Host::system(), &arguments, &plan(&arguments, 3).unwrap()).unwrap();
         let file: Table = fs::read_to_string(config_file(dir.path(), "n1")).unwrap().parse().unwrap();
         assert_eq!(file["cluster"]["join"].as_array().unwrap().len(), 2);
         fs::write(token_file(&dir.path().join("n1")), "").unwrap();
         begins("n1");
-        assert_eq!(founds(), [false; 3], "nor does it found later");
+        assert_eq!(is_founder(), [false; 3], "nor does it found later");
         fs::remove_file(token_file(&dir.path().join("n1"))).unwrap();
-        assert_eq!(founds(), [true, false, false]);
+        assert_eq!(is_founder(), [true, false, false]);
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_ports_node_counts_and_upstreams_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         for (more, count) in [(["--port", "65535"], 2), (["--port", "0"], 17)] {
             assert!(matches!(plan(&arguments(dir.path(), &more), count), Err(DevError::Usage(_))));

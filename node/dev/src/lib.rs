@@ -8,22 +8,22 @@
 //! for the binary.
 
 mod arguments;
+mod banner;
 mod child;
 mod control;
 mod error;
-mod greeting;
 pub mod layout;
 mod rules;
-mod settled;
 pub mod single;
 mod supervisor;
 mod tokens;
+mod voters;
 
 use std::path::{Path, PathBuf};
 
 pub use arguments::DevArguments;
 pub use error::DevError;
-pub use rules::{LocalNode, import_by_rule, make as default_rules};
+pub use rules::{LocalNode, create_defaults as default_rules, import_by_rule};
 
 /// The step that the binary takes after [`run`].
 pub enum Next {
@@ -66,7 +66,7 @@ fn restart(data: &Path, name: &str) -> Result<Next, DevError> {
         let data = data.display();
         return Err(DevError::Usage(format!("{data} has no node '{name}': was it started with --nodes?")));
     }
-    if let Some(answer) = control::ask(data, &format!("restart {name}")) {
+    if let Some(answer) = control::send_request(data, &format!("restart {name}")) {
         let url = answer.map_err(DevError::Usage)?;
         #[expect(clippy::print_stdout, reason = "prints the line that scripts wait for")]
         {

@@ -35,7 +35,7 @@ pub struct LocalNode<'a> {
 ///
 /// # Errors
 /// [`DevError::DefaultRules`]; the next start goes on with those that are missing.
-pub async fn make(node: &LocalNode<'_>) -> Result<(), DevError> {
+pub async fn create_defaults(node: &LocalNode<'_>) -> Result<(), DevError> {
     let mark = node.folder.join("default-rules");
     if mark.exists() {
         return Ok(());
@@ -74,7 +74,7 @@ pub async fn import_by_rule(node: &LocalNode<'_>) -> Result<(), DevError> {
 }
 
 fn root(node: &LocalNode<'_>) -> Caller {
-    Caller::within(PrincipalArn::root(&node.admin.cluster.account_id()), RequestId(node.host.entropy.u128()))
+    Caller::internal(PrincipalArn::root(&node.admin.cluster.account_id()), RequestId(node.host.entropy.u128()))
 }
 
 async fn create(node: &LocalNode<'_>, prefix: &str, upstream_host: &str) -> Result<(), ServiceError> {

@@ -41,15 +41,15 @@ pub async fn announce(
 ) -> Result<(), DevError> {
     rules::import_by_rule(node).await?;
     if !arguments.no_default_rules {
-        rules::make(node).await?;
+        rules::create_defaults(node).await?;
     }
     write_private(node.host, &arguments.data.join("endpoint"), &format!("{url}\n"))?;
-    greet(url, &arguments.data, mirror_urls, storage_max);
+    print_banner(url, &arguments.data, mirror_urls, storage_max);
     Ok(())
 }
 
 /// Returns an error message that names the busy port and suggests the next free one.
-pub fn busy(address: SocketAddr) -> String {
+pub fn port_busy_message(address: SocketAddr) -> String {
     let free = (address.port().saturating_add(1)..=u16::MAX)
         .take(100)
         .find(|port| TcpListener::bind((address.ip(), *port)).is_ok());
@@ -58,10 +58,10 @@ pub fn busy(address: SocketAddr) -> String {
 }
 
 #[expect(clippy::print_stdout, reason = "prints the banner, and the line that scripts wait for")]
-fn greet(url: &str, data: &Path, mirror_urls: &[String], storage_max: ByteLen) {
+fn print_banner(url: &str, data: &Path, mirror_urls: &[String], storage_max: ByteLen) {
     let host = url.trim_start_matches("http://");
     println!("Flotilla {} keeps up to {} of images in {}", env!("CARGO_PKG_VERSION"), storage_max, data.display());
-    print!("{}", super::greeting::commands(host, data));
+    print!("{}", super::banner::commands(host, data));
     for url in mirror_urls {
         println!("mirror {url}");
     }

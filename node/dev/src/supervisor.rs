@@ -15,55 +15,56 @@ use flotilla_storage::data_folder::{self, write_private};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    child::{self, Event, Launch, Said, Wish},
-    control::{Control, Request},
-    greeting,
-    layout::{self, DevNode},
-    settled, tokens,
+    banner, child,
+    child::{DesiredState, Event, EventKind, Launch},
+    control::{ControlRequest, ControlSocket},
+    layout,
+    layout::DevNode,
+    tokens, voters,
 };
 use crate::{DevArguments, DevError};
 
 /// How long to wait at exit for the nodes' last log lines to be forwarded.
-const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Answer = oneshot::Sender<Result<String, String>>;
+type Responder = oneshot::Sender<Result<String, String>>;
 
-enum State {
+enum NodeStatus {
     /// The node has not been started, because it still needs a join token.
-    Absent,
+    NotJoined,
     Starting,
     Ready,
-    Ended,
+    Exited,
     /// The node exited with a permanent error, so restarting it would not help.
-    Gone,
+    FailedPermanently,
 }
 
-struct Member {
+struct ChildNode {
     node: DevNode,
-    state: State,
+    state: NodeStatus,
     /// Number of times that the node has been started.
     run: u64,
-    wish: watch::Sender<Wish>,
+    desired: watch::Sender<DesiredState>,
     pid: Option<u32>,
     url: String,
     mirror: Option<String>,
     /// The restart requests that are waiting for the node to be ready again.
-    waiting: Vec<Answer>,
+    waiting: Vec<Responder>,
     /// Whether the node is being stopped for a restart.
-    again: bool,
+    is_restarting: bool,
 }
 
 struct Supervisor<'a> {
     arguments: &'a DevArguments,
     host: Host,
     program: PathBuf,
-    members: Vec<Member>,
+    members: Vec<ChildNode>,
     events: mpsc::Sender<Event>,
     joined: mpsc::Sender<(usize, Result<(), String>)>,
     joining: BTreeSet<usize>,
     settled: mpsc::Sender<bool>,
     /// Whether all nodes have been ready at the same time, which ends the startup phase.
-    complete: bool,
+    is_started: bool,
 }
 
 /// # Errors
@@ -98,15 +99,15 @@ async fn supervise(
     RealDisk
         .create_dir(&arguments.data)
         .map_err(|error| DevError::Usage(format!("cannot create {}: {error}", arguments.data.display())))?;
-    let mut control = Control::bind(&arguments.data)?;
+    let mut control = ControlSocket::bind(&arguments.data)?;
     let nodes = layout::plan(arguments, count)?;
     layout::write(host, arguments, &nodes)?;
-    let (events, mut heard) = mpsc::channel(256);
-    let (joined, mut joins) = mpsc::channel(layout::MOST_NODES);
+    let (events, mut event_receiver) = mpsc::channel(256);
+    let (joined, mut joins) = mpsc::channel(layout::MAX_NODES);
     let (settled, mut settles) = mpsc::channel(1);
-    let (requests, mut asked) = mpsc::channel(16);
+    let (requests, mut request_receiver) = mpsc::channel(16);
     control.serve(host, requests);
-    let members = nodes.into_iter().map(Member::new).collect();
+    let members = nodes.into_iter().map(ChildNode::new).collect();
     let mut supervisor = Supervisor {
         arguments,
         host: host.clone(),
@@ -116,64 +117,65 @@ async fn supervise(
         joined,
         joining: BTreeSet::new(),
         settled,
-        complete: false,
+        is_started: false,
     };
-    supervisor.forget_endpoints();
-    let outcome = supervisor.live(&mut heard, &mut joins, &mut settles, &mut asked, &mut stops).await;
-    drop(asked);
-    supervisor.stop(&mut heard, &mut stops).await;
-    supervisor.forget_endpoints();
-    host.tasks.finish(LAST_WORDS_WITHIN).await;
+    supervisor.remove_endpoint_files();
+    let outcome =
+        supervisor.event_loop(&mut event_receiver, &mut joins, &mut settles, &mut request_receiver, &mut stops).await;
+    drop(request_receiver);
+    supervisor.stop(&mut event_receiver, &mut stops).await;
+    supervisor.remove_endpoint_files();
+    host.tasks.finish(LOG_FLUSH_TIMEOUT).await;
     drop(control);
     outcome
 }
 
-impl Member {
+impl ChildNode {
     fn new(node: DevNode) -> Self {
         Self {
             node,
-            state: State::Absent,
+            state: NodeStatus::NotJoined,
             run: 0,
-            wish: watch::Sender::new(Wish::Run),
+            desired: watch::Sender::new(DesiredState::Run),
             pid: None,
             url: String::new(),
             mirror: None,
             waiting: Vec::new(),
-            again: false,
+            is_restarting: false,
         }
     }
 
     fn is_running(&self) -> bool {
-        matches!(self.state, State::Starting | State::Ready)
+        matches!(self.state, NodeStatus::Starting | NodeStatus::Ready)
     }
 
     fn answer(&mut self, answer: &Result<String, String>) {
         for waiting in self.waiting.drain(..) {
-            let _asker_gone = waiting.send(answer.clone());
+            let _requester_gone = waiting.send(answer.clone());
         }
     }
 }
 
 impl Supervisor<'_> {
-    async fn live(
+    async fn event_loop(
         &mut self,
-        heard: &mut mpsc::Receiver<Event>,
+        event_receiver: &mut mpsc::Receiver<Event>,
         joins: &mut mpsc::Receiver<(usize, Result<(), String>)>,
         settles: &mut mpsc::Receiver<bool>,
-        asked: &mut mpsc::Receiver<Request>,
+        request_receiver: &mut mpsc::Receiver<ControlRequest>,
         stops: &mut mpsc::Receiver<&'static str>,
     ) -> Result<(), DevError> {
         for index in 0..self.members.len() {
             // A node that is neither the founder nor a member is started later, when it has a join token.
             let node = &self.members[index].node;
-            if node.founds || data_folder::has_joined(&node.folder) {
+            if node.is_founder || data_folder::has_joined(&node.folder) {
                 self.start(index)?;
             }
         }
         loop {
             tokio::select! {
                 Some(_) = stops.recv() => return Ok(()),
-                Some(event) = heard.recv() => self.hear(event)?,
+                Some(event) = event_receiver.recv() => self.handle_event(event)?,
                 Some((index, join)) = joins.recv() => {
                     let name = &self.members[index].node.name;
                     join.map_err(|why| DevError::Usage(format!("{name} cannot join: {why}")))?;
@@ -181,26 +183,26 @@ impl Supervisor<'_> {
                 }
                 Some(settled) = settles.recv() => {
                     if !settled {
-                        say("some nodes have not become voters yet; `flotilla status` shows them");
+                        print_notice("some nodes have not become voters yet; `flotilla status` shows them");
                     }
-                    self.greet();
+                    self.print_banner();
                 }
-                Some(request) = asked.recv() => self.asked(request),
+                Some(request) = request_receiver.recv() => self.handle_request(request),
             }
         }
     }
 
     /// Spawns a task that waits for the cluster to have all of its voters. Its result triggers the banner.
-    fn await_settled(&self) {
+    fn await_voters(&self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         let credentials = self.arguments.data.join("credentials");
-        let nodes = self.members.iter().filter(|member| !matches!(member.state, State::Gone)).count();
+        let nodes = self.members.iter().filter(|member| !matches!(member.state, NodeStatus::FailedPermanently)).count();
         let settled = self.settled.clone();
         let drain = self.host.tasks.drain();
         self.host.tasks.spawn("settled", async move {
             let is_settled = tokio::select! {
                 () = drain.begun() => return,
-                is_settled = settled::settled(&url, &credentials, nodes) => is_settled,
+                is_settled = voters::wait_for_voters(&url, &credentials, nodes) => is_settled,
             };
             let _stopping = settled.send(is_settled).await;
         });
@@ -213,7 +215,7 @@ impl Supervisor<'_> {
         let mut arguments = vec!["serve".to_owned(), "--config".to_owned()];
         arguments.push(path(layout::config_file(&self.arguments.data, &member.node.name)));
         arguments.push("--until-stdin-ends".to_owned());
-        if member.node.founds {
+        if member.node.is_founder {
             arguments.extend(["--init", "--import-by-rule"].map(str::to_owned));
             arguments.extend(["--credentials".to_owned(), path(self.arguments.data.join("credentials"))]);
             if !self.arguments.no_default_rules {
@@ -221,55 +223,55 @@ impl Supervisor<'_> {
             }
         }
         member.run += 1;
-        member.wish = watch::Sender::new(Wish::Run);
+        member.desired = watch::Sender::new(DesiredState::Run);
         let prefix = child::prefix(index, &member.node.name, width);
         let prefix = (!self.arguments.log_json).then_some(prefix);
         let launch = Launch { program: self.program.clone(), arguments, index, run: member.run, prefix };
-        let pid = launch.start(&self.host, member.wish.subscribe(), &self.events);
+        let pid = launch.start(&self.host, member.desired.subscribe(), &self.events);
         member.pid = pid.map_err(|error| DevError::Usage(format!("cannot start {}: {error}", member.node.name)))?;
         // Change the state only after a successful spawn, because only a real process sends an exit event.
-        member.state = State::Starting;
+        member.state = NodeStatus::Starting;
         Ok(())
     }
 
     /// Restarts a node. A failure is reported to the waiting restart requests, and does not affect the other nodes.
-    fn start_again(&mut self, index: usize) {
+    fn restart(&mut self, index: usize) {
         if let Err(error) = self.start(index) {
-            say(&error.to_string());
+            print_notice(&error.to_string());
             self.members[index].answer(&Err(error.to_string()));
         }
     }
 
-    fn hear(&mut self, Event { index, run, said }: Event) -> Result<(), DevError> {
+    fn handle_event(&mut self, Event { index, run, kind }: Event) -> Result<(), DevError> {
         let member = &mut self.members[index];
         if member.run != run {
             return Ok(());
         }
-        match said {
-            Said::Line("ready", url) => {
-                member.state = State::Ready;
+        match kind {
+            EventKind::Line("ready", url) => {
+                member.state = NodeStatus::Ready;
                 member.url.clone_from(&url);
                 member.answer(&Ok(url));
                 self.write_endpoints()?;
                 self.join_the_rest();
-                self.note_complete();
+                self.check_startup_complete();
             }
-            Said::Line(_, url) => member.mirror = Some(url),
-            Said::Ended(status) => {
-                member.state = State::Ended;
+            EventKind::Line(_, url) => member.mirror = Some(url),
+            EventKind::Exited(status) => {
+                member.state = NodeStatus::Exited;
                 member.pid = None;
-                if std::mem::take(&mut member.again) {
-                    self.start_again(index);
+                if std::mem::take(&mut member.is_restarting) {
+                    self.restart(index);
                     return Ok(());
                 }
-                let is_for_good = is_for_good(&status) && data_folder::has_joined(&member.node.folder);
-                let (name, how) = (member.node.name.clone(), told(status));
+                let is_for_good = is_permanent(&status) && data_folder::has_joined(&member.node.folder);
+                let (name, how) = (member.node.name.clone(), describe_exit(status));
                 member.answer(&Err(format!("{name} exited before it was ready: {how}")));
                 if is_for_good {
-                    member.state = State::Gone;
+                    member.state = NodeStatus::FailedPermanently;
                     let folder = member.node.folder.display().to_string();
-                    let (count, flag) = (self.members.len(), greeting::data_flag(&self.arguments.data));
-                    say(&format!(
+                    let (count, flag) = (self.members.len(), banner::data_flag(&self.arguments.data));
+                    print_notice(&format!(
                         "{name} has exited permanently; the reason is above. If it was removed from the \
                          cluster, delete {folder}: the next `flotilla dev --nodes {count}{flag}` then \
                          creates a new node"
@@ -277,14 +279,14 @@ impl Supervisor<'_> {
                     if self.first_ready().is_some() {
                         self.write_endpoints()?;
                     }
-                    self.note_complete();
+                    self.check_startup_complete();
                     return Ok(());
                 }
-                if !self.complete {
+                if !self.is_started {
                     return Err(DevError::Usage(format!("{name} ended before all nodes served: {how}")));
                 }
-                let flag = greeting::data_flag(&self.arguments.data);
-                say(&format!(
+                let flag = banner::data_flag(&self.arguments.data);
+                print_notice(&format!(
                     "{name} exited: {how}. The other nodes continue; restart it with `flotilla dev \
                      --restart {name}{flag}`"
                 ));
@@ -294,16 +296,16 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    fn first_ready(&self) -> Option<&Member> {
-        self.members.iter().find(|member| matches!(member.state, State::Ready))
+    fn first_ready(&self) -> Option<&ChildNode> {
+        self.members.iter().find(|member| matches!(member.state, NodeStatus::Ready))
     }
 
     /// Ends the startup phase, the first time that every node is ready or has failed permanently.
-    fn note_complete(&mut self) {
-        let is_there = |member: &Member| matches!(member.state, State::Ready | State::Gone);
-        if !self.complete && self.first_ready().is_some() && self.members.iter().all(is_there) {
-            self.complete = true;
-            self.await_settled();
+    fn check_startup_complete(&mut self) {
+        let is_done = |member: &ChildNode| matches!(member.state, NodeStatus::Ready | NodeStatus::FailedPermanently);
+        if !self.is_started && self.first_ready().is_some() && self.members.iter().all(is_done) {
+            self.is_started = true;
+            self.await_voters();
         }
     }
 
@@ -311,7 +313,7 @@ impl Supervisor<'_> {
     fn join_the_rest(&mut self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         for (index, member) in self.members.iter().enumerate() {
-            if !matches!(member.state, State::Absent) || !self.joining.insert(index) {
+            if !matches!(member.state, NodeStatus::NotJoined) || !self.joining.insert(index) {
                 continue;
             }
             let (url, credentials) = (url.clone(), self.arguments.data.join("credentials"));
@@ -332,29 +334,29 @@ impl Supervisor<'_> {
         }
     }
 
-    fn asked(&mut self, Request { line, answer }: Request) {
+    fn handle_request(&mut self, ControlRequest { line, answer }: ControlRequest) {
         let name = line.strip_prefix("restart ").unwrap_or_default();
         let Some(index) = self.members.iter().position(|member| member.node.name == name) else {
-            let _asker_gone = answer.send(Err(format!("no node '{name}' here")));
+            let _requester_gone = answer.send(Err(format!("no node '{name}' here")));
             return;
         };
-        if !self.complete {
-            let _asker_gone = answer.send(Err("not all nodes are ready yet".to_owned()));
+        if !self.is_started {
+            let _requester_gone = answer.send(Err("not all nodes are ready yet".to_owned()));
             return;
         }
         let member = &mut self.members[index];
         member.waiting.push(answer);
         if member.is_running() {
-            member.again = true;
-            member.wish.send_replace(Wish::Stop);
+            member.is_restarting = true;
+            member.desired.send_replace(DesiredState::Stop);
         } else {
-            self.start_again(index);
+            self.restart(index);
         }
     }
 
     /// Writes every node's URL to `endpoints`, one per line, and the URL of the first ready node to `endpoint`.
     fn write_endpoints(&self) -> Result<(), DevError> {
-        let serving = || self.members.iter().filter(|member| matches!(member.state, State::Ready));
+        let serving = || self.members.iter().filter(|member| matches!(member.state, NodeStatus::Ready));
         let all: String = self.members.iter().map(|member| format!("http://{}\n", member.node.http)).collect();
         write_private(&self.host, &self.arguments.data.join("endpoints"), &all)?;
         if let Some(first) = serving().next() {
@@ -363,16 +365,17 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    fn forget_endpoints(&self) {
+    fn remove_endpoint_files(&self) {
         for name in ["endpoint", "endpoints"] {
             let _absent = fs::remove_file(self.arguments.data.join(name));
         }
     }
 
     #[expect(clippy::print_stdout, reason = "prints the banner, and the line that scripts wait for")]
-    fn greet(&self) {
+    fn print_banner(&self) {
         let data = &self.arguments.data;
-        let nodes: Vec<&Member> = self.members.iter().filter(|member| !matches!(member.state, State::Gone)).collect();
+        let nodes: Vec<&ChildNode> =
+            self.members.iter().filter(|member| !matches!(member.state, NodeStatus::FailedPermanently)).collect();
         println!(
             "Flotilla {}: {} nodes, each keeps up to {} of images in its folder of {}",
             env!("CARGO_PKG_VERSION"),
@@ -381,9 +384,9 @@ impl Supervisor<'_> {
             data.display()
         );
         let rows = nodes.iter().map(|member| (&member.node, member.url.as_str(), member.pid));
-        print!("{}", greeting::table(rows));
+        print!("{}", banner::table(rows));
         let first = self.first_ready().map_or("", |member| member.url.trim_start_matches("http://"));
-        print!("{}", greeting::commands(first, data));
+        print!("{}", banner::commands(first, data));
         for member in &self.members {
             if let Some(mirror) = &member.mirror {
                 println!("mirror {mirror}");
@@ -396,16 +399,16 @@ impl Supervisor<'_> {
 
     /// Stops the nodes one at a time, last node first, so that the remaining nodes keep a majority as long as possible.
     /// A second signal kills all nodes immediately.
-    async fn stop(&mut self, heard: &mut mpsc::Receiver<Event>, stops: &mut mpsc::Receiver<&'static str>) {
+    async fn stop(&mut self, event_receiver: &mut mpsc::Receiver<Event>, stops: &mut mpsc::Receiver<&'static str>) {
         for index in (0..self.members.len()).rev() {
-            self.members[index].again = false;
-            self.members[index].wish.send_replace(Wish::Stop);
+            self.members[index].is_restarting = false;
+            self.members[index].desired.send_replace(DesiredState::Stop);
             while self.members[index].is_running() {
                 tokio::select! {
-                    Some(event) = heard.recv() => self.note_end(&event),
+                    Some(event) = event_receiver.recv() => self.record_exit(&event),
                     Some(_) = stops.recv() => {
                         for member in &self.members {
-                            member.wish.send_replace(Wish::Kill);
+                            member.desired.send_replace(DesiredState::Kill);
                         }
                     }
                 }
@@ -413,23 +416,23 @@ impl Supervisor<'_> {
         }
     }
 
-    fn note_end(&mut self, event: &Event) {
+    fn record_exit(&mut self, event: &Event) {
         let member = &mut self.members[event.index];
-        if member.run == event.run && matches!(event.said, Said::Ended(_)) {
-            member.state = State::Ended;
+        if member.run == event.run && matches!(event.kind, EventKind::Exited(_)) {
+            member.state = NodeStatus::Exited;
         }
     }
 }
 
-fn is_for_good(status: &std::io::Result<ExitStatus>) -> bool {
+fn is_permanent(status: &std::io::Result<ExitStatus>) -> bool {
     status.as_ref().is_ok_and(|status| status.code() == Some(EXIT_CONFIG.into()))
 }
 
-fn told(status: std::io::Result<ExitStatus>) -> String {
+fn describe_exit(status: std::io::Result<ExitStatus>) -> String {
     status.map_or_else(|error| error.to_string(), |status| status.to_string())
 }
 
 #[expect(clippy::print_stderr, reason = "prints to the terminal, beside the nodes' log lines")]
-fn say(text: &str) {
+fn print_notice(text: &str) {
     eprintln!("flotilla dev: {text}");
 }

@@ -9,8 +9,8 @@ use flotilla_cli::{CliError, Client, read_credentials};
 use tokio::time::{Instant, sleep};
 
 /// How long to retry. A cluster from an earlier run must regain its majority before it can issue a token.
-const ISSUE_WITHIN: Duration = Duration::from_secs(60);
-const RETRY_EVERY: Duration = Duration::from_millis(500);
+const ISSUE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates a join token for the node named `node`, using root's keys. If `is_new` is set, first removes any existing
 /// member with that name.
@@ -22,20 +22,20 @@ pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: boo
     let keys = keys.ok_or_else(|| format!("{} has no keys", credentials.display()))?;
     let endpoint = url.parse().map_err(|error| format!("{url}: {error}"))?;
     let client = Client::new(endpoint, keys, "us-east-1", None).map_err(|error| error.to_string())?;
-    let deadline = Instant::now() + ISSUE_WITHIN;
+    let deadline = Instant::now() + ISSUE_TIMEOUT;
     loop {
-        match ask(&client, node, is_new).await {
+        match request_token(&client, node, is_new).await {
             Ok(token) => return Ok(token),
             // Retrying is safe: a token whose response was lost expires unused.
-            Err(error) if (error.may_pass() || is_too_early(&error)) && Instant::now() < deadline => {
-                sleep(RETRY_EVERY).await;
+            Err(error) if (error.is_transient() || is_too_early(&error)) && Instant::now() < deadline => {
+                sleep(RETRY_INTERVAL).await;
             }
             Err(error) => return Err(error.chain()),
         }
     }
 }
 
-async fn ask(client: &Client, node: &str, is_new: bool) -> Result<String, CliError> {
+async fn request_token(client: &Client, node: &str, is_new: bool) -> Result<String, CliError> {
     // The folder of the previous node with this name was deleted, so that node cannot return.
     if is_new {
         let nodes = client.call::<ListNodes>(&ListNodesInput::default()).await?.nodes;

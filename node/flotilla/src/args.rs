@@ -18,11 +18,12 @@ use flotilla_recovery::{
 use flotilla_state::CLUSTER_VERSION;
 
 use crate::{
-    Config, StartError, config, dev,
+    Config, StartError, config,
+    config::reload::LIVE_KEYS,
+    dev,
     node::{NodeError, start_for_drill},
-    peer_check,
-    reload::LIVE_KEYS,
-    serve::{self, ServeArguments},
+    peer_check, serve,
+    serve::ServeArguments,
 };
 
 /// When invoked through a link with this name, the program acts as docker's credential helper `flotilla`.
@@ -109,27 +110,27 @@ enum ConfigCommand {
 
 /// Parses the command line, runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
-    main_speaking(CLUSTER_VERSION)
+    main_with_max_level(CLUSTER_VERSION)
 }
 
 /// Like [`main`], but nodes support state levels only up to `max_level`. Upgrade tests use this to imitate an older
 /// release.
-pub fn main_speaking(speaks: u16) -> ExitCode {
-    let Arguments { client, command } = Arguments::parse_from(line(std::env::args_os()));
+pub fn main_with_max_level(max_level: u16) -> ExitCode {
+    let Arguments { client, command } = Arguments::parse_from(command_line(std::env::args_os()));
     match command {
-        Command::Dev(arguments) => node_exit(dev::run(&arguments, speaks)),
-        Command::Serve(arguments) => node_exit(serve::run(&arguments, speaks)),
+        Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),
+        Command::Serve(arguments) => node_exit(serve::run(&arguments, max_level)),
         Command::Cluster(ClusterCommand::Init { config, credentials }) => {
-            node_exit(serve::found(&config, credentials, speaks))
+            node_exit(serve::init_cluster(&config, credentials, max_level))
         }
         Command::Peer(PeerCommand::Check { address, config }) => {
-            peer_checked(peer_check::run(config.as_deref(), &address))
+            report_peer_check(peer_check::run(config.as_deref(), &address))
         }
-        Command::Config(command) => configuration(&command),
+        Command::Config(command) => run_config_command(&command),
         Command::Backup(arguments) => backup::run(&arguments, &client),
-        Command::Restore(arguments) => backup::restore(&arguments, &client, speaks),
+        Command::Restore(arguments) => backup::restore(&arguments, &client, max_level),
         Command::Client(ClientCommand::Dr(DrCommand::Drill(options))) => {
-            backup::drill(&options, &client, speaks, start_for_drill)
+            backup::drill(&options, &client, max_level, start_for_drill)
         }
         Command::Client(ClientCommand::Dr(DrCommand::Divergence(options))) => divergence::run(&options, &client),
         Command::Client(command) => flotilla_cli::main(command, &client),
@@ -138,24 +139,24 @@ pub fn main_speaking(speaks: u16) -> ExitCode {
 
 /// Collects the arguments, inserting the `credential-provider` subcommand if the program was invoked as docker's
 /// credential helper. docker passes only the action.
-fn line(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut line: Vec<_> = arguments.collect();
-    let name = line.first().and_then(|program| Path::new(program).file_name());
+fn command_line(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut command_line: Vec<_> = arguments.collect();
+    let name = command_line.first().and_then(|program| Path::new(program).file_name());
     if name.is_some_and(|name| name == DOCKER_HELPER) {
-        line.insert(1, "credential-provider".into());
+        command_line.insert(1, "credential-provider".into());
     }
-    line
+    command_line
 }
 
 fn node_exit(result: Result<(), NodeError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     print_error(&error);
-    if is_for_good(&error) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
+    if is_permanent(&error) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
 }
 
-fn is_for_good(error: &NodeError) -> bool {
+fn is_permanent(error: &NodeError) -> bool {
     match error {
-        NodeError::Config(_) | NodeError::Usage(_) | NodeError::Dev(DevError::Usage(_)) | NodeError::NotLetIn(_) => {
+        NodeError::Config(_) | NodeError::Usage(_) | NodeError::Dev(DevError::Usage(_)) | NodeError::NotAdmitted(_) => {
             true
         }
         NodeError::Start(StartError::Member(error)) => error.needs_token(),
@@ -167,7 +168,7 @@ fn is_for_good(error: &NodeError) -> bool {
 }
 
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "prints the command's output")]
-fn peer_checked(outcome: Result<Result<String, String>, NodeError>) -> ExitCode {
+fn report_peer_check(outcome: Result<Result<String, String>, NodeError>) -> ExitCode {
     match outcome {
         Ok(Ok(found)) => {
             print!("{found}");
@@ -182,7 +183,7 @@ fn peer_checked(outcome: Result<Result<String, String>, NodeError>) -> ExitCode 
 }
 
 #[expect(clippy::print_stdout, reason = "prints the command's output")]
-fn configuration(command: &ConfigCommand) -> ExitCode {
+fn run_config_command(command: &ConfigCommand) -> ExitCode {
     match command {
         ConfigCommand::Default => {
             print!("{}", config::DEFAULT_FILE);
@@ -241,15 +242,15 @@ mod tests {
     }
 
     #[test]
-    fn a_service_does_not_show_a_bad_token_again_and_again() {
-        let refused = |refusal| is_for_good(&NodeError::Start(MemberError::Refused(refusal).into()));
+    fn a_rejected_join_token_is_a_permanent_failure() {
+        let refused = |refusal| is_permanent(&NodeError::Start(MemberError::Refused(refusal).into()));
         assert!(refused(Refusal::JoinTokenUsedUp) && refused(Refusal::NoJoinToken));
         assert!(!refused(Refusal::NodeNameTaken("n1".to_owned())), "the name may be free later");
     }
 
     #[test]
-    fn dockers_name_for_this_program_is_a_command_of_its_own() {
-        let called = |name: &str| line([name, "get"].map(OsString::from).into_iter());
+    fn the_docker_helper_name_runs_the_credential_provider() {
+        let called = |name: &str| command_line([name, "get"].map(OsString::from).into_iter());
         assert_eq!(called("/usr/local/bin/docker-credential-flotilla")[1..], ["credential-provider", "get"]);
         assert_eq!(called("/usr/bin/flotilla")[1..], ["get"]);
     }

@@ -1,14 +1,19 @@
 //! Assembles a node from the other crates, lowest layer first. Everything that differs between a real machine and a
 //! simulation is passed in through `Host`.
 
+pub(crate) mod peer_port;
+pub(crate) mod root_recorder;
+pub(crate) mod upstream_budget;
+
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use flotilla_admin::{Admin, AskWork, Moving, Work};
+use flotilla_admin::{Admin, BacklogSource, CopyProgress, ReplicaBacklog};
 use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
-    Collection, CollectionParts, Events, EventsParts, Link, Moves, Post, Replicas, Replication, ReplicationParts,
-    Scrub, fetch_ahead, forget_abandoned, keep_budgets, keep_watermarks, obey_lifecycles,
+    Collection, CollectionParts, CopyCounts, CrossRegionLimiter, Events, EventsParts, Post, Replicas, Replication,
+    ReplicationParts, Scrub, spawn_budget_eviction, spawn_lifecycle_job, spawn_retention_job, spawn_warming_job,
+    spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
@@ -17,24 +22,23 @@ use flotilla_runtime::{Host, Publisher};
 use flotilla_service::{LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, data_folder::DataFolder};
-use flotilla_transfer::{Origins, Refetch, Transfer};
+use flotilla_transfer::{EvictionPolicy, Origins, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Config, StartError, away, budget,
-    environment::EnvironmentProxies,
-    member::{Addresses, Life, Standing},
-    port::PeerPort,
-    roots::Roots,
+    Config, StartError,
+    assemble::{peer_port::PeerPort, root_recorder::RootRecorder},
+    config::environment::EnvironmentProxies,
+    member::{Addresses, Membership, MembershipUpkeep, maintenance},
 };
 
 /// The default share of the disk kept free for metadata. At least [`MIN_RESERVE`] is kept free.
 const RESERVE_PERCENT: u64 = 5;
-const RESERVE_MIN: ByteLen = ByteLen::gib(4);
+const MIN_RESERVE: ByteLen = ByteLen::gib(4);
 
 /// An assembled node that does not serve clients yet.
-pub struct Assembled {
+pub struct AssembledNode {
     pub consensus: Arc<Consensus>,
     pub services: Arc<Services>,
     pub admin: Admin,
@@ -48,23 +52,23 @@ pub struct Assembled {
 }
 
 /// The facts about the running process that a node needs.
-pub struct Surroundings {
+pub struct ProcessContext {
     /// The addresses of this node's listeners. Upstream connections to them are refused.
     pub own_addresses: Vec<SocketAddr>,
     pub proxies: EnvironmentProxies,
     /// The addresses at which peers and clients reach this node.
     pub addresses: Addresses,
     /// The highest level of the replicated state that this program supports.
-    pub speaks: u16,
+    pub max_level: u16,
 }
 
 /// The node's membership, and the options for creating a cluster if it has none.
-pub struct Beginning<'a> {
+pub struct StartOptions<'a> {
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a Path,
     /// Whether to create a cluster if the data folder is empty.
     pub init: bool,
-    pub standing: Standing,
+    pub membership: Membership,
 }
 
 /// Opens the data folder's keys, state and blobs, and starts all services and background jobs. The peer port is serving
@@ -76,23 +80,24 @@ pub async fn assemble(
     config: &Config,
     host: &Host,
     folder: &DataFolder,
-    beginning: Beginning<'_>,
-    surroundings: Surroundings,
-) -> Result<Assembled, StartError> {
+    start_options: StartOptions<'_>,
+    context: ProcessContext,
+) -> Result<AssembledNode, StartError> {
     let mut registry = Registry::default();
     let node = folder.record.node;
     let keyring = Arc::new(host.blocking.run(folder.keyring(host)).await?);
-    let Beginning { credentials, init, standing: Standing { papers, mut founded } } = beginning;
-    let joined = papers.as_ref().map(|papers| papers.identity.cluster);
+    let StartOptions { credentials, init, membership: Membership { node_credentials, mut founded } } = start_options;
+    let joined = node_credentials.as_ref().map(|node_credentials| node_credentials.identity.cluster);
     let reserve = reserve(config, host, folder.path())?;
-    let speaks = surroundings.speaks;
-    let bind = |papers| PeerPort::bind(host, &config.peer, papers, reserve, speaks, &mut registry);
-    let port = papers.map(bind).transpose()?;
+    let max_level = context.max_level;
+    let bind =
+        |node_credentials| PeerPort::bind(host, &config.peer, node_credentials, reserve, max_level, &mut registry);
+    let port = node_credentials.map(bind).transpose()?;
     let health = port.as_ref().map_or_else(|| Publisher::new(Health::default()).1, PeerPort::health);
 
-    let (config_of_raft, dir) = (config.raft.clone(), folder.path().to_owned());
-    let mut parts = flotilla_consensus::Parts::alone(node, host.clone(), dir, config_of_raft);
-    parts.speaks = speaks;
+    let (raft_config, dir) = (config.raft.clone(), folder.path().to_owned());
+    let mut parts = flotilla_consensus::ConsensusParts::alone(node, host.clone(), dir, raft_config);
+    parts.max_level = max_level;
     if let Some(port) = &port {
         parts.connect = port.connect(node);
         parts.health = health.clone();
@@ -101,13 +106,15 @@ pub async fn assemble(
     let view = consensus.view();
     let peers = port.as_ref().map_or_else(|| Peers::none(view.clone()), |port| port.peers(view.clone()));
     match &port {
-        Some(port) => port.has(&consensus),
-        None => founded |= found_alone(config, host, folder, init.then_some(credentials), &keyring, &consensus).await?,
+        Some(port) => port.set_consensus(&consensus),
+        None => {
+            founded |= init_standalone(config, host, folder, init.then_some(credentials), &keyring, &consensus).await?
+        }
     }
     let cluster = joined.or(view.load().meta.cluster).unwrap_or_default();
-    let own = surroundings.addresses.clone();
+    let advertised = context.addresses.clone();
 
-    let upstreams = Upstreams::new(host.clone(), upstream_config(config, cluster, surroundings), &mut registry)?;
+    let upstreams = Upstreams::new(host.clone(), upstream_config(config, cluster, context), &mut registry)?;
     let storage_max = config.storage.max_bytes.unwrap_or(folder.record.storage_max);
     let blob_config = BlobConfig {
         dir: folder.join("blobs"),
@@ -117,17 +124,18 @@ pub async fn assemble(
         reuse_after: config.storage.reuse_after(),
         watermarks: config.storage.watermarks(),
     };
-    let refetch = Arc::new(Refetch::new(view.clone()).on(folder.record.node).once(consensus.caught_up()));
+    let refetch =
+        Arc::new(EvictionPolicy::new(view.clone()).for_node(folder.record.node).with_caught_up(consensus.caught_up()));
     let handovers = refetch.handovers();
-    let blobs = BlobStore::open_soon(host.clone(), blob_config, refetch, &mut registry).await?;
-    divergence::keep_replayable(host, folder.path(), &blobs).await;
+    let blobs = BlobStore::open_with_background_scan(host.clone(), blob_config, refetch, &mut registry).await?;
+    divergence::retain_replayable_layers(host, folder.path(), &blobs).await;
     if let Some(port) = &port {
-        port.holds(&blobs);
-        port.asks(&upstreams);
-        budget::share(host, node, upstreams.clone(), health.clone(), view.clone());
+        port.set_blobs(&blobs);
+        port.set_upstreams(&upstreams);
+        upstream_budget::share(host, node, upstreams.clone(), health.clone(), view.clone());
     }
     let origins = Arc::new(Origins::new(view.clone(), upstreams.clone(), keyring.clone()));
-    let parts = flotilla_transfer::Parts {
+    let parts = flotilla_transfer::TransferParts {
         node,
         host: host.clone(),
         blobs: blobs.clone(),
@@ -135,19 +143,19 @@ pub async fn assemble(
         peers: peers.clone(),
         health: health.clone(),
         view: view.clone(),
-        records: Roots::start(host, &consensus),
+        records: RootRecorder::start(host, &consensus),
     };
     let transfer = Transfer::new(parts, &mut registry);
     transfer.confirm_handovers(handovers);
     evict_once_caught_up(host, &consensus, &blobs);
-    let link = Arc::new(Link::new(node, view.clone(), &config.replication));
-    let parts = flotilla_jobs::Parts {
+    let limiter = Arc::new(CrossRegionLimiter::new(node, view.clone(), &config.replication));
+    let parts = flotilla_jobs::ReplicasParts {
         node,
         host: host.clone(),
         view: view.clone(),
         transfer: transfer.clone(),
         proposer: consensus.clone(),
-        link: link.clone(),
+        limiter: limiter.clone(),
         config: config.repair.clone(),
     };
     let replicas = Replicas::start(parts, &mut registry);
@@ -157,7 +165,7 @@ pub async fn assemble(
         view: view.clone(),
         transfer: transfer.clone(),
         group: consensus.clone(),
-        link,
+        limiter,
         config: config.replication.clone(),
     };
     Replication::start(parts, &mut registry);
@@ -170,9 +178,9 @@ pub async fn assemble(
     };
     Collection::start(parts, &mut registry);
     let retention = Duration::from_secs(config.collection.metadata_retention_seconds);
-    forget_abandoned(host, consensus.clone(), view.clone(), retention);
-    keep_watermarks(host, blobs.clone());
-    keep_budgets(host, blobs.clone(), view.clone());
+    spawn_retention_job(host, consensus.clone(), view.clone(), retention);
+    spawn_watermark_eviction(host, blobs.clone());
+    spawn_budget_eviction(host, blobs.clone(), view.clone());
     let mut events = config.events.clone();
     events.file = events.file.map(|file| folder.path().join(file));
     let parts = EventsParts {
@@ -213,21 +221,21 @@ pub async fn assemble(
     };
     let services = Services::new(&parts, services_config, &mut registry);
     let admin = Admin::new(&parts, &services.audit, &mut registry);
-    obey_lifecycles(host, consensus.clone(), services.lifecycle.clone());
-    fetch_ahead(host, consensus.clone(), services.warmings.clone());
-    admin.cluster.follow_work(ask_work(host, &replicas));
-    admin.cluster.follow_integrity(Scrub::start(replicas, folder.join("scrub.json")).await);
+    spawn_lifecycle_job(host, consensus.clone(), services.lifecycle.clone());
+    spawn_warming_job(host, consensus.clone(), services.warmings.clone());
+    admin.cluster.set_backlog_source(replica_progress_source(host, &replicas));
+    admin.cluster.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
-        port.quic().enrol_by(admin.enrolment.clone());
+        port.quic().set_enrol_handler(admin.enrolment.clone());
         port.serve(services.mount(admin.cluster.mount(transfer.mount(consensus.mount(router)))), view);
-        let life = Life { host: host.clone(), node, consensus: consensus.clone() };
-        life.announce(own);
-        away::come_back(host, &consensus, node);
-        life.keep_papers(port, admin.authorities.clone(), folder.path().to_owned());
-        life.tell_lost(port);
+        let upkeep = MembershipUpkeep { host: host.clone(), node, consensus: consensus.clone() };
+        upkeep.announce(advertised);
+        maintenance::end(host, &consensus, node);
+        upkeep.maintain_credentials(port, admin.authorities.clone(), folder.path().to_owned());
+        upkeep.notify_lost_nodes(port);
     }
-    Ok(Assembled { consensus, services, admin, blobs, port, registry, storage_max, founded })
+    Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
 /// Spawns a task that, once the node has caught up, makes eviction reconsider the blobs that it had to keep until then.
@@ -236,35 +244,35 @@ fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     host.tasks.spawn("caught up", async move {
         tokio::select! {
             () = drain.begun() => {}
-            _ = caught_up.wait_until(|caught_up| *caught_up) => blobs.reconsider_kept(),
+            _ = caught_up.wait_until(|caught_up| *caught_up) => blobs.reconsider_unevictable(),
         }
     });
 }
 
 /// Returns a callback that reports this node's repair and rebalancing progress.
-fn ask_work(host: &Host, replicas: &Replicas) -> AskWork {
+fn replica_progress_source(host: &Host, replicas: &Replicas) -> BacklogSource {
     let (clock, progress) = (host.clock.clone(), replicas.progress());
     Arc::new(move || {
         let progress = progress.load();
         let (repair, rebalance) = progress.eta(clock.now());
-        let moving = |moves: &Moves, time_left| Moving {
+        let moving = |moves: &CopyCounts, time_left| CopyProgress {
             blobs_left: moves.blobs_left(),
             bytes_left: moves.bytes_left(),
             bytes_moved: moves.moved_bytes,
             time_left,
         };
-        Work {
+        ReplicaBacklog {
             repair: moving(&progress.repair, repair),
             rebalance: moving(&progress.rebalance, rebalance),
             lost_blobs: progress.lost_blobs,
-            is_full: progress.phase == flotilla_jobs::Phase::DiskFull,
+            is_full: progress.phase == flotilla_jobs::RepairPhase::DiskFull,
         }
     })
 }
 
 /// Prepares the state of a node without a peer port. Creates a cluster if the folder is empty and `credentials` is
 /// given, and raises the level of a state written by an older release. Returns whether a cluster was created.
-async fn found_alone(
+async fn init_standalone(
     config: &Config,
     host: &Host,
     folder: &DataFolder,
@@ -279,7 +287,7 @@ async fn found_alone(
             let Some(credentials) = credentials else {
                 return Err(StartError::NotFounded(folder.path().to_owned()));
             };
-            found(config, host, folder, credentials, keyring, consensus).await?;
+            found_cluster(config, host, folder, credentials, keyring, consensus).await?;
         }
         if view.load().cluster.present().count() > 1 {
             return Err(StartError::NoPeerPort(folder.path().to_owned()));
@@ -294,7 +302,7 @@ async fn found_alone(
 }
 
 /// Creates a cluster by proposing its first command, which records this node and root's access key.
-pub(crate) async fn found(
+pub(crate) async fn found_cluster(
     config: &Config,
     host: &Host,
     folder: &DataFolder,
@@ -303,7 +311,7 @@ pub(crate) async fn found(
     consensus: &Consensus,
 ) -> Result<(), StartError> {
     let now = host.clock.now();
-    let root = root_keys::given_or_made(host, credentials)?;
+    let root = root_keys::load_or_generate(host, credentials)?;
     let founding = Founding {
         cluster: ClusterId(host.entropy.u64()),
         account_id: config.cluster.account_id.clone(),
@@ -313,11 +321,11 @@ pub(crate) async fn found(
             name: config.node.name.clone(),
             region: config.node.region.clone(),
             zone: config.node.zone.clone(),
-            speaks: consensus.speaks(),
+            speaks: consensus.max_level(),
             state: NodeState::Active,
             joined_at: now,
         },
-        root_key: root.record(&config.cluster.account_id, keyring, now),
+        root_key: root.into_record(&config.cluster.account_id, keyring, now),
     };
     match consensus.found(founding).await {
         Ok(()) | Err(ProposeError::Refused(Refusal::AlreadyFounded)) => {
@@ -331,19 +339,19 @@ pub(crate) async fn found(
 /// Upgrades a single-node state written by an older release. Records this program's level for the node, then raises the
 /// cluster's level, which must happen before any newer operation is proposed.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
-    let (view, speaks) = (consensus.view().load(), consensus.speaks());
-    if view.meta.cluster_version >= speaks {
+    let (view, max_level) = (consensus.view().load(), consensus.max_level());
+    if view.meta.cluster_version >= max_level {
         return Ok(());
     }
     let nodes = view.tables().nodes()?;
-    for node in nodes.into_iter().filter(|node| node.id == folder.record.node && node.speaks < speaks) {
-        let node = NodeRecord { speaks, ..node };
+    for node in nodes.into_iter().filter(|node| node.id == folder.record.node && node.speaks < max_level) {
+        let node = NodeRecord { speaks: max_level, ..node };
         let put = Op::PutNode(Box::new(node));
         consensus.propose(&PrincipalArn::system(), None, put).await.map_err(StartError::Raise)?;
     }
-    let raise = Op::RaiseClusterVersion { to: speaks };
+    let raise = Op::RaiseClusterVersion { to: max_level };
     consensus.propose(&PrincipalArn::system(), None, raise).await.map_err(StartError::Raise)?;
-    tracing::info!(from = view.meta.cluster_version, to = speaks, "raised the level of the replicated state");
+    tracing::info!(from = view.meta.cluster_version, to = max_level, "raised the level of the replicated state");
     Ok(())
 }
 
@@ -358,11 +366,11 @@ fn limits(config: &Config) -> LimitsConfig {
 
 /// Completes the `[upstream]` section. Adds the cluster id and this node's addresses for loop detection, the
 /// environment's proxies where the file sets none, and the plain-HTTP hosts in `rules.allowed_upstreams`.
-fn upstream_config(config: &Config, cluster: ClusterId, surroundings: Surroundings) -> UpstreamConfig {
+fn upstream_config(config: &Config, cluster: ClusterId, context: ProcessContext) -> UpstreamConfig {
     let mut upstream = config.upstream.clone();
     upstream.hop_header_id = cluster.to_string();
-    upstream.own_addresses = surroundings.own_addresses;
-    surroundings.proxies.fill(&mut upstream);
+    upstream.own_addresses = context.own_addresses;
+    context.proxies.apply_defaults(&mut upstream);
     for entry in &config.rules.allowed_upstreams {
         let Ok(url) = upstream_table::parse_url(entry) else { continue };
         let base_url = format!("http://{}", url.host);
@@ -379,5 +387,5 @@ fn reserve(config: &Config, host: &Host, folder: &Path) -> Result<ByteLen, Start
         return Ok(reserve);
     }
     let usage = host.disk.usage(folder).map_err(|source| StartError::Disk { path: folder.to_owned(), source })?;
-    Ok(RESERVE_MIN.max(ByteLen(usage.total_bytes / 100 * RESERVE_PERCENT)))
+    Ok(MIN_RESERVE.max(ByteLen(usage.total_bytes / 100 * RESERVE_PERCENT)))
 }

@@ -2,7 +2,10 @@
 //! keys are errors.
 
 mod check;
+pub(crate) mod environment;
 mod paths;
+pub(crate) mod reload;
+pub(crate) mod toml_error;
 
 use std::{
     net::SocketAddr,
@@ -10,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::{AdminConfig, DoorsConfig, HttpConfig, MirrorConfig};
+use flotilla_api::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
 use flotilla_base::{ByteLen, text};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
@@ -20,7 +23,7 @@ use flotilla_storage::Watermarks;
 use flotilla_upstream::UpstreamConfig;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::{reload::Keys, toml_error};
+use crate::config::reload::ConfigValues;
 
 /// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
 pub const DEFAULT_FILE: &str = include_str!("default.toml");
@@ -279,19 +282,19 @@ impl Config {
     ///
     /// # Errors
     /// Same as [`Config::read`].
-    pub fn read_with_keys(path: &Path) -> Result<(Self, Keys), ConfigError> {
+    pub fn read_with_keys(path: &Path) -> Result<(Self, ConfigValues), ConfigError> {
         let read = |source| ConfigError::Read { path: path.to_owned(), source };
         let text = std::fs::File::open(path).and_then(|file| text::read(file, FILE_LIMIT)).map_err(read)?;
         let parse = |reason: String| ConfigError::Parse { path: path.to_owned(), reason };
         let unreadable = |error| parse(toml_error::explain(&text, &error));
         let config: Self = toml::from_str(&text).map_err(unreadable)?;
         config.check().map_err(|error| parse(error.to_string()))?;
-        let keys = Keys::of(&text).map_err(unreadable)?;
+        let keys = ConfigValues::of(&text).map_err(unreadable)?;
         Ok((config, keys))
     }
 
-    pub fn doors(&self) -> DoorsConfig {
-        DoorsConfig { http: self.http.clone(), mirror: self.mirror.clone(), admin: self.admin.clone() }
+    pub fn api_config(&self) -> ListenersConfig {
+        ListenersConfig { http: self.http.clone(), mirror: self.mirror.clone(), admin: self.admin.clone() }
     }
 }
 
@@ -322,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_from_windows_is_the_same_configuration() {
+    fn files_saved_on_windows_parse_the_same() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("flotilla.toml");
         let text = DEFAULT_FILE.replace('\n', "\r\n");
@@ -339,7 +342,7 @@ mod tests {
         let default = Config::for_folder(printed.node.data_dir.clone());
         assert_eq!(format!("{printed:?}"), format!("{default:?}"));
 
-        // With the comment signs of optional keys removed it must parse too: those keys exist.
+        // The file must also parse with its optional keys uncommented, which proves that those keys exist.
         let all: String = DEFAULT_FILE
             .lines()
             .map(|line| line.strip_prefix("#: ").unwrap_or(line))
@@ -349,12 +352,12 @@ mod tests {
     }
 
     #[test]
-    fn the_document_shows_the_printed_file() {
+    fn the_documentation_contains_the_default_file() {
         assert!(include_str!("../../../docs/configuration.md").contains(DEFAULT_FILE));
     }
 
     #[test]
-    fn certificates_are_the_cluster_s_own_or_files() {
+    fn tls_is_off_internal_or_from_files() {
         let tls = |text: &str| parsed(&format!("[node]\ndata_dir = \"/x\"\n[http]\n{text}\n")).unwrap().http.tls;
         assert!(tls("").is_none());
         assert!(matches!(tls("tls = \"internal\""), Some(TlsConfig::Internal)));
@@ -373,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_key_or_value() {
         let node = "[node]\ndata_dir = \"/x\"\n";
         for (text, named) in [
             ("", "node"),

@@ -8,7 +8,7 @@ use flotilla_dev::{DevArguments, Next, layout, single};
 use crate::{
     Config,
     config::LogFormat,
-    node::{self, NodeError, Plan},
+    node::{self, NodeError, RunOptions},
     serve::{self, ServeArguments},
 };
 
@@ -16,10 +16,10 @@ use crate::{
 ///
 /// # Errors
 /// Any [`NodeError`].
-pub fn run(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
+pub fn run(arguments: &DevArguments, max_level: u16) -> Result<(), NodeError> {
     match flotilla_dev::run(arguments)? {
         Next::Exit => Ok(()),
-        Next::RunSingle => run_single(arguments, speaks),
+        Next::RunSingle => run_single(arguments, max_level),
         Next::Serve { config, credentials } => {
             let arguments = ServeArguments {
                 config,
@@ -31,17 +31,18 @@ pub fn run(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
                 import_by_rule: false,
                 until_stdin_ends: false,
             };
-            serve::run(&arguments, speaks)
+            serve::run(&arguments, max_level)
         }
     }
 }
 
-fn run_single(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
+fn run_single(arguments: &DevArguments, max_level: u16) -> Result<(), NodeError> {
     let config = config(arguments)?;
     // Remove the endpoint file of an earlier run, so that clients do not use it before this node serves and rewrites
     // it.
     single::remove_endpoint(&arguments.data);
-    let plan = Plan { credentials: arguments.data.join("credentials"), init: true, ..Plan::of(config, speaks) };
+    let plan =
+        RunOptions { credentials: arguments.data.join("credentials"), init: true, ..RunOptions::of(config, max_level) };
     let outcome = node::run(plan, async |ready| {
         let url = ready.addresses.first().map(|address| ready.url(*address)).unwrap_or_default();
         let mirror_urls: Vec<_> = ready.mirror_addresses.iter().map(|address| ready.url(*address)).collect();
@@ -49,7 +50,7 @@ fn run_single(arguments: &DevArguments, speaks: u16) -> Result<(), NodeError> {
     });
     single::remove_endpoint(&arguments.data);
     match outcome {
-        Err(NodeError::Bind(BindError::Busy(address))) => Err(NodeError::Usage(single::busy(address))),
+        Err(NodeError::Bind(BindError::Busy(address))) => Err(NodeError::Usage(single::port_busy_message(address))),
         outcome => outcome,
     }
 }
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn each_file_is_one_that_a_node_takes() {
+    fn each_generated_config_file_is_valid() {
         let dir = tempfile::tempdir().unwrap();
         let more = [
             "--port",

@@ -6,29 +6,18 @@
 
 mod args;
 mod assemble;
-mod away;
-mod budget;
 mod config;
 mod dev;
-mod environment;
 mod member;
 mod node;
-mod notify;
-mod open_files;
 mod passphrase;
 mod peer_check;
-mod port;
-mod reload;
-mod roots;
+mod process;
 mod serve;
 mod start_error;
-mod telemetry;
-mod toml_error;
 
-pub use args::{main, main_speaking};
-pub use assemble::{Assembled, Beginning, Surroundings, assemble};
-pub use config::{Config, ConfigError};
-pub use environment::EnvironmentProxies;
-pub use member::{Addresses, MemberError, Standing};
-pub use port::PeerPort;
+pub use args::{main, main_with_max_level};
+pub use assemble::{AssembledNode, ProcessContext, StartOptions, assemble, peer_port::PeerPort};
+pub use config::{Config, ConfigError, environment::EnvironmentProxies};
+pub use member::{Addresses, MemberError, Membership};
 pub use start_error::StartError;

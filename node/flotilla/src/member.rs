@@ -4,17 +4,20 @@
 //! before the node is assembled. After a crash at any step, the next start continues from there: the node's key is
 //! written first and never changes, and the certificate is written last.
 
-mod bootstrap;
+mod config_drift;
 mod directory;
 mod founding;
 mod joining;
-mod life;
-mod place;
+pub(crate) mod maintenance;
+mod promotion_notifier;
 mod rejoining;
-mod telling;
+mod seed_peers;
+mod upkeep;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+pub(crate) use config_drift::warn_on_config_drift;
+pub(crate) use directory::MemberDirectory;
 use flotilla_admin::Authorities;
 use flotilla_aws::flotilla::InvalidJoinToken;
 use flotilla_base::{NodeId, codec};
@@ -28,20 +31,17 @@ use flotilla_storage::{
     KeyringError,
     data_folder::{DataFolder, FolderError},
 };
+pub(crate) use joining::token as join_token;
 use prometheus_client::registry::Registry;
+pub(crate) use rejoining::{others, rejoin};
+pub(crate) use seed_peers::SeedPeer;
 use tokio::time::timeout;
+pub(crate) use upkeep::MembershipUpkeep;
 
 use crate::{Config, StartError, assemble};
 
-pub(crate) use bootstrap::Told;
-pub(crate) use directory::Members;
-pub(crate) use joining::token as join_token;
-pub(crate) use life::Life;
-pub(crate) use place::warn_if_moved;
-pub(crate) use rejoining::{others, rejoin};
-
 /// How often a waiting start repeats its log message.
-const SAY_EVERY: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
@@ -76,7 +76,7 @@ pub enum MemberError {
     #[error("the cluster is at level {cluster} and this program at {own}: it needs a newer flotilla")]
     Newer { cluster: u16, own: u16 },
     #[error("{seed} already belongs to a cluster: join it, or remove it from cluster.join")]
-    SeedAnswers { seed: String },
+    SeedInCluster { seed: String },
     #[error(
         "{} belongs to a cluster of several nodes, but this node's certificate is missing: empty the folder \
          and join again",
@@ -103,10 +103,10 @@ impl MemberError {
 }
 
 /// A member's certificate and key, and the peers that it contacts first.
-pub struct Papers {
+pub struct NodeCredentials {
     pub(crate) identity: NodeIdentity,
     /// The other nodes, from the `members` file.
-    pub(crate) told: Vec<Told>,
+    pub(crate) seed_peers: Vec<SeedPeer>,
 }
 
 /// The addresses at which other nodes and clients reach this node.
@@ -137,22 +137,22 @@ impl Addresses {
 }
 
 /// The result of [`establish_membership`].
-pub struct Standing {
+pub struct Membership {
     /// The node's credentials, or `None` for a standalone node without a peer port.
-    pub papers: Option<Papers>,
+    pub node_credentials: Option<NodeCredentials>,
     /// Whether this start created the cluster.
     pub founded: bool,
 }
 
 /// The inputs that decide whether a node with an empty folder founds or joins a cluster.
-pub struct Wish<'a> {
+pub struct MembershipOptions<'a> {
     pub config: &'a Config,
     pub addresses: &'a Addresses,
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a std::path::Path,
     pub init: bool,
     /// The highest level of the replicated state that this program supports.
-    pub speaks: u16,
+    pub max_level: u16,
 }
 
 /// Loads the node's credentials, or obtains them by founding a cluster, joining one, or turning a standalone node into
@@ -160,11 +160,15 @@ pub struct Wish<'a> {
 ///
 /// # Errors
 /// Any [`StartError`].
-pub async fn take_place(host: &Host, folder: &mut DataFolder, wish: &Wish<'_>) -> Result<Standing, StartError> {
-    let config = wish.config;
+pub async fn establish_membership(
+    host: &Host,
+    folder: &mut DataFolder,
+    options: &MembershipOptions<'_>,
+) -> Result<Membership, StartError> {
+    let config = options.config;
     if config.peer.listen.is_empty() {
         // A standalone node needs no credentials. `assemble` creates its cluster if necessary.
-        return Ok(Standing { papers: None, founded: false });
+        return Ok(Membership { node_credentials: None, founded: false });
     }
     let (opener, dir) = (host.clone(), folder.join(IDENTITY_FOLDER));
     let open = move || {
@@ -175,62 +179,66 @@ pub async fn take_place(host: &Host, folder: &mut DataFolder, wish: &Wish<'_>) -
     let (key, identity) = host.blocking.run(open).await?;
     if let Some(mut identity) = identity {
         let (reader, path) = (host.clone(), folder.path().to_owned());
-        let told = host.blocking.run(move || bootstrap::read(&reader, &path)).await?;
-        if identity.not_after() <= host.clock.now() && !told.is_empty() {
-            identity = match rejoining::renew(host, folder, identity, wish.speaks, &told, &config.cluster.join).await {
-                // The node was down for so long that the cluster has declared it lost.
-                Err(MemberError::Refused(Refusal::NodeGone(_))) => {
-                    let papers = rejoin(host, folder, wish.addresses, wish.speaks, told, true, None).await?;
-                    return Ok(Standing { papers: Some(papers), founded: false });
-                }
-                renewed => renewed?,
-            };
+        let seed_peers = host.blocking.run(move || seed_peers::read(&reader, &path)).await?;
+        if identity.not_after() <= host.clock.now() && !seed_peers.is_empty() {
+            identity =
+                match rejoining::renew(host, folder, identity, options.max_level, &seed_peers, &config.cluster.join)
+                    .await
+                {
+                    // The node was down for so long that the cluster has declared it lost.
+                    Err(MemberError::Refused(Refusal::NodeGone(_))) => {
+                        let node_credentials =
+                            rejoin(host, folder, options.addresses, options.max_level, seed_peers, true, None).await?;
+                        return Ok(Membership { node_credentials: Some(node_credentials), founded: false });
+                    }
+                    renewed => renewed?,
+                };
         }
-        return Ok(Standing { papers: Some(Papers { identity, told }), founded: false });
+        return Ok(Membership { node_credentials: Some(NodeCredentials { identity, seed_peers }), founded: false });
     }
-    let alone = Alone::start(host, wish, folder).await?;
-    let is_founded = alone.consensus.view().load().is_founded();
-    if is_founded || wish.init || config.cluster.join.is_empty() {
-        let standing = alone.settle(host, folder, wish, key).await;
-        alone.stop().await;
-        return standing;
+    let group = BootstrapGroup::start(host, options, folder).await?;
+    let is_founded = group.consensus.view().load().is_founded();
+    if is_founded || options.init || config.cluster.join.is_empty() {
+        let membership = group.become_first_member(host, folder, options, key).await;
+        group.stop().await;
+        return membership;
     }
-    alone.stop().await;
-    let papers = joining::join(host, folder, wish, key).await?;
-    Ok(Standing { papers: Some(papers), founded: false })
+    group.stop().await;
+    let node_credentials = joining::join(host, folder, options, key).await?;
+    Ok(Membership { node_credentials: Some(node_credentials), founded: false })
 }
 
 /// A temporary single-node Raft group over the node's own state, used before the node has credentials.
-struct Alone {
+struct BootstrapGroup {
     host: Host,
     consensus: Arc<Consensus>,
 }
 
-impl Alone {
-    async fn start(host: &Host, wish: &Wish<'_>, folder: &DataFolder) -> Result<Self, StartError> {
+impl BootstrapGroup {
+    async fn start(host: &Host, options: &MembershipOptions<'_>, folder: &DataFolder) -> Result<Self, StartError> {
         // Use a separate task set, so that these tasks can be stopped before the real node starts.
         let host = Host { tasks: flotilla_runtime::Tasks::default(), ..host.clone() };
-        let mut parts = flotilla_consensus::Parts::alone(
+        let mut parts = flotilla_consensus::ConsensusParts::alone(
             folder.record.node,
             host.clone(),
             folder.path().to_owned(),
-            wish.config.raft.clone(),
+            options.config.raft.clone(),
         );
-        parts.speaks = wish.speaks;
+        parts.max_level = options.max_level;
         let consensus = Consensus::start(parts, &mut Registry::default()).await?;
         Ok(Self { host, consensus })
     }
 
-    async fn settle(
+    async fn become_first_member(
         &self,
         host: &Host,
         folder: &DataFolder,
-        wish: &Wish<'_>,
+        options: &MembershipOptions<'_>,
         key: Arc<NodeKey>,
-    ) -> Result<Standing, StartError> {
+    ) -> Result<Membership, StartError> {
         let view = self.consensus.view();
         let founds = !view.load().is_founded();
-        if founds && !wish.init {
+        if founds && !options.init {
             return Err(StartError::NotFounded(folder.path().to_owned()));
         }
         if !founds && view.load().cluster.present().count() > 1 {
@@ -238,14 +246,15 @@ impl Alone {
         }
         let keyring = Arc::new(host.blocking.run(folder.keyring(host)).await?);
         if founds {
-            joining::refuse_second_cluster(host, &wish.config.cluster.join, &key).await?;
-            assemble::found(wish.config, host, folder, wish.credentials, &keyring, &self.consensus).await?;
+            joining::refuse_second_cluster(host, &options.config.cluster.join, &key).await?;
+            assemble::found_cluster(options.config, host, folder, options.credentials, &keyring, &self.consensus)
+                .await?;
         }
         assemble::raise_level(folder, &self.consensus).await?;
         let authorities = Authorities::new(host, &self.consensus, &keyring);
-        let addresses = wish.addresses;
+        let addresses = options.addresses;
         let identity = founding::certify(host, folder, addresses, &self.consensus, &authorities, key).await?;
-        Ok(Standing { papers: Some(Papers { identity, told: vec![] }), founded: founds })
+        Ok(Membership { node_credentials: Some(NodeCredentials { identity, seed_peers: vec![] }), founded: founds })
     }
 
     async fn stop(self) {
@@ -258,10 +267,10 @@ impl Alone {
 
 /// Waits until this node has applied the log entry that made it a member, so that it never serves state from before it
 /// joined. Logs periodically while waiting. Cancel safe.
-pub(crate) async fn until_taken_over(view: &mut Published<View>, node: NodeId) {
-    while !has_taken_over(&view.load(), node) {
-        let waiting = view.wait_until(|view| has_taken_over(view, node));
-        match timeout(SAY_EVERY, waiting).await {
+pub(crate) async fn wait_for_own_record(view: &mut Published<View>, node: NodeId) {
+    while !has_own_record(&view.load(), node) {
+        let waiting = view.wait_until(|view| has_own_record(view, node));
+        match timeout(LOG_INTERVAL, waiting).await {
             Ok(_) => return,
             Err(_) => {
                 let applied = view.load().seen().index.0;
@@ -271,6 +280,6 @@ pub(crate) async fn until_taken_over(view: &mut Published<View>, node: NodeId) {
     }
 }
 
-fn has_taken_over(view: &View, node: NodeId) -> bool {
+fn has_own_record(view: &View, node: NodeId) -> bool {
     view.cluster.get(node).is_some()
 }

@@ -1,9 +1,9 @@
 //! The life cycle of a node process: bind the ports, assemble the node, serve until a signal arrives, and shut down in
 //! order.
 
-mod alone;
-mod ending;
+mod embedded;
 mod restart;
+mod shutdown;
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -12,37 +12,36 @@ use std::{
 };
 
 use flotilla_admin::Admin;
-use flotilla_api::{BindError, Bound, Door};
+use flotilla_api::{AppState, BindError, BoundListeners};
 use flotilla_base::ByteLen;
-use flotilla_cli::{DoctorOptions, Verdict};
+use flotilla_cli::{CheckStatus, DoctorOptions};
 use flotilla_consensus::Consensus;
 use flotilla_dev::{DevError, LocalNode};
-use flotilla_peer::Refusal;
-use flotilla_recovery::parting;
+use flotilla_peer::PeerRefusal;
+use flotilla_recovery::divergence_point;
 use flotilla_runtime::{
     Host,
-    signals::{Asked, Signals},
+    signals::{SignalRequest, Signals},
 };
 use flotilla_service::Services;
 use flotilla_storage::data_folder::{DataFolder, FolderError};
 use rustix::process::DumpableBehavior;
 use tokio::sync::watch;
 
-use self::ending::{End, after_turn, close_doors, end, refused_for_good};
+pub(crate) use self::embedded::start_for_drill;
+use self::shutdown::{StopOutcome, after_promotion, after_refusal, close_listeners, shut_down};
 use crate::{
-    Addresses, Assembled, Beginning, Config, ConfigError, PeerPort, StartError, Surroundings, assemble, away,
-    environment::EnvironmentProxies,
-    member::{self, Wish},
-    notify, open_files,
-    passphrase::{self, PassphraseError},
-    reload::Reloader,
-    telemetry::{self, LogLevel},
+    Addresses, AssembledNode, Config, ConfigError, PeerPort, ProcessContext, StartError, StartOptions, assemble,
+    config::{environment::EnvironmentProxies, reload::Reloader},
+    member,
+    member::{MembershipOptions, maintenance},
+    passphrase,
+    passphrase::PassphraseError,
+    process::{open_files, systemd, telemetry, telemetry::LogLevel},
 };
 
-pub(crate) use self::alone::start_for_drill;
-
 /// How long to wait for a node whose supervisor died to stop and release the data folder.
-const LEFT_WITHIN: Duration = Duration::from_secs(30);
+const FOLDER_RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
@@ -67,37 +66,37 @@ pub enum NodeError {
     #[error("cannot find a free port for peers")]
     PeerPort(#[source] std::io::Error),
     #[error("the cluster no longer admits this node: {0}")]
-    NotLetIn(Refusal),
+    NotAdmitted(PeerRefusal),
     #[error(transparent)]
     Dev(#[from] DevError),
 }
 
 /// The options for running a node.
-pub struct Plan {
+pub struct RunOptions {
     pub config: Config,
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: PathBuf,
     pub init: bool,
     /// Whether to exit after creating the cluster, without serving.
-    pub only_found: bool,
+    pub init_only: bool,
     /// Reloads the configuration on SIGHUP, if set.
     pub reloader: Option<Reloader>,
     /// Whether to stop when standard input is closed.
     pub until_stdin_ends: bool,
     /// The highest level of the replicated state that this program supports.
-    pub speaks: u16,
+    pub max_level: u16,
 }
 
-impl Plan {
+impl RunOptions {
     /// Returns the options for serving an existing data folder, with all other options off.
-    pub fn of(config: Config, speaks: u16) -> Self {
+    pub fn of(config: Config, max_level: u16) -> Self {
         let credentials = config.node.data_dir.join("credentials");
-        Self { config, credentials, init: false, only_found: false, reloader: None, until_stdin_ends: false, speaks }
+        Self { config, credentials, init: false, init_only: false, reloader: None, until_stdin_ends: false, max_level }
     }
 }
 
 /// The details of a node that has become ready, passed to the callback of [`run`].
-pub struct Ready<'a> {
+pub struct ReadyNode<'a> {
     pub addresses: &'a [SocketAddr],
     pub mirror_addresses: &'a [SocketAddr],
     /// The addresses of the admin listeners, which never use TLS.
@@ -110,7 +109,7 @@ pub struct Ready<'a> {
     pub tls: bool,
 }
 
-impl Ready<'_> {
+impl ReadyNode<'_> {
     /// Returns the URL at which a client on this machine reaches the listener at `address`.
     pub fn url(&self, address: SocketAddr) -> String {
         let scheme = if self.tls { "https" } else { "http" };
@@ -127,20 +126,24 @@ impl Ready<'_> {
 ///
 /// # Errors
 /// A [`NodeError`] if the node cannot start, or the cluster no longer admits it.
-pub fn run(plan: Plan, ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeError>) -> Result<(), NodeError> {
+pub fn run(
+    run_options: RunOptions,
+    ready: impl AsyncFnOnce(ReadyNode<'_>) -> Result<(), NodeError>,
+) -> Result<(), NodeError> {
     let sockets = restart::inherited_sockets();
-    let level = telemetry::start(&plan.config.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })?;
-    if !plan.config.node.core_dumps {
+    let level =
+        telemetry::start(&run_options.config.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })?;
+    if !run_options.config.node.core_dumps {
         forbid_dumps();
     }
-    open_files::allow_all();
+    open_files::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
-    let outcome = runtime.block_on(live(plan, sockets, level, ready));
+    let outcome = runtime.block_on(run_process(run_options, sockets, level, ready));
     // Tasks abandoned after a second signal must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome? {
-        After::Nothing => Ok(()),
-        After::SameAgain(sockets) => Err(NodeError::Restart(restart::same_again(&sockets))),
+        NextAction::Exit => Ok(()),
+        NextAction::Reexec(sockets) => Err(NodeError::Restart(restart::reexec(&sockets))),
     }
 }
 
@@ -152,73 +155,73 @@ fn forbid_dumps() {
     }
 }
 
-async fn live(
-    plan: Plan,
+async fn run_process(
+    run_options: RunOptions,
     sockets: Vec<TcpListener>,
     level: LogLevel,
-    ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeError>,
-) -> Result<After, NodeError> {
-    let mut signals = Signals::listen(plan.reloader.is_some()).map_err(NodeError::Signals)?;
-    if plan.until_stdin_ends {
+    ready: impl AsyncFnOnce(ReadyNode<'_>) -> Result<(), NodeError>,
+) -> Result<NextAction, NodeError> {
+    let mut signals = Signals::listen(run_options.reloader.is_some()).map_err(NodeError::Signals)?;
+    if run_options.until_stdin_ends {
         signals.until_input_ends().map_err(NodeError::Signals)?;
     }
-    if plan.only_found {
-        found_only(&Host::system(), plan, &mut signals).await?;
-        return Ok(After::Nothing);
+    if run_options.init_only {
+        init_cluster(&Host::system(), run_options, &mut signals).await?;
+        return Ok(NextAction::Exit);
     }
-    let speaks = plan.speaks;
-    let mut plan = plan;
+    let max_level = run_options.max_level;
+    let mut run_options = run_options;
     // The node of a killed supervisor may still be stopping, and holding the folder and the ports.
-    let early = match plan.until_stdin_ends {
-        true => Some(patiently(&plan.config.node.data_dir).await?),
+    let locked_folder = match run_options.until_stdin_ends {
+        true => Some(acquire_folder_with_retry(&run_options.config.node.data_dir).await?),
         false => None,
     };
     // Bind the ports first, so that a busy port is reported before the data folder is modified.
-    let bound = Bound::take_over(plan.config.doors(), sockets)?;
-    if let Some(warning) = plan.config.plain_mirror_warning() {
+    let bound = BoundListeners::take_over(run_options.config.api_config(), sockets)?;
+    if let Some(warning) = run_options.config.plain_mirror_warning() {
         tracing::warn!("{warning}");
     }
-    fix_ports(&mut plan.config.peer.listen).map_err(NodeError::PeerPort)?;
+    choose_free_ports(&mut run_options.config.peer.listen).map_err(NodeError::PeerPort)?;
     let host = Host::system();
-    let mut folder = match early {
+    let mut folder = match locked_folder {
         Some(folder) => folder,
-        None => take_folder(&host, &plan.config.node.data_dir).await?,
+        None => acquire_folder(&host, &run_options.config.node.data_dir).await?,
     };
-    folder.passphrase = passphrase::for_keyring(&host, &plan.config.node, &folder).await?;
-    let addresses = Addresses::of(&plan.config, &bound.addresses());
-    match life(plan, &host, &mut folder, &addresses, bound, &mut signals, &level, ready).await? {
-        End::Stopped => Ok(After::Nothing),
-        End::Again(sockets) => Ok(After::SameAgain(sockets)),
-        End::Rejoin { others, is_lost, epoch } => tokio::select! {
-            rejoined = member::rejoin(&host, &mut folder, &addresses, speaks, others, is_lost, Some(epoch)) => {
+    folder.passphrase = passphrase::for_keyring(&host, &run_options.config.node, &folder).await?;
+    let addresses = Addresses::of(&run_options.config, &bound.addresses());
+    match run_node(run_options, &host, &mut folder, &addresses, bound, &mut signals, &level, ready).await? {
+        StopOutcome::Stopped => Ok(NextAction::Exit),
+        StopOutcome::Restart(sockets) => Ok(NextAction::Reexec(sockets)),
+        StopOutcome::Rejoin { others, is_lost, epoch } => tokio::select! {
+            rejoined = member::rejoin(&host, &mut folder, &addresses, max_level, others, is_lost, Some(epoch)) => {
                 rejoined.map_err(StartError::from)?;
-                Ok(After::SameAgain(Vec::new()))
+                Ok(NextAction::Reexec(Vec::new()))
             }
-            () = notify::ask_for_time() => Ok(After::Nothing),
+            () = systemd::extend_start_timeout() => Ok(NextAction::Exit),
             signal = signals.next_stop() => {
                 tracing::info!(signal, "stopped before rejoining under a new id");
-                Ok(After::Nothing)
+                Ok(NextAction::Exit)
             }
         },
     }
 }
 
 /// What the process does after its node has stopped.
-enum After {
-    Nothing,
+enum NextAction {
+    Exit,
     /// Re-execute with the same command line, passing on these listening sockets so that clients can keep connecting.
-    SameAgain(Vec<TcpListener>),
+    Reexec(Vec<TcpListener>),
 }
 
 /// Locks the data folder, waiting up to [`FOLDER_RELEASE_TIMEOUT`] for another process to release it.
-async fn patiently(path: &Path) -> Result<DataFolder, FolderError> {
+async fn acquire_folder_with_retry(path: &Path) -> Result<DataFolder, FolderError> {
     let host = Host::system();
-    let deadline = tokio::time::Instant::now() + LEFT_WITHIN;
-    let mut is_told = false;
+    let deadline = tokio::time::Instant::now() + FOLDER_RELEASE_TIMEOUT;
+    let mut has_warned = false;
     loop {
-        match take_folder(&host, path).await {
-            Err(error @ FolderError::Used { .. }) if tokio::time::Instant::now() < deadline => {
-                if !std::mem::replace(&mut is_told, true) {
+        match acquire_folder(&host, path).await {
+            Err(error @ FolderError::InUse { .. }) if tokio::time::Instant::now() < deadline => {
+                if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%error, "waiting up to 30 s for the other process to stop");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -230,63 +233,63 @@ async fn patiently(path: &Path) -> Result<DataFolder, FolderError> {
 
 /// Runs a node in a locked data folder, from establishing its membership to closing its stores.
 #[expect(clippy::too_many_arguments, reason = "the arguments are the process's distinct resources")]
-async fn life(
-    plan: Plan,
+async fn run_node(
+    run_options: RunOptions,
     host: &Host,
     folder: &mut DataFolder,
     addresses: &Addresses,
-    bound: Bound,
+    bound: BoundListeners,
     signals: &mut Signals,
     level: &LogLevel,
-    ready: impl AsyncFnOnce(Ready<'_>) -> Result<(), NodeError>,
-) -> Result<End, NodeError> {
-    let Plan { config, credentials, init, mut reloader, speaks, until_stdin_ends, .. } = plan;
-    let wish = Wish { config: &config, addresses, credentials: &credentials, init, speaks };
+    ready: impl AsyncFnOnce(ReadyNode<'_>) -> Result<(), NodeError>,
+) -> Result<StopOutcome, NodeError> {
+    let RunOptions { config, credentials, init, mut reloader, max_level, until_stdin_ends, .. } = run_options;
+    let options = MembershipOptions { config: &config, addresses, credentials: &credentials, init, max_level };
     // Joining a cluster may wait for a long time, so keep handling signals.
-    let standing = tokio::select! {
-        standing = member::take_place(host, folder, &wish) => standing?,
-        () = bound.wait() => return Ok(End::Stopped),
-        () = notify::ask_for_time() => return Ok(End::Stopped),
+    let membership = tokio::select! {
+        membership = member::establish_membership(host, folder, &options) => membership?,
+        () = bound.serve_while_joining() => return Ok(StopOutcome::Stopped),
+        () = systemd::extend_start_timeout() => return Ok(StopOutcome::Stopped),
         signal = signals.next_stop() => {
             tracing::info!(signal, "stopped before becoming a member");
-            return Ok(End::Stopped);
+            return Ok(StopOutcome::Stopped);
         }
     };
-    let surroundings = Surroundings {
+    let context = ProcessContext {
         own_addresses: bound.all_addresses(),
-        proxies: EnvironmentProxies::of_process(),
+        proxies: EnvironmentProxies::from_env(),
         addresses: addresses.clone(),
-        speaks,
+        max_level,
     };
-    let beginning = Beginning { credentials: &credentials, init, standing };
-    let assembled = assemble(&config, host, folder, beginning, surroundings).await?;
-    let Assembled { consensus, services, admin, port, registry, storage_max, .. } = assembled;
+    let start_options = StartOptions { credentials: &credentials, init, membership };
+    let assembled = assemble(&config, host, folder, start_options, context).await?;
+    let AssembledNode { consensus, services, admin, port, registry, storage_max, .. } = assembled;
     let mut refused = port.as_ref().map(PeerPort::refused);
-    let taken_over = async {
+    let state_received = async {
         if port.is_some() {
-            member::until_taken_over(&mut consensus.view(), folder.record.node).await;
-            parting::end(host, folder.path(), &consensus.view().load()).await;
+            member::wait_for_own_record(&mut consensus.view(), folder.record.node).await;
+            divergence_point::end(host, folder.path(), &consensus.view().load()).await;
         }
     };
     tokio::select! {
-        () = taken_over => {}
-        () = bound.wait() => return Ok(End::Stopped),
-        () = notify::ask_for_time() => return Ok(End::Stopped),
-        refusal = not_let_in(&mut refused) => {
-            end(host, &services, &consensus, port.as_ref()).await;
-            return refused_for_good(refusal, &consensus, folder.record.node);
+        () = state_received => {}
+        () = bound.serve_while_joining() => return Ok(StopOutcome::Stopped),
+        () = systemd::extend_start_timeout() => return Ok(StopOutcome::Stopped),
+        refusal = wait_for_refusal(&mut refused) => {
+            shut_down(host, &services, &consensus, port.as_ref()).await;
+            return after_refusal(refusal, &consensus, folder.record.node);
         }
         signal = signals.next_stop() => {
             tracing::info!(signal, "stopped before receiving the cluster's state");
-            end(host, &services, &consensus, port.as_ref()).await;
-            return Ok(End::Stopped);
+            shut_down(host, &services, &consensus, port.as_ref()).await;
+            return Ok(StopOutcome::Stopped);
         }
     }
     if let Some(known) = consensus.view().load().cluster.get(folder.record.node) {
-        member::warn_if_moved(&known.record, &config.node);
+        member::warn_on_config_drift(&known.record, &config.node);
     }
-    let door = Door::new(services.clone(), admin.clone(), host.clone(), config.doors(), registry);
-    let server = bound.with_socket(&folder.join("admin.sock")).serve(door).await;
+    let app_state = AppState::new(services.clone(), admin.clone(), host.clone(), config.api_config(), registry);
+    let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state).await;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         node = %folder.record.node,
@@ -299,7 +302,7 @@ async fn life(
         %storage_max,
         "serving"
     );
-    let told = Ready {
+    let told = ReadyNode {
         addresses: server.addresses(),
         mirror_addresses: server.mirror_addresses(),
         admin_addresses: server.admin_addresses(),
@@ -313,53 +316,53 @@ async fn life(
     // The node already serves requests and handles signals while it waits to become ready.
     let mut announce = Some((ready, told));
     let mut outcome = loop {
-        let asked = tokio::select! {
-            asked = signals.next() => asked,
+        let request = tokio::select! {
+            request = signals.next() => request,
             () = until_ready(&consensus), if announce.is_some() => {
                 if let Some((ready, told)) = announce.take() {
                     ready(told).await?;
                 }
-                notify::ready();
-                notify::watch(host);
+                systemd::ready();
+                systemd::start_watchdog(host);
                 if reloader.is_some() && !until_stdin_ends {
-                    look_at_machine(host, folder.path());
+                    check_machine(host, folder.path());
                 }
                 continue;
             }
-            refusal = not_let_in(&mut refused) => break refused_for_good(refusal, &consensus, folder.record.node),
-            turn = consensus.turned() => break Ok(after_turn(turn, &consensus, folder.record.node)),
+            refusal = wait_for_refusal(&mut refused) => break after_refusal(refusal, &consensus, folder.record.node),
+            turn = consensus.restart_required() => break Ok(after_promotion(turn, &consensus, folder.record.node)),
         };
-        match asked {
-            Asked::Stop(signal) => {
+        match request {
+            SignalRequest::Stop(signal) => {
                 tracing::info!(signal, "stopping: new requests are refused, running ones may finish");
-                break Ok(End::Stopped);
+                break Ok(StopOutcome::Stopped);
             }
-            Asked::Reload => {
-                notify::reloading();
+            SignalRequest::Reload => {
+                systemd::reloading();
                 if let Some(reloader) = &mut reloader {
                     reloader.reload(host, &server, level).await;
                 }
                 if announce.is_none() {
-                    notify::ready();
+                    systemd::ready();
                 }
             }
         }
     };
     match &outcome {
-        Ok(End::Again(_) | End::Rejoin { .. }) => notify::beginning_anew(),
-        Ok(End::Stopped) | Err(_) => notify::stopping(),
+        Ok(StopOutcome::Restart(_) | StopOutcome::Rejoin { .. }) => systemd::restarting(),
+        Ok(StopOutcome::Stopped) | Err(_) => systemd::stopping(),
     }
     if let Some(port) = &port {
-        port.leave();
+        port.mark_draining();
     }
     let drained = async {
         let told = async {
             if port.is_some() {
-                away::leave(host, &consensus, folder.record.node).await;
+                maintenance::begin(host, &consensus, folder.record.node).await;
             }
         };
-        tokio::join!(close_doors(&server, &mut outcome), told);
-        end(host, &services, &consensus, port.as_ref()).await
+        tokio::join!(close_listeners(&server, &mut outcome), told);
+        shut_down(host, &services, &consensus, port.as_ref()).await
     };
     tokio::select! {
         finished = drained => {
@@ -369,7 +372,7 @@ async fn life(
         signal = signals.next_stop() => {
             tracing::warn!(signal, "stopped immediately by a signal during shutdown");
             // Skipping a pending restart or rejoin is safe, because the next start performs it.
-            outcome.map(|_| End::Stopped)
+            outcome.map(|_| StopOutcome::Stopped)
         }
     }
 }
@@ -379,7 +382,7 @@ async fn until_ready(consensus: &Consensus) {
     tokio::select! {
         biased;
         () = consensus.until_ready() => {}
-        () = notify::ask_for_time() => {}
+        () = systemd::extend_start_timeout() => {}
     }
     if consensus.is_isolated() {
         tracing::warn!("this node is isolated: it hears no leader, and serves what it has, which may be old");
@@ -387,12 +390,12 @@ async fn until_ready(consensus: &Consensus) {
 }
 
 /// Runs the machine checks of `flotilla doctor` once in the background, and logs each warning or failure.
-fn look_at_machine(host: &Host, data: &Path) {
+fn check_machine(host: &Host, data: &Path) {
     let options = DoctorOptions { data: Some(data.to_owned()), ..DoctorOptions::default() };
     let (blocking, runtime) = (host.blocking, tokio::runtime::Handle::current());
     host.tasks.spawn("machine", async move {
         let checks = blocking.run(move || runtime.block_on(flotilla_cli::examine_machine(&options))).await;
-        for check in checks.iter().filter(|check| matches!(check.verdict, Verdict::Warning | Verdict::Failed)) {
+        for check in checks.iter().filter(|check| matches!(check.verdict, CheckStatus::Warning | CheckStatus::Failed)) {
             let fix = check.fix.as_deref().unwrap_or_default();
             tracing::warn!(check = check.name, found = check.found, fix, "this machine is not set up well for a node");
         }
@@ -400,7 +403,7 @@ fn look_at_machine(host: &Host, data: &Path) {
 }
 
 /// Waits until the other nodes permanently refuse this node. Never completes otherwise. Cancel safe.
-async fn not_let_in(refused: &mut Option<watch::Receiver<Option<Refusal>>>) -> Refusal {
+async fn wait_for_refusal(refused: &mut Option<watch::Receiver<Option<PeerRefusal>>>) -> PeerRefusal {
     if let Some(refused) = refused
         && let Ok(refusal) = refused.wait_for(Option::is_some).await
         && let Some(refusal) = *refusal
@@ -411,27 +414,33 @@ async fn not_let_in(refused: &mut Option<watch::Receiver<Option<Refusal>>>) -> R
 }
 
 /// Runs `flotilla cluster init`: creates the cluster, then returns without serving.
-async fn found_only(host: &Host, plan: Plan, signals: &mut Signals) -> Result<(), NodeError> {
-    let Plan { mut config, credentials, speaks, .. } = plan;
-    fix_ports(&mut config.peer.listen).map_err(NodeError::PeerPort)?;
-    let mut folder = take_folder(host, &config.node.data_dir).await?;
+async fn init_cluster(host: &Host, run_options: RunOptions, signals: &mut Signals) -> Result<(), NodeError> {
+    let RunOptions { mut config, credentials, max_level, .. } = run_options;
+    choose_free_ports(&mut config.peer.listen).map_err(NodeError::PeerPort)?;
+    let mut folder = acquire_folder(host, &config.node.data_dir).await?;
     folder.passphrase = passphrase::for_keyring(host, &config.node, &folder).await?;
     let addresses = Addresses::of(&config, &config.http.listen);
     let founding = async {
-        let wish = Wish { config: &config, addresses: &addresses, credentials: &credentials, init: true, speaks };
-        let standing = member::take_place(host, &mut folder, &wish).await?;
-        if standing.papers.is_some() {
-            return Ok(standing.founded);
+        let options = MembershipOptions {
+            config: &config,
+            addresses: &addresses,
+            credentials: &credentials,
+            init: true,
+            max_level,
+        };
+        let membership = member::establish_membership(host, &mut folder, &options).await?;
+        if membership.node_credentials.is_some() {
+            return Ok(membership.founded);
         }
-        let beginning = Beginning { credentials: &credentials, init: true, standing };
-        let surroundings = Surroundings {
+        let start_options = StartOptions { credentials: &credentials, init: true, membership };
+        let context = ProcessContext {
             own_addresses: vec![],
             proxies: EnvironmentProxies::default(),
             addresses: addresses.clone(),
-            speaks,
+            max_level,
         };
-        let assembled = assemble(&config, host, &folder, beginning, surroundings).await?;
-        end(host, &assembled.services, &assembled.consensus, None).await;
+        let assembled = assemble(&config, host, &folder, start_options, context).await?;
+        shut_down(host, &assembled.services, &assembled.consensus, None).await;
         Ok::<_, NodeError>(assembled.founded)
     };
     let founded = tokio::select! {
@@ -443,14 +452,14 @@ async fn found_only(host: &Host, plan: Plan, signals: &mut Signals) -> Result<()
 }
 
 /// Replaces each port 0 with a free UDP port, because the port must be known before it is advertised.
-fn fix_ports(addresses: &mut [SocketAddr]) -> std::io::Result<()> {
+fn choose_free_ports(addresses: &mut [SocketAddr]) -> std::io::Result<()> {
     for address in addresses.iter_mut().filter(|address| address.port() == 0) {
         *address = UdpSocket::bind(*address)?.local_addr()?;
     }
     Ok(())
 }
 
-async fn take_folder(host: &Host, path: &Path) -> Result<DataFolder, FolderError> {
+async fn acquire_folder(host: &Host, path: &Path) -> Result<DataFolder, FolderError> {
     let (taker, path) = (host.clone(), path.to_owned());
-    host.blocking.run(move || DataFolder::take(&taker, &path)).await
+    host.blocking.run(move || DataFolder::acquire(&taker, &path)).await
 }

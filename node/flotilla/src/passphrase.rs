@@ -11,7 +11,7 @@ use crate::config::NodeConfig;
 
 /// How long the passphrase command may run. It may be waiting for a person or an unavailable service, and must not
 /// block the start forever.
-const PATIENCE: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const LIMIT_BYTES: u64 = 4096;
 
 #[derive(Debug, thiserror::Error)]
@@ -23,9 +23,9 @@ pub enum PassphraseError {
     #[error("node.keyring_passphrase_command: '{program}' ended with {status}")]
     Failed { program: String, status: std::process::ExitStatus },
     #[error("node.keyring_passphrase_command: '{0}' did not finish within a minute")]
-    Late(String),
+    TimedOut(String),
     #[error("the keyring's passphrase is empty, or longer than 4 KiB")]
-    Unfit,
+    InvalidLength,
 }
 
 /// Returns the form of the configured passphrase that opens the keyring of `folder`, or `None` if no passphrase is
@@ -45,7 +45,7 @@ pub(crate) async fn for_keyring(
         let is_wrong = |form: &Secret| {
             opener.disk.stat(&dir.join("keys")).is_ok()
                 && matches!(
-                    Keyring::open_or_create_under(&opener, &dir, Some(form)),
+                    Keyring::open_or_create_with_passphrase(&opener, &dir, Some(form)),
                     Err(KeyringError::WrongPassphrase(_))
                 )
         };
@@ -59,36 +59,36 @@ pub(crate) async fn read(config: &NodeConfig) -> Result<Option<Passphrase>, Pass
     let text = match (&config.keyring_passphrase_file, config.keyring_passphrase_command.split_first()) {
         (Some(path), _) => {
             let failed = |source| PassphraseError::File { path: path.clone(), source };
-            first_bytes(tokio::fs::File::open(path).await.map_err(failed)?).await.map_err(failed)?
+            read_limited(tokio::fs::File::open(path).await.map_err(failed)?).await.map_err(failed)?
         }
-        (None, Some((program, arguments))) => said_by(program, arguments).await?,
+        (None, Some((program, arguments))) => run_command(program, arguments).await?,
         (None, None) => return Ok(None),
     };
     let passphrase = Passphrase::of(text.expose());
     if passphrase.current.expose().is_empty() || text.expose().len() as u64 > LIMIT_BYTES {
-        return Err(PassphraseError::Unfit);
+        return Err(PassphraseError::InvalidLength);
     }
     Ok(Some(passphrase))
 }
 
-async fn said_by(program: &str, arguments: &[String]) -> Result<Secret, PassphraseError> {
+async fn run_command(program: &str, arguments: &[String]) -> Result<Secret, PassphraseError> {
     let failed = |source| PassphraseError::Command { program: program.to_owned(), source };
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let running = async {
         let mut child = command.spawn().map_err(failed)?;
-        let said = match child.stdout.take() {
-            Some(stdout) => first_bytes(stdout).await.map_err(failed)?,
+        let output = match child.stdout.take() {
+            Some(stdout) => read_limited(stdout).await.map_err(failed)?,
             None => Secret::new([]),
         };
         let status = child.wait().await.map_err(failed)?;
-        if status.success() { Ok(said) } else { Err(PassphraseError::Failed { program: program.to_owned(), status }) }
+        if status.success() { Ok(output) } else { Err(PassphraseError::Failed { program: program.to_owned(), status }) }
     };
-    timeout(PATIENCE, running).await.map_err(|_| PassphraseError::Late(program.to_owned()))?
+    timeout(COMMAND_TIMEOUT, running).await.map_err(|_| PassphraseError::TimedOut(program.to_owned()))?
 }
 
 /// Reads at most one byte more than [`LIMIT_BYTES`], so that the caller can detect an overlong passphrase.
-async fn first_bytes(from: impl tokio::io::AsyncRead + Unpin) -> io::Result<Secret> {
+async fn read_limited(from: impl tokio::io::AsyncRead + Unpin) -> io::Result<Secret> {
     let mut text = Vec::with_capacity(LIMIT_BYTES as usize + 1);
     from.take(LIMIT_BYTES + 1).read_to_end(&mut text).await?;
     Ok(Secret::new(text))
@@ -100,7 +100,7 @@ mod tests {
     use crate::Config;
 
     #[tokio::test]
-    async fn it_comes_from_a_file_or_a_command_without_its_last_line_end() {
+    async fn a_passphrase_is_read_from_a_file_or_command_without_the_final_newline() {
         let dir = tempfile::tempdir().unwrap();
         let mut node = Config::for_folder(dir.path().to_owned()).node;
         assert!(read(&node).await.unwrap().is_none());
@@ -110,19 +110,19 @@ mod tests {
         node.keyring_passphrase_command = command("echo no; exit 3");
         assert!(matches!(read(&node).await, Err(PassphraseError::Failed { .. })));
         node.keyring_passphrase_command = command("yes");
-        assert!(matches!(read(&node).await, Err(PassphraseError::Unfit | PassphraseError::Failed { .. })));
+        assert!(matches!(read(&node).await, Err(PassphraseError::InvalidLength | PassphraseError::Failed { .. })));
         let file = dir.path().join("passphrase");
         std::fs::write(&file, "battery staple\r\n").unwrap();
         node.keyring_passphrase_file = Some(file.clone());
         assert_eq!(read(&node).await.unwrap().unwrap().current.expose(), b"battery staple");
         std::fs::write(&file, "\n").unwrap();
-        assert!(matches!(read(&node).await, Err(PassphraseError::Unfit)));
+        assert!(matches!(read(&node).await, Err(PassphraseError::InvalidLength)));
     }
 
     #[tokio::test]
     async fn a_new_keyring_gets_no_byte_order_mark_and_an_old_one_keeps_it() {
         let (dir, host) = (tempfile::tempdir().unwrap(), Host::system());
-        let mut folder = DataFolder::take(&host, &dir.path().join("data")).unwrap();
+        let mut folder = DataFolder::acquire(&host, &dir.path().join("data")).unwrap();
         let mut node = Config::for_folder(folder.path().to_owned()).node;
         let file = dir.path().join("passphrase");
         std::fs::write(&file, "\u{feff}battery staple\r\n").unwrap();

@@ -11,8 +11,8 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::BootId;
 use flotilla_peer::{
-    CheckError, Checked, EnrolError, IDENTITY_FOLDER, NodeIdentity, NodeKey, PeerConfig, PeerMetrics, Quic, QuicParts,
-    enrol,
+    CheckError, ConnectivityReport, EnrolError, IDENTITY_FOLDER, NodeIdentity, NodeKey, PeerConfig, PeerMetrics, Quic,
+    QuicParts, enrol,
 };
 use flotilla_runtime::Host;
 use flotilla_state::CLUSTER_VERSION;
@@ -31,28 +31,33 @@ pub fn run(config: Option<&Path>, address: &str) -> Result<Finding, NodeError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeError::Runtime)?;
     runtime.block_on(async {
         let host = Host::system();
-        let Some(config) = config else { return Ok(as_stranger(&host, address).await) };
+        let Some(config) = config else { return Ok(check_anonymously(&host, address).await) };
         let folder = config.node.data_dir.join(IDENTITY_FOLDER);
         // Test for the key first, because a network check must not create one.
         let identity = match folder.join("key.pem").is_file() {
             true => {
-                let key = Arc::new(NodeKey::open_or_create(&host, &folder).map_err(member)?);
-                NodeIdentity::load(&host, &folder, key).map_err(member)?
+                let key = Arc::new(NodeKey::open_or_create(&host, &folder).map_err(identity_error)?);
+                NodeIdentity::load(&host, &folder, key).map_err(identity_error)?
             }
             false => None,
         };
         match identity {
-            Some(identity) => as_member(&host, &config, identity, address).await,
-            None => Ok(as_stranger(&host, address).await),
+            Some(identity) => check_as_member(&host, &config, identity, address).await,
+            None => Ok(check_anonymously(&host, address).await),
         }
     })
 }
 
-fn member(error: flotilla_peer::IdentityError) -> NodeError {
+fn identity_error(error: flotilla_peer::IdentityError) -> NodeError {
     NodeError::Start(MemberError::Identity(error).into())
 }
 
-async fn as_member(host: &Host, config: &Config, identity: NodeIdentity, address: &str) -> Result<Finding, NodeError> {
+async fn check_as_member(
+    host: &Host,
+    config: &Config,
+    identity: NodeIdentity,
+    address: &str,
+) -> Result<Finding, NodeError> {
     // Bind ephemeral ports, because the node itself may be running.
     let mut listen: Vec<SocketAddr> = vec![(Ipv4Addr::UNSPECIFIED, 0).into()];
     if config.peer.listen.iter().any(SocketAddr::is_ipv6) {
@@ -71,14 +76,14 @@ async fn as_member(host: &Host, config: &Config, identity: NodeIdentity, address
     let quic = Quic::bind(parts).map_err(|error| NodeError::Start(error.into()))?;
     let finding = quic.check(address).await;
     quic.close().await;
-    Ok(finding.map(|checked| told(address, &checked)).map_err(|error| explained(&error)))
+    Ok(finding.map(|checked| describe_success(address, &checked)).map_err(|error| describe_error(&error)))
 }
 
 /// The MTU that `peer` uses when all addresses are on loopback.
 const LOOPBACK_MTU: u16 = 6500;
 
-fn told(name: &str, checked: &Checked) -> String {
-    let Checked { node, address, rtt, mtu, tried_mtu } = checked;
+fn describe_success(name: &str, checked: &ConnectivityReport) -> String {
+    let ConnectivityReport { node, address, rtt, mtu, tried_mtu } = checked;
     let mut text = format!("{name} ({address}) answers over UDP as node {node} of this cluster, in {rtt:.1?}\n");
     // Writing to a string does not fail.
     let _ = match mtu < tried_mtu {
@@ -92,7 +97,7 @@ fn told(name: &str, checked: &Checked) -> String {
     text
 }
 
-fn explained(error: &CheckError) -> String {
+fn describe_error(error: &CheckError) -> String {
     let hint = match error {
         CheckError::Silent(_) => "a firewall that drops UDP, another port, or no node there",
         CheckError::Handshake { .. } => "its certificate is not of this cluster, or something else answers there",
@@ -103,12 +108,12 @@ fn explained(error: &CheckError) -> String {
 }
 
 /// Checks without a certificate, which can only show whether a node responds.
-async fn as_stranger(host: &Host, address: &str) -> Finding {
-    let asked = match NodeKey::generate() {
+async fn check_anonymously(host: &Host, address: &str) -> Finding {
+    let probe = match NodeKey::generate() {
         Ok(key) => enrol::join(host, &[address.to_owned()], [0; 32], &key, Bytes::new()).await,
         Err(error) => Err(EnrolError::Tls(error)),
     };
-    match asked {
+    match probe {
         Err(error @ (EnrolError::Unreachable { .. } | EnrolError::Socket(_) | EnrolError::Tls(_))) => {
             Err(format!("{error}: a firewall that drops UDP, another port, or no node there"))
         }

@@ -7,8 +7,9 @@ use clap::Args;
 
 use crate::{
     Config, ConfigError,
-    node::{self, NodeError, Plan, Ready},
-    reload::Reloader,
+    config::reload::Reloader,
+    node,
+    node::{NodeError, ReadyNode, RunOptions},
 };
 
 #[derive(Args)]
@@ -45,7 +46,7 @@ pub struct ServeArguments {
 ///
 /// # Errors
 /// Any [`NodeError`]. An invalid configuration is reported before any port is bound.
-pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
+pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> {
     let (mut config, keys) = Config::read_with_keys(&arguments.config)?;
     for address in &arguments.join {
         config.cluster.join.push(address.clone());
@@ -54,12 +55,12 @@ pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
         config.cluster.join_token_file.clone_from(&arguments.token_file);
     }
     config.check_joining().map_err(|reason| ConfigError::Value { key: "--join", reason })?;
-    let plan = Plan {
+    let plan = RunOptions {
         credentials: arguments.credentials.clone().unwrap_or_else(|| config.node.data_dir.join("credentials")),
         init: arguments.init,
         reloader: Some(Reloader::new(&arguments.config, keys)),
         until_stdin_ends: arguments.until_stdin_ends,
-        ..Plan::of(config, speaks)
+        ..RunOptions::of(config, max_level)
     };
     node::run(plan, async |ready| {
         if arguments.import_by_rule {
@@ -68,7 +69,7 @@ pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
         if arguments.default_rules {
             flotilla_dev::default_rules(&ready.local_node()).await?;
         }
-        say(&ready);
+        print_addresses(&ready);
         Ok(())
     })
 }
@@ -77,10 +78,15 @@ pub fn run(arguments: &ServeArguments, speaks: u16) -> Result<(), NodeError> {
 ///
 /// # Errors
 /// Any [`NodeError`], also if the folder already belongs to a cluster.
-pub fn found(file: &Path, credentials: Option<PathBuf>, speaks: u16) -> Result<(), NodeError> {
+pub fn init_cluster(file: &Path, credentials: Option<PathBuf>, max_level: u16) -> Result<(), NodeError> {
     let config = Config::read(file)?;
     let credentials = credentials.unwrap_or_else(|| config.node.data_dir.join("credentials"));
-    let plan = Plan { credentials: credentials.clone(), init: true, only_found: true, ..Plan::of(config, speaks) };
+    let plan = RunOptions {
+        credentials: credentials.clone(),
+        init: true,
+        init_only: true,
+        ..RunOptions::of(config, max_level)
+    };
     node::run(plan, async |_| Ok(()))?;
     #[expect(clippy::print_stdout, reason = "prints the command's output")]
     {
@@ -90,7 +96,7 @@ pub fn found(file: &Path, credentials: Option<PathBuf>, speaks: u16) -> Result<(
 }
 
 #[expect(clippy::print_stdout, reason = "prints the lines that scripts wait for")]
-fn say(ready: &Ready<'_>) {
+fn print_addresses(ready: &ReadyNode<'_>) {
     for address in ready.mirror_addresses {
         println!("mirror {}", ready.url(*address));
     }

@@ -15,18 +15,18 @@ use flotilla_state::View;
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
 
-use crate::{CollectionConfig, Govern, metrics::Removed, run_error::RunError};
+use crate::{CollectionConfig, RaftGroup, metrics::RemovedBlobs, run_error::RunError};
 
 /// Number of blobs examined at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 /// The pause between two pages. A million blobs then take about a minute, without noticeable load.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
 
 pub struct CollectionParts {
     pub host: Host,
     pub view: Published<View>,
     pub transfer: Arc<Transfer>,
-    pub group: Arc<dyn Govern>,
+    pub group: Arc<dyn RaftGroup>,
     pub config: CollectionConfig,
 }
 
@@ -35,35 +35,35 @@ pub struct Collection {
     host: Host,
     view: Published<View>,
     transfer: Arc<Transfer>,
-    group: Arc<dyn Govern>,
+    group: Arc<dyn RaftGroup>,
     config: CollectionConfig,
-    removed: Removed,
+    removed: RemovedBlobs,
 }
 
 impl Collection {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: CollectionParts, registry: &mut Registry) -> Arc<Self> {
         let CollectionParts { host, view, transfer, group, config } = parts;
-        let job = Arc::new(Self { host, view, transfer, group, config, removed: Removed::register(registry) });
+        let job = Arc::new(Self { host, view, transfer, group, config, removed: RemovedBlobs::register(registry) });
         let running = job.clone();
-        job.host.tasks.spawn("collection", async move { running.live().await });
+        job.host.tasks.spawn("collection", async move { running.run_loop().await });
         job
     }
 
-    async fn live(&self) {
+    async fn run_loop(&self) {
         let drain = self.host.tasks.drain();
         let mut view = self.view.clone();
-        let every = Duration::from_secs(self.config.every_seconds.max(1));
-        let mut seen = settled(&view.load());
+        let interval = Duration::from_secs(self.config.every_seconds.max(1));
+        let mut seen = settled_epoch(&view.load());
         loop {
-            let is_news = |view: &View| settled(view).is_some_and(|epoch| Some(epoch) != seen);
+            let has_newly_settled = |view: &View| settled_epoch(view).is_some_and(|epoch| Some(epoch) != seen);
             tokio::select! {
                 () = drain.begun() => return,
-                () = tokio::time::sleep(every) => {}
+                () = tokio::time::sleep(interval) => {}
                 // A new ring has settled, so the blobs that this node no longer owns can be deleted.
-                moved = view.wait_until(is_news) => if moved.is_none() { return },
+                moved = view.wait_until(has_newly_settled) => if moved.is_none() { return },
             }
-            seen = settled(&view.load());
+            seen = settled_epoch(&view.load());
             let outcome = tokio::select! {
                 () = drain.begun() => return,
                 outcome = self.run() => outcome,
@@ -77,9 +77,9 @@ impl Collection {
 
     /// Runs one collection. Cancel safe: the next run finds the remaining work.
     pub(crate) async fn run(&self) -> Result<(), RunError> {
-        if self.group.leads() {
-            self.end_links().await?;
-            self.end_records().await?;
+        if self.group.is_leader() {
+            self.unlink_orphaned_blobs().await?;
+            self.delete_unreferenced_records().await?;
         }
         self.sweep().await
     }
@@ -90,7 +90,7 @@ impl Collection {
 }
 
 /// Returns the current ring epoch if it is settled.
-fn settled(view: &View) -> Option<u64> {
+fn settled_epoch(view: &View) -> Option<u64> {
     let map = &view.cluster.map;
     (map.epochs().count() == 1).then(|| map.epoch())
 }

@@ -5,8 +5,8 @@
 //! Invariants: an event is delivered or written as a dead letter before the state marks it as done. Memory use is
 //! bounded by one window per rule (invariant 12).
 
+mod dead_letters;
 mod file;
-mod letters;
 mod post;
 mod receiver;
 #[cfg(test)]
@@ -19,17 +19,16 @@ use bytes::Bytes;
 use flotilla_registry::event::EventRule;
 use flotilla_runtime::{BoxFuture, Host, Published};
 use flotilla_state::View;
+pub use post::{DeliveryError, Post};
 use prometheus_client::registry::Registry;
 use serde::Serialize;
 use tokio::task::{AbortHandle, JoinSet};
 
-use self::{letters::DeadLetters, receiver::Receiver};
-use crate::{EventsConfig, Govern, metrics::EventMetrics};
-
-pub use post::{DeliveryError, Post};
+use self::{dead_letters::DeadLetters, receiver::Receiver};
+use crate::{EventsConfig, RaftGroup, metrics::EventMetrics};
 
 /// How often to check for changed rules and for a change of leadership.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The transport that sends events to a rule's receiver.
 pub trait Deliver: Send + Sync + 'static {
@@ -45,7 +44,7 @@ pub trait Deliver: Send + Sync + 'static {
 pub struct EventsParts {
     pub host: Host,
     pub view: Published<View>,
-    pub group: Arc<dyn Govern>,
+    pub group: Arc<dyn RaftGroup>,
     pub deliver: Arc<dyn Deliver>,
     /// The folder of the dead letter file.
     pub dir: PathBuf,
@@ -56,10 +55,10 @@ pub struct EventsParts {
 pub struct Events {
     host: Host,
     view: Published<View>,
-    group: Arc<dyn Govern>,
+    group: Arc<dyn RaftGroup>,
     deliver: Arc<dyn Deliver>,
     config: EventsConfig,
-    dead: DeadLetters,
+    dead_letters: DeadLetters,
     metrics: EventMetrics,
 }
 
@@ -70,30 +69,30 @@ impl Events {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: EventsParts, registry: &mut Registry) {
         let EventsParts { host, view, group, deliver, dir, config } = parts;
-        let dead = DeadLetters::new(&host, dir.join("dead-letters.jsonl"));
+        let dead_letters = DeadLetters::new(&host, dir.join("dead-letters.jsonl"));
         let metrics = EventMetrics::register(registry);
-        let job = Arc::new(Self { host, view, group, deliver, config, dead, metrics });
+        let job = Arc::new(Self { host, view, group, deliver, config, dead_letters, metrics });
         if let Some(path) = job.config.file.clone() {
             let writer = job.clone();
             job.host.tasks.spawn("event file", async move { writer.write_file(path).await });
         }
         let running = job.clone();
-        job.host.tasks.spawn("events", async move { running.live().await });
+        job.host.tasks.spawn("events", async move { running.run_loop().await });
     }
 
-    async fn live(self: Arc<Self>) {
+    async fn run_loop(self: Arc<Self>) {
         let drain = self.host.tasks.drain();
         let (mut receivers, mut tasks) = (Receivers::new(), JoinSet::new());
-        let mut led = false;
+        let mut was_leader = false;
         while !drain.is_begun() {
             // A new leader first passes a read barrier. It then sees the positions that its predecessor recorded, and
             // sends fewer duplicates.
-            let leads = self.group.leads() && (led || self.group.barrier().await);
-            led = leads;
-            self.look(leads, &mut receivers, &mut tasks);
+            let is_leader = self.group.is_leader() && (was_leader || self.group.barrier().await);
+            was_leader = is_leader;
+            self.reconcile(is_leader, &mut receivers, &mut tasks);
             tokio::select! {
                 () = drain.begun() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 Some(_) = tasks.join_next() => {}
             }
         }
@@ -103,9 +102,9 @@ impl Events {
 
     /// Starts and stops delivery tasks, so that the leader has exactly one for the current revision of each enabled
     /// rule.
-    fn look(self: &Arc<Self>, leads: bool, receivers: &mut Receivers, tasks: &mut JoinSet<()>) {
+    fn reconcile(self: &Arc<Self>, is_leader: bool, receivers: &mut Receivers, tasks: &mut JoinSet<()>) {
         let view = self.view.load();
-        let rules = view.documents.all::<EventRule>().filter(|(_, rule)| leads && rule.enabled);
+        let rules = view.documents.all::<EventRule>().filter(|(_, rule)| is_leader && rule.enabled);
         let wanted: BTreeMap<&str, _> =
             rules.map(|(record, rule)| (rule.name.as_str(), (record.revision, rule))).collect();
         receivers.retain(|name, (revision, task)| {
@@ -117,7 +116,7 @@ impl Events {
         });
         for (name, (revision, rule)) in wanted {
             if !receivers.contains_key(name) {
-                let task = tasks.spawn(Receiver::bring(self.clone(), rule.clone()));
+                let task = tasks.spawn(Receiver::run(self.clone(), rule.clone()));
                 receivers.insert(name.to_owned(), (revision, task));
             }
         }

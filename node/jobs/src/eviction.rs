@@ -9,35 +9,35 @@ use flotilla_registry::Prefix;
 use flotilla_runtime::{Drain, Host, Published};
 use flotilla_service::{blobs_of, budget_of};
 use flotilla_state::View;
-use flotilla_storage::{BlobStore, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, StorageError};
+use flotilla_storage::{BlobStore, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, StorageError};
 use tokio::time::Instant;
 
 /// How often the watermark is checked. At 1 GiB/s, a node fills about 1 % of a 500 GB disk in this time.
-const EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The longer pause after nothing more could be evicted, or after a disk error.
-const PATIENCE: Duration = Duration::from_secs(60);
+const BACKOFF: Duration = Duration::from_secs(60);
 /// Minimum pause between two budget checks. It is at least [`PAUSE_FACTOR`] times as long as the last check took.
-const COUNT_EVERY: Duration = Duration::from_secs(60);
-const SHARE: u32 = 20;
+const BUDGET_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const PAUSE_FACTOR: u32 = 20;
 /// The time limit of one eviction call, which also bounds how long shutdown waits for it.
-const GO: Duration = Duration::from_secs(2);
+const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Starts the job that keeps disk usage below the high watermark. It runs until the node stops.
-pub fn keep_watermarks(host: &Host, blobs: BlobStore) {
+pub fn spawn_watermark_eviction(host: &Host, blobs: BlobStore) {
     let drain = host.tasks.drain();
     host.tasks.spawn("eviction", async move {
-        let mut pause = EVERY;
+        let mut pause = CHECK_INTERVAL;
         loop {
             tokio::select! {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(pause) => {}
             }
             pause = match evict_ahead(&blobs, &drain).await {
-                Ok(EvictionEnd::NothingLeft) => PATIENCE,
-                Ok(_) => EVERY,
+                Ok(EvictionEnd::NothingLeft) => BACKOFF,
+                Ok(_) => CHECK_INTERVAL,
                 Err(error) => {
                     tracing::warn!(error = &error as &dyn std::error::Error, "failed to evict cached blobs");
-                    PATIENCE
+                    BACKOFF
                 }
             };
         }
@@ -49,12 +49,18 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
         return Ok(EvictionEnd::Reached);
     }
     let goal = EvictionGoal::Percent(blobs.watermarks().low_percent);
-    let (mut gone_blobs, mut edge_bytes, mut replica_bytes) = (0, 0u64, 0u64);
+    let (mut evicted_blobs, mut edge_bytes, mut replica_bytes) = (0, 0u64, 0u64);
     loop {
-        let eviction = Eviction { goal, among: None, is_rehearsal: false, is_patient: true, within: GO };
+        let eviction = EvictionRequest {
+            goal,
+            selection: None,
+            is_dry_run: false,
+            prefers_used_once: true,
+            time_limit: EVICTION_TIME_LIMIT,
+        };
         let evicted = blobs.evict(eviction).await?;
         let EvictionOutcome { edge_copies, replicas, end } = evicted;
-        gone_blobs += evicted.blobs();
+        evicted_blobs += evicted.blobs();
         edge_bytes = edge_bytes.saturating_add(edge_copies.bytes);
         replica_bytes = replica_bytes.saturating_add(replicas.bytes);
         // Continue only while there is progress. If nothing was evicted, the remaining blobs are too new, so try again
@@ -62,19 +68,25 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
         if end == EvictionEnd::OutOfTime && evicted.blobs() > 0 && !drain.is_begun() {
             continue;
         }
-        if gone_blobs > 0 {
+        if evicted_blobs > 0 {
             let is_enough = end == EvictionEnd::Reached;
-            tracing::info!(blobs = gone_blobs, edge_bytes, replica_bytes, is_enough, "evicted cached blobs in advance");
+            tracing::info!(
+                blobs = evicted_blobs,
+                edge_bytes,
+                replica_bytes,
+                is_enough,
+                "evicted cached blobs in advance"
+            );
         }
         return Ok(end);
     }
 }
 
 /// Starts the job that enforces the disk budgets of cache rules. It runs until the node stops.
-pub fn keep_budgets(host: &Host, blobs: BlobStore, view: Published<View>) {
+pub fn spawn_budget_eviction(host: &Host, blobs: BlobStore, view: Published<View>) {
     let drain = host.tasks.drain();
     host.tasks.spawn("budgets", async move {
-        let mut pause = COUNT_EVERY;
+        let mut pause = BUDGET_CHECK_INTERVAL;
         loop {
             tokio::select! {
                 () = drain.begun() => return,
@@ -82,9 +94,12 @@ pub fn keep_budgets(host: &Host, blobs: BlobStore, view: Published<View>) {
             }
             let began = Instant::now();
             if let Err(error) = trim_rules(&blobs, &view, &drain).await {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to enforce the budgets of cache rules");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to enforce the budgets of cache rules"
+                );
             }
-            pause = COUNT_EVERY.max(began.elapsed() * SHARE);
+            pause = BUDGET_CHECK_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         }
     });
 }
@@ -100,20 +115,26 @@ async fn trim_rules(blobs: &BlobStore, view: &Published<View>, drain: &Drain) ->
         if held.bytes <= budget.0 {
             continue;
         }
-        let kept = budget.0 / 100 * u64::from(blobs.watermarks().low_percent);
-        let (mut over, mut gone) = (held.bytes - kept, 0);
-        while over > 0 && !drain.is_begun() {
-            let goal = EvictionGoal::Freed(ByteLen(over));
-            let among = Some(among.clone());
-            let eviction = Eviction { goal, among, is_rehearsal: false, is_patient: false, within: GO };
+        let target_bytes = budget.0 / 100 * u64::from(blobs.watermarks().low_percent);
+        let (mut excess_bytes, mut evicted_blobs) = (held.bytes - target_bytes, 0);
+        while excess_bytes > 0 && !drain.is_begun() {
+            let goal = EvictionGoal::Freed(ByteLen(excess_bytes));
+            let selection = Some(among.clone());
+            let eviction = EvictionRequest {
+                goal,
+                selection,
+                is_dry_run: false,
+                prefers_used_once: false,
+                time_limit: EVICTION_TIME_LIMIT,
+            };
             let evicted = blobs.evict(eviction).await?;
-            over = over.saturating_sub(evicted.bytes());
-            gone += evicted.blobs();
+            excess_bytes = excess_bytes.saturating_sub(evicted.bytes());
+            evicted_blobs += evicted.blobs();
             if evicted.end != EvictionEnd::OutOfTime {
                 break;
             }
         }
-        tracing::info!(%rule, %budget, held = held.bytes, blobs = gone, "evicted blobs of a cache rule that exceeded its budget");
+        tracing::info!(%rule, %budget, held = held.bytes, blobs = evicted_blobs, "evicted blobs of a cache rule that exceeded its budget");
     }
     Ok(())
 }

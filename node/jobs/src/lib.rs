@@ -13,42 +13,35 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
-mod afar;
+mod bandwidth;
 mod collection;
 mod config;
-mod damage;
 mod events;
 mod eviction;
+mod leader_ticker;
 mod lifecycle;
-mod link;
 mod metrics;
-mod plan;
-mod progress;
-mod prompt;
 mod proposer;
-mod replicas;
+mod repair;
 mod replication;
 mod retention;
-mod rounds;
-mod run;
 mod run_error;
-mod scrub;
-mod successors;
 #[cfg(test)]
 mod tests;
-mod walk;
 mod warming;
 
+pub use bandwidth::CrossRegionLimiter;
 pub use collection::{Collection, CollectionParts};
 pub use config::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 pub use events::{Deliver, DeliveryError, Events, EventsParts, Post};
-pub use eviction::{keep_budgets, keep_watermarks};
-pub use lifecycle::obey_lifecycles;
-pub use link::Link;
-pub use progress::{Moves, Phase, Progress};
-pub use proposer::{Govern, Propose};
-pub use replicas::{Parts, Replicas};
+pub use eviction::{spawn_budget_eviction, spawn_watermark_eviction};
+pub use lifecycle::spawn_lifecycle_job;
+pub use proposer::{Propose, RaftGroup};
+pub use repair::{
+    progress::{CopyCounts, RepairPhase, RepairProgress},
+    replicas::{Replicas, ReplicasParts},
+    scrub::Scrub,
+};
 pub use replication::{Replication, ReplicationParts};
-pub use retention::forget_abandoned;
-pub use scrub::Scrub;
-pub use warming::fetch_ahead;
+pub use retention::spawn_retention_job;
+pub use warming::spawn_warming_job;

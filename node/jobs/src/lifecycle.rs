@@ -5,18 +5,18 @@ use std::{sync::Arc, time::Duration};
 use flotilla_runtime::Host;
 use flotilla_service::Lifecycle;
 
-use crate::{Govern, rounds::Rounds};
+use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
 /// How often the policies run. They count in days, and AWS takes up to a day, so an hour is frequent enough.
-const EVERY: Duration = Duration::from_secs(3600);
+const RUN_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.
-pub fn obey_lifecycles(host: &Host, group: Arc<dyn Govern>, lifecycle: Arc<Lifecycle>) {
-    let rounds = Rounds::new(host, group, EVERY);
+pub fn spawn_lifecycle_job(host: &Host, group: Arc<dyn RaftGroup>, lifecycle: Arc<Lifecycle>) {
+    let ticker = LeaderTicker::new(host, group, RUN_INTERVAL);
     host.tasks.spawn("lifecycle", async move {
-        while rounds.next().await {
+        while ticker.next().await {
             let outcome = tokio::select! {
-                () = rounds.ended() => return,
+                () = ticker.stopped() => return,
                 outcome = lifecycle.run_all() => outcome,
             };
             if let Err(error) = outcome {

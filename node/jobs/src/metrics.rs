@@ -66,14 +66,14 @@ impl Metrics {
 
 /// Counts the blobs that garbage collection deleted from this node, by reason.
 #[derive(Clone, Default)]
-pub(crate) struct Removed(Family<ReasonLabels, Counter>);
+pub(crate) struct RemovedBlobs(Family<ReasonLabels, Counter>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabels {
     reason: &'static str,
 }
 
-impl Removed {
+impl RemovedBlobs {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let removed = Self::default();
         registry.register(
@@ -114,7 +114,7 @@ struct RuleLabels {
 /// The gauge of a rule's undelivered events. The series is removed when this is dropped.
 pub(crate) struct Lag {
     waiting: Family<RuleLabels, Gauge>,
-    of: RuleLabels,
+    labels: RuleLabels,
 }
 
 impl EventMetrics {
@@ -147,18 +147,18 @@ impl EventMetrics {
     }
 
     pub(crate) fn lag(&self, rule: &str) -> Lag {
-        Lag { waiting: self.waiting.clone(), of: RuleLabels { rule: rule.to_owned() } }
+        Lag { waiting: self.waiting.clone(), labels: RuleLabels { rule: rule.to_owned() } }
     }
 }
 
 impl Lag {
     pub(crate) fn set(&self, events: u64) {
-        self.waiting.get_or_create(&self.of).set(i64::try_from(events).unwrap_or(i64::MAX));
+        self.waiting.get_or_create(&self.labels).set(i64::try_from(events).unwrap_or(i64::MAX));
     }
 }
 
 impl Drop for Lag {
     fn drop(&mut self) {
-        self.waiting.remove(&self.of);
+        self.waiting.remove(&self.labels);
     }
 }

@@ -6,7 +6,7 @@ use flotilla_runtime::BoxFuture;
 use flotilla_state::Op;
 
 /// If this node's clock differs from the voters' by more than this, it cannot be trusted to tell the age of a file.
-const SKEW: Duration = Duration::from_secs(5);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// The ability to change the replicated state.
 pub trait Propose: Send + Sync + 'static {
@@ -16,9 +16,9 @@ pub trait Propose: Send + Sync + 'static {
 }
 
 /// The jobs' interface to consensus: proposals, plus leadership, clock status and read barriers.
-pub trait Govern: Propose {
+pub trait RaftGroup: Propose {
     /// Returns whether this node is the leader. Cluster-wide jobs run only there.
-    fn leads(&self) -> bool;
+    fn is_leader(&self) -> bool;
 
     fn is_clock_wrong(&self) -> bool;
 
@@ -34,14 +34,14 @@ impl Propose for Consensus {
     }
 }
 
-impl Govern for Consensus {
-    fn leads(&self) -> bool {
+impl RaftGroup for Consensus {
+    fn is_leader(&self) -> bool {
         self.status().is_leader
     }
 
     fn is_clock_wrong(&self) -> bool {
         let offset = self.status().clock_offset_ms;
-        offset.is_some_and(|offset| Duration::from_millis(offset.unsigned_abs()) > SKEW)
+        offset.is_some_and(|offset| Duration::from_millis(offset.unsigned_abs()) > MAX_CLOCK_SKEW)
     }
 
     fn barrier(&self) -> BoxFuture<'_, bool> {

@@ -12,44 +12,44 @@
 mod backfill;
 mod backlog;
 mod copies;
-mod looks;
 mod metrics;
 mod queue;
+mod scan_schedule;
 
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_consensus::ProposeError;
 use flotilla_runtime::{Host, Published};
-use flotilla_state::{BackfillStatus, Op, REPLICATIONS_MAX, ReplicationRecord, ReplicationReport, View, WaitingImage};
+use flotilla_state::{BackfillStatus, MAX_REPLICATIONS, Op, ReplicationRecord, ReplicationReport, View, WaitingImage};
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
 use tokio::{sync::Semaphore, time::Instant};
 
 use self::{
     metrics::Metrics,
-    queue::{Step, Work, is_setback},
+    queue::{QueueAction, QueueWorker, will_retry},
 };
-use crate::{Govern, Link, ReplicationConfig};
+use crate::{CrossRegionLimiter, RaftGroup, ReplicationConfig};
 
 /// Maximum number of images that one node replicates at once.
-const IMAGES_MOST: usize = 8;
+const MAX_CONCURRENT_IMAGES: usize = 8;
 /// Minimum time between two reports. All results from that time are recorded in one log entry.
-const REPORT_AGAIN: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two scans of the queue, however many images arrive.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two scans of an unchanged queue. Another node may have died, leaving its images to this one.
-const LOOK_AT_LEAST: Duration = Duration::from_secs(30);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// How soon to scan again after a failed attempt. The image's record says when its next attempt is due.
-const LOOK_AFTER_SETBACK: Duration = Duration::from_secs(5);
+const RESCAN_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 pub struct ReplicationParts {
     pub node: NodeId,
     pub host: Host,
     pub view: Published<View>,
     pub transfer: Arc<Transfer>,
-    pub group: Arc<dyn Govern>,
-    pub link: Arc<Link>,
+    pub group: Arc<dyn RaftGroup>,
+    pub limiter: Arc<CrossRegionLimiter>,
     pub config: ReplicationConfig,
 }
 
@@ -59,46 +59,43 @@ pub struct Replication {
     host: Host,
     view: Published<View>,
     transfer: Arc<Transfer>,
-    group: Arc<dyn Govern>,
-    link: Arc<Link>,
+    group: Arc<dyn RaftGroup>,
+    limiter: Arc<CrossRegionLimiter>,
     /// Limits concurrent blob copies, with one permit per copy.
-    places: Arc<Semaphore>,
+    copy_slots: Arc<Semaphore>,
     metrics: Metrics,
 }
 
 impl Replication {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: ReplicationParts, registry: &mut Registry) {
-        let ReplicationParts { node, host, view, transfer, group, link, config } = parts;
-        let places = Arc::new(Semaphore::new(config.concurrent.max(1)));
+        let ReplicationParts { node, host, view, transfer, group, limiter, config } = parts;
+        let copy_slots = Arc::new(Semaphore::new(config.concurrent.max(1)));
         let metrics = Metrics::register(registry);
-        let job = Arc::new(Self { node, host, view, transfer, group, link, places, metrics });
+        let job = Arc::new(Self { node, host, view, transfer, group, limiter, copy_slots, metrics });
         let tasks = job.host.tasks.clone();
-        tasks.spawn("replication", job.clone().live());
+        tasks.spawn("replication", job.clone().run_loop());
         tasks.spawn("replication backlog", job.clone().watch_backlog());
-        tasks.spawn("replication backfills", job.lead());
+        tasks.spawn("replication backfills", job.run_leader_loop());
     }
 
-    async fn live(self: Arc<Self>) {
+    async fn run_loop(self: Arc<Self>) {
         let drain = self.host.tasks.drain();
-        let (mut view, mut work) = (self.view.clone(), Work::new(self.view.load().replication_since));
+        let (mut view, mut work) = (self.view.clone(), QueueWorker::new(self.view.load().replication_since));
         loop {
             let begun = tokio::select! {
                 () = drain.begun() => return,
-                begun = self.begin(&mut work) => begun,
+                begun = self.start_due_images(&mut work) => begun,
             };
             if let Err(error) = begun {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to read the replication queue"
-                );
-                work.end_look();
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to read the replication queue");
+                work.end_scan();
             }
-            let seen = work.looks.seen;
+            let seen = work.schedule.seen;
             tokio::select! {
                 () = drain.begun() => return,
                 Some(ended) = work.tasks.join_next() => match ended {
-                    Ok(report) => work.tell(report),
+                    Ok(report) => work.push_report(report),
                     // These tasks do not panic and are never aborted. If one did, its image would wait until the node
                     // restarts.
                     Err(error) => tracing::error!(%error, "a replication task failed"),
@@ -109,47 +106,50 @@ impl Replication {
                         () = self.report(&mut work) => {}
                     }
                 }
-                () = tokio::time::sleep_until(work.looks.next()), if work.looks.is_through => {
-                    work.looks.begin(self.view.load().replication_since, Instant::now());
+                () = tokio::time::sleep_until(work.schedule.next()), if work.schedule.is_finished => {
+                    work.schedule.begin(self.view.load().replication_since, Instant::now());
                 }
-                news = view.wait_until(|view| view.replication_since != seen), if work.looks.is_listening() => {
-                    if news.is_none() {
+                changed = view.wait_until(|view| view.replication_since != seen), if work.schedule.is_listening() => {
+                    if changed.is_none() {
                         return;
                     }
-                    work.looks.hear();
+                    work.schedule.on_change();
                 }
             }
         }
     }
 
     /// Starts replicating images from the queue, until enough are running or no more are due.
-    async fn begin(self: &Arc<Self>, work: &mut Work) -> Result<(), StoreError> {
-        while !work.looks.is_through && work.tasks.len() < IMAGES_MOST && work.reports.len() < REPLICATIONS_MAX {
-            let Some(image) = self.next(work).await? else {
-                work.end_look();
+    async fn start_due_images(self: &Arc<Self>, work: &mut QueueWorker) -> Result<(), StoreError> {
+        while !work.schedule.is_finished
+            && work.tasks.len() < MAX_CONCURRENT_IMAGES
+            && work.reports.len() < MAX_REPLICATIONS
+        {
+            let Some(image) = self.next_queued(work).await? else {
+                work.end_scan();
                 return Ok(());
             };
             if work.running.contains(&image) {
                 continue;
             }
             let begun = Instant::now();
-            let step = self.judge(&image, &mut work.looks)?;
-            work.looks.spend(begun.elapsed());
+            let step = self.choose_action(&image, &mut work.schedule)?;
+            work.schedule.spend(begun.elapsed());
             match step {
-                Step::Leave => {}
-                Step::Wait(time) => work.looks.wait(time, begun),
-                Step::Tell(report) => {
+                QueueAction::Skip => {}
+                QueueAction::Wait(time) => work.schedule.rescan_in(time, begun),
+                QueueAction::Report(report) => {
                     work.running.insert(image);
-                    work.tell(report);
+                    work.push_report(report);
                 }
-                Step::Bring(errand) => {
+                QueueAction::Replicate(task) => {
                     work.running.insert(image);
-                    work.tasks.spawn(self.clone().bring(errand));
+                    work.tasks.spawn(self.clone().replicate_image(task));
                 }
-                Step::List(listed) => {
+                QueueAction::QueueChildren(listed) => {
                     if let Err(error) = self.group.propose(Op::ReplicateListed(Box::new(listed))).await {
                         tracing::debug!(%error, "failed to queue the children of an index for replication");
-                        work.looks.wait(LOOK_AFTER_SETBACK, Instant::now());
+                        work.schedule.rescan_in(RESCAN_AFTER_FAILURE, Instant::now());
                     }
                 }
             }
@@ -158,24 +158,24 @@ impl Replication {
     }
 
     /// Records the pending results in the replicated state. On failure they are kept for the next attempt.
-    async fn report(&self, work: &mut Work) {
-        let reports: Vec<ReplicationReport> = work.reports.iter().take(REPLICATIONS_MAX).cloned().collect();
-        let told = reports.len();
+    async fn report(&self, work: &mut QueueWorker) {
+        let reports: Vec<ReplicationReport> = work.reports.iter().take(MAX_REPLICATIONS).cloned().collect();
+        let count = reports.len();
         match self.group.propose(Op::RecordReplication(reports)).await {
             Ok(()) | Err(ProposeError::Refused(_)) => {
                 let now = Instant::now();
-                for report in work.reports.drain(..told) {
+                for report in work.reports.drain(..count) {
                     self.metrics.ended(report.outcome);
                     work.running.remove(&report.image);
-                    if is_setback(report.outcome) {
-                        work.looks.wait(LOOK_AFTER_SETBACK, now);
+                    if will_retry(report.outcome) {
+                        work.schedule.rescan_in(RESCAN_AFTER_FAILURE, now);
                     }
                 }
-                work.report_at = now + REPORT_AGAIN;
+                work.report_at = now + REPORT_INTERVAL;
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to record replication results; retrying later");
-                work.report_at = Instant::now() + LOOK_AGAIN;
+                work.report_at = Instant::now() + MIN_SCAN_INTERVAL;
             }
         }
     }

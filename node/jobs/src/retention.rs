@@ -17,33 +17,33 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, Tables, View};
 
-use crate::{Govern, Propose, rounds::Rounds, run_error::RunError};
+use crate::{Propose, RaftGroup, leader_ticker::LeaderTicker, run_error::RunError};
 
 /// How often the job runs. The retention period is weeks, so hourly is enough.
-const EVERY: Duration = Duration::from_secs(3600);
+const RUN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Number of rows read at a time, and maximum number of images deleted at a time.
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 /// The pause between two pages of repositories.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Forgotten {
+pub(crate) struct DeletedCounts {
     pub(crate) images: usize,
     pub(crate) repositories: usize,
 }
 
 /// Starts the job, which runs until the node stops. It only does work on the leader.
-pub fn forget_abandoned(host: &Host, group: Arc<dyn Govern>, view: Published<View>, retention: Duration) {
-    let rounds = Rounds::new(host, group.clone(), EVERY);
+pub fn spawn_retention_job(host: &Host, group: Arc<dyn RaftGroup>, view: Published<View>, retention: Duration) {
+    let ticker = LeaderTicker::new(host, group.clone(), RUN_INTERVAL);
     host.tasks.spawn("retention", async move {
-        while rounds.next().await {
+        while ticker.next().await {
             let outcome = tokio::select! {
-                () = rounds.ended() => return,
-                outcome = forget(&*group, &view, retention) => outcome,
+                () = ticker.stopped() => return,
+                outcome = delete_unused(&*group, &view, retention) => outcome,
             };
             match outcome {
-                Ok(Forgotten { images: 0, repositories: 0 }) => {}
-                Ok(Forgotten { images, repositories }) => {
+                Ok(DeletedCounts { images: 0, repositories: 0 }) => {}
+                Ok(DeletedCounts { images, repositories }) => {
                     tracing::info!(images, repositories, "deleted unused cached metadata");
                 }
                 Err(error) => {
@@ -55,41 +55,41 @@ pub fn forget_abandoned(host: &Host, group: Arc<dyn Govern>, view: Published<Vie
 }
 
 /// Runs one pass over all cached repositories. Cancel safe: the next run finds the remaining work.
-pub(crate) async fn forget<G: Propose + ?Sized>(
+pub(crate) async fn delete_unused<G: Propose + ?Sized>(
     group: &G,
     view: &Published<View>,
     retention: Duration,
-) -> Result<Forgotten, RunError> {
-    let (mut after, mut forgotten): (Option<Name>, _) = (None, Forgotten::default());
+) -> Result<DeletedCounts, RunError> {
+    let (mut after, mut deleted): (Option<Name>, _) = (None, DeletedCounts::default());
     loop {
-        let page = view.load().tables().repositories(after.as_ref(), PAGE)?;
-        let Some(last) = page.last() else { return Ok(forgotten) };
+        let page = view.load().tables().repositories(after.as_ref(), PAGE_SIZE)?;
+        let Some(last) = page.last() else { return Ok(deleted) };
         after = Some(last.name.clone());
         for repository in page.iter().filter(|repository| repository.cached_by.is_some()) {
-            if !comes_back(&view.load(), &repository.name) {
+            if !can_refetch(&view.load(), &repository.name) {
                 continue;
             }
-            forgotten.images += forget_images(group, view, &repository.name, retention).await?;
-            if is_left(&view.load(), repository, retention)? {
+            deleted.images += delete_unused_images(group, view, &repository.name, retention).await?;
+            if is_disposable(&view.load(), repository, retention)? {
                 let op = Op::DeleteRepository { name: repository.name.clone(), force: false };
-                forgotten.repositories += usize::from(done(group.propose(op).await)?);
+                deleted.repositories += usize::from(was_applied(group.propose(op).await)?);
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAGE_PAUSE).await;
     }
 }
 
-async fn forget_images<G: Propose + ?Sized>(
+async fn delete_unused_images<G: Propose + ?Sized>(
     group: &G,
     view: &Published<View>,
     repository: &Name,
     retention: Duration,
 ) -> Result<usize, RunError> {
-    let (mut after, mut forgotten): (Option<Digest>, _) = (None, 0);
+    let (mut after, mut deleted): (Option<Digest>, _) = (None, 0);
     loop {
         let now = view.load();
-        let page = now.tables().images(repository, after.as_ref(), PAGE)?;
-        let Some(last) = page.last() else { return Ok(forgotten) };
+        let page = now.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
+        let Some(last) = page.last() else { return Ok(deleted) };
         after = Some(last.digest);
         let mut images = Vec::new();
         for image in &page {
@@ -101,13 +101,13 @@ async fn forget_images<G: Propose + ?Sized>(
         if !images.is_empty() {
             let count = images.len();
             let op = Op::DeleteImages { repository: repository.clone(), images };
-            forgotten += if done(group.propose(op).await)? { count } else { 0 };
+            deleted += if was_applied(group.propose(op).await)? { count } else { 0 };
         }
     }
 }
 
 /// Returns whether a deletion was applied. A refusal is not an error: the item was changed concurrently, and is kept.
-fn done(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
+fn was_applied(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     match outcome {
         Ok(()) => Ok(true),
         Err(ProposeError::Refused(_)) => Ok(false),
@@ -130,12 +130,12 @@ fn is_abandoned(tables: Tables<'_>, repository: &Name, image: &ImageRecord) -> R
 }
 
 /// Returns whether a cache rule that is not offline still covers the repository.
-fn comes_back(view: &View, repository: &Name) -> bool {
+fn can_refetch(view: &View, repository: &Name) -> bool {
     view.rules.resolve(repository).origin.is_some_and(|origin| !view.is_offline(&origin.rule))
 }
 
 /// Returns whether the repository is old and empty, and a pull would recreate it with the same settings.
-fn is_left(view: &View, repository: &Repository, retention: Duration) -> Result<bool, StoreError> {
+fn is_disposable(view: &View, repository: &Repository, retention: Duration) -> Result<bool, StoreError> {
     let name = &repository.name;
     if view.meta.time.since(repository.created_at) < retention
         || !view.tables().images(name, None, 1)?.is_empty()
@@ -143,7 +143,10 @@ fn is_left(view: &View, repository: &Repository, retention: Duration) -> Result<
     {
         return Ok(false);
     }
-    let anew = view.templates.settings_for(name, Scenario::PullThroughCache, view.settings.repository_creation);
-    let held = view.tables().repository(name)?;
-    Ok(held.is_some_and(|held| held.incarnation == repository.incarnation && anew == Ok(held.settings)))
+    let default_settings =
+        view.templates.settings_for(name, Scenario::PullThroughCache, view.settings.repository_creation);
+    let current = view.tables().repository(name)?;
+    Ok(current.is_some_and(|current| {
+        current.incarnation == repository.incarnation && default_settings == Ok(current.settings)
+    }))
 }

@@ -6,18 +6,18 @@ use std::{sync::Arc, time::Duration};
 use flotilla_runtime::Host;
 use flotilla_service::Warmings;
 
-use crate::{Govern, rounds::Rounds};
+use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
 /// The pause between two steps. Fills that have started continue during it.
-const EVERY: Duration = Duration::from_secs(2);
+const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.
-pub fn fetch_ahead(host: &Host, group: Arc<dyn Govern>, warmings: Arc<Warmings>) {
-    let rounds = Rounds::new(host, group, EVERY);
+pub fn spawn_warming_job(host: &Host, group: Arc<dyn RaftGroup>, warmings: Arc<Warmings>) {
+    let ticker = LeaderTicker::new(host, group, STEP_INTERVAL);
     host.tasks.spawn("warming", async move {
-        while rounds.next().await {
+        while ticker.next().await {
             let outcome = tokio::select! {
-                () = rounds.ended() => return,
+                () = ticker.stopped() => return,
                 outcome = warmings.work() => outcome,
             };
             if let Err(error) = outcome {

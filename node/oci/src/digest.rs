@@ -14,12 +14,12 @@ pub enum Algorithm {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Digest {
     Sha256([u8; 32]),
-    Sha512(Wide),
+    Sha512(Sha512Hash),
 }
 
 /// A SHA-512 hash, split into two halves because serde supports arrays of at most 32 elements.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Wide([u8; 32], [u8; 32]);
+pub struct Sha512Hash([u8; 32], [u8; 32]);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a digest: expected sha256: with 64 or sha512: with 128 lower-case hexadecimal digits")]
@@ -43,7 +43,7 @@ impl Digest {
             Algorithm::Sha512 => {
                 let (low, high) = hash.split_at_checked(32).ok_or(InvalidDigest)?;
                 let half = |bytes: &[u8]| bytes.try_into().map_err(|_| InvalidDigest);
-                Ok(Self::Sha512(Wide(half(low)?, half(high)?)))
+                Ok(Self::Sha512(Sha512Hash(half(low)?, half(high)?)))
             }
         }
     }
@@ -52,7 +52,7 @@ impl Digest {
     pub fn hash(&self) -> Vec<u8> {
         match self {
             Self::Sha256(hash) => hash.to_vec(),
-            Self::Sha512(Wide(low, high)) => [*low, *high].concat(),
+            Self::Sha512(Sha512Hash(low, high)) => [*low, *high].concat(),
         }
     }
 
@@ -158,7 +158,7 @@ mod tests {
     proptest! {
         #[test]
         fn digests_round_trip(low: [u8; 32], high: [u8; 32]) {
-            for digest in [Digest::Sha256(low), Digest::Sha512(Wide(low, high))] {
+            for digest in [Digest::Sha256(low), Digest::Sha512(Sha512Hash(low, high))] {
                 prop_assert_eq!(digest.to_string().parse::<Digest>(), Ok(digest));
                 prop_assert_eq!(Digest::from_key(&digest.key()), Ok(digest));
             }

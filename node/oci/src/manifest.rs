@@ -10,7 +10,7 @@ pub const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
 const MEDIA_TYPE_MAX: usize = 255;
 /// Maximum number of characters of a manifest's content that an error message quotes, since errors go into logs and
 /// responses.
-const SHOWN_CHARS: usize = 255;
+const MAX_QUOTED_CHARS: usize = 255;
 
 /// A media type as written, without parameters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -102,16 +102,16 @@ impl Manifest {
         if bytes.len() as u64 > MANIFEST_LIMIT.0 {
             return Err(InvalidManifest::TooLong);
         }
-        let raw: RawManifest = serde_json::from_slice(bytes).map_err(|error| syntax(error.to_string()))?;
+        let raw: RawManifest = serde_json::from_slice(bytes).map_err(|error| syntax_error(error.to_string()))?;
         if raw.schema_version == Some(1) || raw.fs_layers.is_some() {
             return Err(InvalidManifest::MediaType(MediaType::DOCKER_SCHEMA_1.into()));
         }
         if raw.schema_version.is_some_and(|version| version != 2) {
-            return Err(syntax("schemaVersion is not 2"));
+            return Err(syntax_error("schemaVersion is not 2"));
         }
         let media_type = raw.agreed_media_type(content_type)?;
         let subject = raw.subject.map(Descriptor::try_from).transpose()?;
-        let artifact_type = raw.artifact_type.filter(|text| !text.is_empty()).map(checked).transpose()?;
+        let artifact_type = raw.artifact_type.filter(|text| !text.is_empty()).map(parse_media_type).transpose()?;
         match (raw.config, raw.layers, raw.manifests) {
             (None, None, Some(children)) => {
                 let children = children.into_iter().map(Descriptor::try_from).collect::<Result<_, _>>()?;
@@ -126,8 +126,8 @@ impl Manifest {
                 let artifact_type = artifact_type.or(of_config);
                 Ok(Self { media_type, artifact_type, subject, blobs, children: Vec::new() })
             }
-            (None, Some(_), None) => Err(syntax("config is missing")),
-            (None, None, None) => Err(syntax("neither layers nor manifests")),
+            (None, Some(_), None) => Err(syntax_error("config is missing")),
+            (None, None, None) => Err(syntax_error("neither layers nor manifests")),
             (_, _, Some(_)) => Err(InvalidManifest::Ambiguous),
         }
     }
@@ -142,7 +142,10 @@ impl RawManifest {
         let own = self.media_type.as_deref().filter(|text| !text.is_empty());
         let written = match (own, header) {
             (Some(body), Some(header)) if body != header => {
-                return Err(InvalidManifest::Disagrees { header: shown(header), body: shown(body) });
+                return Err(InvalidManifest::Disagrees {
+                    header: escape_for_error(header),
+                    body: escape_for_error(body),
+                });
             }
             (Some(text), _) | (None, Some(text)) => text,
             (None, None) if self.manifests.is_some() => MediaType::OCI_INDEX,
@@ -151,13 +154,13 @@ impl RawManifest {
         let is_index = match written {
             MediaType::OCI_INDEX | MediaType::DOCKER_LIST => true,
             MediaType::OCI_MANIFEST | MediaType::DOCKER_MANIFEST => false,
-            other => return Err(InvalidManifest::MediaType(shown(other))),
+            other => return Err(InvalidManifest::MediaType(escape_for_error(other))),
         };
         let has_layers = self.config.is_some() || self.layers.is_some();
         match (is_index, has_layers, self.manifests.is_some()) {
             (_, true, true) => Err(InvalidManifest::Ambiguous),
-            (true, true, false) => Err(syntax("an index with layers")),
-            (false, false, true) => Err(syntax("an image manifest with manifests")),
+            (true, true, false) => Err(syntax_error("an index with layers")),
+            (false, false, true) => Err(syntax_error("an image manifest with manifests")),
             _ => Ok(MediaType(written.to_owned())),
         }
     }
@@ -174,27 +177,30 @@ impl TryFrom<RawDescriptor> for Descriptor {
     type Error = InvalidManifest;
 
     fn try_from(raw: RawDescriptor) -> Result<Self, InvalidManifest> {
-        let digest = raw.digest.parse().map_err(|error| syntax(format!("'{}': {error}", shown(&raw.digest))))?;
-        let media_type = checked(raw.media_type.unwrap_or_default())?;
+        let digest = raw
+            .digest
+            .parse()
+            .map_err(|error| syntax_error(format!("'{}': {error}", escape_for_error(&raw.digest))))?;
+        let media_type = parse_media_type(raw.media_type.unwrap_or_default())?;
         Ok(Self { media_type, digest, size: ByteLen(raw.size) })
     }
 }
 
 /// Checks that a media type is short and printable ASCII, because it is stored in records and sent in response headers.
-fn checked(text: String) -> Result<MediaType, InvalidManifest> {
+fn parse_media_type(text: String) -> Result<MediaType, InvalidManifest> {
     let fits = text.len() <= MEDIA_TYPE_MAX && text.bytes().all(|c| (b' '..=b'~').contains(&c));
-    if fits { Ok(MediaType(text)) } else { Err(syntax("a media type is too long or not text")) }
+    if fits { Ok(MediaType(text)) } else { Err(syntax_error("a media type is too long or not text")) }
 }
 
 /// Builds a syntax error with a truncated reason. The JSON parser escapes the input that it quotes, but does not
 /// shorten it.
-fn syntax(reason: impl AsRef<str>) -> InvalidManifest {
-    InvalidManifest::Syntax(reason.as_ref().chars().take(SHOWN_CHARS).collect())
+fn syntax_error(reason: impl AsRef<str>) -> InvalidManifest {
+    InvalidManifest::Syntax(reason.as_ref().chars().take(MAX_QUOTED_CHARS).collect())
 }
 
 /// Escapes and truncates text from a manifest, so that it is safe to quote in one log line.
-fn shown(text: &str) -> String {
-    text.escape_debug().take(SHOWN_CHARS).collect()
+fn escape_for_error(text: &str) -> String {
+    text.escape_debug().take(MAX_QUOTED_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ fn index() -> Value {
     })
 }
 
-/// `base` with some members replaced; `null` removes one.
+/// Returns `base` with the members of `changes` replaced. A `null` removes the member.
 fn with(mut base: Value, changes: Value) -> Value {
     for (key, value) in changes.as_object().unwrap() {
         match value {
@@ -68,7 +68,7 @@ fn an_index_names_children_and_they_may_be_indexes() {
 }
 
 #[test]
-fn the_media_type_is_the_bodys_then_the_headers_then_the_members() {
+fn the_media_type_comes_from_the_body_then_the_header_then_the_structure() {
     let no_type = json!({ "mediaType": null });
     for (content_type, body, expected) in [
         (None, image(), MediaType::OCI_MANIFEST),
@@ -101,7 +101,7 @@ fn an_artifact_has_its_own_type_and_a_subject() {
 }
 
 #[test]
-fn foreign_layers_are_nobodys_blobs_and_nondistributable_ones_are() {
+fn only_layers_with_urls_are_left_out_of_the_blobs() {
     let mut foreign = descriptor(7, "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip", 70);
     foreign["urls"] = json!(["https://example.com/layer"]);
     let mut empty_urls = descriptor(8, "application/vnd.oci.image.layer.v1.tar+gzip", 80);
@@ -112,7 +112,7 @@ fn foreign_layers_are_nobodys_blobs_and_nondistributable_ones_are() {
 }
 
 #[test]
-fn members_that_null_out_are_absent() {
+fn null_members_are_treated_as_absent() {
     let mut value = image();
     value["manifests"] = Value::Null;
     value["subject"] = Value::Null;
@@ -120,7 +120,7 @@ fn members_that_null_out_are_absent() {
 }
 
 #[test]
-fn what_is_no_manifest_is_refused_with_its_reason() {
+fn invalid_manifests_are_rejected_with_a_reason() {
     use InvalidManifest::{Ambiguous, Disagrees, MediaType as Media, Syntax};
     let bad = |member: &str, value: Value| {
         let mut layer = descriptor(2, "x/y", 20);
@@ -168,7 +168,7 @@ fn length_and_depth_are_bounded() {
         let deep = open.repeat(700_000);
         assert!(matches!(Manifest::parse(None, deep.as_bytes()), Err(InvalidManifest::Syntax(_))));
     }
-    // Deep below a member that nobody reads.
+    // Deep nesting must also be rejected inside a member that the parser ignores.
     let deep = format!("{{\"annotations\":{}", "[".repeat(1_000_000));
     assert!(matches!(Manifest::parse(None, deep.as_bytes()), Err(InvalidManifest::Syntax(_))));
 }
@@ -179,7 +179,7 @@ fn a_member_given_twice_is_refused() {
     assert!(matches!(Manifest::parse(None, text.as_bytes()), Err(InvalidManifest::Syntax(_))));
 }
 
-/// JSON that looks like a manifest but for anything.
+/// Generates valid manifests with up to three members replaced by arbitrary values.
 fn mangled() -> impl Strategy<Value = Vec<u8>> {
     let member = prop_oneof![
         Just(Value::Null),
@@ -215,9 +215,9 @@ proptest! {
         }
     }
 
-    /// The counts of references rest on it: they are undone by a second reading.
+    /// Reference counting relies on this: counts are decremented by parsing the manifest a second time.
     #[test]
-    fn what_a_manifest_names_does_not_depend_on_the_header(bytes in mangled()) {
+    fn references_do_not_depend_on_the_content_type_header(bytes in mangled()) {
         let types = [MediaType::OCI_MANIFEST, MediaType::OCI_INDEX, MediaType::DOCKER_MANIFEST, MediaType::DOCKER_LIST];
         let read = types.into_iter().filter_map(|text| Manifest::parse(Some(text), &bytes).ok());
         let named: Vec<_> = read.map(|manifest| (manifest.blobs, manifest.children, manifest.subject)).collect();
@@ -226,7 +226,7 @@ proptest! {
 }
 
 #[test]
-fn errors_repeat_little_of_what_an_author_wrote_and_on_one_line() {
+fn errors_quote_only_a_short_single_line_excerpt() {
     let forged = format!("x\n2026-11-22T00:00:00Z ERROR \u{2028}{}", "a".repeat(200_000));
     for body in [
         with(image(), json!({ "mediaType": forged })),
@@ -235,9 +235,9 @@ fn errors_repeat_little_of_what_an_author_wrote_and_on_one_line() {
         with(image(), json!({ "schemaVersion": forged })),
     ] {
         for content_type in [None, Some(forged.as_str()), Some(MediaType::OCI_MANIFEST)] {
-            let told = parse(content_type, &body).unwrap_err().to_string();
-            assert!(told.chars().count() < 3 * SHOWN_CHARS, "{} characters", told.len());
-            assert!(!told.chars().any(|c| c.is_control() || c == '\u{2028}'), "{told}");
+            let message = parse(content_type, &body).unwrap_err().to_string();
+            assert!(message.chars().count() < 3 * MAX_QUOTED_CHARS, "{} characters", message.len());
+            assert!(!message.chars().any(|c| c.is_control() || c == '\u{2028}'), "{message}");
         }
     }
 }

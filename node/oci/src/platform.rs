@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_platform_is_met_by_its_own_images() {
+    fn a_platform_matches_compatible_images() {
         let platform = |text: &str| text.parse::<Platform>().unwrap();
         for (asked, image, is_met) in [
             ("linux/amd64", "linux/amd64", true),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_tells_the_platforms_of_its_images() {
+    fn platforms_are_read_from_an_index() {
         let digest = |n: u8| format!("sha256:{}", hex(n));
         let index = format!(
             r#"{{"manifests": [{{"digest": "{}", "platform": {{"os": "linux", "architecture": "arm", "variant": "v7"}}}},

@@ -8,9 +8,9 @@ const MAX_RANGES: usize = 1024;
 
 /// The part of a body that a `Range` header requests.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RangeRequest {
     /// Serve the complete body, because the header is malformed or may be ignored.
-    Whole,
+    FullBody,
     /// One or more non-empty, non-overlapping ranges, in the order of the request.
     Ranges(Vec<ByteRange>),
     Unsatisfiable,
@@ -22,30 +22,30 @@ pub enum Wanted {
 /// Overlapping ranges are answered with the complete body, as the RFC allows. No legitimate client sends them, and they
 /// would make the node read the same bytes repeatedly. Ranges are never merged, because podman matches the parts to its
 /// request by position.
-pub fn parse(header: &str, len: u64) -> Wanted {
-    let Some((unit, specs)) = header.split_once('=') else { return Wanted::Whole };
+pub fn parse(header: &str, len: u64) -> RangeRequest {
+    let Some((unit, specs)) = header.split_once('=') else { return RangeRequest::FullBody };
     if !unit.trim().eq_ignore_ascii_case("bytes") {
-        return Wanted::Whole;
+        return RangeRequest::FullBody;
     }
     let mut ranges = Vec::new();
-    let mut asked = 0usize;
+    let mut range_count = 0usize;
     for spec in specs.split(',').map(str::trim).filter(|spec| !spec.is_empty()) {
-        asked += 1;
-        if asked > MAX_RANGES {
-            return Wanted::TooMany;
+        range_count += 1;
+        if range_count > MAX_RANGES {
+            return RangeRequest::TooMany;
         }
         match resolve(spec, len) {
-            Err(Malformed) => return Wanted::Whole,
+            Err(Malformed) => return RangeRequest::FullBody,
             Ok(None) => {}
             Ok(Some(range)) => ranges.push(range),
         }
     }
-    if asked == 0 || overlap(&ranges) {
-        Wanted::Whole
+    if range_count == 0 || overlap(&ranges) {
+        RangeRequest::FullBody
     } else if ranges.is_empty() {
-        Wanted::Unsatisfiable
+        RangeRequest::Unsatisfiable
     } else {
-        Wanted::Ranges(ranges)
+        RangeRequest::Ranges(ranges)
     }
 }
 
@@ -100,8 +100,8 @@ mod tests {
 
     use super::*;
 
-    fn ranges(list: &[(u64, u64)]) -> Wanted {
-        Wanted::Ranges(list.iter().map(|&(start, end)| ByteRange { start, end }).collect())
+    fn ranges(list: &[(u64, u64)]) -> RangeRequest {
+        RangeRequest::Ranges(list.iter().map(|&(start, end)| ByteRange { start, end }).collect())
     }
 
     #[test]
@@ -117,28 +117,30 @@ mod tests {
             ("bytes=6-7, 0-1", ranges(&[(6, 8), (0, 2)])),
             ("bytes=0-1,2-3", ranges(&[(0, 2), (2, 4)])),
             ("bytes=0-1,10-", ranges(&[(0, 2)])),
-            ("bytes=10-", Wanted::Unsatisfiable),
-            ("bytes=-0", Wanted::Unsatisfiable),
-            ("bytes=0-5,3-8", Wanted::Whole),
-            ("bytes=5-4", Wanted::Whole),
-            ("bytes=-", Wanted::Whole),
-            ("bytes=", Wanted::Whole),
-            ("bytes=a-b", Wanted::Whole),
-            ("bytes=+1-2", Wanted::Whole),
-            ("bytes=0x1-2", Wanted::Whole),
-            ("items=0-4", Wanted::Whole),
-            ("bytes", Wanted::Whole),
+            ("bytes=10-", RangeRequest::Unsatisfiable),
+            ("bytes=-0", RangeRequest::Unsatisfiable),
+            ("bytes=0-5,3-8", RangeRequest::FullBody),
+            ("bytes=5-4", RangeRequest::FullBody),
+            ("bytes=-", RangeRequest::FullBody),
+            ("bytes=", RangeRequest::FullBody),
+            ("bytes=a-b", RangeRequest::FullBody),
+            ("bytes=+1-2", RangeRequest::FullBody),
+            ("bytes=0x1-2", RangeRequest::FullBody),
+            ("items=0-4", RangeRequest::FullBody),
+            ("bytes", RangeRequest::FullBody),
         ] {
             assert_eq!(parse(header, 10), wanted, "{header}");
         }
-        assert_eq!(parse("bytes=0-", 0), Wanted::Unsatisfiable);
+        assert_eq!(parse("bytes=0-", 0), RangeRequest::Unsatisfiable);
         let many = |n: u64| (0..n).map(|i| format!("{}-{}", 2 * i, 2 * i)).collect::<Vec<_>>().join(",");
-        assert!(matches!(parse(&format!("bytes={}", many(1024)), 1 << 20), Wanted::Ranges(all) if all.len() == 1024));
-        assert_eq!(parse(&format!("bytes={}", many(1025)), 1 << 20), Wanted::TooMany);
+        assert!(
+            matches!(parse(&format!("bytes={}", many(1024)), 1 << 20), RangeRequest::Ranges(all) if all.len() == 1024)
+        );
+        assert_eq!(parse(&format!("bytes={}", many(1025)), 1 << 20), RangeRequest::TooMany);
     }
 
     #[test]
-    fn a_chunk_says_where_it_belongs() {
+    fn upload_chunk_ranges_are_parsed() {
         for (text, expected) in [
             ("0-99", Some((0, 99))),
             ("100-199", Some((100, 199))),
@@ -163,22 +165,22 @@ mod tests {
         ) {
             let text = |n: Option<u64>| n.map_or_else(String::new, |n| n.to_string());
             let header: Vec<String> = specs.iter().map(|(a, b)| format!("{}-{}", text(*a), text(*b))).collect();
-            // The definition, byte by byte.
-            let asked = |byte: u64, (first, last): &(Option<u64>, Option<u64>)| match (first, last) {
+            // The reference model: whether a range includes a given byte.
+            let range_count = |byte: u64, (first, last): &(Option<u64>, Option<u64>)| match (first, last) {
                 (None, Some(suffix)) => byte + suffix >= len,
                 (Some(first), None) => byte >= *first,
                 (Some(first), Some(last)) => (*first..=*last).contains(&byte),
                 (None, None) => false,
             };
-            let times = |byte: u64| specs.iter().filter(|spec| asked(byte, spec)).count();
+            let times = |byte: u64| specs.iter().filter(|spec| range_count(byte, spec)).count();
             match parse(&format!("bytes={}", header.join(",")), len) {
-                Wanted::Ranges(found) => for byte in 0..len {
+                RangeRequest::Ranges(found) => for byte in 0..len {
                     let sent = found.iter().filter(|range| (range.start..range.end).contains(&byte)).count();
                     prop_assert_eq!(sent, times(byte));
                     prop_assert!(sent <= 1);
                 },
-                Wanted::Unsatisfiable => prop_assert!((0..len).all(|byte| times(byte) == 0)),
-                Wanted::Whole => {
+                RangeRequest::Unsatisfiable => prop_assert!((0..len).all(|byte| times(byte) == 0)),
+                RangeRequest::FullBody => {
                     let malformed = specs.iter().any(|spec| match spec {
                         (None, None) => true,
                         (Some(first), Some(last)) => last < first,
@@ -186,7 +188,7 @@ mod tests {
                     });
                     prop_assert!(malformed || (0..len).any(|byte| times(byte) > 1));
                 }
-                Wanted::TooMany => prop_assert!(false),
+                RangeRequest::TooMany => prop_assert!(false),
             }
         }
 

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_with_a_colon_is_a_digest_or_nothing() {
+    fn a_reference_with_a_colon_must_be_a_valid_digest() {
         assert!(matches!("latest".parse(), Ok(Reference::Tag(_))));
         assert!(matches!(format!("sha256:{}", "0".repeat(64)).parse(), Ok(Reference::Digest(_))));
         assert_eq!("sha256:0".parse::<Reference>(), Err(InvalidReference("digest")));

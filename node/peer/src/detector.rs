@@ -22,19 +22,19 @@ use tokio::{
 };
 
 use crate::{
-    Answer, Class, Fault, Health, Kind, Peer, PeerError, PeerHealth, PeerMetrics, Peers, Protocol, Router, Sample,
-    Serve,
+    Answer, Class, Fault, Health, HealthSample, Kind, Peer, PeerError, PeerHealth, PeerMetrics, Peers, Protocol,
+    Router, Serve,
 };
 
-const EVERY: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a ping. It is shorter than `PING_INTERVAL`, so a round ends before the next one.
 const DEADLINE: Duration = Duration::from_millis(900);
 /// Number of consecutive missed pings after which a node is suspect.
-const MISSES: u32 = 3;
+const MAX_MISSED_PINGS: u32 = 3;
 /// In a cluster of up to this many nodes, every node pings all others. In a larger cluster only the voters do.
-const ALL: usize = 16;
+const FULL_MESH_MAX_NODES: usize = 16;
 /// Number of nodes in each other region that a non-voter pings in a large cluster.
-const PER_REGION: usize = 3;
+const TARGETS_PER_REGION: usize = 3;
 
 /// Asks a node for its current status.
 pub struct Ping;
@@ -50,17 +50,17 @@ impl Protocol for Ping {
     // A node that is behind with the log is still alive, so it answers without catching up.
     const AFTER_SEEN: bool = false;
     type Request = PingRequest;
-    type Response = Sample;
+    type Response = HealthSample;
 }
 
 /// A callback that returns this node's own status. It is called for every ping, so it must only read from memory.
-pub type Own = Arc<dyn Fn() -> Sample + Send + Sync>;
+pub type SampleFn = Arc<dyn Fn() -> HealthSample + Send + Sync>;
 
 /// Answers pings, and sends them once started.
-pub struct Detector {
+pub struct FailureDetector {
     host: Host,
     node: NodeId,
-    own: Own,
+    own_sample: SampleFn,
     metrics: PeerMetrics,
     publisher: Publisher<Health>,
     health: Published<Health>,
@@ -68,17 +68,17 @@ pub struct Detector {
 
 /// The detector's state for one other node.
 #[derive(Clone, Debug, Default)]
-struct Watched {
+struct WatchedNode {
     health: PeerHealth,
     misses: u32,
 }
 
-type Pinged = (NodeId, Duration, Result<Sample, PeerError>);
+type PingResult = (NodeId, Duration, Result<HealthSample, PeerError>);
 
-impl Detector {
-    pub fn new(host: Host, node: NodeId, own: Own, metrics: PeerMetrics) -> Arc<Self> {
+impl FailureDetector {
+    pub fn new(host: Host, node: NodeId, own_sample: SampleFn, metrics: PeerMetrics) -> Arc<Self> {
         let (publisher, health) = Publisher::new(Health::default());
-        Arc::new(Self { host, node, own, metrics, publisher, health })
+        Arc::new(Self { host, node, own_sample, metrics, publisher, health })
     }
 
     pub fn health(&self) -> Published<Health> {
@@ -99,30 +99,30 @@ impl Detector {
 
     async fn run(&self, peers: Peers, view: Published<View>) {
         let drain = self.host.tasks.drain();
-        let mut lost = peers.lost();
-        let mut ticks = interval(EVERY);
+        let mut lost = peers.disconnects();
+        let mut ticks = interval(PING_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut watched = BTreeMap::new();
-        let mut pings: JoinSet<Pinged> = JoinSet::new();
+        let mut pings: JoinSet<PingResult> = JoinSet::new();
         loop {
             tokio::select! {
                 () = drain.begun() => return,
                 _ = ticks.tick() => {
                     // Abort pings that outlived their deadline, which happens if the machine was suspended.
                     pings.abort_all();
-                    let whom = whom(self.node, &view.load().cluster);
-                    watched.retain(|node, _| whom.contains(node));
-                    for node in whom {
+                    let targets = ping_targets(self.node, &view.load().cluster);
+                    watched.retain(|node, _| targets.contains(node));
+                    for node in targets {
                         watched.entry(node).or_default();
                         let peers = peers.clone();
                         pings.spawn(async move { ping(&peers, node).await });
                     }
                 }
                 Some(pinged) = pings.join_next() => if let Ok(pinged) = pinged {
-                    self.note(&mut watched, pinged);
+                    self.record_ping(&mut watched, pinged);
                 },
                 Some(node) = next_lost(&mut lost) => if let Some(watched) = watched.get_mut(&node) {
-                    watched.misses = MISSES;
+                    watched.misses = MAX_MISSED_PINGS;
                     if !std::mem::replace(&mut watched.health.suspect, true) {
                         tracing::info!(peer = %node, "the connection to a node was closed");
                     }
@@ -135,7 +135,7 @@ impl Detector {
         }
     }
 
-    fn note(&self, watched: &mut BTreeMap<NodeId, Watched>, (node, took, outcome): Pinged) {
+    fn record_ping(&self, watched: &mut BTreeMap<NodeId, WatchedNode>, (node, took, outcome): PingResult) {
         let Some(watched) = watched.get_mut(&node) else { return };
         let health = &mut watched.health;
         match outcome {
@@ -147,7 +147,7 @@ impl Detector {
             Err(PeerError::Fault { .. } | PeerError::Malformed { .. }) => {}
             Err(error) => {
                 watched.misses = watched.misses.saturating_add(1);
-                if watched.misses >= MISSES && !health.suspect {
+                if watched.misses >= MAX_MISSED_PINGS && !health.suspect {
                     health.suspect = true;
                     tracing::warn!(peer = %node, %error, "a node is not answering");
                 }
@@ -161,7 +161,7 @@ impl Detector {
         }
     }
 
-    fn publish(&self, watched: &BTreeMap<NodeId, Watched>) {
+    fn publish(&self, watched: &BTreeMap<NodeId, WatchedNode>) {
         let health = Health::new(watched.iter().map(|(node, watched)| (*node, watched.health.clone())).collect());
         if *self.health.load() != health {
             let suspects = health.iter().filter(|(_, peer)| peer.suspect).count();
@@ -171,13 +171,13 @@ impl Detector {
     }
 }
 
-impl Serve<Ping> for Detector {
-    async fn serve(self: Arc<Self>, _: Peer, _: PingRequest, _: ByteStream) -> Result<Answer<Sample>, Fault> {
-        Ok(Answer::head((self.own)()))
+impl Serve<Ping> for FailureDetector {
+    async fn serve(self: Arc<Self>, _: Peer, _: PingRequest, _: ByteStream) -> Result<Answer<HealthSample>, Fault> {
+        Ok(Answer::head((self.own_sample)()))
     }
 }
 
-async fn ping(peers: &Peers, node: NodeId) -> Pinged {
+async fn ping(peers: &Peers, node: NodeId) -> PingResult {
     let began = Instant::now();
     let outcome = peers.call::<Ping>(node, &PingRequest {}).await;
     (node, began.elapsed(), outcome.map(|answer| answer.head))
@@ -205,24 +205,24 @@ fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
 /// In a small cluster that is all nodes. A voter also pings all nodes, because as leader it needs the clocks of a
 /// majority. Any other node pings its own region, the voters, and a few nodes of each other region. Different nodes
 /// pick different ones, so that every node is covered.
-pub(crate) fn whom(own: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
+pub(crate) fn ping_targets(own: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
     let others: Vec<_> = cluster.present().filter(|node| node.id() != own).collect();
-    if others.len() < ALL || cluster.voters.set.contains(&own) {
+    if others.len() < FULL_MESH_MAX_NODES || cluster.voters.set.contains(&own) {
         return others.iter().map(|node| node.id()).collect();
     }
     let home = cluster.get(own).map(|node| node.record.region.as_str());
-    let mut whom = BTreeSet::new();
-    let mut abroad: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    let mut targets = BTreeSet::new();
+    let mut other_regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for node in others {
         if Some(node.record.region.as_str()) == home || cluster.voters.set.contains(&node.id()) {
-            whom.insert(node.id());
+            targets.insert(node.id());
         } else {
-            abroad.entry(&node.record.region).or_default().push(node.id());
+            other_regions.entry(&node.record.region).or_default().push(node.id());
         }
     }
-    for mut nodes in abroad.into_values() {
+    for mut nodes in other_regions.into_values() {
         nodes.sort_by_key(|node| node.0 ^ own.0);
-        whom.extend(nodes.into_iter().take(PER_REGION));
+        targets.extend(nodes.into_iter().take(TARGETS_PER_REGION));
     }
-    whom
+    targets
 }

@@ -2,33 +2,33 @@ use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_runtime::BoxFuture;
 
-use crate::{Peer, Refusal};
+use crate::{Peer, PeerRefusal};
 
 /// A node's entry in the directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct DirectoryEntry {
     /// The node's `host:port` addresses. They are tried in order and resolved on every dial.
     pub addresses: Vec<String>,
     /// The SHA-256 of the SubjectPublicKeyInfo that the node's certificate must have.
     pub spki: [u8; 32],
     /// Set if the node is no longer a member. It is then neither admitted nor dialled.
-    pub gone: Option<Gone>,
+    pub gone: Option<Departure>,
 }
 
 /// The reason why a node is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gone {
+pub enum Departure {
     /// The node was unreachable for too long. It may rejoin under a new id, using its pinned key.
     Lost,
     /// The node was removed permanently.
     Removed,
 }
 
-impl From<Gone> for Refusal {
-    fn from(gone: Gone) -> Self {
+impl From<Departure> for PeerRefusal {
+    fn from(gone: Departure) -> Self {
         match gone {
-            Gone::Lost => Self::Lost,
-            Gone::Removed => Self::Removed,
+            Departure::Lost => Self::Lost,
+            Departure::Removed => Self::Removed,
         }
     }
 }
@@ -37,7 +37,7 @@ impl From<Gone> for Refusal {
 /// memory.
 pub trait Directory: Send + Sync + 'static {
     /// Returns the node's entry, or `None` if this node does not know the id.
-    fn lookup(&self, node: NodeId) -> Option<Known>;
+    fn lookup(&self, node: NodeId) -> Option<DirectoryEntry>;
 
     /// Catches up with the cluster's log, because an unknown node has connected and may have just joined. This is
     /// called at most once a second, and cancelled after 2 s.
@@ -54,25 +54,25 @@ pub trait Greeting: Send + Sync + 'static {
     ///
     /// # Errors
     /// The [`PeerRefusal`] closes the connection and is sent to the other side.
-    fn check(&self, from: Peer, marks: &[u8]) -> Result<(), Refusal>;
+    fn check(&self, from: Peer, payload: &[u8]) -> Result<(), PeerRefusal>;
 
     /// Called when the authenticated member `by` has refused this node.
-    fn refused(&self, by: NodeId, why: Refusal) {
+    fn refused(&self, by: NodeId, why: PeerRefusal) {
         let _ = (by, why);
     }
 }
 
 /// A [`Greeting`] that sends nothing and accepts everything.
 #[cfg(any(test, feature = "test-support"))]
-pub struct NoMarks;
+pub struct EmptyGreeting;
 
 #[cfg(any(test, feature = "test-support"))]
-impl Greeting for NoMarks {
+impl Greeting for EmptyGreeting {
     fn own(&self) -> Bytes {
         Bytes::new()
     }
 
-    fn check(&self, _: Peer, _: &[u8]) -> Result<(), Refusal> {
+    fn check(&self, _: Peer, _: &[u8]) -> Result<(), PeerRefusal> {
         Ok(())
     }
 }

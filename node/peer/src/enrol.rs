@@ -12,16 +12,15 @@ mod server;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+pub use client::{EnrolError, join, renew};
 use flotilla_base::{ByteLen, NodeId, codec};
 use flotilla_runtime::BoxFuture;
+pub(crate) use server::{JoinRateLimiter, answer};
 
 use crate::Fault;
 
-pub use client::{EnrolError, join, renew};
-pub(crate) use server::{Doorman, answer};
-
 /// Maximum size of a request, and of a response.
-pub(crate) const LIMIT_BYTES: usize = 64 << 10;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 64 << 10;
 
 /// The first byte of a response says whether an answer or a fault follows.
 const ANSWER: u8 = 0;
@@ -31,7 +30,7 @@ const MESSAGE_LIMIT: usize = 4 << 10;
 
 /// The client's identity, as proven by the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Proven {
+pub struct ProvenIdentity {
     /// The node whose record pins the client's key, which is a member or a lost node. `None` for a new node.
     pub node: Option<NodeId>,
     pub spki: [u8; 32],
@@ -40,7 +39,7 @@ pub struct Proven {
 /// The handler for enrolment requests. It is called at most a few times a second, and cancelled after 10 s.
 pub trait Enrol: Send + Sync + 'static {
     /// Handles one request. A member may renew its certificate, and an unknown node may only present a join token.
-    fn enrol(&self, from: SocketAddr, proven: Proven, request: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>>;
+    fn enrol(&self, from: SocketAddr, proven: ProvenIdentity, request: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>>;
 }
 
 fn encode_fault(mut fault: Fault) -> Bytes {
@@ -51,5 +50,5 @@ fn encode_fault(mut fault: Fault) -> Bytes {
 }
 
 fn decode_fault(bytes: &[u8]) -> Option<Fault> {
-    codec::decode_version(FAULT_FORMAT, ByteLen(LIMIT_BYTES as u64), bytes).ok()
+    codec::decode_version(FAULT_FORMAT, ByteLen(MAX_PAYLOAD_BYTES as u64), bytes).ok()
 }

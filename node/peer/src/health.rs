@@ -1,12 +1,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
-use flotilla_base::{NodeId, Pause, Seen, Timestamp};
+use flotilla_base::{AppliedPosition, NodeId, Timestamp, UpstreamPause};
 use serde::{Deserialize, Serialize};
 
 /// A node's own status, which it sends in response to each ping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sample {
-    pub seen: Seen,
+pub struct HealthSample {
+    pub seen: AppliedPosition,
     pub clock: Timestamp,
     /// The current leader as far as the node knows.
     pub leader: Option<NodeId>,
@@ -21,10 +21,10 @@ pub struct Sample {
     /// The heartbeat interval of the node's `raft.profile`, or 0 if it is not reported.
     pub heartbeat_ms: u64,
     /// The pauses that upstreams have demanded from the node, up to [`MAX_PAUSES`].
-    pub pauses: Vec<Pause>,
+    pub pauses: Vec<UpstreamPause>,
 }
 
-pub const PAUSES_MOST: usize = 16;
+pub const MAX_PAUSES: usize = 16;
 
 /// What the failure detector knows of one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct PeerHealth {
     pub rtt: Option<Duration>,
     /// The time of the last answer on this node's wall clock, or 0 before the first answer.
     pub last_heard: Timestamp,
-    pub sample: Sample,
+    pub sample: HealthSample,
 }
 
 /// The health of all watched nodes, published as one value. It affects which node is asked first, but never the ring.
@@ -45,7 +45,7 @@ pub struct Health {
 }
 
 /// The round-trip time that is assumed until one is measured.
-const RTT_GUESS: Duration = Duration::from_millis(50);
+const DEFAULT_RTT: Duration = Duration::from_millis(50);
 
 impl Health {
     pub fn new(peers: BTreeMap<NodeId, PeerHealth>) -> Self {
@@ -58,7 +58,7 @@ impl Health {
     }
 
     pub fn rtt(&self, node: NodeId) -> Duration {
-        self.peers.get(&node).and_then(|peer| peer.rtt).unwrap_or(RTT_GUESS)
+        self.peers.get(&node).and_then(|peer| peer.rtt).unwrap_or(DEFAULT_RTT)
     }
 
     pub fn get(&self, node: NodeId) -> Option<&PeerHealth> {

@@ -14,15 +14,14 @@ mod server;
 mod tls;
 mod trust;
 
-use flotilla_runtime::Host;
-
-pub use authority::{ClusterAuthority, Issued};
+pub use authority::{ClusterAuthority, IssuedCertificate};
 pub use certificate::{fingerprint, is_signed, request_pin, spki_pin};
+use flotilla_runtime::Host;
 pub use key::NodeKey;
 pub use node::NodeIdentity;
 pub use server::{ServerAuthority, ServerCertificate, certificate_pem};
 pub(crate) use tls::{client_config, join_client_config, renew_client_config, server_config};
-pub(crate) use trust::{Claim, Proof, Trust};
+pub(crate) use trust::{TrustStore, UnverifiedCertificate, VerifiedCertificate};
 
 /// The ALPN for requests between members.
 pub(crate) const PEER_ALPN: &[u8] = b"flotilla-peer/1";
@@ -42,9 +41,9 @@ pub enum IdentityError {
     #[error("the certificate request is malformed or not signed by its own key")]
     Request(#[source] rcgen::Error),
     #[error("not a node certificate")]
-    NotOurs,
+    NotNodeCertificate,
     #[error("the certificate does not match this node's key")]
-    OtherKey,
+    KeyMismatch,
     #[error("none of the authorities issued the certificate")]
     NoAuthority,
     #[error("TLS rejected the certificate or its key")]

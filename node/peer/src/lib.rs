@@ -17,9 +17,9 @@ mod directory;
 pub mod enrol;
 mod error;
 mod health;
-#[cfg(any(test, feature = "test-support"))]
-mod hub;
 mod identity;
+#[cfg(any(test, feature = "test-support"))]
+mod memory_network;
 mod metrics;
 mod network;
 mod peers;
@@ -31,25 +31,25 @@ mod router;
 #[cfg(test)]
 mod tests;
 
-pub use detector::{Detector, Own, Ping, PingRequest};
+pub use detector::{FailureDetector, Ping, PingRequest, SampleFn};
 #[cfg(any(test, feature = "test-support"))]
-pub use directory::NoMarks;
-pub use directory::{Directory, Gone, Greeting, Known};
-pub use enrol::{Enrol, EnrolError, Proven};
+pub use directory::EmptyGreeting;
+pub use directory::{Departure, Directory, DirectoryEntry, Greeting};
+pub use enrol::{Enrol, EnrolError, ProvenIdentity};
 pub use error::{Fault, FaultKind, PeerError};
-pub use health::{Health, PAUSES_MOST, PeerHealth, Sample};
-#[cfg(any(test, feature = "test-support"))]
-pub use hub::Hub;
+pub use health::{Health, HealthSample, MAX_PAUSES, PeerHealth};
 pub use identity::{
-    ClusterAuthority, IDENTITY_FOLDER, IdentityError, Issued, NodeIdentity, NodeKey, ServerAuthority,
+    ClusterAuthority, IDENTITY_FOLDER, IdentityError, IssuedCertificate, NodeIdentity, NodeKey, ServerAuthority,
     ServerCertificate, certificate_pem, fingerprint, is_signed, request_pin, spki_pin,
 };
+#[cfg(any(test, feature = "test-support"))]
+pub use memory_network::MemoryNetwork;
 pub use metrics::PeerMetrics;
 pub use network::{PeerNetwork, Request, Response};
 pub use peers::Peers;
 pub use protocol::{Answer, Class, Kind, Peer, Protocol, Serve};
 #[cfg(any(test, feature = "test-support"))]
 pub use quic::rewrite_frames;
-pub use quic::{BindError, CheckError, Checked, PeerConfig, Quic, QuicParts};
-pub use refusal::Refusal;
+pub use quic::{BindError, CheckError, ConnectivityReport, PeerConfig, Quic, QuicParts};
+pub use refusal::PeerRefusal;
 pub use router::Router;

@@ -7,39 +7,39 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use crate::{Class, Refusal};
+use crate::{Class, PeerRefusal};
 
 /// The metrics of the peer network. All labels have bounded values: classes, reasons and the cluster's nodes.
 #[derive(Clone, Default)]
 pub struct PeerMetrics {
-    pub(crate) refusals: Refusals,
-    connections: Family<Way, Gauge>,
-    exchanges: Family<Way, Counter>,
-    bytes: Family<Way, Counter>,
-    lost_packets: Family<Of, Counter>,
-    rtt: Family<Of, Gauge<f64, AtomicU64>>,
-    mtu: Family<Of, Gauge>,
+    pub(crate) refusals: RefusalCounter,
+    connections: Family<TrafficLabels, Gauge>,
+    exchanges: Family<TrafficLabels, Counter>,
+    bytes: Family<TrafficLabels, Counter>,
+    lost_packets: Family<PathLabels, Counter>,
+    rtt: Family<PathLabels, Gauge<f64, AtomicU64>>,
+    mtu: Family<PathLabels, Gauge>,
     pub(crate) suspects: Gauge,
-    pub(crate) proofs: Counter,
+    pub(crate) address_retries: Counter,
 }
 
 /// Counts refusals by reason. The node that refuses does the counting.
 #[derive(Clone, Default)]
-pub(crate) struct Refusals(Family<Reason, Counter>);
+pub(crate) struct RefusalCounter(Family<ReasonLabels, Counter>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Reason {
+struct ReasonLabels {
     reason: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Way {
+struct TrafficLabels {
     class: &'static str,
     direction: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Of {
+struct PathLabels {
     peer: String,
     class: &'static str,
 }
@@ -50,14 +50,14 @@ pub(crate) enum Direction {
     Out,
 }
 
-impl Refusals {
-    pub(crate) fn count(&self, refusal: Refusal) {
-        self.0.get_or_create(&Reason { reason: refusal.label() }).inc();
+impl RefusalCounter {
+    pub(crate) fn count(&self, refusal: PeerRefusal) {
+        self.0.get_or_create(&ReasonLabels { reason: refusal.label() }).inc();
     }
 
     #[cfg(test)]
-    pub(crate) fn of(&self, refusal: Refusal) -> u64 {
-        self.0.get_or_create(&Reason { reason: refusal.label() }).get()
+    pub(crate) fn of(&self, refusal: PeerRefusal) -> u64 {
+        self.0.get_or_create(&ReasonLabels { reason: refusal.label() }).get()
     }
 }
 
@@ -70,7 +70,11 @@ impl PeerMetrics {
             metrics.refusals.0.clone(),
         );
         registry.register("flotilla_peer_connections", "Open connections to other nodes", metrics.connections.clone());
-        registry.register("flotilla_peer_exchanges", "Requests sent to and received from other nodes", metrics.exchanges.clone());
+        registry.register(
+            "flotilla_peer_exchanges",
+            "Requests sent to and received from other nodes",
+            metrics.exchanges.clone(),
+        );
         registry.register(
             "flotilla_peer_bytes",
             "Bytes of bodies sent to and received from other nodes",
@@ -87,42 +91,42 @@ impl PeerMetrics {
         registry.register(
             "flotilla_peer_address_proofs",
             "Handshakes whose sender was first asked to prove its address",
-            metrics.proofs.clone(),
+            metrics.address_retries.clone(),
         );
         metrics
     }
 
     pub(crate) fn connections(&self, class: Class, direction: Direction) -> Gauge {
-        self.connections.get_or_create(&Way::new(class, direction)).clone()
+        self.connections.get_or_create(&TrafficLabels::new(class, direction)).clone()
     }
 
     pub(crate) fn exchange(&self, class: Class, direction: Direction) {
-        self.exchanges.get_or_create(&Way::new(class, direction)).inc();
+        self.exchanges.get_or_create(&TrafficLabels::new(class, direction)).inc();
     }
 
     pub(crate) fn bytes(&self, class: Class, direction: Direction) -> Counter {
-        self.bytes.get_or_create(&Way::new(class, direction)).clone()
+        self.bytes.get_or_create(&TrafficLabels::new(class, direction)).clone()
     }
 
     /// Updates the metrics of a connection's path and returns its total of lost packets. Pass that total as
     /// `lost_before` in the next call for the same connection.
-    pub(crate) fn path(&self, peer: NodeId, class: Class, path: &quinn::PathStats, lost_before: u64) -> u64 {
-        let of = Of { peer: peer.to_string(), class: class.label() };
-        self.rtt.get_or_create(&of).set(path.rtt.as_secs_f64());
-        self.mtu.get_or_create(&of).set(i64::from(path.current_mtu));
-        self.lost_packets.get_or_create(&of).inc_by(path.lost_packets.saturating_sub(lost_before));
+    pub(crate) fn observe_path(&self, peer: NodeId, class: Class, path: &quinn::PathStats, lost_before: u64) -> u64 {
+        let labels = PathLabels { peer: peer.to_string(), class: class.label() };
+        self.rtt.get_or_create(&labels).set(path.rtt.as_secs_f64());
+        self.mtu.get_or_create(&labels).set(i64::from(path.current_mtu));
+        self.lost_packets.get_or_create(&labels).inc_by(path.lost_packets.saturating_sub(lost_before));
         path.lost_packets
     }
 
     /// Removes the gauges of a closed connection.
     pub(crate) fn forget_path(&self, peer: NodeId, class: Class) {
-        let of = Of { peer: peer.to_string(), class: class.label() };
-        self.rtt.remove(&of);
-        self.mtu.remove(&of);
+        let labels = PathLabels { peer: peer.to_string(), class: class.label() };
+        self.rtt.remove(&labels);
+        self.mtu.remove(&labels);
     }
 }
 
-impl Way {
+impl TrafficLabels {
     fn new(class: Class, direction: Direction) -> Self {
         let direction = match direction {
             Direction::In => "in",

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_base::{NodeId, Seen};
+use flotilla_base::{AppliedPosition, NodeId};
 use flotilla_runtime::{BoxFuture, ByteStream};
 use tokio::sync::mpsc;
 
@@ -11,7 +11,7 @@ use crate::{Class, Fault, Kind, PeerError, Router};
 pub struct Request {
     pub kind: Kind,
     pub class: Class,
-    pub seen: Seen,
+    pub seen: AppliedPosition,
     pub head: Bytes,
     pub body: ByteStream,
 }
@@ -30,7 +30,7 @@ pub trait PeerNetwork: Send + Sync + 'static {
 
     /// Returns a channel that reports each node whose connection closes. There can be only one subscriber. Returns
     /// `None` if the network has no connections.
-    fn lost(&self) -> Option<mpsc::Receiver<NodeId>> {
+    fn disconnects(&self) -> Option<mpsc::Receiver<NodeId>> {
         None
     }
 }

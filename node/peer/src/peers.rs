@@ -24,7 +24,7 @@ impl Peers {
 
     /// Returns a client for a node without a peer port. Every request fails as unreachable.
     pub fn none(view: Published<View>) -> Self {
-        Self::new(Arc::new(Nobody), view)
+        Self::new(Arc::new(NoNetwork), view)
     }
 
     /// Sends a request without a body. Cancel safe.
@@ -56,8 +56,8 @@ impl Peers {
     }
 
     /// Returns the channel of [`PeerNetwork::disconnects`].
-    pub fn lost(&self) -> Option<mpsc::Receiver<NodeId>> {
-        self.network.lost()
+    pub fn disconnects(&self) -> Option<mpsc::Receiver<NodeId>> {
+        self.network.disconnects()
     }
 
     /// Starts accepting other nodes' requests.
@@ -66,9 +66,9 @@ impl Peers {
     }
 }
 
-struct Nobody;
+struct NoNetwork;
 
-impl PeerNetwork for Nobody {
+impl PeerNetwork for NoNetwork {
     fn exchange(&self, to: NodeId, _: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
         Box::pin(std::future::ready(Err(PeerError::unreachable(to, "this node has no peer port"))))
     }

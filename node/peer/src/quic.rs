@@ -20,20 +20,30 @@ mod congestion;
 mod dial;
 mod exchange;
 mod frame;
-mod gate;
 mod greet;
+mod handshake_limiter;
 mod link;
-mod logged;
+mod refusal_log;
 mod serve;
 mod shared;
 mod upkeep;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+#[cfg(test)]
+pub(crate) use body::BODY_IDLE_TIMEOUT;
+pub use check::{CheckError, ConnectivityReport};
+pub use config::PeerConfig;
+pub(crate) use config::bind;
+pub(crate) use dial::SERVER_NAME;
 use flotilla_base::{BootId, NodeId};
 use flotilla_runtime::{BoxFuture, Host, Published};
 use flotilla_state::View;
+#[cfg(any(test, feature = "test-support"))]
+pub use frame::rewrite_frames;
+pub(crate) use handshake_limiter::rate_limit_key;
 use quinn::{Endpoint, TokioRuntime, VarInt};
+use shared::{ClusterContext, QuicShared};
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
@@ -41,21 +51,10 @@ use crate::{
     Router,
 };
 
-#[cfg(test)]
-pub(crate) use body::SILENCE;
-pub use check::{CheckError, Checked};
-pub use config::PeerConfig;
-pub(crate) use config::bind;
-pub(crate) use dial::SERVER_NAME;
-#[cfg(any(test, feature = "test-support"))]
-pub use frame::rewrite_frames;
-pub(crate) use gate::who;
-use shared::{Context, Shared};
-
 /// The close code for a node that is stopping.
-const STOPPING: VarInt = VarInt::from_u32(4);
+const CLOSE_STOPPING: VarInt = VarInt::from_u32(4);
 /// How long to wait for the close frames to be sent at shutdown.
-const CLOSE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The dependencies and settings of a [`Quic`] transport.
 pub struct QuicParts {
@@ -80,7 +79,7 @@ pub enum BindError {
 
 /// The node's peer port. After [`Quic::bind`], call [`Quic::connect`] to enable outgoing requests and
 /// [`PeerNetwork::serve`] to accept incoming ones.
-pub struct Quic(Arc<Shared>);
+pub struct Quic(Arc<QuicShared>);
 
 impl Quic {
     /// Binds the sockets, without sending or accepting anything yet. Must be called within a tokio runtime.
@@ -95,12 +94,12 @@ impl Quic {
                 .and_then(|socket| Endpoint::new(parts.config.endpoint(), None, socket, Arc::new(TokioRuntime)));
             endpoints.push(bound.map_err(|source| BindError::Bind { address, source })?);
         }
-        Ok(Self(Arc::new(Shared::new(parts, endpoints)?)))
+        Ok(Self(Arc::new(QuicShared::new(parts, endpoints)?)))
     }
 
     /// Sets the member directory and the greeting, which enables dialling other nodes. Assembly calls this once.
     pub fn connect(&self, view: Published<View>, directory: Arc<dyn Directory>, greeting: Arc<dyn Greeting>) {
-        if self.0.context.set(Context { view, directory, greeting }).is_ok() {
+        if self.0.context.set(ClusterContext { view, directory, greeting }).is_ok() {
             let shared = self.0.clone();
             self.0.host.tasks.spawn("peer upkeep", async move { upkeep::run(shared).await });
         }
@@ -108,7 +107,7 @@ impl Quic {
 
     /// Sets the handler for nodes that want to join or to renew their certificate. Call this once, before
     /// [`PeerNetwork::serve`].
-    pub fn enrol_by(&self, enrol: Arc<dyn Enrol>) {
+    pub fn set_enrol_handler(&self, enrol: Arc<dyn Enrol>) {
         let _ = self.0.enrol.set(enrol);
     }
 
@@ -134,7 +133,7 @@ impl Quic {
     ///
     /// # Errors
     /// [`CheckError`] says which step failed.
-    pub async fn check(&self, address: &str) -> Result<Checked, CheckError> {
+    pub async fn check(&self, address: &str) -> Result<ConnectivityReport, CheckError> {
         check::check(&self.0, address).await
     }
 
@@ -143,11 +142,11 @@ impl Quic {
     pub async fn close(&self) {
         self.0.closing.cancel();
         for endpoint in &self.0.endpoints {
-            endpoint.close(STOPPING, b"the node stops");
+            endpoint.close(CLOSE_STOPPING, b"the node stops");
         }
         for endpoint in &self.0.endpoints {
-            let _ = timeout(CLOSE, endpoint.wait_idle()).await;
-            give_back(endpoint);
+            let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+            release_port(endpoint);
         }
     }
 }
@@ -155,7 +154,7 @@ impl Quic {
 /// Frees the endpoint's port for an in-process restart by rebinding it to a throwaway socket. Dropping the endpoint is
 /// not enough, because it is in a reference cycle with the greeting. It is rebound twice because quinn keeps the
 /// previous socket until the new one has received data.
-fn give_back(endpoint: &Endpoint) {
+fn release_port(endpoint: &Endpoint) {
     for _ in 0..2 {
         let other = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0));
         if let Err(error) = other.and_then(|socket| endpoint.rebind(socket)) {
@@ -182,7 +181,7 @@ impl PeerNetwork for Quic {
 
     fn serve(&self, router: Arc<Router>) {
         if self.0.router.set(router).is_ok() {
-            self.0.accept_from_now_on();
+            self.0.start_accepting();
             for endpoint in &self.0.endpoints {
                 let (shared, endpoint) = (self.0.clone(), endpoint.clone());
                 self.0.host.tasks.spawn("peer accept", async move { accept::run(shared, endpoint).await });
@@ -190,7 +189,7 @@ impl PeerNetwork for Quic {
         }
     }
 
-    fn lost(&self) -> Option<mpsc::Receiver<NodeId>> {
-        self.0.lost.subscribe()
+    fn disconnects(&self) -> Option<mpsc::Receiver<NodeId>> {
+        self.0.disconnects.subscribe()
     }
 }

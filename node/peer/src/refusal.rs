@@ -3,7 +3,7 @@ use quinn::VarInt;
 /// The reason why a node was refused or its connection was closed. It is sent as the QUIC close code, so the refused
 /// node can report it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
-pub enum Refusal {
+pub enum PeerRefusal {
     #[error("its certificate was issued by an authority that this cluster does not know")]
     ForeignAuthority,
     #[error("its certificate belongs to another cluster")]
@@ -40,29 +40,29 @@ pub enum Refusal {
     Lost,
 }
 
-const ALL: [(Refusal, &str); 16] = [
-    (Refusal::ForeignAuthority, "foreign_authority"),
-    (Refusal::ForeignCluster, "foreign_cluster"),
-    (Refusal::Expired, "expired"),
-    (Refusal::NoCertificate, "no_certificate"),
-    (Refusal::WrongKey, "wrong_key"),
-    (Refusal::Removed, "removed"),
-    (Refusal::Unknown, "unknown"),
-    (Refusal::WrongNode, "wrong_node"),
-    (Refusal::RolledBack, "rolled_back"),
-    (Refusal::Unwelcome, "unwelcome"),
-    (Refusal::Malformed, "malformed"),
-    (Refusal::Oversized, "oversized"),
-    (Refusal::Silent, "silent"),
-    (Refusal::Crowded, "crowded"),
-    (Refusal::NoEnrolment, "no_enrolment"),
-    (Refusal::Lost, "lost"),
+const ALL: [(PeerRefusal, &str); 16] = [
+    (PeerRefusal::ForeignAuthority, "foreign_authority"),
+    (PeerRefusal::ForeignCluster, "foreign_cluster"),
+    (PeerRefusal::Expired, "expired"),
+    (PeerRefusal::NoCertificate, "no_certificate"),
+    (PeerRefusal::WrongKey, "wrong_key"),
+    (PeerRefusal::Removed, "removed"),
+    (PeerRefusal::Unknown, "unknown"),
+    (PeerRefusal::WrongNode, "wrong_node"),
+    (PeerRefusal::RolledBack, "rolled_back"),
+    (PeerRefusal::Unwelcome, "unwelcome"),
+    (PeerRefusal::Malformed, "malformed"),
+    (PeerRefusal::Oversized, "oversized"),
+    (PeerRefusal::Silent, "silent"),
+    (PeerRefusal::Crowded, "crowded"),
+    (PeerRefusal::NoEnrolment, "no_enrolment"),
+    (PeerRefusal::Lost, "lost"),
 ];
 
 /// The close code of the first refusal. Lower codes are for closes that are not refusals.
 const FIRST_CODE: u32 = 0x100;
 
-impl Refusal {
+impl PeerRefusal {
     /// Returns the metric label. Labels must never be renamed.
     pub fn label(self) -> &'static str {
         ALL.iter().find(|(refusal, _)| *refusal == self).map_or("other", |(_, label)| label)
@@ -70,18 +70,18 @@ impl Refusal {
 
     /// Returns whether the refusal lasts until an operator or the refused node does something about it. Other refusals
     /// can pass by themselves. For example, an unknown node may have just joined.
-    pub(crate) fn stays(self) -> bool {
+    pub(crate) fn is_persistent(self) -> bool {
         !matches!(self, Self::Unknown | Self::Crowded | Self::Silent | Self::Unwelcome)
     }
 
     /// Returns the close code, which is derived from the refusal's position in `ALL`.
     pub(crate) fn code(self) -> VarInt {
-        let place = ALL.iter().position(|(refusal, _)| *refusal == self).unwrap_or(ALL.len());
-        VarInt::from_u32(FIRST_CODE + u32::try_from(place).unwrap_or(u32::MAX - FIRST_CODE))
+        let index = ALL.iter().position(|(refusal, _)| *refusal == self).unwrap_or(ALL.len());
+        VarInt::from_u32(FIRST_CODE + u32::try_from(index).unwrap_or(u32::MAX - FIRST_CODE))
     }
 
-    pub(crate) fn of_code(code: VarInt) -> Option<Self> {
-        let place = usize::try_from(code.into_inner().checked_sub(u64::from(FIRST_CODE))?).ok()?;
-        ALL.get(place).map(|(refusal, _)| *refusal)
+    pub(crate) fn from_code(code: VarInt) -> Option<Self> {
+        let index = usize::try_from(code.into_inner().checked_sub(u64::from(FIRST_CODE))?).ok()?;
+        ALL.get(index).map(|(refusal, _)| *refusal)
     }
 }

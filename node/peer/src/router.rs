@@ -1,7 +1,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, Epoch, LogIndex, Seen, codec};
+use flotilla_base::{AppliedPosition, ByteLen, Epoch, LogIndex, codec};
 use flotilla_runtime::{BoxFuture, ByteStream, Published};
 use flotilla_state::View;
 use tokio::time::timeout;
@@ -17,14 +17,14 @@ pub(crate) const HEAD_LIMIT: ByteLen = ByteLen::kib(512);
 
 /// How long a request waits for this node to apply the log up to the caller's index. If this node is further behind,
 /// the caller should ask another one.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Mounted = Box<dyn Fn(Peer, Bytes, ByteStream) -> BoxFuture<'static, Response> + Send + Sync>;
+type Handler = Box<dyn Fn(Peer, Bytes, ByteStream) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// Dispatches each incoming request to the handler of its protocol.
 pub struct Router {
     view: Published<View>,
-    mounted: BTreeMap<Kind, (Mounted, bool)>,
+    mounted: BTreeMap<Kind, (Handler, bool)>,
 }
 
 impl Router {
@@ -39,7 +39,7 @@ impl Router {
     #[must_use]
     pub fn mount<P: Protocol>(mut self, server: &Arc<impl Serve<P>>) -> Self {
         let server = server.clone();
-        let mounted: Mounted = Box::new(move |from, head, body| {
+        let mounted: Handler = Box::new(move |from, head, body| {
             let server = server.clone();
             Box::pin(async move {
                 let malformed = |error: codec::CodecError| Fault::new(FaultKind::Malformed, error.to_string());
@@ -78,14 +78,14 @@ impl Router {
 
     async fn catch_up(&self, index: LogIndex) -> Result<(), Fault> {
         let mut view = self.view.clone();
-        match timeout(CATCH_UP, view.wait_until(|view| view.applied >= index)).await {
+        match timeout(CATCH_UP_TIMEOUT, view.wait_until(|view| view.applied >= index)).await {
             Ok(Some(_)) => Ok(()),
             _ => Err(Fault::new(FaultKind::Behind, format!("has not applied entry {}", index.0))),
         }
     }
 }
 
-pub(crate) fn seen(view: &Published<View>) -> Seen {
+pub(crate) fn seen(view: &Published<View>) -> AppliedPosition {
     let view = view.load();
-    Seen { epoch: view.meta.cluster_epoch, index: view.applied }
+    AppliedPosition { epoch: view.meta.cluster_epoch, index: view.applied }
 }

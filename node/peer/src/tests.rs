@@ -1,10 +1,10 @@
-mod world;
+mod fixtures;
 
 mod admission;
 mod bench;
 mod bodies;
-mod detecting;
 mod enrolment;
 mod exchanges;
+mod failure_detection;
 mod hostile;
 mod identity;

@@ -9,7 +9,7 @@ use crate::{Owners, RingKey, RingNode, ring::Ring};
 
 /// Number of nodes beyond a key's owners that a read asks. An owner may be gone, and its successor may not have the key
 /// yet.
-const READ_BEYOND: usize = 2;
+const EXTRA_READ_CANDIDATES: usize = 2;
 
 /// Number of members of a lease. With three, a majority survives the loss of one.
 const LEASE_MEMBERS: usize = 3;
@@ -39,12 +39,12 @@ impl ClusterMap {
     /// Builds the map from each epoch's nodes, in any order. A founded cluster has at least one epoch. If a node is
     /// listed twice, its first entry is used.
     pub fn new(epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
-        Self::default().renewed(epochs)
+        Self::default().rebuild(epochs)
     }
 
     /// Like [`ClusterMap::new`], but reuses the rings of `self` whose members are unchanged.
     #[must_use]
-    pub fn renewed(&self, mut epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
+    pub fn rebuild(&self, mut epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
         epochs.sort_by_key(|(epoch, _)| std::cmp::Reverse(*epoch));
         epochs.dedup_by_key(|(epoch, _)| *epoch);
         let mut next = Self { epochs: Vec::with_capacity(epochs.len()) };
@@ -58,25 +58,25 @@ impl ClusterMap {
             let sharing = || nodes.iter().filter(|node| node.weight > 0);
             let has_home = sharing().any(|node| !node.dr);
             let cluster: Vec<RingNode> = sharing().filter(|node| !(has_home && node.dr)).cloned().collect();
-            let mut made: Vec<(String, Arc<Ring>)> = Vec::new();
+            let mut built: Vec<(String, Arc<Ring>)> = Vec::new();
             for (region, members) in by_region {
-                let ring = self.ring(&next, &[], members);
-                made.push((region, ring));
+                let ring = self.reuse_or_build_ring(&next, &[], members);
+                built.push((region, ring));
             }
-            let cluster = self.ring(&next, &made, cluster);
-            next.epochs.push(EpochRings { epoch, nodes, regions: made.into_iter().collect(), cluster });
+            let cluster = self.reuse_or_build_ring(&next, &built, cluster);
+            next.epochs.push(EpochRings { epoch, nodes, regions: built.into_iter().collect(), cluster });
         }
         next
     }
 
     /// Returns an existing ring with these members, or builds a new one.
-    fn ring(&self, next: &Self, made: &[(String, Arc<Ring>)], members: Vec<RingNode>) -> Arc<Ring> {
+    fn reuse_or_build_ring(&self, next: &Self, built: &[(String, Arc<Ring>)], members: Vec<RingNode>) -> Arc<Ring> {
         let known = self.epochs.iter().chain(&next.epochs);
         let known = known.flat_map(|rings| rings.regions.values().chain([&rings.cluster]));
-        let mut known = known.chain(made.iter().map(|(_, ring)| ring));
+        let mut known = known.chain(built.iter().map(|(_, ring)| ring));
         match known.find(|ring| ring.members() == members) {
             Some(ring) => ring.clone(),
-            None => Arc::new(Ring::of(members)),
+            None => Arc::new(Ring::new(members)),
         }
     }
 
@@ -106,7 +106,7 @@ impl ClusterMap {
     }
 
     /// Returns the nodes on the region's ring in the current epoch. The list is empty if no node there has a share.
-    pub fn sharing(&self, region: &str) -> &[RingNode] {
+    pub fn ring_members(&self, region: &str) -> &[RingNode] {
         self.current().and_then(|rings| rings.regions.get(region)).map_or(&[], |ring| ring.members())
     }
 
@@ -122,8 +122,8 @@ impl ClusterMap {
 
     /// Returns up to `limit` distinct nodes for `key` in the current epoch, in ring order, starting with one from each
     /// zone. A region in which no node has a share uses the cluster-wide ring.
-    pub fn candidates(&self, region: &str, key: RingKey, most: usize) -> Owners {
-        self.current().map_or_else(Owners::default, |rings| rings.ring(region).candidates(key, most))
+    pub fn candidates(&self, region: &str, key: RingKey, limit: usize) -> Owners {
+        self.current().map_or_else(Owners::default, |rings| rings.ring(region).candidates(key, limit))
     }
 
     /// Returns the nodes that store the `copies` copies of a key. There are fewer if the region has fewer nodes with a
@@ -143,12 +143,12 @@ impl ClusterMap {
     /// Returns the nodes that may have the key according to the rings of all regions and epochs, newest epoch first.
     /// Nodes that have left the cluster are omitted. Copies that are named in a blob's record are not included.
     pub fn read_set(&self, key: RingKey, copies: usize) -> Vec<NodeId> {
-        let is_here = |node: NodeId| self.current().is_some_and(|rings| rings.node(node).is_some());
+        let is_present = |node: NodeId| self.current().is_some_and(|rings| rings.node(node).is_some());
         let mut seen = BTreeSet::new();
         let mut nodes = Vec::new();
         for ring in self.epochs.iter().flat_map(|rings| rings.regions.values()) {
-            let asked = ring.candidates(key, copies.saturating_add(READ_BEYOND));
-            nodes.extend(asked.iter().filter(|node| is_here(*node) && seen.insert(*node)));
+            let candidates = ring.candidates(key, copies.saturating_add(EXTRA_READ_CANDIDATES));
+            nodes.extend(candidates.iter().filter(|node| is_present(*node) && seen.insert(*node)));
         }
         nodes
     }

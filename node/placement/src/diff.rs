@@ -5,7 +5,7 @@ const SAMPLES: u64 = 4_096;
 
 /// The effect of a ring change on one key's owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Move {
+pub struct OwnerChange {
     /// The nodes that became owners.
     pub gained: Owners,
     /// The nodes that are no longer owners.
@@ -13,11 +13,17 @@ pub struct Move {
 }
 
 /// Returns how the key's owners differ between two maps, or `None` if they are the same set.
-pub fn ring_diff(before: &ClusterMap, after: &ClusterMap, region: &str, key: RingKey, copies: usize) -> Option<Move> {
+pub fn ring_diff(
+    before: &ClusterMap,
+    after: &ClusterMap,
+    region: &str,
+    key: RingKey,
+    copies: usize,
+) -> Option<OwnerChange> {
     let (old, new) = (before.owners(region, key, copies), after.owners(region, key, copies));
     let gained: Owners = new.iter().filter(|node| !old.contains(*node)).collect();
     let lost: Owners = old.iter().filter(|node| !new.contains(*node)).collect();
-    (!gained.is_empty() || !lost.is_empty()).then_some(Move { gained, lost })
+    (!gained.is_empty() || !lost.is_empty()).then_some(OwnerChange { gained, lost })
 }
 
 /// Estimates the fraction of all copies that a ring change assigns to a different node, and that must therefore be

@@ -18,10 +18,10 @@ pub fn better_leaders(nodes: &[VoterCandidate], voters: &BTreeSet<NodeId>, leade
         *count += 1;
         *is_home |= node.home;
     }
-    let held = voting.iter().find(|node| node.node == leader).and_then(|node| regions.get(node.region.as_str()));
-    let best = regions.iter().max_by_key(|(_, worth)| **worth);
-    let (Some(held), Some((best, worth))) = (held, best) else { return BTreeSet::new() };
-    if held >= worth {
+    let leader_rank = voting.iter().find(|node| node.node == leader).and_then(|node| regions.get(node.region.as_str()));
+    let best = regions.iter().max_by_key(|(_, rank)| **rank);
+    let (Some(leader_rank), Some((best, rank))) = (leader_rank, best) else { return BTreeSet::new() };
+    if leader_rank >= rank {
         return BTreeSet::new();
     }
     voting.iter().filter(|node| node.region == **best && node.is_ready()).map(|node| node.node).collect()
@@ -30,7 +30,7 @@ pub fn better_leaders(nodes: &[VoterCandidate], voters: &BTreeSet<NodeId>, leade
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Fate, VOTER_LAG_MAX};
+    use crate::{MAX_VOTER_LAG, NodeDisposition};
 
     fn node(id: u64, region: &str) -> VoterCandidate {
         VoterCandidate {
@@ -41,7 +41,7 @@ mod tests {
             dr: false,
             alive: true,
             lag: Some(0),
-            fate: Fate::Stays,
+            disposition: NodeDisposition::Staying,
         }
     }
 
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_is_where_most_vote_and_at_home_of_several_such() {
+    fn the_leader_belongs_in_the_region_with_most_voters_and_home_breaks_ties() {
         let two = [node(1, "home"), node(2, "home"), node(3, "far"), node(4, "far"), node(5, "far")];
         assert_eq!(better_leaders(&two, &ids(&[1, 2, 3]), NodeId(3)), ids(&[1, 2]));
         assert_eq!(better_leaders(&two, &ids(&[1, 2, 3]), NodeId(1)), ids(&[]));
@@ -65,9 +65,9 @@ mod tests {
     }
 
     #[test]
-    fn who_is_behind_or_silent_does_not_lead() {
+    fn a_lagging_or_silent_voter_is_not_a_better_leader() {
         let silent = VoterCandidate { alive: false, ..node(1, "home") };
-        let behind = VoterCandidate { lag: Some(VOTER_LAG_MAX), ..node(2, "home") };
+        let behind = VoterCandidate { lag: Some(MAX_VOTER_LAG), ..node(2, "home") };
         let nodes = [silent, behind, node(3, "home"), node(4, "far")];
         assert_eq!(better_leaders(&nodes, &ids(&[1, 2, 4]), NodeId(4)), ids(&[]));
         assert_eq!(better_leaders(&nodes, &ids(&[1, 2, 3, 4]), NodeId(4)), ids(&[3]));

@@ -19,9 +19,8 @@ mod tests;
 mod voters;
 
 pub use cluster_map::ClusterMap;
-pub use diff::{Move, moved_share, ring_diff};
+pub use diff::{OwnerChange, moved_share, ring_diff};
 pub use leader::better_leaders;
-pub use owners::{OWNERS_MAX, Owners, RingKey};
-pub use ring::RingNode;
-pub use ring::{POINTS_PER_WEIGHT, WEIGHT_MAX};
-pub use voters::{Fate, VOTER_LAG_MAX, VoterCandidate, choose_voters};
+pub use owners::{MAX_OWNERS, Owners, RingKey};
+pub use ring::{MAX_WEIGHT, POINTS_PER_WEIGHT, RingNode};
+pub use voters::{MAX_VOTER_LAG, NodeDisposition, VoterCandidate, choose_voters};

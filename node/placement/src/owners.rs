@@ -3,7 +3,7 @@ use std::fmt;
 use flotilla_base::NodeId;
 
 /// Maximum number of nodes that one ring lookup returns.
-pub const OWNERS_MAX: usize = 8;
+pub const MAX_OWNERS: usize = 8;
 
 /// A position on a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,7 +21,7 @@ impl RingKey {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Owners {
     /// Elements after `len` are zero, so that equal lists compare equal.
-    nodes: [NodeId; OWNERS_MAX],
+    nodes: [NodeId; MAX_OWNERS],
     len: usize,
 }
 
@@ -52,8 +52,8 @@ impl Owners {
 
     /// Appends a node. Does nothing if the list already has [`MAX_OWNERS`] nodes.
     pub(crate) fn push(&mut self, node: NodeId) {
-        if let Some(place) = self.nodes.get_mut(self.len) {
-            *place = node;
+        if let Some(slot) = self.nodes.get_mut(self.len) {
+            *slot = node;
             self.len += 1;
         }
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use flotilla_base::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{OWNERS_MAX, Owners, RingKey};
+use crate::{MAX_OWNERS, Owners, RingKey};
 
 /// Number of virtual nodes per unit of weight. A node's share has a relative standard deviation of 1/√n, so a 10 %
 /// deviation is 4.5 of those. With 1,024, which is enough for two copies on one ring, small zones would sometimes
@@ -13,7 +13,7 @@ use crate::{OWNERS_MAX, Owners, RingKey};
 pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
 /// The maximum effective weight. A ring of 32 nodes with this weight has a million points.
-pub const WEIGHT_MAX: u32 = 16;
+pub const MAX_WEIGHT: u32 = 16;
 
 /// The properties of a node that determine its place on a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,20 +36,20 @@ pub(crate) struct Ring {
     /// The virtual nodes, each as a position and an index into `members`.
     points: Vec<(u64, u16)>,
     /// Element `n` is the number of zones that have more than `n` members.
-    zones_above: [usize; OWNERS_MAX],
+    zones_above: [usize; MAX_OWNERS],
 }
 
 /// The candidates picked so far, with their zones.
 #[derive(Default)]
 struct Picked {
     owners: Owners,
-    zones: [u16; OWNERS_MAX],
+    zones: [u16; MAX_OWNERS],
 }
 
 impl Ring {
     /// Builds a ring. `members` must be distinct, sorted by id, and have a share. Zones with the same name in different
     /// regions are different zones.
-    pub(crate) fn of(members: Vec<RingNode>) -> Self {
+    pub(crate) fn new(members: Vec<RingNode>) -> Self {
         let mut numbers: BTreeMap<(&str, &str), (u16, usize)> = BTreeMap::new();
         let mut zones = Vec::with_capacity(members.len());
         for member in &members {
@@ -74,15 +74,15 @@ impl Ring {
 
     /// Returns the first distinct nodes on the ring from `key` on: one from each zone, then a second from each, and so
     /// on. Returns at most `limit` nodes, and never more than [`MAX_OWNERS`].
-    pub(crate) fn candidates(&self, key: RingKey, most: usize) -> Owners {
-        let most = most.min(OWNERS_MAX).min(self.members.len());
+    pub(crate) fn candidates(&self, key: RingKey, limit: usize) -> Owners {
+        let limit = limit.min(MAX_OWNERS).min(self.members.len());
         let start = self.points.partition_point(|(position, _)| *position < key.0);
         let (before, after) = self.points.split_at(start);
         let mut picked = Picked::default();
         for (round, zones) in self.zones_above.into_iter().enumerate() {
             let mut left = zones;
             for (_, member) in after.iter().chain(before) {
-                if left == 0 || picked.owners.len() >= most {
+                if left == 0 || picked.owners.len() >= limit {
                     break;
                 }
                 left -= usize::from(self.pick(&mut picked, *member, round));
@@ -134,7 +134,7 @@ impl fmt::Debug for Ring {
 /// higher weight only adds positions.
 fn positions(member: &RingNode) -> impl Iterator<Item = u64> {
     let mut stream = blake3::Hasher::new().update(&member.id.0.to_le_bytes()).finalize_xof();
-    let count = member.weight.min(WEIGHT_MAX) * POINTS_PER_WEIGHT;
+    let count = member.weight.min(MAX_WEIGHT) * POINTS_PER_WEIGHT;
     (0..count).map(move |_| {
         let mut position = [0; 8];
         stream.fill(&mut position);

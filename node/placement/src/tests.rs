@@ -1,4 +1,4 @@
-//! The properties that the crate claims.
+//! Tests of the cluster map, the ring and the choice of voters.
 
 mod map;
 mod ring;

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_base::NodeId;
 
 /// A node must lag fewer than this many log entries to become a voter.
-pub const VOTER_LAG_MAX: u64 = 100;
+pub const MAX_VOTER_LAG: u64 = 100;
 /// The smallest number of voters that tolerates the loss of one.
-const BEAR_A_LOSS: usize = 3;
+const MIN_FAULT_TOLERANT_VOTERS: usize = 3;
 
 /// Whether a node is staying in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    Stays,
+pub enum NodeDisposition {
+    Staying,
     /// An operator is removing the node, so the number of voters may shrink.
-    Leaves,
+    Leaving,
     /// The node was unreachable for too long. It loses its vote once another node can replace it.
     Lost,
 }
@@ -31,13 +31,13 @@ pub struct VoterCandidate {
     pub alive: bool,
     /// Number of log entries that the node lacks, or `None` if unknown.
     pub lag: Option<u64>,
-    pub fate: Fate,
+    pub disposition: NodeDisposition,
 }
 
 impl VoterCandidate {
     /// Returns whether the node is alive and nearly caught up with the log.
     pub(crate) fn is_ready(&self) -> bool {
-        self.alive && self.lag.is_some_and(|lag| lag < VOTER_LAG_MAX)
+        self.alive && self.lag.is_some_and(|lag| lag < MAX_VOTER_LAG)
     }
 }
 
@@ -51,23 +51,24 @@ impl VoterCandidate {
 ///   could replace them.
 pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wanted: usize) -> BTreeSet<NodeId> {
     let nodes: BTreeMap<NodeId, &VoterCandidate> = nodes.iter().map(|node| (node.node, node)).collect();
-    let fate = |node: &NodeId| nodes.get(node).map_or(Fate::Leaves, |node| node.fate);
+    let disposition = |node: &NodeId| nodes.get(node).map_or(NodeDisposition::Leaving, |node| node.disposition);
     let is_recovery_needed = is_recovery_needed(&nodes, current);
-    let may_vote = |node: &VoterCandidate| node.fate == Fate::Stays && (!node.dr || is_recovery_needed);
+    let may_vote =
+        |node: &VoterCandidate| node.disposition == NodeDisposition::Staying && (!node.dr || is_recovery_needed);
 
     let staying = nodes.values().filter(|node| current.contains(&node.node) && may_vote(node));
     let mut chosen: BTreeMap<NodeId, &VoterCandidate> = staying.map(|node| (node.node, *node)).collect();
     let newcomers = nodes.values().filter(|node| !current.contains(&node.node) && may_vote(node) && node.is_ready());
     let mut newcomers: BTreeMap<NodeId, &VoterCandidate> = newcomers.map(|node| (node.node, *node)).collect();
 
-    let leaving = current.iter().filter(|node| fate(node) == Fate::Leaves).count();
+    let leaving = current.iter().filter(|node| disposition(node) == NodeDisposition::Leaving).count();
     let available = chosen.len() + newcomers.len();
-    let target = odd(wanted.max(1)).min(odd(available));
+    let target = round_down_to_odd(wanted.max(1)).min(round_down_to_odd(available));
     // Only an operator's removal may reduce the number of voters. A lost node or an outage does not.
-    let least = if leaving == 0 { current.len() } else { odd(current.len() - leaving) };
-    let least = least.min(odd(wanted.max(1)));
+    let min_voters = if leaving == 0 { current.len() } else { round_down_to_odd(current.len() - leaving) };
+    let min_voters = min_voters.min(round_down_to_odd(wanted.max(1)));
 
-    while chosen.len() > target.max(least) {
+    while chosen.len() > target.max(min_voters) {
         let Some(worst) = worst(&chosen) else { break };
         chosen.remove(&worst);
     }
@@ -78,11 +79,11 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
         }
     }
     if chosen.keys().eq(current) {
-        exchange(&mut chosen, &newcomers);
+        improve_spread(&mut chosen, &newcomers);
     }
     let mut set: BTreeSet<NodeId> = chosen.into_keys().collect();
-    for lost in current.iter().filter(|node| fate(node) == Fate::Lost) {
-        if set.len() < least {
+    for lost in current.iter().filter(|node| disposition(node) == NodeDisposition::Lost) {
+        if set.len() < min_voters {
             set.insert(*lost);
         }
     }
@@ -93,52 +94,56 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
 /// Returns whether disaster recovery nodes may vote. They do after a promotion, and the first other node to return must
 /// not replace three of them.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
-    let staying = || nodes.values().filter(|node| node.fate == Fate::Stays);
+    let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);
     let does_vote = staying().any(|node| node.dr && current.contains(&node.node));
-    let heirs = others().filter(|node| current.contains(&node.node) || node.is_ready()).count();
-    others().next().is_none() || (does_vote && heirs < odd(current.len()).min(BEAR_A_LOSS))
+    let replacements = others().filter(|node| current.contains(&node.node) || node.is_ready()).count();
+    others().next().is_none()
+        || (does_vote && replacements < round_down_to_odd(current.len()).min(MIN_FAULT_TOLERANT_VOTERS))
 }
 
 /// Returns the largest odd number up to `n`, or 0 for 0.
-fn odd(n: usize) -> usize {
+fn round_down_to_odd(n: usize) -> usize {
     if n.is_multiple_of(2) { n.saturating_sub(1) } else { n }
 }
 
 /// Scores how unevenly a set of voters is spread. Lower is better. The score compares the concentration in regions
 /// first, then in zones, and then the number of voters outside the home region.
-fn crowding<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usize, usize, usize) {
+fn spread_penalty<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usize, usize, usize) {
     let mut regions: BTreeMap<&str, usize> = BTreeMap::new();
     let mut zones: BTreeMap<(&str, &str), usize> = BTreeMap::new();
-    let mut abroad = 0;
+    let mut outside_home = 0;
     for node in set {
-        abroad += usize::from(!node.home);
+        outside_home += usize::from(!node.home);
         *regions.entry(&node.region).or_default() += 1;
         *zones.entry((&node.region, &node.zone)).or_default() += 1;
     }
     let squares = |counts: &mut dyn Iterator<Item = &usize>| counts.map(|count| count * count).sum::<usize>();
-    (squares(&mut regions.values()), squares(&mut zones.values()), abroad)
+    (squares(&mut regions.values()), squares(&mut zones.values()), outside_home)
 }
 
 /// Returns the voter whose removal leaves the best spread. Ties go to a node that is down, then to the highest id.
 fn worst(chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
-    let without = |gone: NodeId| crowding(chosen.values().filter(move |node| node.node != gone));
+    let without = |gone: NodeId| spread_penalty(chosen.values().filter(move |node| node.node != gone));
     let rank = |node: &VoterCandidate| (without(node.node), node.alive, std::cmp::Reverse(node.node));
     chosen.values().min_by_key(|node| rank(node)).map(|node| node.node)
 }
 
 /// Returns the new voter that gives the best spread. Ties go to the lowest id.
 fn best(newcomers: &BTreeMap<NodeId, &VoterCandidate>, chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
-    let with = |node: &VoterCandidate| crowding(chosen.values().chain([&node]));
+    let with = |node: &VoterCandidate| spread_penalty(chosen.values().chain([&node]));
     newcomers.values().min_by_key(|node| (with(node), node.node)).map(|node| node.node)
 }
 
 /// Swaps one voter for one new node, if that improves the spread.
-fn exchange<'a>(chosen: &mut BTreeMap<NodeId, &'a VoterCandidate>, newcomers: &BTreeMap<NodeId, &'a VoterCandidate>) {
-    let now = crowding(chosen.values());
+fn improve_spread<'a>(
+    chosen: &mut BTreeMap<NodeId, &'a VoterCandidate>,
+    newcomers: &BTreeMap<NodeId, &'a VoterCandidate>,
+) {
+    let now = spread_penalty(chosen.values());
     let pairs = chosen.keys().flat_map(|out| newcomers.values().map(move |new| (*out, *new)));
     let after = |out: NodeId, new: &VoterCandidate| {
-        crowding(chosen.values().filter(move |node| node.node != out).chain([&new]))
+        spread_penalty(chosen.values().filter(move |node| node.node != out).chain([&new]))
     };
     let best = pairs
         .map(|(out, new)| (after(out, new), new.node, out, new))

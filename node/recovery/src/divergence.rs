@@ -5,9 +5,9 @@
 //! running node. Checking whether an image can be replayed (pushed again), and replaying it, does.
 
 mod error;
-mod keep;
 mod manifests;
 mod replay;
+mod retention;
 #[cfg(test)]
 mod tests;
 
@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, path::Path, process::ExitCode, sync::Arc};
 
 use flotilla_aws::flotilla::PromotionRecord;
 use flotilla_base::{LogIndex, Timestamp, causes};
-use flotilla_cli::{Client, ClientOptions, DivergenceOptions, connect, table, usual_folder};
+use flotilla_cli::{Client, ClientOptions, DivergenceOptions, connect, default_data_folder, table};
 use flotilla_consensus::{FormerLog, FormerLogError};
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::access::PrincipalArn;
@@ -24,29 +24,31 @@ use flotilla_service::subject_of;
 use flotilla_state::{Command, CommandBatch, Op, Promotion, PushImage};
 use serde::Serialize;
 
+pub use self::retention::retain_replayable_layers;
 use self::{error::DivergenceError, manifests::Manifests};
-use crate::parting::{self, Ending, Parting, PartingError};
-
-pub use self::keep::keep_replayable;
+use crate::{
+    divergence_point,
+    divergence_point::{DivergencePoint, LogEnding, PartingError},
+};
 
 /// Maximum number of changes listed per log and invocation. They take a few megabytes.
-const MOST: usize = 10_000;
+const MAX_LISTED_CHANGES: usize = 10_000;
 
 #[derive(Debug, Serialize)]
 struct Divergence {
     /// The former logs, in the order in which they were set aside.
-    logs: Vec<PartedLog>,
+    logs: Vec<FormerLogReport>,
 }
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct PartedLog {
+struct FormerLogReport {
     folder: String,
-    reason: Reason,
+    reason: SetAsideReason,
     /// The promotion that ended this log. Set only if `reason` is `PROMOTION`.
     #[serde(skip_serializing_if = "Option::is_none")]
     promotion: Option<PromotionRecord>,
-    changes: Vec<Change>,
+    changes: Vec<VoidChange>,
     /// The time until which this node keeps the layers of the listed images.
     #[serde(skip_serializing_if = "Option::is_none")]
     replayable_until: Option<String>,
@@ -66,7 +68,7 @@ struct PartedLog {
 /// The reason why a log was set aside.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Reason {
+enum SetAsideReason {
     Promotion,
     Absence,
     NotJoinedYet,
@@ -77,7 +79,7 @@ enum Reason {
 /// One void change, described in the terms of the audit log.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Change {
+struct VoidChange {
     log_index: u64,
     time: String,
     principal: String,
@@ -87,14 +89,14 @@ struct Change {
     digest: Option<String>,
     /// Whether the image can be replayed. Set only for pushes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    replay: Option<Replay>,
+    replay: Option<ReplayStatus>,
     #[serde(skip)]
-    pushed: Option<Pushed>,
+    pushed: Option<PushedImage>,
 }
 
 /// The repository, tag and digest of a pushed image.
 #[derive(Debug, PartialEq, Eq)]
-struct Pushed {
+struct PushedImage {
     repository: Name,
     tag: Option<Tag>,
     digest: Digest,
@@ -103,7 +105,7 @@ struct Pushed {
 /// Whether an image can be pushed again without uploading its layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Replay {
+enum ReplayStatus {
     Possible,
     /// The log does not contain the image's manifest.
     NoManifest,
@@ -114,24 +116,24 @@ enum Replay {
 }
 
 /// The output of the command.
-struct Answer {
+struct CommandOutput {
     text: String,
     /// Problems that make the command exit with a failure.
-    troubles: Vec<String>,
+    problems: Vec<String>,
 }
 
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "prints the command's output")]
 pub fn run(options: &DivergenceOptions, client: &ClientOptions) -> ExitCode {
-    let folder = options.data.clone().unwrap_or_else(usual_folder);
+    let folder = options.data.clone().unwrap_or_else(default_data_folder);
     let outcome = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(answer(&folder, options, client)),
+        Ok(runtime) => runtime.block_on(execute(&folder, options, client)),
         Err(source) => Err(DivergenceError::Runtime(source)),
     };
     match outcome {
-        Ok(Answer { text, troubles }) => {
+        Ok(CommandOutput { text, problems }) => {
             print!("{text}");
-            troubles.iter().for_each(|trouble| eprintln!("flotilla: {trouble}"));
-            if troubles.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            problems.iter().for_each(|trouble| eprintln!("flotilla: {trouble}"));
+            if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(error) => {
             eprintln!("flotilla: {}", error.chain());
@@ -140,73 +142,77 @@ pub fn run(options: &DivergenceOptions, client: &ClientOptions) -> ExitCode {
     }
 }
 
-async fn answer(folder: &Path, options: &DivergenceOptions, client: &ClientOptions) -> Result<Answer, DivergenceError> {
-    let mut found = look(folder, options.after)?;
+async fn execute(
+    folder: &Path,
+    options: &DivergenceOptions,
+    client: &ClientOptions,
+) -> Result<CommandOutput, DivergenceError> {
+    let mut found = read_divergence(folder, options.after)?;
     let node = connect(client, Some(folder))?;
     if let Some(image) = &options.replay {
         let replayed = replay::replay(&found, image, options, &node).await?;
         let text = if client.json { json(&replayed) } else { replayed.text() };
-        return Ok(Answer { text, troubles: Vec::new() });
+        return Ok(CommandOutput { text, problems: Vec::new() });
     }
-    found.judge(&node).await;
+    found.check_replayable(&node).await;
     let text = match found.logs.as_slice() {
         _ if client.json => json(&found),
         [] => format!("no former log in {}: the cluster never continued without this node\n", folder.display()),
-        logs => logs.iter().map(PartedLog::text).collect::<Vec<_>>().join("\n"),
+        logs => logs.iter().map(FormerLogReport::text).collect::<Vec<_>>().join("\n"),
     };
-    Ok(Answer { text, troubles: found.logs.into_iter().filter_map(|log| log.trouble).collect() })
+    Ok(CommandOutput { text, problems: found.logs.into_iter().filter_map(|log| log.trouble).collect() })
 }
 
-fn json(told: &impl Serialize) -> String {
-    serde_json::to_string_pretty(told).expect("the output has only string keys, so serialising cannot fail") + "\n"
+fn json(value: &impl Serialize) -> String {
+    serde_json::to_string_pretty(value).expect("the output has only string keys, so serialising cannot fail") + "\n"
 }
 
-fn look(folder: &Path, after: Option<u64>) -> Result<Divergence, PartingError> {
+fn read_divergence(folder: &Path, after: Option<u64>) -> Result<Divergence, PartingError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let logs = parting::former_logs(folder)?;
-    Ok(Divergence { logs: logs.iter().map(|log| PartedLog::read(&disk, log, after)).collect() })
+    let logs = divergence_point::former_logs(folder)?;
+    Ok(Divergence { logs: logs.iter().map(|log| FormerLogReport::read(&disk, log, after)).collect() })
 }
 
 impl Divergence {
     /// Asks the running node which layers are missing, and marks each pushed image as replayable or not.
-    async fn judge(&mut self, node: &Client) {
-        let layers: BTreeSet<Digest> = self.logs.iter().flat_map(PartedLog::layers).collect();
+    async fn check_replayable(&mut self, node: &Client) {
+        let layers: BTreeSet<Digest> = self.logs.iter().flat_map(FormerLogReport::layers).collect();
         let missing = replay::missing_layers(node, &layers).await.ok();
-        self.logs.iter_mut().for_each(|log| log.judge(missing.as_ref()));
+        self.logs.iter_mut().for_each(|log| log.check_replayable(missing.as_ref()));
     }
 }
 
-impl PartedLog {
+impl FormerLogReport {
     /// Reads as much of the former log in `folder` as possible. An error is recorded in the result.
     fn read(disk: &Arc<dyn Disk>, folder: &Path, after: Option<u64>) -> Self {
         let mut log = Self { folder: folder.display().to_string(), ..Self::default() };
-        let ending = match parting::read(&**disk, folder) {
-            Ok(parting) => parting.map_or(Ending::Unknown, Parting::ending),
+        let ending = match divergence_point::read(&**disk, folder) {
+            Ok(point) => point.map_or(LogEnding::Unknown, DivergencePoint::ending),
             Err(error) => {
                 log.trouble = Some(causes(&error));
                 return log;
             }
         };
         let (reason, promotion) = match ending {
-            Ending::Promotion(promotion) => (Reason::Promotion, Some(promotion)),
-            Ending::Absence => (Reason::Absence, None),
-            Ending::Open => (Reason::NotJoinedYet, None),
-            Ending::Unknown => (Reason::Unknown, None),
+            LogEnding::Promotion(promotion) => (SetAsideReason::Promotion, Some(promotion)),
+            LogEnding::Absence => (SetAsideReason::Absence, None),
+            LogEnding::NotRejoined => (SetAsideReason::NotJoinedYet, None),
+            LogEnding::Unknown => (SetAsideReason::Unknown, None),
         };
-        (log.reason, log.promotion) = (reason, promotion.as_ref().map(shape));
+        (log.reason, log.promotion) = (reason, promotion.as_ref().map(promotion_record));
         // If the divergence point was not recorded, the operator can supply it with `--after`.
-        let may_be_told = promotion.is_some() || (after.is_some() && reason != Reason::Absence);
-        if may_be_told && let Err(error) = log.fill(disk, folder, promotion.as_ref(), after) {
+        let can_list = promotion.is_some() || (after.is_some() && reason != SetAsideReason::Absence);
+        if can_list && let Err(error) = log.read_changes(disk, folder, promotion.as_ref(), after) {
             log.trouble = Some(causes(&error));
         }
         if log.pushes().next().is_some() {
-            let until = parting::put_aside_at(folder).map(|at| at.plus(keep::KEPT_FOR));
+            let until = divergence_point::set_aside_at(folder).map(|at| at.plus(retention::RETENTION));
             log.replayable_until = until.map(Timestamp::to_rfc3339);
         }
         log
     }
 
-    fn fill(
+    fn read_changes(
         &mut self,
         disk: &Arc<dyn Disk>,
         folder: &Path,
@@ -214,7 +220,7 @@ impl PartedLog {
         after: Option<u64>,
     ) -> Result<(), FormerLogError> {
         let former = FormerLog::open(disk.clone(), folder, promotion)?;
-        self.gone_up_to = former.lacks().map(|entry| entry.0);
+        self.gone_up_to = former.missing_up_to().map(|entry| entry.0);
         let mut last = None;
         for read in former {
             let (index, batch) = read?;
@@ -223,7 +229,7 @@ impl PartedLog {
             if after.is_some_and(|after| index.0 <= after) {
                 continue;
             }
-            if self.changes.len() >= MOST {
+            if self.changes.len() >= MAX_LISTED_CHANGES {
                 self.more_after = last;
                 break;
             }
@@ -233,7 +239,7 @@ impl PartedLog {
         Ok(())
     }
 
-    fn pushes(&self) -> impl DoubleEndedIterator<Item = &Pushed> {
+    fn pushes(&self) -> impl DoubleEndedIterator<Item = &PushedImage> {
         self.changes.iter().filter_map(|change| change.pushed.as_ref())
     }
 
@@ -244,14 +250,14 @@ impl PartedLog {
 
     /// Sets the replay status of each push. `missing` holds the layers that no reachable node has, or is `None` if that
     /// could not be checked.
-    fn judge(&mut self, missing: Option<&BTreeSet<Digest>>) {
+    fn check_replayable(&mut self, missing: Option<&BTreeSet<Digest>>) {
         for change in &mut self.changes {
             let Some(push) = &change.pushed else { continue };
             change.replay = Some(match (self.manifests.layers_of(&push.digest), missing) {
-                (None, _) => Replay::NoManifest,
-                (Some(_), None) => Replay::Unknown,
-                (Some(layers), Some(missing)) if layers.is_disjoint(missing) => Replay::Possible,
-                (Some(_), Some(_)) => Replay::NoLayers,
+                (None, _) => ReplayStatus::NoManifest,
+                (Some(_), None) => ReplayStatus::Unknown,
+                (Some(layers), Some(missing)) if layers.is_disjoint(missing) => ReplayStatus::Possible,
+                (Some(_), Some(_)) => ReplayStatus::NoLayers,
             });
         }
     }
@@ -261,7 +267,7 @@ impl PartedLog {
         if !self.changes.is_empty() {
             let rows = self.changes.iter().map(|change| {
                 let digest = change.digest.clone().unwrap_or_else(|| "-".to_owned());
-                let replay = change.replay.map_or("-", Replay::text).to_owned();
+                let replay = change.replay.map_or("-", ReplayStatus::text).to_owned();
                 [&change.time, &change.principal, &change.change, &change.resource, &digest, &replay].map(String::clone)
             });
             text += &table(["TIME", "PRINCIPAL", "CHANGE", "RESOURCE", "DIGEST", "REPLAY"], rows);
@@ -269,7 +275,7 @@ impl PartedLog {
         if let Some(until) = &self.replayable_until {
             text += &format!("Layers are kept until {until}: --replay REPOSITORY:TAG pushes an image again.\n");
         }
-        if self.changes.iter().any(|change| change.replay == Some(Replay::Unknown)) {
+        if self.changes.iter().any(|change| change.replay == Some(ReplayStatus::Unknown)) {
             text += "Start the node to see which images can be pushed again.\n";
         }
         if let Some(entry) = self.gone_up_to {
@@ -283,18 +289,21 @@ impl PartedLog {
 
     fn explanation(&self) -> String {
         match (self.reason, &self.promotion) {
-            (Reason::Promotion, Some(promotion)) => {
+            (SetAsideReason::Promotion, Some(promotion)) => {
                 let at = Timestamp((promotion.promoted_at * 1000.0).round() as u64).to_rfc3339();
-                let found = if self.changes.is_empty() { "no void change was found" } else { "void changes since then" };
+                let found =
+                    if self.changes.is_empty() { "no void change was found" } else { "void changes since then" };
                 format!(
                     "the cluster continued without this node at {at}, in epoch {}, after entry {}; {found}",
                     promotion.cluster_epoch, promotion.last_index
                 )
             }
-            (Reason::Absence, _) => {
+            (SetAsideReason::Absence, _) => {
                 "nothing is void: the node had been away for too long, or its disk was rolled back".to_owned()
             }
-            (Reason::NotJoinedYet, _) => "the void changes will be known once this node has rejoined the cluster".to_owned(),
+            (SetAsideReason::NotJoinedYet, _) => {
+                "the void changes will be known once this node has rejoined the cluster".to_owned()
+            }
             _ => "the entry after which the cluster continued was not recorded; if that was the last \
                  promotion, pass promotion.lastIndex from `flotilla dr status --json` as --after"
                 .to_owned(),
@@ -302,7 +311,7 @@ impl PartedLog {
     }
 }
 
-impl Replay {
+impl ReplayStatus {
     fn text(self) -> &'static str {
         match self {
             Self::Possible => "yes",
@@ -313,13 +322,13 @@ impl Replay {
     }
 }
 
-impl Pushed {
+impl PushedImage {
     fn of(push: &PushImage) -> Self {
         Self { repository: push.repository.clone(), tag: push.tag.clone(), digest: push.digest }
     }
 }
 
-fn shape(promotion: &Promotion) -> PromotionRecord {
+fn promotion_record(promotion: &Promotion) -> PromotionRecord {
     PromotionRecord {
         cluster_epoch: promotion.epoch.0,
         node_id: promotion.node.to_string(),
@@ -328,12 +337,12 @@ fn shape(promotion: &Promotion) -> PromotionRecord {
     }
 }
 
-fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<Change> {
+fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
     let time = batch.at.to_rfc3339();
     let mut changes = Vec::new();
-    for command in batch.commands.iter().filter(|command| is_told(command)) {
-        let mut tell = |resource: String, digest: Option<&Digest>, pushed: Option<Pushed>| {
-            changes.push(Change {
+    for command in batch.commands.iter().filter(|command| is_listed(command)) {
+        let mut add_change = |resource: String, digest: Option<&Digest>, pushed: Option<PushedImage>| {
+            changes.push(VoidChange {
                 log_index: index.0,
                 time: time.clone(),
                 principal: command.by.0.clone(),
@@ -345,13 +354,13 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<Change> {
             });
         };
         match &command.op {
-            Op::PushImage(push) => tell(subject_of(&command.op), Some(&push.digest), Some(Pushed::of(push))),
+            Op::PushImage(push) => add_change(subject_of(&command.op), Some(&push.digest), Some(PushedImage::of(push))),
             Op::DeleteImages { repository, images } => {
                 for image in images {
-                    tell(named(repository, image.tag.as_ref()), image.digest.as_ref(), None);
+                    add_change(resource_name(repository, image.tag.as_ref()), image.digest.as_ref(), None);
                 }
             }
-            op => tell(subject_of(op), None, None),
+            op => add_change(subject_of(op), None, None),
         }
     }
     changes
@@ -359,7 +368,7 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<Change> {
 
 /// Returns whether a command is listed as a change. System commands are omitted, because the surviving cluster repeats
 /// them by itself. The layers of a push are covered by its image.
-fn is_told(command: &Command) -> bool {
+fn is_listed(command: &Command) -> bool {
     match command.op {
         Op::PushBlob(_) | Op::PutManifestPart { .. } => false,
         // Joins are listed, because the surviving cluster does not know a node that joined on this side.
@@ -368,7 +377,7 @@ fn is_told(command: &Command) -> bool {
     }
 }
 
-fn named(repository: &Name, tag: Option<&Tag>) -> String {
+fn resource_name(repository: &Name, tag: Option<&Tag>) -> String {
     match tag {
         Some(tag) => format!("repository/{repository}:{tag}"),
         None => format!("repository/{repository}"),

@@ -8,8 +8,8 @@
 
 pub mod backup;
 pub mod divergence;
-pub mod parting;
-mod patience;
+pub mod divergence_point;
+mod retry;
 pub mod root_keys;
 mod running_node;
 #[cfg(test)]

@@ -9,13 +9,13 @@ use flotilla_runtime::Host;
 use flotilla_service::ACCESS_KEY_PURPOSE;
 use flotilla_state::Tables;
 use flotilla_storage::{
-    Keyring, OpenError,
+    DecryptError, Keyring,
     data_folder::{FolderError, write_private},
 };
 
 /// Minimum length of root's secret key, so that a weak, hand-picked secret is refused.
-const SECRET_LEAST: usize = 32;
-const LEN_MOST: usize = 128;
+const MIN_SECRET_LEN: usize = 32;
+const MAX_KEY_LEN: usize = 128;
 /// Number of access keys read from the state per page.
 const PAGE: usize = 256;
 
@@ -25,14 +25,14 @@ pub enum RootKeysError {
     Read(#[from] CredentialsError),
     #[error("{} has no profile 'default' with root's keys", .0.display())]
     None(PathBuf),
-    #[error("{}: {key} must be {least} to {LEN_MOST} letters and digits{signs}", path.display())]
-    Unfit { path: PathBuf, key: &'static str, least: usize, signs: &'static str },
+    #[error("{}: {key} must be {min_len} to {MAX_KEY_LEN} letters and digits{extra_chars}", path.display())]
+    Invalid { path: PathBuf, key: &'static str, min_len: usize, extra_chars: &'static str },
     #[error(transparent)]
     Write(#[from] FolderError),
     #[error("the state has no enabled access key for root")]
     NoneInState,
     #[error("cannot decrypt root's key")]
-    Sealed(#[from] OpenError),
+    Decrypt(#[from] DecryptError),
     #[error("cannot read root's keys")]
     State(#[from] StoreError),
 }
@@ -44,11 +44,11 @@ pub struct RootKeys {
 
 impl RootKeys {
     /// Converts the keys into the record that a new cluster stores, with the secret encrypted.
-    pub fn record(self, account_id: &str, keyring: &Keyring, now: Timestamp) -> AccessKey {
+    pub fn into_record(self, account_id: &str, keyring: &Keyring, now: Timestamp) -> AccessKey {
         AccessKey {
             id: self.id,
             principal: PrincipalArn::root(account_id),
-            secret: keyring.seal(ACCESS_KEY_PURPOSE, self.secret.expose()),
+            secret: keyring.encrypt(ACCESS_KEY_PURPOSE, self.secret.expose()),
             generation: 1,
             enabled: true,
             created_at: now,
@@ -62,7 +62,7 @@ impl RootKeys {
 ///
 /// # Errors
 /// Any [`RootKeysError`]. An existing file is never overwritten.
-pub fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
+pub fn load_or_generate(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
     match read_credentials(file, "default") {
         Ok(Some(given)) => {
             let keys = RootKeys { id: given.access_key_id, secret: given.secret_access_key };
@@ -71,7 +71,9 @@ pub fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError
             Ok(keys)
         }
         Ok(None) => Err(RootKeysError::None(file.to_owned())),
-        Err(CredentialsError::Read { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => make(host, file),
+        Err(CredentialsError::Read { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+            generate(host, file)
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -80,7 +82,7 @@ pub fn given_or_made(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError
 ///
 /// # Errors
 /// Any [`RootKeysError`].
-pub(crate) fn of_state(tables: Tables<'_>, keyring: &Keyring) -> Result<RootKeys, RootKeysError> {
+pub(crate) fn from_state(tables: Tables<'_>, keyring: &Keyring) -> Result<RootKeys, RootKeysError> {
     let root = PrincipalArn::root(&tables.settings()?.account_id);
     let mut after: Option<String> = None;
     loop {
@@ -88,37 +90,38 @@ pub(crate) fn of_state(tables: Tables<'_>, keyring: &Keyring) -> Result<RootKeys
         let Some(last) = page.last() else { return Err(RootKeysError::NoneInState) };
         after = Some(last.id.clone());
         if let Some(key) = page.iter().find(|key| key.enabled && key.principal == root) {
-            return Ok(RootKeys { id: key.id.clone(), secret: keyring.open(ACCESS_KEY_PURPOSE, &key.secret)? });
+            return Ok(RootKeys { id: key.id.clone(), secret: keyring.decrypt(ACCESS_KEY_PURPOSE, &key.secret)? });
         }
     }
 }
 
 fn check(file: &Path, keys: &RootKeys) -> Result<(), RootKeysError> {
-    let fits = |text: &str, least: usize, signs: &str| {
-        let is_fit = |c: char| c.is_ascii_alphanumeric() || signs.contains(c);
-        (least..=LEN_MOST).contains(&text.len()) && text.chars().all(is_fit)
+    let fits = |text: &str, min_len: usize, extra_chars: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || extra_chars.contains(c);
+        (min_len..=MAX_KEY_LEN).contains(&text.len()) && text.chars().all(is_allowed)
     };
-    let unfit = |key, least, signs| Err(RootKeysError::Unfit { path: file.to_owned(), key, least, signs });
+    let invalid =
+        |key, min_len, extra_chars| Err(RootKeysError::Invalid { path: file.to_owned(), key, min_len, extra_chars });
     if !fits(&keys.id, 16, "") {
-        return unfit("aws_access_key_id", 16, "");
+        return invalid("aws_access_key_id", 16, "");
     }
-    if !keys.secret.expose_str().is_some_and(|secret| fits(secret, SECRET_LEAST, "+/=")) {
-        return unfit("aws_secret_access_key", SECRET_LEAST, ", '+', '/' and '='");
+    if !keys.secret.expose_str().is_some_and(|secret| fits(secret, MIN_SECRET_LEN, "+/=")) {
+        return invalid("aws_secret_access_key", MIN_SECRET_LEN, ", '+', '/' and '='");
     }
     Ok(())
 }
 
-fn make(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
-    let id = format!("AKIA{}", letters(host, 16, b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"));
+fn generate(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
+    let id = format!("AKIA{}", random_string(host, 16, b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"));
     let alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let secret = letters(host, 40, alphabet);
+    let secret = random_string(host, 40, alphabet);
     write_private(host, file, &format!("[default]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n"))?;
     Ok(RootKeys { id, secret: Secret::from(secret) })
 }
 
 /// Returns `count` random characters from `alphabet`. They are uniform because the length of both alphabets divides
 /// 256.
-fn letters(host: &Host, count: usize, alphabet: &[u8]) -> String {
+fn random_string(host: &Host, count: usize, alphabet: &[u8]) -> String {
     let mut random = vec![0; count];
     host.entropy.fill(&mut random);
     random.iter().map(|byte| char::from(alphabet[usize::from(*byte) % alphabet.len()])).collect()
@@ -129,11 +132,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_made_once_and_given_ones_are_taken_or_refused_and_never_written_over() {
+    fn root_keys_are_generated_once_and_an_invalid_file_is_rejected_but_not_overwritten() {
         let (host, dir) = (Host::system(), tempfile::tempdir().unwrap());
         let file = dir.path().join("credentials");
-        let made = given_or_made(&host, &file).unwrap();
-        let again = given_or_made(&host, &file).unwrap();
+        let made = load_or_generate(&host, &file).unwrap();
+        let again = load_or_generate(&host, &file).unwrap();
         assert_eq!((&made.id, made.secret.expose()), (&again.id, again.secret.expose()), "a founding that was cut");
 
         let id = "aws_access_key_id = AKIAOFTHEOPERATOR\n";
@@ -144,7 +147,7 @@ mod tests {
             (&format!("[default]\naws_access_key_id = me\naws_secret_access_key = {}\n", "s".repeat(40)), "must be 16"),
         ] {
             std::fs::write(&file, text).unwrap();
-            let error = given_or_made(&host, &file).err().unwrap().to_string();
+            let error = load_or_generate(&host, &file).err().unwrap().to_string();
             assert!(error.contains(named), "{error}");
             assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
         }

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use flotilla_admin::Admin;
-use flotilla_api::{Bound, Door, DoorsConfig, HttpConfig};
+use flotilla_api::{AppState, BoundListeners, HttpConfig, ListenersConfig};
 use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ConsensusConfig};
 use flotilla_peer::{Health, Peers};
@@ -11,7 +11,7 @@ use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_runtime::{Host, Publisher, TASKS_DEADLINE};
 use flotilla_service::{NodeIdentity, Services, ServicesConfig};
 use flotilla_state::Founding;
-use flotilla_storage::{BlobConfig, BlobStore, Everything, Keyring, Watermarks, data_folder::DataFolder};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Keyring, Watermarks, data_folder::DataFolder};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::{UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
@@ -23,7 +23,7 @@ const ACCOUNT: &str = "000000000000";
 
 pub(crate) async fn found(host: &Host, folder: &DataFolder, keyring: &Keyring, consensus: &Consensus) {
     let now = host.clock.now();
-    let root = root_keys::given_or_made(host, &folder.join("credentials")).unwrap();
+    let root = root_keys::load_or_generate(host, &folder.join("credentials")).unwrap();
     let founding = Founding {
         cluster: ClusterId(host.entropy.u64()),
         account_id: ACCOUNT.into(),
@@ -33,23 +33,27 @@ pub(crate) async fn found(host: &Host, folder: &DataFolder, keyring: &Keyring, c
             name: "n1".into(),
             region: REGION.into(),
             zone: "a".into(),
-            speaks: consensus.speaks(),
+            speaks: consensus.max_level(),
             state: NodeState::Active,
             joined_at: now,
         },
-        root_key: root.record(ACCOUNT, keyring, now),
+        root_key: root.into_record(ACCOUNT, keyring, now),
     };
     consensus.found(founding).await.unwrap();
 }
 
 /// Implements [`crate::StartNode`]. Founds a cluster if the folder has none.
-pub(crate) fn start(host: Host, folder: DataFolder, region: String, speaks: u16) -> StartingNode {
+pub(crate) fn start(host: Host, folder: DataFolder, region: String, max_level: u16) -> StartingNode {
     Box::pin(async move {
         let (node, mut registry) = (folder.record.node, Registry::default());
         let keyring = Arc::new(folder.keyring(&host)()?);
-        let mut parts =
-            flotilla_consensus::Parts::alone(node, host.clone(), folder.path().to_owned(), ConsensusConfig::default());
-        parts.speaks = speaks;
+        let mut parts = flotilla_consensus::ConsensusParts::alone(
+            node,
+            host.clone(),
+            folder.path().to_owned(),
+            ConsensusConfig::default(),
+        );
+        parts.max_level = max_level;
         let consensus = Consensus::start(parts, &mut registry).await?;
         let view = consensus.view();
         if !view.load().is_founded() {
@@ -59,7 +63,8 @@ pub(crate) fn start(host: Host, folder: DataFolder, region: String, speaks: u16)
         let upstreams = UpstreamConfig { is_drill: true, ..UpstreamConfig::default() };
         let upstreams = Upstreams::new(host.clone(), upstreams, &mut registry)?;
         let origins = Arc::new(Origins::new(view.clone(), upstreams.clone(), keyring.clone()));
-        let parts = flotilla_transfer::Parts::alone(node, host.clone(), blobs.clone(), origins.clone(), view.clone());
+        let parts =
+            flotilla_transfer::TransferParts::alone(node, host.clone(), blobs.clone(), origins.clone(), view.clone());
         let cluster = view.load().meta.cluster.unwrap();
         let parts = flotilla_service::Parts {
             node: NodeIdentity { node, name: "n1".into(), cluster, region, version: "0" },
@@ -77,9 +82,9 @@ pub(crate) fn start(host: Host, folder: DataFolder, region: String, speaks: u16)
         let services = Services::new(&parts, ServicesConfig::default(), &mut registry);
         let admin = Admin::new(&parts, &services.audit, &mut registry);
         let http = HttpConfig { listen: vec!["127.0.0.1:0".parse()?], drain_delay_seconds: 0, ..HttpConfig::default() };
-        let config = DoorsConfig { http, ..DoorsConfig::default() };
-        let bound = Bound::bind(config.clone())?.with_socket(&folder.join("admin.sock"));
-        let server = bound.serve(Door::new(services, admin, host.clone(), config, registry)).await;
+        let config = ListenersConfig { http, ..ListenersConfig::default() };
+        let bound = BoundListeners::bind(config.clone())?.with_socket(&folder.join("admin.sock"));
+        let server = bound.serve(AppState::new(services, admin, host.clone(), config, registry)).await;
         Ok(RunningNode {
             host: host.clone(),
             consensus: consensus.clone(),
@@ -105,5 +110,5 @@ pub(crate) async fn open_blobs(host: &Host, dir: &Path) -> BlobStore {
         reuse_after: Duration::from_secs(60),
         watermarks: Watermarks::default(),
     };
-    BlobStore::open(host.clone(), config, Arc::new(Everything), &mut Registry::default()).await.unwrap()
+    BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut Registry::default()).await.unwrap()
 }

@@ -6,7 +6,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-use crate::{Glob, Sealed};
+use crate::{Encrypted, Glob};
 
 /// The ARN of a principal, such as `arn:aws:iam::<account>:root` or `…:user/<name>`. Anonymous callers have
 /// [`PrincipalArn::anonymous`].
@@ -76,7 +76,7 @@ pub struct AccessKey {
     pub id: String,
     pub principal: PrincipalArn,
     /// The secret key, encrypted under the purpose `access-key`.
-    pub secret: Sealed,
+    pub secret: Encrypted,
     /// Incremented when the key is disabled or its principal is revoked. Tokens of an earlier generation are invalid.
     pub generation: u64,
     pub enabled: bool,
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn principals_are_told_apart_by_their_whole_arn() {
+    fn principals_are_identified_by_their_full_arn() {
         let (root, user) = (PrincipalArn::root("012"), PrincipalArn::user("012", "ci"));
         assert!(root.is_root("012") && !root.is_root("01") && !root.is_root("0123") && !user.is_root("012"));
         assert_eq!((user.user_of("012"), user.user_of("01"), root.user_of("012")), (Some("ci"), None, None));

@@ -57,7 +57,7 @@ impl CacheRuleOptions {
     }
 }
 
-static PLAIN: CacheRuleOptions =
+static DEFAULT_OPTIONS: CacheRuleOptions =
     CacheRuleOptions { mirror: false, anonymous_allowed: false, allow: Vec::new(), deny: Vec::new() };
 
 /// The source of a repository's content: a rule and the name at its upstream, never an address. A node can therefore
@@ -78,14 +78,14 @@ pub struct Target {
     /// The rule that covers the repository, if its filters exclude the name.
     pub filtered_by: Option<Prefix>,
     /// Set if a rule could fetch the content, but the caller may not import it.
-    pub withheld: Option<Withheld>,
+    pub import_denied: Option<ImportDenied>,
     /// The other repository name for the same origin ([`CacheRules::alias_of`]), if the caller may read it too.
     pub alias: Option<Name>,
 }
 
 /// An import that the caller is not permitted to cause.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Withheld {
+pub struct ImportDenied {
     pub rule: Prefix,
     /// The permission that the caller lacks.
     pub action: Action,
@@ -95,8 +95,8 @@ impl Target {
     /// Removes the origin, for a caller who lacks the permission `action` that an import needs.
     #[must_use]
     pub fn without_import(self, action: Action) -> Self {
-        let withheld = self.origin.map(|origin| Withheld { rule: origin.rule, action }).or(self.withheld);
-        Self { origin: None, withheld, ..self }
+        let import_denied = self.origin.map(|origin| ImportDenied { rule: origin.rule, action }).or(self.import_denied);
+        Self { origin: None, import_denied, ..self }
     }
 }
 
@@ -131,7 +131,7 @@ impl CacheRules {
 
     /// Returns a rule's options, or the defaults if none were set.
     pub fn options(&self, prefix: &Prefix) -> &CacheRuleOptions {
-        self.options.get(prefix).unwrap_or(&PLAIN)
+        self.options.get(prefix).unwrap_or(&DEFAULT_OPTIONS)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &CacheRule> {
@@ -150,7 +150,7 @@ impl CacheRules {
             Some(origin) if !self.options(&origin.rule).admits(&origin.name) => (None, Some(origin.rule)),
             origin => (origin, None),
         };
-        Target { repository: repository.clone(), origin, filtered_by, withheld: None, alias: None }
+        Target { repository: repository.clone(), origin, filtered_by, import_denied: None, alias: None }
     }
 
     /// Returns `hub/library/nginx` for `hub/nginx` and the reverse, if one rule maps both to the same repository of Docker

@@ -2,10 +2,10 @@
 //! is based on. The proposer validates a document's meaning; the state only stores it, and refuses conflicting changes.
 
 mod content;
-mod effect;
 mod http_authority;
 mod identity;
 mod lifecycle_preview;
+mod matching;
 mod prefetch;
 mod recovery;
 mod registry_wide;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     content::{Block, CacheRuleContent, OnUpstreamMissing, Quotas},
     http_authority::{HTTP_AUTHORITY_PURPOSE, HttpAuthority},
-    identity::{ManagedPolicy, PolicySet, PolicyVersion, Role, User},
+    identity::{IdentityPolicies, ManagedPolicy, PolicyVersion, Role, User},
     lifecycle_preview::LifecyclePreview,
     prefetch::{CacheRulePrefetch, PrefetchMode},
     recovery::Recovery,
@@ -31,10 +31,10 @@ pub use self::{
     },
     secret_policy::SecretPolicy,
     stack::{Stack, StackResource},
-    warming::{FailedImage, Warming, WarmingAsker, WarmingEnd, WarmingImage},
+    warming::{FailedImage, Warming, WarmingEnd, WarmingImage, WarmingRequester},
 };
 use crate::{
-    Sealed,
+    Encrypted,
     event::{EventRule, WEBHOOK_PURPOSE},
 };
 
@@ -109,7 +109,7 @@ pub struct DocumentRecord {
 }
 
 /// A type that is stored as the documents of one family.
-pub trait Filed: Sized {
+pub trait DocumentType: Sized {
     const FAMILY: Family;
 
     fn name(&self) -> &str;
@@ -118,7 +118,7 @@ pub trait Filed: Sized {
 
 macro_rules! filed {
     ($($type:ident => $name:expr,)*) => { $(
-        impl Filed for $type {
+        impl DocumentType for $type {
             const FAMILY: Family = Family::$type;
 
             fn name(&self) -> &str {
@@ -163,7 +163,7 @@ filed! {
 
 impl Document {
     pub fn id(&self) -> DocumentId {
-        fn id<T: Filed>(held: &T) -> DocumentId {
+        fn id<T: DocumentType>(held: &T) -> DocumentId {
             DocumentId { family: T::FAMILY, name: held.name().to_owned() }
         }
         match self {
@@ -190,7 +190,7 @@ impl Document {
     }
 
     /// Returns the document's encrypted value, if it has one, with the purpose under which it is encrypted.
-    pub fn sealed_mut(&mut self) -> Option<(&'static str, &mut Sealed)> {
+    pub fn encrypted_mut(&mut self) -> Option<(&'static str, &mut Encrypted)> {
         match self {
             Self::EventRule(rule) => rule.secret.as_mut().map(|secret| (WEBHOOK_PURPOSE, secret)),
             Self::HttpAuthority(authority) => Some((HTTP_AUTHORITY_PURPOSE, &mut authority.key)),
@@ -200,7 +200,7 @@ impl Document {
 }
 
 impl DocumentId {
-    pub fn of<T: Filed>(name: impl Into<String>) -> Self {
+    pub fn of<T: DocumentType>(name: impl Into<String>) -> Self {
         Self { family: T::FAMILY, name: name.into() }
     }
 }
@@ -305,17 +305,17 @@ impl Documents {
         self.0.get(id)
     }
 
-    pub fn get<T: Filed>(&self, name: &str) -> Option<&T> {
+    pub fn get<T: DocumentType>(&self, name: &str) -> Option<&T> {
         self.0.get(&DocumentId::of::<T>(name)).and_then(|record| T::of(&record.document))
     }
 
     /// Returns the document of a family that has only one.
-    pub fn only<T: Filed>(&self) -> Option<&T> {
+    pub fn only<T: DocumentType>(&self) -> Option<&T> {
         self.get("")
     }
 
     /// Returns the documents of one family, in name order.
-    pub fn all<'a, T: Filed + 'a>(&'a self) -> impl Iterator<Item = (&'a DocumentRecord, &'a T)> {
+    pub fn all<'a, T: DocumentType + 'a>(&'a self) -> impl Iterator<Item = (&'a DocumentRecord, &'a T)> {
         let from = DocumentId { family: T::FAMILY, name: String::new() };
         let family = self.0.range(from..).take_while(|(id, _)| id.family == T::FAMILY);
         family.filter_map(|(_, record)| Some((&**record, T::of(&record.document)?)))
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_found_by_what_they_are_and_their_name() {
+    fn documents_are_found_by_type_and_name() {
         let user = |name: &str| User { name: name.into(), ..User::default() };
         let documents: Documents = [
             record(user("b")),

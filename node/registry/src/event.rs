@@ -7,8 +7,8 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, MediaType, Name, Tag};
 use serde::{Deserialize, Serialize};
 
-pub use self::envelope::{Detail, Envelope, Registrar, read_id};
-use crate::{Prefix, ReplicationFailure, Sealed};
+pub use self::envelope::{Detail, Envelope, RegistryIdentity, read_id};
+use crate::{Encrypted, Prefix, ReplicationFailure};
 
 /// The purpose under which the signing secrets of event rules are encrypted.
 pub const WEBHOOK_PURPOSE: &str = "webhook";
@@ -16,12 +16,12 @@ pub const WEBHOOK_PURPOSE: &str = "webhook";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub at: Timestamp,
-    pub what: Happening,
+    pub what: EventKind,
 }
 
 /// The type and details of an event. Variants may only be appended, because events are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Happening {
+pub enum EventKind {
     /// `ECR Image Action`, or `ECR Referrer Action` for a manifest with a subject.
     Image {
         action: ImageAction,
@@ -39,7 +39,7 @@ pub enum Happening {
         repository: Name,
         tag: Option<Tag>,
         digest: Option<Digest>,
-        failure: Option<Failure>,
+        failure: Option<PullThroughFailure>,
     },
     /// `ECR Image Action` with `UPDATE_STORAGE_CLASS`.
     StorageClass {
@@ -104,7 +104,7 @@ pub enum ImageAction {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct PullThroughFailure {
     pub code: String,
     pub reason: String,
 }
@@ -120,11 +120,11 @@ pub struct EventRule {
     pub severities: Vec<String>,
     pub url: String,
     /// The key with which deliveries are signed, encrypted under [`WEBHOOK_PURPOSE`].
-    pub secret: Option<Sealed>,
+    pub secret: Option<Encrypted>,
     pub enabled: bool,
 }
 
-impl Happening {
+impl EventKind {
     /// Returns the repository that the event concerns, if any.
     pub fn repository(&self) -> Option<&Name> {
         match self {

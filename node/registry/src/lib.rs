@@ -5,6 +5,7 @@
 pub mod access;
 pub mod cache_rule;
 pub mod document;
+mod encrypted;
 pub mod event;
 pub mod image;
 pub mod lifecycle;
@@ -16,12 +17,12 @@ mod quota;
 mod refusal;
 mod replication;
 pub mod repository;
-mod sealed;
 pub mod secret;
 mod settings;
 pub mod template;
 pub mod upstream;
 
+pub use encrypted::Encrypted;
 pub use flotilla_base::Glob;
 pub use node::{Member, NodeRecord, NodeState};
 pub use prefix::{InvalidPrefix, Prefix};
@@ -29,5 +30,4 @@ pub use quota::Quota;
 pub use refusal::Refusal;
 pub use replication::ReplicationFailure;
 pub use repository::Repository;
-pub use sealed::Sealed;
 pub use settings::{RepositoryCreation, Settings};

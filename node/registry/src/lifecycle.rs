@@ -1,15 +1,15 @@
 //! ECR lifecycle policies: parsing their text (`grammar`), and evaluating them on the images of a repository
 //! (`evaluate`).
 
+mod evaluate;
 mod grammar;
-mod judge;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
-pub use grammar::{Conflict, InvalidPolicy};
-pub use judge::{LifecycleImage, Verdict};
+pub use evaluate::{LifecycleDecision, LifecycleImage};
+pub use grammar::{Conflict, InvalidLifecyclePolicy};
 
 use crate::Glob;
 
@@ -23,7 +23,7 @@ pub struct LifecyclePolicy {
 struct LifecycleRule {
     priority: u32,
     tags: TagSelection,
-    excess: Excess,
+    threshold: Threshold,
     action: LifecycleAction,
 }
 
@@ -40,9 +40,9 @@ enum TagSelection {
 
 /// The condition under which a selected image is too old, or one too many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Excess {
+enum Threshold {
     /// All images except this many of the newest.
-    Beyond(u32),
+    CountMoreThan(u32),
     SincePushed(Duration),
     SincePulled(Duration),
     /// The only condition that applies to archived images.

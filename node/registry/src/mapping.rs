@@ -19,12 +19,12 @@ pub enum Namespace<'a> {
     /// This registry: the name is a repository name.
     Own,
     /// Another registry, by its canonical host.
-    Of(&'a str),
+    Other(&'a str),
 }
 
 /// The reason why a name maps to no repository. No upstream is contacted in any of these cases.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unmapped {
+pub enum MappingError {
     #[error("no cache rule of this registry mirrors '{host}'")]
     NoRule { host: String },
     /// Two rules match equally well.
@@ -54,8 +54,8 @@ impl<'a> FromIterator<&'a CacheRule> for Mirrors {
     fn from_iter<I: IntoIterator<Item = &'a CacheRule>>(rules: I) -> Self {
         let mut mirrors = Self::default();
         for rule in rules {
-            let before = rule.upstream_prefix.as_ref().map_or("", Name::as_str);
-            match mirrors.0.entry(rule.upstream_host.clone()).or_default().entry(before.to_owned()) {
+            let upstream_prefix = rule.upstream_prefix.as_ref().map_or("", Name::as_str);
+            match mirrors.0.entry(rule.upstream_host.clone()).or_default().entry(upstream_prefix.to_owned()) {
                 Entry::Vacant(entry) => {
                     entry.insert(Candidates { first: rule.prefix.clone(), second: None });
                 }
@@ -89,35 +89,35 @@ impl CacheRules {
     ///
     /// # Errors
     /// Fails if another registry's name matches no single rule. Never fails for [`Namespace::Own`].
-    pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, Unmapped> {
+    pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, MappingError> {
         match namespace {
             Namespace::Own => Ok(self.resolve(name)),
-            Namespace::Of(host) => self.map_foreign(host, name),
+            Namespace::Other(host) => self.map_foreign(host, name),
         }
     }
 
-    fn map_foreign(&self, host: &str, name: &Name) -> Result<Target, Unmapped> {
+    fn map_foreign(&self, host: &str, name: &Name) -> Result<Target, MappingError> {
         // A client configured with the rule's prefix (containerd's `override_path`) already sends the repository name.
-        if let Some(rule) = self.prefixed(host, name) {
-            return self.only_through(host, name, rule, name.as_str());
+        if let Some(rule) = self.rule_by_local_prefix(host, name) {
+            return self.resolve_within_rule(host, name, rule, name.as_str());
         }
         let upstream_name = upstream::full_name(host, name.as_str());
         let Some((candidates, rest)) = self.mirrors.covering(host, &upstream_name) else {
-            return Err(Unmapped::NoRule { host: host.to_owned() });
+            return Err(MappingError::NoRule { host: host.to_owned() });
         };
         if let Some(second) = &candidates.second {
             let rules = (candidates.first.clone(), second.clone());
-            return Err(Unmapped::Ambiguous { host: host.to_owned(), name: name.to_string(), rules });
+            return Err(MappingError::Ambiguous { host: host.to_owned(), name: name.to_string(), rules });
         }
         match &candidates.first {
-            Prefix::Root => self.only_through(host, name, &Prefix::Root, rest),
-            rule @ Prefix::Below(prefix) => self.only_through(host, name, rule, &format!("{prefix}/{rest}")),
+            Prefix::Root => self.resolve_within_rule(host, name, &Prefix::Root, rest),
+            rule @ Prefix::Below(prefix) => self.resolve_within_rule(host, name, rule, &format!("{prefix}/{rest}")),
         }
     }
 
     /// Returns the rule for `host` with the longest prefix that `name` begins with. `ROOT` is skipped, because clients
     /// do not send it.
-    fn prefixed(&self, host: &str, name: &Name) -> Option<&Prefix> {
+    fn rule_by_local_prefix(&self, host: &str, name: &Name) -> Option<&Prefix> {
         let text = name.as_str();
         let mut end = text.rfind('/');
         while let Some(at) = end {
@@ -133,9 +133,15 @@ impl CacheRules {
     }
 
     /// Resolves `repository`, and fails unless it belongs to `rule`.
-    fn only_through(&self, host: &str, name: &Name, rule: &Prefix, repository: &str) -> Result<Target, Unmapped> {
+    fn resolve_within_rule(
+        &self,
+        host: &str,
+        name: &Name,
+        rule: &Prefix,
+        repository: &str,
+    ) -> Result<Target, MappingError> {
         let target = repository.parse().ok().map(|repository: Name| self.resolve(&repository));
-        target.filter(|target| target.rule() == Some(rule)).ok_or_else(|| Unmapped::Shadowed {
+        target.filter(|target| target.rule() == Some(rule)).ok_or_else(|| MappingError::Shadowed {
             host: host.to_owned(),
             name: name.to_string(),
             repository: repository.to_owned(),
@@ -147,8 +153,8 @@ impl CacheRules {
 impl Target {
     /// Returns the rule that covers the repository, even if it filters the name out.
     pub fn rule(&self) -> Option<&Prefix> {
-        let withheld = self.withheld.as_ref().map(|withheld| &withheld.rule);
-        self.origin.as_ref().map(|origin| &origin.rule).or(self.filtered_by.as_ref()).or(withheld)
+        let denied = self.import_denied.as_ref().map(|denied| &denied.rule);
+        self.origin.as_ref().map(|origin| &origin.rule).or(self.filtered_by.as_ref()).or(denied)
     }
 }
 
@@ -163,23 +169,24 @@ mod tests {
         upstream::DOCKER_HUB,
     };
 
-    fn ruled(all: &[(&str, &str, Option<&str>, bool)]) -> CacheRules {
-        let made: CacheRules = all.iter().map(|(prefix, host, before, _)| rule(prefix, host, *before)).collect();
+    fn rules_from(all: &[(&str, &str, Option<&str>, bool)]) -> CacheRules {
+        let made: CacheRules =
+            all.iter().map(|(prefix, host, upstream_prefix, _)| rule(prefix, host, *upstream_prefix)).collect();
         made.with_options(all.iter().map(|(prefix, _, _, mirror)| {
             (prefix.parse().unwrap(), CacheRuleOptions { mirror: *mirror, ..CacheRuleOptions::default() })
         }))
     }
 
-    /// Repository, rule and upstream name.
-    fn mapped(rules: &CacheRules, host: &str, name: &str) -> Result<(String, String, String), Unmapped> {
-        let target = rules.map(Namespace::Of(host), &name.parse().unwrap())?;
+    /// Maps `name` of the registry `host`. Returns the repository, the rule's prefix and the upstream name.
+    fn mapped(rules: &CacheRules, host: &str, name: &str) -> Result<(String, String, String), MappingError> {
+        let target = rules.map(Namespace::Other(host), &name.parse().unwrap())?;
         let origin = target.origin.unwrap();
         Ok((target.repository.to_string(), origin.rule.to_string(), origin.name.to_string()))
     }
 
     #[test]
-    fn names_of_a_host_lead_through_its_rules_only() {
-        let rules = ruled(&[
+    fn names_of_a_host_map_only_through_rules_for_that_host() {
+        let rules = rules_from(&[
             ("docker-hub", DOCKER_HUB, None, true),
             ("quay", "quay.io", None, true),
             ("team", "quay.io", Some("org/team"), true),
@@ -190,17 +197,19 @@ mod tests {
             (DOCKER_HUB, "nginx", "docker-hub/library/nginx", "docker-hub", "library/nginx"),
             (DOCKER_HUB, "library/nginx", "docker-hub/library/nginx", "docker-hub", "library/nginx"),
             (DOCKER_HUB, "org/app", "docker-hub/org/app", "docker-hub", "org/app"),
-            // With the prefix, as containerd sends it with `override_path`: literally, so that it is one repository.
+            // With `override_path`, containerd sends the rule's prefix. Such a name is taken literally, so it maps to
+            // the same repository as a direct pull.
             (DOCKER_HUB, "docker-hub/nginx", "docker-hub/nginx", "docker-hub", "library/nginx"),
             (DOCKER_HUB, "docker-hub/org/app", "docker-hub/org/app", "docker-hub", "org/app"),
-            // A prefix of another host's rule is part of the name.
+            // The prefix of a rule for another host is treated as part of the image name.
             (DOCKER_HUB, "quay/app", "docker-hub/quay/app", "docker-hub", "quay/app"),
             ("quay.io", "org/app", "quay/org/app", "quay", "org/app"),
             ("quay.io", "org/team/app", "team/app", "team", "org/team/app"),
             ("quay.io", "org/teams/app", "quay/org/teams/app", "quay", "org/teams/app"),
             ("quay.io", "org/team", "quay/org/team", "quay", "org/team"),
             ("quay.io", "one", "quay/one", "quay", "one"),
-            // By its prefix a rule needs no mark: it is the name that everybody may use.
+            // A rule addressed by its prefix does not need the `mirror` option, because any client may use that name
+            // directly.
             ("ghcr.io", "plain/org/app", "plain/org/app", "plain", "org/app"),
             ("registry.example:5000", "app", "at-port/app", "at-port", "app"),
         ] {
@@ -210,64 +219,65 @@ mod tests {
         for (host, name) in
             [("ghcr.io", "org/app"), ("registry.example", "app"), ("unknown.example", "docker-hub/nginx"), ("", "app")]
         {
-            assert_eq!(mapped(&rules, host, name), Err(Unmapped::NoRule { host: host.into() }), "{host} {name}");
+            assert_eq!(mapped(&rules, host, name), Err(MappingError::NoRule { host: host.into() }), "{host} {name}");
         }
     }
 
     #[test]
-    fn a_rule_for_everything_mirrors_too() {
-        let rules = ruled(&[("ROOT", DOCKER_HUB, None, true), ("own-quay", "quay.io", None, true)]);
+    fn the_root_rule_can_be_a_mirror() {
+        let rules = rules_from(&[("ROOT", DOCKER_HUB, None, true), ("own-quay", "quay.io", None, true)]);
         let wanted = ("library/nginx".to_owned(), "ROOT".to_owned(), "library/nginx".to_owned());
         assert_eq!(mapped(&rules, DOCKER_HUB, "nginx"), Ok(wanted));
-        // `own-quay/x` is that rule's repository here, so Docker Hub's image of this name cannot be had.
-        assert!(matches!(mapped(&rules, DOCKER_HUB, "own-quay/x"), Err(Unmapped::Shadowed { .. })));
-        let unmarked = ruled(&[("ROOT", DOCKER_HUB, None, false)]);
-        assert!(matches!(mapped(&unmarked, DOCKER_HUB, "nginx"), Err(Unmapped::NoRule { .. })));
+        // `own-quay/x` belongs to the `own-quay` rule, so the Docker Hub image of that name is shadowed.
+        assert!(matches!(mapped(&rules, DOCKER_HUB, "own-quay/x"), Err(MappingError::Shadowed { .. })));
+        let unmarked = rules_from(&[("ROOT", DOCKER_HUB, None, false)]);
+        assert!(matches!(mapped(&unmarked, DOCKER_HUB, "nginx"), Err(MappingError::NoRule { .. })));
     }
 
     #[test]
-    fn two_rules_that_fit_alike_are_never_guessed_between() {
-        let rules = ruled(&[
+    fn two_equally_specific_rules_make_a_name_ambiguous() {
+        let rules = rules_from(&[
             ("a", "quay.io", None, true),
             ("b", "quay.io", None, true),
             ("c", "quay.io", Some("org"), true),
             ("d", "quay.io", None, false),
         ]);
         let ambiguous = mapped(&rules, "quay.io", "x/app").unwrap_err();
-        let Unmapped::Ambiguous { rules: (first, second), .. } = ambiguous else { panic!("{ambiguous:?}") };
+        let MappingError::Ambiguous { rules: (first, second), .. } = ambiguous else { panic!("{ambiguous:?}") };
         assert_eq!((first.as_str(), second.as_str()), ("a", "b"));
         assert_eq!(mapped(&rules, "quay.io", "org/app").unwrap().0, "c/app", "a longer one is no guess");
         assert_eq!(mapped(&rules, "quay.io", "b/x/app").unwrap().0, "b/x/app", "nor is one that is named");
     }
 
     #[test]
-    fn a_longer_rule_in_between_is_not_crossed() {
-        let rules = ruled(&[("hub", DOCKER_HUB, None, true), ("hub/org", "quay.io", None, true)]);
+    fn a_rule_with_a_longer_prefix_shadows_mirrored_names() {
+        let rules = rules_from(&[("hub", DOCKER_HUB, None, true), ("hub/org", "quay.io", None, true)]);
         assert_eq!(mapped(&rules, DOCKER_HUB, "nginx").unwrap().0, "hub/library/nginx");
         for name in ["org/app", "hub/org/app"] {
-            assert!(matches!(mapped(&rules, DOCKER_HUB, name), Err(Unmapped::Shadowed { .. })), "{name}");
+            assert!(matches!(mapped(&rules, DOCKER_HUB, name), Err(MappingError::Shadowed { .. })), "{name}");
         }
-        let same_host = ruled(&[("hub", DOCKER_HUB, None, true), ("hub/org", DOCKER_HUB, None, false)]);
-        assert!(matches!(mapped(&same_host, DOCKER_HUB, "org/app"), Err(Unmapped::Shadowed { .. })));
+        let same_host = rules_from(&[("hub", DOCKER_HUB, None, true), ("hub/org", DOCKER_HUB, None, false)]);
+        assert!(matches!(mapped(&same_host, DOCKER_HUB, "org/app"), Err(MappingError::Shadowed { .. })));
         assert_eq!(mapped(&same_host, DOCKER_HUB, "hub/org/app").unwrap().1, "hub/org");
     }
 
     #[test]
-    fn an_own_name_is_a_repository_and_a_host_never_leads_to_one_without_a_rule() {
-        let rules = ruled(&[("hub", DOCKER_HUB, None, true)]);
+    fn a_local_name_maps_to_itself_and_a_mirrored_name_only_through_a_rule() {
+        let rules = rules_from(&[("hub", DOCKER_HUB, None, true)]);
         let name: Name = "library/nginx".parse().unwrap();
         let own = rules.map(Namespace::Own, &name).unwrap();
         assert_eq!((&own.repository, own.rule()), (&name, None));
-        let foreign = rules.map(Namespace::Of(DOCKER_HUB), &name).unwrap();
+        let foreign = rules.map(Namespace::Other(DOCKER_HUB), &name).unwrap();
         assert_eq!(foreign.repository.as_str(), "hub/library/nginx");
         let long: Name = format!("{}/x", "a".repeat(252)).parse().unwrap();
-        assert!(matches!(rules.map(Namespace::Of(DOCKER_HUB), &long), Err(Unmapped::Shadowed { .. })));
+        assert!(matches!(rules.map(Namespace::Other(DOCKER_HUB), &long), Err(MappingError::Shadowed { .. })));
     }
 
     proptest! {
-        /// Whatever rules there are: the rule is one for that host, and the repository is the rule's and no other's.
+        /// For any set of rules, a mapped name uses a rule for the requested host, and its repository resolves back to
+        /// that same rule.
         #[test]
-        fn a_host_leads_to_rules_for_that_host_only(
+        fn random_rules_never_map_a_host_to_another_hosts_rule(
             made in prop::collection::vec(
                 (("[ab]{1}(/[ab]){0,2}|ROOT"), 0usize..3, prop::option::of("[ab](/[ab])?"), any::<bool>()),
                 0..8,
@@ -276,10 +286,10 @@ mod tests {
             name in "[ab](/[ab]){0,4}",
         ) {
             const HOSTS: [&str; 3] = [DOCKER_HUB, "quay.io", "ghcr.io"];
-            let made: Vec<_> = made.iter().map(|(p, host, before, m)| (p.as_str(), HOSTS[*host], before.as_deref(), *m)).collect();
-            let rules = ruled(&made);
+            let made: Vec<_> = made.iter().map(|(p, host, upstream_prefix, m)| (p.as_str(), HOSTS[*host], upstream_prefix.as_deref(), *m)).collect();
+            let rules = rules_from(&made);
             let name: Name = name.parse().unwrap();
-            if let Ok(target) = rules.map(Namespace::Of(HOSTS[host]), &name) {
+            if let Ok(target) = rules.map(Namespace::Other(HOSTS[host]), &name) {
                 let rule = target.rule().and_then(|prefix| rules.get(prefix)).unwrap();
                 prop_assert_eq!(rule.upstream_host.as_str(), HOSTS[host]);
                 prop_assert!(rule.prefix.rest(&target.repository).is_some());
@@ -297,7 +307,7 @@ mod tests {
         let options =
             CacheRuleOptions { mirror: true, deny: vec![Glob("org/*".into())], ..CacheRuleOptions::default() };
         let rules = made.with_options([("hub".parse().unwrap(), options)]);
-        let target = rules.map(Namespace::Of(DOCKER_HUB), &"org/app".parse().unwrap()).unwrap();
+        let target = rules.map(Namespace::Other(DOCKER_HUB), &"org/app".parse().unwrap()).unwrap();
         assert_eq!((target.repository.as_str(), target.origin.is_none()), ("hub/org/app", true));
         assert_eq!(target.rule().map(Prefix::as_str), Some("hub"));
     }

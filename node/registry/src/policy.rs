@@ -18,16 +18,16 @@ mod keys;
 pub mod managed;
 mod pattern;
 mod policies;
+mod policy_set;
 mod request;
 mod statement;
 #[cfg(test)]
 mod tests;
-mod voices;
 
 pub use document::{InvalidPolicy, Kind, MAX_BYTES, Policy};
-pub use policies::{Policies, Ruling};
-pub use request::{Facts, NO_TAGS, Reach, Request, Subject, SubjectKind, Tags};
-pub use voices::{Judgement, Verdict, Voices};
+pub use policies::{DecidingStatement, Policies};
+pub use policy_set::{Evaluation, PolicyDecision, PolicySet};
+pub use request::{ConditionContext, NO_TAGS, Request, ResourceScope, Subject, SubjectKind, Tags};
 
 /// Three-valued logic, ordered so that "and" is the minimum and "or" the maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

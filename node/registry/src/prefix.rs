@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_covers_what_is_below_it_and_nothing_else() {
+    fn a_prefix_covers_only_the_names_below_it() {
         let prefix: Prefix = "prod/".parse().unwrap();
         assert_eq!(prefix, "prod".parse().unwrap());
         for (name, rest) in [("prod/x", Some("x")), ("prod/x/y", Some("x/y")), ("prod", None), ("production/x", None)] {

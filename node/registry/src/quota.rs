@@ -40,7 +40,7 @@ impl Quota {
     }
 
     /// Returns a description of the counted items, for messages.
-    pub fn what(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Repositories => "repositories",
             Self::TagsPerImage => "tags of an image",
@@ -63,7 +63,7 @@ impl Quota {
 
     /// Returns the highest value that may be set. Each node keeps all rules and templates in memory, reads all tags of
     /// an image together, and evaluates a lifecycle policy on all images of a repository at once.
-    pub fn most(self) -> u64 {
+    pub fn max(self) -> u64 {
         match self {
             Self::Repositories => 10_000_000,
             Self::PushedImages => 1_000_000,
@@ -91,12 +91,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_set_has_its_default_which_can_be_borne() {
+    fn an_unset_quota_uses_its_default_and_defaults_are_within_the_maximum() {
         let quotas = Quotas { limits: [("templates".to_owned(), 5)].into() };
         assert_eq!((quotas.limit(Quota::Templates), quotas.limit(Quota::CacheRules)), (5, 10_000));
         for quota in Quota::ALL {
             assert_eq!(Quota::named(quota.name()), Some(quota));
-            assert!(quota.default() <= quota.most(), "{quota:?}");
+            assert!(quota.default() <= quota.max(), "{quota:?}");
         }
     }
 }

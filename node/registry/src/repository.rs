@@ -60,7 +60,7 @@ pub enum EncryptionKind {
 
 impl Mutability {
     /// Returns whether `tag` must keep its digest once it has one.
-    pub fn freezes(&self, tag: &Tag) -> bool {
+    pub fn is_immutable(&self, tag: &Tag) -> bool {
         let matches = |filters: &[Glob]| filters.iter().any(|filter| filter.matches(tag.as_str()));
         match self {
             Self::Mutable => false,
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_freeze_what_they_say() {
+    fn each_mutability_mode_makes_the_right_tags_immutable() {
         let filters = vec![Glob("latest*".into())];
         for (mode, latest, release) in [
             (Mutability::Mutable, false, false),
@@ -84,8 +84,8 @@ mod tests {
             (Mutability::ImmutableExcept(filters.clone()), false, true),
             (Mutability::MutableExcept(filters), true, false),
         ] {
-            assert_eq!(mode.freezes(&"latest-1".parse().unwrap()), latest, "{mode:?}");
-            assert_eq!(mode.freezes(&"v1".parse().unwrap()), release, "{mode:?}");
+            assert_eq!(mode.is_immutable(&"latest-1".parse().unwrap()), latest, "{mode:?}");
+            assert_eq!(mode.is_immutable(&"v1".parse().unwrap()), release, "{mode:?}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_base::{Secret as Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::Sealed;
+use crate::Encrypted;
 
 /// The stage of the version that is in use.
 pub const CURRENT: &str = "AWSCURRENT";
@@ -59,7 +59,7 @@ pub struct SecretVersion {
     /// deprecated, and is dropped first.
     pub stages: BTreeSet<String>,
     /// The value, encrypted under [`PURPOSE`].
-    pub value: Sealed,
+    pub value: Encrypted,
     pub created_at: Timestamp,
 }
 
@@ -124,17 +124,17 @@ impl Secret {
         let id = version.id.clone();
         self.versions.push(SecretVersion { stages: BTreeSet::new(), ..version });
         for stage in &stages {
-            self.give(stage, &id);
+            self.move_stage(stage, &id);
         }
-        self.make_room()
+        self.prune_versions()
     }
 
     /// Moves a stage to the existing version `id`. A version that loses [`CURRENT`] gets [`PREVIOUS`].
-    pub fn give(&mut self, stage: &str, id: &str) {
+    pub fn move_stage(&mut self, stage: &str, id: &str) {
         if stage == CURRENT
             && let Some(left) = self.current().map(|version| version.id.clone()).filter(|left| left != id)
         {
-            self.give(PREVIOUS, &left);
+            self.move_stage(PREVIOUS, &left);
         }
         for version in &mut self.versions {
             if version.id == id {
@@ -145,7 +145,7 @@ impl Secret {
         }
     }
 
-    fn make_room(&mut self) -> bool {
+    fn prune_versions(&mut self) -> bool {
         while self.versions.len() > MAX_VERSIONS || self.len_bytes() > MAX_BYTES {
             // Never drop the newest version, even if it has no stage.
             let older = self.versions.len().saturating_sub(1);
@@ -159,16 +159,16 @@ impl Secret {
 
     /// Returns an upper estimate of the secret's size as a stored row.
     pub fn len_bytes(&self) -> usize {
-        const EACH: usize = 16;
-        let text = |text: &str| text.len() + EACH;
-        let optional = |value: &Option<String>| value.as_deref().map_or(EACH, text);
+        const FIELD_OVERHEAD: usize = 16;
+        let text = |text: &str| text.len() + FIELD_OVERHEAD;
+        let optional = |value: &Option<String>| value.as_deref().map_or(FIELD_OVERHEAD, text);
         let versions = self.versions.iter().map(|version| {
             let stages: usize = version.stages.iter().map(|stage| text(stage)).sum();
-            text(&version.id) + stages + version.value.bytes.len() + 3 * EACH
+            text(&version.id) + stages + version.value.bytes.len() + 3 * FIELD_OVERHEAD
         });
         let tags = self.tags.iter().map(|(key, value)| text(key) + text(value));
         let own = text(&self.name) + optional(&self.description) + optional(&self.kms_key_id);
-        own + optional(&self.pinned_host) + versions.sum::<usize>() + tags.sum::<usize>() + 8 * EACH
+        own + optional(&self.pinned_host) + versions.sum::<usize>() + tags.sum::<usize>() + 8 * FIELD_OVERHEAD
     }
 
     pub fn version(&self, stage: &str) -> Option<&SecretVersion> {
@@ -192,7 +192,7 @@ impl Secret {
 impl SecretId {
     /// Returns all interpretations of `id`, a name or an ARN, the most likely first. An ARN's partition, region and
     /// account are ignored.
-    pub fn readings(id: &str) -> Vec<Self> {
+    pub fn candidates(id: &str) -> Vec<Self> {
         let text = match id.strip_prefix("arn:") {
             Some(arn) => match arn.splitn(6, ':').collect::<Vec<_>>()[..] {
                 [_, "secretsmanager", _, _, "secret", name] => name,
@@ -200,18 +200,18 @@ impl SecretId {
             },
             None => return vec![Self { name: id.to_owned(), suffix: None }],
         };
-        let mut readings = Vec::with_capacity(2);
+        let mut candidates = Vec::with_capacity(2);
         if let Some((name, suffix)) = text.rsplit_once('-')
             && suffix.len() == SUFFIX_LEN
             && suffix.bytes().all(|c| c.is_ascii_alphanumeric())
         {
-            readings.push(Self { name: name.to_owned(), suffix: Some(suffix.to_owned()) });
+            candidates.push(Self { name: name.to_owned(), suffix: Some(suffix.to_owned()) });
         }
-        readings.push(Self { name: text.to_owned(), suffix: None });
-        readings
+        candidates.push(Self { name: text.to_owned(), suffix: None });
+        candidates
     }
 
-    pub fn is(&self, secret: &Secret) -> bool {
+    pub fn matches(&self, secret: &Secret) -> bool {
         self.name == secret.name && self.suffix.as_ref().is_none_or(|suffix| *suffix == secret.suffix)
     }
 }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn version(id: &str, stages: &[&str], len: usize) -> SecretVersion {
-        let value = Sealed { key_id: 1, bytes: vec![0; len] };
+        let value = Encrypted { key_id: 1, bytes: vec![0; len] };
         let stages = stages.iter().map(|stage| (*stage).to_owned()).collect();
         SecretVersion { id: id.into(), stages, value, created_at: Timestamp(0) }
     }
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_is_at_one_version_and_the_one_before_is_remembered() {
+    fn a_stage_labels_one_version_and_the_former_current_becomes_previous() {
         let mut secret = secret();
         assert!(secret.add(version("1", &["mine"], 1)));
         assert_eq!(
@@ -261,14 +261,14 @@ mod tests {
         );
         assert!(secret.add(version("3", &["AWSPENDING"], 1)));
         assert_eq!((at(&secret, CURRENT), at(&secret, PREVIOUS)), ("2".into(), "1".into()));
-        secret.give(CURRENT, "1");
+        secret.move_stage(CURRENT, "1");
         assert_eq!((at(&secret, CURRENT), at(&secret, PREVIOUS)), ("1".into(), "2".into()));
-        secret.give(CURRENT, "1");
+        secret.move_stage(CURRENT, "1");
         assert_eq!(at(&secret, PREVIOUS), "2", "nothing moved");
     }
 
     #[test]
-    fn versions_without_a_stage_make_room_and_others_do_not() {
+    fn only_versions_without_a_stage_are_pruned() {
         let mut secret = secret();
         for number in 0..150 {
             assert!(secret.add(version(&number.to_string(), &[CURRENT], 100)));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn values_keep_their_form() {
+    fn text_and_binary_values_round_trip() {
         for value in [SecretValue::Text(Bytes::from("x".to_owned())), SecretValue::Binary(Bytes::new([]))] {
             let back = SecretValue::from_plaintext(&value.to_plaintext()).unwrap();
             assert_eq!(std::mem::discriminant(&back), std::mem::discriminant(&value));
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn names_and_arns_are_read() {
-        let read = |id: &str| SecretId::readings(id).into_iter().map(|r| (r.name, r.suffix)).collect::<Vec<_>>();
+        let read = |id: &str| SecretId::candidates(id).into_iter().map(|r| (r.name, r.suffix)).collect::<Vec<_>>();
         let name = "ecr-pullthroughcache/hub";
         assert_eq!(read(name), [(name.to_owned(), None)]);
         let arn = |tail: &str| format!("arn:aws:secretsmanager:eu-west-1:000000000000:secret:{name}{tail}");

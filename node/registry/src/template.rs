@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_among_the_applied_wins() {
+    fn the_longest_prefix_among_applicable_templates_wins() {
         use Scenario::{CreateOnPush, PullThroughCache};
         let templates: Templates = [
             template("ROOT", &[PullThroughCache], Mutability::Mutable),

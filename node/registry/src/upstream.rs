@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn aws_names_its_registries() {
+    fn known_hosts_map_to_their_aws_registry_ids() {
         for (host, id) in [
             ("quay.io", Some("quay")),
             ("team.azurecr.io", Some("azure-container-registry")),

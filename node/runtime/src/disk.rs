@@ -42,7 +42,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Syncs the folder `path`, so that its entries survive a power loss.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Returns the total and free space of the file system that contains `path`.
-    fn usage(&self, path: &Path) -> io::Result<Usage>;
+    fn usage(&self, path: &Path) -> io::Result<DiskUsage>;
 }
 
 #[expect(clippy::len_without_is_empty, reason = "len is a fallible disk query, not the size of a collection")]
@@ -63,7 +63,7 @@ pub trait File: Send + Sync {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage {
+pub struct DiskUsage {
     pub total_bytes: u64,
     /// Bytes available to an unprivileged process.
     pub free_bytes: u64,
@@ -91,15 +91,15 @@ fn create_dirs(path: &Path, mode: u32) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let above = match path.parent() {
-        Some(above) if above.as_os_str().is_empty() => Path::new("."),
-        Some(above) => above,
+    let parent = match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
         None => return Ok(()),
     };
-    create_dirs(above, mode)?;
+    create_dirs(parent, mode)?;
     match fs::DirBuilder::new().mode(mode).create(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => fs::File::open(above)?.sync_all(),
+        _ => fs::File::open(parent)?.sync_all(),
     }
 }
 
@@ -172,9 +172,9 @@ impl Disk for RealDisk {
         fs::File::open(path)?.sync_all()
     }
 
-    fn usage(&self, path: &Path) -> io::Result<Usage> {
+    fn usage(&self, path: &Path) -> io::Result<DiskUsage> {
         let stat = rustix::fs::statvfs(path)?;
-        Ok(Usage {
+        Ok(DiskUsage {
             total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
             free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
             free_inodes: stat.f_favail,
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_the_last_change_can_be_set_and_writes_move_it() {
+    fn the_modification_time_can_be_set_and_writes_update_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         let file = RealDisk.create(&path).unwrap();

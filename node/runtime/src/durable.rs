@@ -78,7 +78,7 @@ mod tests {
     use crate::{Fault, MemoryDisk, RealDisk};
 
     #[test]
-    fn a_cut_at_any_step_leaves_the_old_file_or_the_new_one_and_what_was_acknowledged() {
+    fn a_crash_leaves_the_old_or_new_file_and_never_loses_an_acknowledged_write() {
         let path = Path::new("/d/x");
         for seed in 0..20 {
             for step in 1.. {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_whole_and_an_absent_one_is_none() {
+    fn a_file_is_replaced_completely_and_a_missing_one_reads_as_none() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         assert_eq!(read_file(&RealDisk, &path, 10).unwrap(), None);

@@ -5,40 +5,40 @@
 mod backoff;
 mod blocking;
 mod clock;
+mod concat;
 mod disk;
 mod durable;
 mod entropy;
-#[cfg(any(test, feature = "test-support"))]
-mod gate;
 mod host;
-mod join;
-mod lines;
 mod published;
-mod recent;
+mod rotating_log;
 pub mod signals;
 mod single_flight;
 mod stream;
+#[cfg(any(test, feature = "test-support"))]
+mod task_gate;
 mod tasks;
 mod throttle;
 mod trail;
+mod ttl_cache;
 
 pub use backoff::Backoff;
 pub use blocking::Blocking;
 pub use clock::Clock;
-pub use disk::{Disk, File, RealDisk, Stat, Usage};
+pub use concat::concat_bytes;
+pub use disk::{Disk, DiskUsage, File, RealDisk, Stat};
 #[cfg(any(test, feature = "test-support"))]
 pub use disk::{Fault, MemoryDisk};
 pub use durable::{read_file, write_file, write_private_file};
 pub use entropy::Entropy;
-#[cfg(any(test, feature = "test-support"))]
-pub use gate::Gate;
 pub use host::Host;
-pub use join::join;
-pub use lines::{LineLimits, Lines, LinesRead};
 pub use published::{Published, Publisher};
-pub use recent::Recent;
+pub use rotating_log::{RotatingLog, RotatingLogSnapshot, RotationLimits};
 pub use single_flight::{Flight, Lead, SingleFlight};
 pub use stream::{BoxFuture, ByteStream, StreamError};
+#[cfg(any(test, feature = "test-support"))]
+pub use task_gate::TaskGate;
 pub use tasks::{Drain, TASKS_DEADLINE, Tasks};
 pub use throttle::Throttle;
 pub use trail::Trail;
+pub use ttl_cache::TtlCache;

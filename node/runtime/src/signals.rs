@@ -7,7 +7,7 @@ use tokio::{
 };
 
 /// The action that a signal requests.
-pub enum Asked {
+pub enum SignalRequest {
     /// Stop, because of the named cause: SIGTERM, SIGINT, or the end of a watched standard input. The first request
     /// drains the node, and a second ends the process immediately.
     Stop(&'static str),
@@ -50,7 +50,7 @@ impl Signals {
     }
 
     /// Waits for the next signal. Cancel safe.
-    pub async fn next(&mut self) -> Asked {
+    pub async fn next(&mut self) -> SignalRequest {
         let hangup = async {
             match &mut self.hangup {
                 Some(hangup) => hangup.recv().await,
@@ -68,18 +68,18 @@ impl Signals {
         tokio::select! {
             () = input => {
                 self.input = None;
-                Asked::Stop("the end of standard input")
+                SignalRequest::Stop("the end of standard input")
             }
-            _ = self.terminate.recv() => Asked::Stop("SIGTERM"),
-            _ = self.interrupt.recv() => Asked::Stop("SIGINT"),
-            _ = hangup => Asked::Reload,
+            _ = self.terminate.recv() => SignalRequest::Stop("SIGTERM"),
+            _ = self.interrupt.recv() => SignalRequest::Stop("SIGINT"),
+            _ = hangup => SignalRequest::Reload,
         }
     }
 
     /// Like [`Signals::next`], but ignores reload requests. Cancel safe.
     pub async fn next_stop(&mut self) -> &'static str {
         loop {
-            if let Asked::Stop(signal) = self.next().await {
+            if let SignalRequest::Stop(signal) = self.next().await {
                 return signal;
             }
         }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nohup_is_seen() {
+    fn an_ignored_sighup_is_detected() {
         let status = |ignored| format!("Name:\tflotilla\nSigBlk:\t0000000000000001\nSigIgn:\t{ignored}\n");
         assert!(ignores_hangup(&status("0000000000001001")));
         assert!(!ignores_hangup(&status("0000000000001000")) && !ignores_hangup(""));

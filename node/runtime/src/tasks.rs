@@ -4,7 +4,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
 #[cfg(any(test, feature = "test-support"))]
-use crate::Gate;
+use crate::TaskGate;
 use crate::Trail;
 
 /// How long shutdown waits for tasks, such as fills syncing their data and counters being proposed. Partial blobs also
@@ -19,7 +19,7 @@ pub struct Tasks {
     drain: Drain,
     /// The gate that freezes or kills the tasks. Only simulated nodes have one.
     #[cfg(any(test, feature = "test-support"))]
-    gate: Option<Gate>,
+    gate: Option<TaskGate>,
 }
 
 /// A signal that fires when the node starts shutting down.
@@ -40,7 +40,7 @@ impl Drain {
 impl Tasks {
     /// Creates the task set of a simulated node, whose tasks `gate` can freeze or kill.
     #[cfg(any(test, feature = "test-support"))]
-    pub fn behind(gate: Gate) -> Self {
+    pub fn with_gate(gate: TaskGate) -> Self {
         Self { gate: Some(gate), ..Self::default() }
     }
 
@@ -50,7 +50,7 @@ impl Tasks {
         let task = task.instrument(tracing::debug_span!("task", name));
         #[cfg(any(test, feature = "test-support"))]
         if let Some(gate) = &self.gate {
-            self.tracker.spawn(gate.guard(task));
+            self.tracker.spawn(gate.wrap(task));
             return;
         }
         self.tracker.spawn(task);

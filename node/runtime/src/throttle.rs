@@ -27,7 +27,7 @@ impl Throttle {
     }
 
     /// Reserves the time that `bytes` take at the configured rate, and returns when that reservation starts.
-    fn take(&self, bytes: u64) -> Instant {
+    fn reserve(&self, bytes: u64) -> Instant {
         let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         let now = Instant::now();
         let earliest = now.checked_sub(BURST).unwrap_or(now);
@@ -39,18 +39,18 @@ impl Throttle {
 
     /// Reserves time for `bytes`, and waits until the reservation starts. If the future is cancelled, the time stays
     /// reserved.
-    pub async fn turn(&self, bytes: u64) {
-        sleep_until(self.take(bytes)).await;
+    pub async fn acquire(&self, bytes: u64) {
+        sleep_until(self.reserve(bytes)).await;
     }
 
     /// Charges `bytes` that were already transferred, without waiting. [`Throttle::wait_until_free`] waits for their
     /// time to pass.
     pub fn spend(&self, bytes: u64) {
-        self.take(bytes);
+        self.reserve(bytes);
     }
 
     /// Waits until all reserved time has passed. Cancel safe.
-    pub async fn free(&self) {
+    pub async fn wait_until_free(&self) {
         let free_at = *self.lock();
         sleep_until(free_at).await;
     }
@@ -61,33 +61,33 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn bytes_take_the_time_that_the_rate_says() {
+    async fn transfers_are_limited_to_the_rate() {
         let throttle = Throttle::new(ByteLen(1_000_000));
         let began = Instant::now();
         for _ in 0..10 {
-            throttle.turn(1_000_000).await;
+            throttle.acquire(1_000_000).await;
         }
         let took = began.elapsed();
         assert!(took >= Duration::from_secs(8) && took <= Duration::from_secs(10), "{took:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_has_gone_is_waited_for_afterwards() {
+    async fn bytes_already_sent_delay_the_next_transfer() {
         let throttle = Throttle::new(ByteLen(1_000));
         let began = Instant::now();
-        throttle.free().await;
+        throttle.wait_until_free().await;
         assert!(began.elapsed() < Duration::from_secs(1), "nothing has gone");
         for _ in 0..3 {
             throttle.spend(10_000);
-            throttle.free().await;
+            throttle.wait_until_free().await;
         }
         assert!(began.elapsed() >= Duration::from_secs(30), "{:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_length_is_too_much() {
+    async fn huge_lengths_do_not_overflow() {
         let throttle = Throttle::new(ByteLen(0));
         (0..3).for_each(|_| throttle.spend(u64::MAX));
-        assert!(tokio::time::timeout(Duration::from_secs(3_600), throttle.free()).await.is_err());
+        assert!(tokio::time::timeout(Duration::from_secs(3_600), throttle.wait_until_free()).await.is_err());
     }
 }

@@ -38,7 +38,7 @@ mod tests {
     use crate::Tasks;
 
     #[tokio::test]
-    async fn a_trail_goes_with_the_work_and_what_it_spawns() {
+    async fn spawned_tasks_inherit_the_trail() {
         let tasks = Tasks::default();
         let (tell, told) = tokio::sync::oneshot::channel();
         let trail = Trail::new(vec!["a".to_owned(), "b".to_owned()]);

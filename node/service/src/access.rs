@@ -1,17 +1,17 @@
 //! Authenticates callers and authorizes their requests, for all APIs. Also issues the tokens that clients sign in with.
 
+mod authorizer;
 mod config;
 mod decision;
+mod engine;
 mod import;
-mod library;
 mod metrics;
-mod policy;
+mod policy_cache;
+mod resource_tokens;
 mod scope;
-mod sealed;
 mod session;
+mod sign_in_cache;
 mod simulate;
-mod verified;
-mod viewer;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -28,40 +28,43 @@ use subtle::ConstantTimeEq;
 
 pub use self::{
     config::{AccessConfig, Anonymous},
-    import::Sought,
-    scope::{Grant, Scope, TooManyScopes, Wanted},
+    import::RequestedContent,
+    scope::{Grant, RequiredScope, Scope, TooManyScopes},
     session::SessionKeys,
-    simulate::{Simulated, SimulatedDecision},
+    simulate::{SimulatedDecision, Simulation},
 };
 pub(crate) use self::{
     decision::CREATE,
-    import::{Lack, PULL},
-    library::FIRST_SCOPE,
-    policy::Policy,
-    sealed::UploadClaims,
+    engine::PolicyEngine,
+    import::{MissingPermission, PULL},
+    policy_cache::V1_SCOPE_ACTIONS,
+    resource_tokens::UploadClaims,
 };
-use self::{decision::Cause, metrics::Metrics, verified::Verified};
+use self::{decision::Cause, metrics::Metrics, sign_in_cache::SignInCache};
 use crate::{
     Caller, KeyUses, Parts, Permit, ServiceError,
-    principals::{Standing, standing},
+    iam::{
+        principals::{ActivePrincipal, active_principal},
+        token,
+        token::{Body, Claims, InvalidToken, Purpose, Session},
+    },
     proposer::Proposer,
-    token::{self, Body, Claims, InvalidToken, Purpose, Session},
 };
 
 /// The keyring purpose under which access keys are encrypted in the replicated state.
 pub const ACCESS_KEY_PURPOSE: &str = "access-key";
 
 /// Lifetime of a `docker login` token, the same as for ECR's `GetAuthorizationToken`.
-const LOGIN_TOKEN_LIFE: Duration = Duration::from_secs(12 * 3600);
+const LOGIN_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 
 /// Lifetime of a token issued by the OCI Bearer flow.
-const BEARER_TOKEN_LIFE: Duration = Duration::from_secs(600);
+const BEARER_TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// Lifetime of a pagination token, the same as in AWS.
-const PAGE_TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
+const PAGE_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Valid lengths of an access key id, as in IAM.
-const KEY_ID_CHARACTERS: std::ops::RangeInclusive<usize> = 12..=128;
+const KEY_ID_LENGTHS: std::ops::RangeInclusive<usize> = 12..=128;
 
 /// The user name that docker sends with a login token.
 const LOGIN_USER: &str = "AWS";
@@ -109,10 +112,10 @@ pub struct Access {
     clock: Clock,
     view: Published<View>,
     keyring: Arc<Keyring>,
-    policy: Arc<Policy>,
+    policy_engine: Arc<PolicyEngine>,
     proposer: Proposer,
     metrics: Metrics,
-    verified: Verified,
+    sign_in_cache: SignInCache,
     key_uses: Arc<KeyUses>,
 }
 
@@ -130,16 +133,16 @@ pub struct SignedIn {
 }
 
 /// An enabled access key and the expiry time of its principal.
-struct Holder {
+struct ActiveKey {
     key: AccessKey,
     ends_at: Option<Timestamp>,
 }
 
 /// The result of looking up an access key id.
-enum Lookup {
-    Good(Holder),
+enum KeyLookup {
+    Active(ActiveKey),
     /// The key is disabled, or its principal has expired or was deleted.
-    Dead,
+    Inactive,
     Absent,
 }
 
@@ -148,14 +151,14 @@ impl SignedIn {
         Self { principal: PrincipalArn::anonymous(), scope, key: None, session: None, ends_at: None }
     }
 
-    fn with(Holder { key, ends_at }: Holder, scope: Scope) -> Self {
+    fn from_key(ActiveKey { key, ends_at }: ActiveKey, scope: Scope) -> Self {
         Self { principal: key.principal, scope, key: Some((key.id, key.generation)), session: None, ends_at }
     }
 
     /// Creates the identity of an assumed-role session. The session stays valid only as long as the access key of
     /// `requester` does.
-    pub(crate) fn taking(taker: Option<Self>, principal: PrincipalArn, session: Session) -> Self {
-        let (key, ends_at) = taker.map_or((None, None), |taker| (taker.key, taker.ends_at));
+    pub(crate) fn for_assumed_role(requester: Option<Self>, principal: PrincipalArn, session: Session) -> Self {
+        let (key, ends_at) = requester.map_or((None, None), |requester| (requester.key, requester.ends_at));
         Self { principal, scope: Scope::Everything, key, session: Some(Arc::new(session)), ends_at }
     }
 
@@ -180,25 +183,30 @@ impl Access {
     ) -> Self {
         let clock = parts.host.clock.clone();
         Self {
-            policy: Arc::new(Policy::new(clock.clone(), &parts.host.entropy, parts.view.clone(), config.anonymous)),
+            policy_engine: Arc::new(PolicyEngine::new(
+                clock.clone(),
+                &parts.host.entropy,
+                parts.view.clone(),
+                config.anonymous,
+            )),
             clock,
             view: parts.view.clone(),
             keyring: parts.keyring.clone(),
             proposer,
             metrics: Metrics::register(registry),
-            verified: Verified::new(&parts.host.entropy),
+            sign_in_cache: SignInCache::new(&parts.host.entropy),
             key_uses,
         }
     }
 
-    pub(crate) fn policy(&self) -> Arc<Policy> {
-        self.policy.clone()
+    pub(crate) fn policy_engine(&self) -> Arc<PolicyEngine> {
+        self.policy_engine.clone()
     }
 
     /// Returns whether callers from `source` may pull without credentials. This decides which authentication challenge
     /// clients get.
     pub fn serves_anonymous(&self, source: IpAddr) -> bool {
-        self.policy.anonymous().serves(Some(source))
+        self.policy_engine.anonymous().allows_source(Some(source))
     }
 
     /// Returns the principal and the secret for verifying a SigV4 signature, or `None` if the key is unknown or
@@ -207,8 +215,8 @@ impl Access {
     /// # Errors
     /// [`ServiceError::Unavailable`] if the barrier fails, because this node may just not have seen the key yet.
     pub async fn signing_key(&self, access_key_id: &str) -> Result<Option<(PrincipalArn, Secret)>, ServiceError> {
-        let Lookup::Good(Holder { key, .. }) = self.key(access_key_id).await? else { return Ok(None) };
-        let secret = self.open_secret(&key)?;
+        let KeyLookup::Active(ActiveKey { key, .. }) = self.find_key(access_key_id).await? else { return Ok(None) };
+        let secret = self.decrypt_secret(&key)?;
         Ok(Some((key.principal, secret)))
     }
 
@@ -218,7 +226,7 @@ impl Access {
     /// # Errors
     /// [`SignInFailure::Refused`] for bad credentials, and [`SignInFailure::Service`] if the state cannot be consulted.
     pub async fn sign_in(&self, credential: Credential<'_>, source: Option<IpAddr>) -> Result<SignedIn, SignInFailure> {
-        let signed_in = self.recall(credential, source).await;
+        let signed_in = self.authenticate_cached(credential, source).await;
         if let Ok(SignedIn { key: Some((id, _)), .. }) = &signed_in {
             self.key_uses.note(id, "ecr", &self.view.load().settings.home_region, self.clock.now());
         }
@@ -240,7 +248,7 @@ impl Access {
     /// # Errors
     /// As [`Access::signing_key`].
     pub async fn is_foreign(&self, user: &str) -> Result<bool, ServiceError> {
-        let foreign = user != LOGIN_USER && matches!(self.key(user).await?, Lookup::Absent);
+        let foreign = user != LOGIN_USER && matches!(self.find_key(user).await?, KeyLookup::Absent);
         if foreign {
             self.count_foreign();
         }
@@ -258,7 +266,7 @@ impl Access {
     /// [`ServiceError::Invalid`] for a caller without an access key.
     pub async fn login_token(&self, permit: Permit<'_>) -> Result<IssuedToken, ServiceError> {
         let signer = self.signer(permit.caller()).await?;
-        self.issue(Purpose::Login, signer, LOGIN_TOKEN_LIFE, Body::Login)
+        self.issue(Purpose::Login, signer, LOGIN_TOKEN_TTL, Body::Login)
     }
 
     /// Returns the identity that signed the call, including the key or session that its tokens are tied to.
@@ -266,10 +274,11 @@ impl Access {
         if let Some(session) = &caller.session {
             return Ok(SignedIn::clone(session));
         }
-        let no_key = || ServiceError::Invalid { member: "Authorization", why: "must be signed with an access key".into() };
+        let no_key =
+            || ServiceError::Invalid { member: "Authorization", why: "must be signed with an access key".into() };
         let id = caller.access_key.as_deref().ok_or_else(no_key)?;
-        let Lookup::Good(holder) = self.key(id).await? else { return Err(no_key()) };
-        Ok(SignedIn::with(holder, Scope::Everything))
+        let KeyLookup::Active(active_key) = self.find_key(id).await? else { return Err(no_key()) };
+        Ok(SignedIn::from_key(active_key, Scope::Everything))
     }
 
     /// Issues a short-lived Bearer token for the requested `grants`. The principal's permissions are checked when the
@@ -278,7 +287,7 @@ impl Access {
     /// # Errors
     /// [`ServiceError::Unavailable`] before the cluster is founded.
     pub fn bearer_token(&self, signed_in: SignedIn, grants: Vec<Grant>) -> Result<IssuedToken, ServiceError> {
-        self.issue(Purpose::Bearer, signed_in, BEARER_TOKEN_LIFE, Body::Bearer(grants))
+        self.issue(Purpose::Bearer, signed_in, BEARER_TOKEN_TTL, Body::Bearer(grants))
     }
 
     /// Issues a pagination token that continues a listing after `after`. The token is valid on every node and across
@@ -290,7 +299,7 @@ impl Access {
     pub fn page_token(&self, caller: &Caller, operation: &str, after: &str) -> Result<String, ServiceError> {
         let body = Body::Page { operation: operation.to_owned(), after: after.to_owned() };
         let signed_in = SignedIn { principal: caller.principal.clone(), ..SignedIn::anonymous(Scope::Everything) };
-        Ok(self.issue(Purpose::Page, signed_in, PAGE_TOKEN_LIFE, body)?.token)
+        Ok(self.issue(Purpose::Page, signed_in, PAGE_TOKEN_TTL, body)?.token)
     }
 
     /// Returns the position stored by [`Access::page_token`], or `None` if the token is not valid for this caller and
@@ -330,52 +339,71 @@ impl Access {
         on: &Resource,
         tags: &Tags,
     ) -> Result<Permit<'a>, ServiceError> {
-        match self.policy.decide(caller, &[action], Cause::Call, on, tags)? {
+        match self.policy_engine.decide(caller, &[action], Cause::Call, on, tags)? {
             Ok(()) => Ok(Permit { caller, action }),
             Err((action, denial)) => Err(self.denied(caller, action, &denial, on)),
         }
     }
 
-    async fn recall(&self, credential: Credential<'_>, source: Option<IpAddr>) -> Result<SignedIn, SignInFailure> {
-        let Some(mark) = self.verified.mark(credential) else { return self.identify(credential, source).await };
+    async fn authenticate_cached(
+        &self,
+        credential: Credential<'_>,
+        source: Option<IpAddr>,
+    ) -> Result<SignedIn, SignInFailure> {
+        let Some(cache_key) = self.sign_in_cache.cache_key(credential) else {
+            return self.authenticate(credential, source).await;
+        };
         // Read the log index before any lookup, so that the result is never older than the index it is cached under.
-        let under = self.view.load().applied;
-        match self.verified.get(&mark, under, self.clock.now()) {
+        let applied = self.view.load().applied;
+        match self.sign_in_cache.get(&cache_key, applied, self.clock.now()) {
             // The source address is not part of the cached result, so check it again.
             Some(signed_in) if signed_in.principal.is_anonymous() => self.anonymous(source, signed_in.scope),
             Some(signed_in) => Ok(signed_in),
             None => {
-                let signed_in = self.identify(credential, source).await?;
-                self.verified.put(mark, under, &signed_in);
+                let signed_in = self.authenticate(credential, source).await?;
+                self.sign_in_cache.put(cache_key, applied, &signed_in);
                 Ok(signed_in)
             }
         }
     }
 
-    async fn identify(&self, credential: Credential<'_>, source: Option<IpAddr>) -> Result<SignedIn, SignInFailure> {
+    async fn authenticate(
+        &self,
+        credential: Credential<'_>,
+        source: Option<IpAddr>,
+    ) -> Result<SignedIn, SignInFailure> {
         match credential {
             Credential::None => self.anonymous(source, Scope::Everything),
-            Credential::Bearer(token) => self.by_token(Purpose::Bearer, token, source).await,
-            Credential::Basic { user: LOGIN_USER, password } => self.by_token(Purpose::Login, password, source).await,
+            Credential::Bearer(token) => self.authenticate_token(Purpose::Bearer, token, source).await,
+            Credential::Basic { user: LOGIN_USER, password } => {
+                self.authenticate_token(Purpose::Login, password, source).await
+            }
             Credential::Basic { user, password } => {
-                let Lookup::Good(holder) = self.key(user).await? else { return Err(SignInError::Wrong.into()) };
-                let secret = self.open_secret(&holder.key)?;
+                let KeyLookup::Active(active_key) = self.find_key(user).await? else {
+                    return Err(SignInError::Wrong.into());
+                };
+                let secret = self.decrypt_secret(&active_key.key)?;
                 if !bool::from(secret.expose().ct_eq(password.as_bytes())) {
                     return Err(SignInError::Wrong.into());
                 }
-                Ok(SignedIn::with(holder, Scope::Everything))
+                Ok(SignedIn::from_key(active_key, Scope::Everything))
             }
         }
     }
 
     fn anonymous(&self, source: Option<IpAddr>, scope: Scope) -> Result<SignedIn, SignInFailure> {
-        match self.policy.anonymous().serves(source) {
+        match self.policy_engine.anonymous().allows_source(source) {
             true => Ok(SignedIn::anonymous(scope)),
             false => Err(SignInError::Required.into()),
         }
     }
 
-    async fn by_token(&self, purpose: Purpose, token: &str, source: Option<IpAddr>) -> Result<SignedIn, SignInFailure> {
+    async fn authenticate_token(
+        &self,
+        purpose: Purpose,
+        token: &str,
+        source: Option<IpAddr>,
+    ) -> Result<SignedIn, SignInFailure> {
         let cluster = self.view.load().meta.cluster.ok_or(SignInError::Wrong)?;
         let claims =
             token::open(&self.keyring, purpose, cluster, token, self.clock.now()).map_err(|error| match error {
@@ -405,14 +433,14 @@ impl Access {
             return self.anonymous(source, scope).map(|signed_in| SignedIn { ends_at, ..signed_in });
         }
         let signed_in = SignedIn { principal: claims.principal, scope, key: claims.key, session, ends_at };
-        Ok(self.still(signed_in).await?.ok_or(SignInError::Wrong)?)
+        Ok(self.revalidate(signed_in).await?.ok_or(SignInError::Wrong)?)
     }
 
     fn issue(
         &self,
         purpose: Purpose,
         signed_in: SignedIn,
-        life: Duration,
+        ttl: Duration,
         body: Body,
     ) -> Result<IssuedToken, ServiceError> {
         self.proposer.check_clock()?;
@@ -424,16 +452,17 @@ impl Access {
             Some(session) => Body::OfSession(Box::new(Session::clone(&session)), Box::new(body)),
             None => body,
         };
-        let expires_at = ends_at.into_iter().fold(issued_at.plus(life), Timestamp::min);
+        let expires_at = ends_at.into_iter().fold(issued_at.plus(ttl), Timestamp::min);
         let claims = Claims { cluster, principal, key, issued_at, expires_at, body };
-        let token = token::issue(&self.keyring, purpose, &claims).map_err(|_| ServiceError::Unexpected("issuing a token"))?;
+        let token =
+            token::issue(&self.keyring, purpose, &claims).map_err(|_| ServiceError::Unexpected("issuing a token"))?;
         Ok(IssuedToken { token, issued_at, expires_at })
     }
 
-    async fn key(&self, id: &str) -> Result<Lookup, ServiceError> {
+    async fn find_key(&self, id: &str) -> Result<KeyLookup, ServiceError> {
         // Reject a malformed id right away, without a barrier or a quorum.
-        if !KEY_ID_CHARACTERS.contains(&id.len()) || !id.bytes().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit()) {
-            return Ok(Lookup::Absent);
+        if !KEY_ID_LENGTHS.contains(&id.len()) || !id.bytes().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit()) {
+            return Ok(KeyLookup::Absent);
         }
         let lookup = || self.view.load().tables().access_key(id);
         let mut key = lookup()?;
@@ -441,15 +470,15 @@ impl Access {
             self.proposer.barrier().await?;
             key = lookup()?;
         }
-        let Some(key) = key else { return Ok(Lookup::Absent) };
-        match standing(&self.view.load(), &key.principal, self.clock.now())? {
-            Some(Standing { ends_at }) if key.enabled => Ok(Lookup::Good(Holder { key, ends_at })),
-            _ => Ok(Lookup::Dead),
+        let Some(key) = key else { return Ok(KeyLookup::Absent) };
+        match active_principal(&self.view.load(), &key.principal, self.clock.now())? {
+            Some(ActivePrincipal { ends_at }) if key.enabled => Ok(KeyLookup::Active(ActiveKey { key, ends_at })),
+            _ => Ok(KeyLookup::Inactive),
         }
     }
 
-    fn open_secret(&self, key: &AccessKey) -> Result<Secret, ServiceError> {
-        self.keyring.open(ACCESS_KEY_PURPOSE, &key.secret).map_err(|error| {
+    fn decrypt_secret(&self, key: &AccessKey) -> Result<Secret, ServiceError> {
+        self.keyring.decrypt(ACCESS_KEY_PURPOSE, &key.secret).map_err(|error| {
             tracing::error!(access_key = key.id, %error, "failed to decrypt an access key with this node's keyring");
             ServiceError::Unexpected("decrypting an access key")
         })
@@ -457,7 +486,7 @@ impl Access {
 
     /// Records a denial in the log and the audit log, and returns the error for the caller.
     fn denied(&self, caller: &Caller, action: Action, denial: &decision::Denial, on: &Resource) -> ServiceError {
-        self.proposer.refused(caller, action, on);
+        self.proposer.audit_denial(caller, action, on);
         let Caller { principal, request, .. } = caller;
         tracing::debug!(%principal, action = action.0, request_id = %request, %denial, "denied");
         ServiceError::Denied { action, resource: on.clone() }

@@ -31,25 +31,24 @@ use flotilla_registry::access::{Action, PrincipalArn, Resource};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, View};
 use prometheus_client::registry::Registry;
+pub use record::{AuditOutcome, AuditRecord};
+pub use search::{AuditPage, AuditPosition, AuditQuery, SearchAuditLog};
 use serde::{Deserialize, Serialize};
+pub use subject::of as subject_of;
 use tokio::sync::{Mutex as Turn, Notify};
 
 use self::{
     logs::{Log, Logs},
     metrics::Metrics,
-    refusals::{Refusals, Who},
+    refusals::{CallerKey, RefusalLimiter},
 };
 use crate::{Caller, Parts, Permit};
 
-pub use record::{AuditOutcome, AuditRecord};
-pub use search::{AskAudit, AuditPage, AuditPosition, AuditQuery};
-pub use subject::of as subject_of;
-
 /// Maximum number of records waiting to be written, a few seconds' worth on a busy node.
-const QUEUE_MOST: usize = 8_192;
+const MAX_QUEUED_RECORDS: usize = 8_192;
 
 /// The period after which each caller's quota of refusal lines is reset.
-const ROUND: Duration = Duration::from_secs(60);
+const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// The `[audit]` section of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +74,7 @@ pub struct Audit {
     health: Published<Health>,
     /// The log files, or `None` if auditing is disabled.
     logs: Option<Arc<Mutex<Logs>>>,
-    noted: Mutex<Noted>,
+    queue: Mutex<RecordQueue>,
     wake: Notify,
     /// Serializes flushes, so that records are written in order.
     writing: Turn<()>,
@@ -83,17 +82,17 @@ pub struct Audit {
 }
 
 #[derive(Default)]
-struct Noted {
+struct RecordQueue {
     records: Vec<(Log, AuditRecord)>,
     lost: u64,
-    refusals: Refusals,
+    refusals: RefusalLimiter,
 }
 
 /// A proposed change whose outcome is not known yet. Dropping it without an outcome writes a record with the outcome
 /// `Unknown`.
-pub(crate) struct Change<'a> {
+pub(crate) struct PendingChange<'a> {
     audit: &'a Audit,
-    note: Option<(Log, AuditRecord)>,
+    entry: Option<(Log, AuditRecord)>,
 }
 
 impl Audit {
@@ -113,45 +112,45 @@ impl Audit {
             peers: parts.peers.clone(),
             health: parts.health.clone(),
             logs,
-            noted: Mutex::default(),
+            queue: Mutex::default(),
             wake: Notify::new(),
             writing: Turn::new(()),
             metrics: Metrics::register(registry),
         });
         if audit.logs.is_some() {
             let writer = audit.clone();
-            audit.host.tasks.spawn("audit", async move { writer.write().await });
+            audit.host.tasks.spawn("audit", async move { writer.run_writer().await });
         }
         audit
     }
 
     pub(crate) fn mount(self: &Arc<Self>, router: Router) -> Router {
-        router.mount::<AskAudit>(self)
+        router.mount::<SearchAuditLog>(self)
     }
 
-    async fn write(&self) {
+    async fn run_writer(&self) {
         let drain = self.host.tasks.drain();
-        let mut round = tokio::time::interval(ROUND);
+        let mut window = tokio::time::interval(REFUSAL_WINDOW);
         while !drain.is_begun() {
             tokio::select! {
                 () = drain.begun() => {}
                 () = self.wake.notified() => {}
-                _ = round.tick() => self.count_refusals(),
+                _ = window.tick() => self.summarize_refusals(),
             }
             self.flush().await;
         }
-        self.count_refusals();
+        self.summarize_refusals();
         self.flush().await;
     }
 
     /// Writes all queued records, or counts them as lost. Also called at shutdown.
     pub async fn flush(&self) {
         let Some(logs) = &self.logs else { return };
-        let _turn = self.writing.lock().await;
+        let _guard = self.writing.lock().await;
         let mut records = {
-            let mut noted = self.noted();
-            let mut records = std::mem::take(&mut noted.records);
-            let lost = std::mem::take(&mut noted.lost);
+            let mut queue = self.queue();
+            let mut records = std::mem::take(&mut queue.records);
+            let lost = std::mem::take(&mut queue.lost);
             if lost > 0 {
                 let (time, outcome) = (self.host.clock.now(), AuditOutcome::Lost);
                 let lost = AuditRecord { time, outcome, count: Some(lost), ..AuditRecord::default() };
@@ -166,22 +165,22 @@ impl Audit {
         let logs = logs.clone();
         let unwritten = self.host.blocking.run(move || lock(&logs).write(records)).await;
         self.metrics.lost.inc_by(unwritten.lines);
-        self.noted().lost += unwritten.lines + unwritten.told;
+        self.queue().lost += unwritten.lines + unwritten.lost_earlier;
     }
 
     /// Starts the record of a change that a caller proposes.
-    pub(crate) fn change(&self, permit: Permit<'_>, op: &Op) -> Change<'_> {
-        let note = self.logs.is_some().then(|| {
-            let record = self.of_caller(permit.caller(), permit.action(), subject::of(op));
+    pub(crate) fn begin_change(&self, permit: Permit<'_>, op: &Op) -> PendingChange<'_> {
+        let entry = self.logs.is_some().then(|| {
+            let record = self.caller_record(permit.caller(), permit.action(), subject::of(op));
             (Log::Changes, record)
         });
-        Change { audit: self, note }
+        PendingChange { audit: self, entry }
     }
 
     /// Starts the record of a change that the node itself proposes. Routine bookkeeping is not recorded.
-    pub(crate) fn own_change(&self, op: &Op) -> Change<'_> {
+    pub(crate) fn begin_node_change(&self, op: &Op) -> PendingChange<'_> {
         let known = self.logs.as_ref().and_then(|_| subject::of_node(op));
-        let note = known.map(|(log, action)| {
+        let entry = known.map(|(log, action)| {
             let record = AuditRecord {
                 time: self.host.clock.now(),
                 principal: PrincipalArn::system().0,
@@ -191,34 +190,34 @@ impl Audit {
             };
             (log, record)
         });
-        Change { audit: self, note }
+        PendingChange { audit: self, entry }
     }
 
     /// Records that a caller exported sensitive data, such as a backup. The record goes into the log of changes.
-    pub fn took(&self, permit: Permit<'_>, what: &str) {
+    pub fn record_export(&self, permit: Permit<'_>, what: &str) {
         if self.logs.is_some() {
-            let record = self.of_caller(permit.caller(), permit.action(), what.to_owned());
-            self.note(Log::Changes, AuditRecord { outcome: AuditOutcome::Done, ..record });
+            let record = self.caller_record(permit.caller(), permit.action(), what.to_owned());
+            self.enqueue(Log::Changes, AuditRecord { outcome: AuditOutcome::Done, ..record });
         }
     }
 
     /// Records that a caller was denied an action.
-    pub(crate) fn refused(&self, caller: &Caller, action: Action, on: &Resource) {
-        let who = || Who::new(caller.source_ip, &caller.principal.0);
-        self.refusal(who, || {
-            let record = self.of_caller(caller, action, subject::of_resource(on));
+    pub(crate) fn record_denial(&self, caller: &Caller, action: Action, on: &Resource) {
+        let caller_key = || CallerKey::new(caller.source_ip, &caller.principal.0);
+        self.record_refusal(caller_key, || {
+            let record = self.caller_record(caller, action, subject::of_resource(on));
             AuditRecord { outcome: AuditOutcome::Denied, ..record }
         });
     }
 
     /// Records a sign-in with an unknown access key, or with a wrong signature or password.
-    pub fn wrong_key(&self, key: Option<&str>, source: IpAddr, request: RequestId) {
+    pub fn record_wrong_key(&self, key: Option<&str>, source: IpAddr, request: RequestId) {
         // Log the key only if it looks like a key id. Anything else may be a password typed into the wrong field.
         let is_id = |key: &&str| {
             (12..=128).contains(&key.len()) && key.bytes().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit())
         };
-        self.refusal(
-            || Who::new(Some(source), ""),
+        self.record_refusal(
+            || CallerKey::new(Some(source), ""),
             || AuditRecord {
                 time: self.host.clock.now(),
                 outcome: AuditOutcome::WrongKey,
@@ -230,29 +229,29 @@ impl Audit {
         );
     }
 
-    fn refusal(&self, who: impl FnOnce() -> Who, record: impl FnOnce() -> AuditRecord) {
-        if self.logs.is_some() && self.noted().refusals.admits(who()) {
-            self.note(Log::Refusals, record());
+    fn record_refusal(&self, caller_key: impl FnOnce() -> CallerKey, record: impl FnOnce() -> AuditRecord) {
+        if self.logs.is_some() && self.queue().refusals.should_log(caller_key()) {
+            self.enqueue(Log::Refusals, record());
         }
     }
 
     /// Writes one summary line for each caller that exceeded its quota of refusal lines in the last minute.
-    fn count_refusals(&self) {
-        let counted = self.noted().refusals.end_round();
-        for (who, count) in counted {
+    fn summarize_refusals(&self) {
+        let counted = self.queue().refusals.end_window();
+        for (caller_key, count) in counted {
             let record = AuditRecord {
                 time: self.host.clock.now(),
                 outcome: AuditOutcome::Denied,
-                principal: who.principal,
-                source_ip: who.source,
+                principal: caller_key.principal,
+                source_ip: caller_key.source,
                 count: Some(count),
                 ..AuditRecord::default()
             };
-            self.note(Log::Refusals, record);
+            self.enqueue(Log::Refusals, record);
         }
     }
 
-    fn of_caller(&self, caller: &Caller, action: Action, resource: String) -> AuditRecord {
+    fn caller_record(&self, caller: &Caller, action: Action, resource: String) -> AuditRecord {
         AuditRecord {
             time: self.host.clock.now(),
             principal: caller.principal.0.clone(),
@@ -265,21 +264,21 @@ impl Audit {
         }
     }
 
-    fn note(&self, log: Log, record: AuditRecord) {
-        self.metrics.noted(record.outcome);
-        let mut noted = self.noted();
-        if noted.records.len() < QUEUE_MOST {
-            noted.records.push((log, record));
+    fn enqueue(&self, log: Log, record: AuditRecord) {
+        self.metrics.records(record.outcome);
+        let mut queue = self.queue();
+        if queue.records.len() < MAX_QUEUED_RECORDS {
+            queue.records.push((log, record));
         } else {
-            noted.lost += 1;
+            queue.lost += 1;
             self.metrics.lost.inc();
         }
-        drop(noted);
+        drop(queue);
         self.wake.notify_one();
     }
 
-    fn noted(&self) -> MutexGuard<'_, Noted> {
-        lock(&self.noted)
+    fn queue(&self) -> MutexGuard<'_, RecordQueue> {
+        lock(&self.queue)
     }
 }
 
@@ -288,25 +287,25 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Change<'_> {
+impl PendingChange<'_> {
     /// Records the outcome of the change. A refused proposal changed nothing and is not recorded.
-    pub(crate) fn ended<T>(mut self, outcome: &Result<T, ProposeError>) {
+    pub(crate) fn finish<T>(mut self, outcome: &Result<T, ProposeError>) {
         match outcome {
             Ok(_) => {
-                if let Some((log, record)) = self.note.take() {
-                    self.audit.note(log, AuditRecord { outcome: AuditOutcome::Done, ..record });
+                if let Some((log, record)) = self.entry.take() {
+                    self.audit.enqueue(log, AuditRecord { outcome: AuditOutcome::Done, ..record });
                 }
             }
-            Err(ProposeError::Unavailable(_) | ProposeError::Apart(_)) => {}
-            Err(_) => self.note = None,
+            Err(ProposeError::Unavailable(_) | ProposeError::DisasterRecovery(_)) => {}
+            Err(_) => self.entry = None,
         }
     }
 }
 
-impl Drop for Change<'_> {
+impl Drop for PendingChange<'_> {
     fn drop(&mut self) {
-        if let Some((log, record)) = self.note.take() {
-            self.audit.note(log, AuditRecord { outcome: AuditOutcome::Unknown, ..record });
+        if let Some((log, record)) = self.entry.take() {
+            self.audit.enqueue(log, AuditRecord { outcome: AuditOutcome::Unknown, ..record });
         }
     }
 }

@@ -3,7 +3,7 @@ use std::{net::IpAddr, sync::Arc};
 use flotilla_base::RequestId;
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_state::IdempotencyKey;
-use flotilla_upstream::Class;
+use flotilla_upstream::Priority;
 
 use crate::SignedIn;
 
@@ -31,7 +31,7 @@ pub struct Caller {
 impl Caller {
     /// Creates a caller for a request that originates inside this process. It has no access key and counts as a secure
     /// connection.
-    pub fn within(principal: PrincipalArn, request: RequestId) -> Self {
+    pub fn internal(principal: PrincipalArn, request: RequestId) -> Self {
         Self {
             principal,
             access_key: None,
@@ -46,8 +46,8 @@ impl Caller {
     }
 
     /// Returns the priority of the upstream requests that this caller's cache misses cause.
-    pub(crate) fn class(&self) -> Class {
-        if self.principal.is_anonymous() { Class::Anonymous } else { Class::Authenticated }
+    pub(crate) fn priority(&self) -> Priority {
+        if self.principal.is_anonymous() { Priority::Anonymous } else { Priority::Authenticated }
     }
 }
 

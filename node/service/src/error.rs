@@ -1,13 +1,13 @@
 use std::time::Duration;
 
 use flotilla_base::store::StoreError;
-use flotilla_consensus::{Apart, ProposeError};
+use flotilla_consensus::{DisasterRecoveryError, ProposeError};
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_peer::IdentityError;
 use flotilla_registry::{
     Prefix, Refusal,
     access::{Action, Resource},
-    mapping::Unmapped,
+    mapping::MappingError,
 };
 use flotilla_storage::KeyringError;
 use flotilla_transfer::{OriginError, TransferError};
@@ -27,7 +27,7 @@ pub enum ServiceError {
     Denied { action: Action, resource: Resource },
     /// The content is not stored, and the caller lacks the permission to import it.
     #[error("{absence}, and {} is not allowed", action.0)]
-    Withheld { absence: Box<Self>, action: Action },
+    ImportDenied { absence: Box<Self>, action: Action },
     /// The request violates a constraint of its protocol. The text is shown to the caller.
     #[error("invalid '{member}': {why}")]
     Invalid { member: &'static str, why: String },
@@ -56,7 +56,7 @@ pub enum ServiceError {
     #[error("'{what}' is blocked: {reason}")]
     Blocked { what: String, reason: String },
     #[error(transparent)]
-    Unmapped(#[from] Unmapped),
+    Unmapped(#[from] MappingError),
     /// The secret has no such version. The text names the requested version.
     #[error("a secret has no value for {0}")]
     NoSecretVersion(String),
@@ -64,7 +64,7 @@ pub enum ServiceError {
     #[error("{0}")]
     SecretRequest(String),
     #[error("failed to decrypt a secret with this node's keyring: {0}")]
-    Unseal(String),
+    Decrypt(String),
     #[error("failed to create a certificate")]
     Authority(#[source] IdentityError),
     #[error("failed to change the keyring")]
@@ -80,7 +80,7 @@ pub enum ServiceError {
     Unavailable { retry_after: Duration },
     /// The change cannot be acknowledged, because the disaster recovery regions are unreachable or behind.
     #[error(transparent)]
-    Apart(Apart),
+    Apart(DisasterRecoveryError),
     #[error("upstream did not deliver")]
     Upstream(#[source] UpstreamError),
     #[error("upstream cannot be asked")]
@@ -105,7 +105,7 @@ impl From<ProposeError> for ServiceError {
         match error {
             ProposeError::Refused(refusal) => Self::Refused(refusal),
             ProposeError::Unavailable(unavailable) => Self::Unavailable { retry_after: unavailable.retry_after },
-            ProposeError::Apart(apart) => Self::Apart(apart),
+            ProposeError::DisasterRecovery(apart) => Self::Apart(apart),
             // A retry cannot help, so report a client error rather than an outage.
             ProposeError::TooLarge { limit, .. } => {
                 Self::Invalid { member: "request", why: format!("is too large: one change may take {limit} at most") }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotilla_base::{Secret, causes};
 use flotilla_registry::{
     Refusal,
-    document::{DocumentId, DocumentRecord, Filed},
+    document::{DocumentId, DocumentRecord, DocumentType},
     event::{Envelope, EventRule, WEBHOOK_PURPOSE},
 };
 use flotilla_runtime::{Clock, Entropy, Published};
@@ -17,7 +17,7 @@ use flotilla_upstream::{WebhookError, Webhooks};
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
 /// Maximum attempts to change a rule that is being changed concurrently.
-const ATTEMPTS: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 
 pub struct Events {
     clock: Clock,
@@ -30,7 +30,7 @@ pub struct Events {
 
 /// The requested settings of an event rule.
 #[derive(Clone, Debug, Default)]
-pub struct EventRuleWish {
+pub struct EventRuleOptions {
     pub name: String,
     pub detail_types: Vec<String>,
     pub repository_prefixes: Vec<String>,
@@ -51,7 +51,7 @@ pub struct EventRuleView {
 
 /// One page of events, oldest first.
 #[derive(Clone, Debug, Default)]
-pub struct HappenedPage {
+pub struct EventPage {
     pub events: Vec<(u64, Envelope)>,
     /// The number of the first event on the next page.
     pub next: u64,
@@ -79,34 +79,34 @@ impl Events {
     pub async fn put_rule(
         &self,
         permit: Permit<'_>,
-        wish: EventRuleWish,
+        options: EventRuleOptions,
     ) -> Result<(EventRuleView, Option<Secret>), ServiceError> {
         let unusable = |error: WebhookError| ServiceError::Invalid { member: "url", why: causes(&error) };
-        self.webhooks.check(&wish.url).map_err(unusable)?;
-        for _ in 0..ATTEMPTS {
-            let held = self.record(&wish.name);
-            let of_held = held.as_ref().and_then(|(_, rule)| rule.secret.clone());
-            let (sealed, made) = match (&wish.secret, of_held) {
-                (Some(secret), _) => (self.keyring.seal(WEBHOOK_PURPOSE, secret.expose()), None),
-                (None, Some(sealed)) => (sealed, None),
+        self.webhooks.check(&options.url).map_err(unusable)?;
+        for _ in 0..MAX_ATTEMPTS {
+            let stored = self.record(&options.name);
+            let stored_secret = stored.as_ref().and_then(|(_, rule)| rule.secret.clone());
+            let (encrypted, generated) = match (&options.secret, stored_secret) {
+                (Some(secret), _) => (self.keyring.encrypt(WEBHOOK_PURPOSE, secret.expose()), None),
+                (None, Some(encrypted)) => (encrypted, None),
                 (None, None) => {
                     let secret = Secret::from(hex::encode(self.entropy.bytes::<32>()));
-                    (self.keyring.seal(WEBHOOK_PURPOSE, secret.expose()), Some(secret))
+                    (self.keyring.encrypt(WEBHOOK_PURPOSE, secret.expose()), Some(secret))
                 }
             };
             let rule = EventRule {
-                name: wish.name.clone(),
-                detail_types: wish.detail_types.clone(),
-                repository_prefixes: wish.repository_prefixes.clone(),
-                severities: wish.severities.clone(),
-                url: wish.url.clone(),
-                secret: Some(sealed),
-                enabled: wish.enabled,
+                name: options.name.clone(),
+                detail_types: options.detail_types.clone(),
+                repository_prefixes: options.repository_prefixes.clone(),
+                severities: options.severities.clone(),
+                url: options.url.clone(),
+                secret: Some(encrypted),
+                enabled: options.enabled,
             };
-            let expect_revision = held.map_or(0, |(record, _)| record.revision);
+            let expect_revision = stored.map_or(0, |(record, _)| record.revision);
             let op = Op::PutDocument { expect_revision, document: Box::new(rule.into()) };
-            match self.proposer.propose_unmarked(permit, op).await {
-                Ok(_) => return Ok((self.shown(&wish.name)?, made)),
+            match self.proposer.propose_without_key(permit, op).await {
+                Ok(_) => return Ok((self.rule_view(&options.name)?, generated)),
                 Err(ServiceError::Refused(Refusal::Moved | Refusal::DocumentExists(_) | Refusal::NoDocument(_))) => {
                     self.proposer.barrier().await?;
                 }
@@ -121,7 +121,7 @@ impl Events {
     /// # Errors
     /// `Refused(NoDocument)`.
     pub async fn delete_rule(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let expect_revision = self.existing(name).await?.0.revision;
             let op = Op::DeleteDocument { id: DocumentId::of::<EventRule>(name), expect_revision };
             match self.proposer.propose(permit, op).await {
@@ -140,7 +140,7 @@ impl Events {
     /// Fails if the state cannot be read.
     pub fn rules(&self, _: Permit<'_>) -> Result<Vec<EventRuleView>, ServiceError> {
         let view = self.view.load();
-        view.documents.all::<EventRule>().map(|(record, rule)| shown(&view, record, rule)).collect()
+        view.documents.all::<EventRule>().map(|(record, rule)| rule_view(&view, record, rule)).collect()
     }
 
     /// Sends a test event from this node to the rule's webhook, without retries. The inner result says whether it was
@@ -150,9 +150,9 @@ impl Events {
     /// `Refused(NoDocument)`, `Decrypt`.
     pub async fn test_rule(&self, _: Permit<'_>, name: &str) -> Result<Result<(), String>, ServiceError> {
         let (_, rule) = self.existing(name).await?;
-        let open = |sealed| self.keyring.open(WEBHOOK_PURPOSE, sealed);
+        let open = |encrypted| self.keyring.decrypt(WEBHOOK_PURPOSE, encrypted);
         let secret = rule.secret.as_ref().map(open).transpose();
-        let secret = secret.map_err(|error| ServiceError::Unseal(error.to_string()))?;
+        let secret = secret.map_err(|error| ServiceError::Decrypt(error.to_string()))?;
         let envelope = Envelope::test(&self.view.load().registrar(), name, self.clock.now());
         let body = serde_json::to_vec(&envelope).map_err(|_| ServiceError::Unexpected("serializing an event"))?;
         let sent = self.webhooks.post(&rule.url, secret.as_ref(), &envelope.id, Bytes::from(body)).await;
@@ -163,7 +163,7 @@ impl Events {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn happened(&self, _: Permit<'_>, from: Option<u64>, limit: usize) -> Result<HappenedPage, ServiceError> {
+    pub fn list_events(&self, _: Permit<'_>, from: Option<u64>, limit: usize) -> Result<EventPage, ServiceError> {
         let view = self.view.load();
         let range = view.events;
         // `from` may lie beyond the last event, because restoring a backup resets the numbering to an earlier point.
@@ -176,7 +176,7 @@ impl Events {
             events.into_iter().map(|(number, event)| (number, Envelope::of(&registrar, number, &event))).collect();
         let begin = events.first().map_or(first, |(number, _)| *number);
         let next = events.last().map_or(first, |(number, _)| number.saturating_add(1));
-        Ok(HappenedPage { events, next, missed: begin.saturating_sub(wanted) })
+        Ok(EventPage { events, next, missed: begin.saturating_sub(wanted) })
     }
 
     fn record(&self, name: &str) -> Option<(DocumentRecord, EventRule)> {
@@ -187,20 +187,20 @@ impl Events {
 
     /// Finds an event rule. Reports a missing rule only after a read barrier (invariant 13).
     async fn existing(&self, name: &str) -> Result<(DocumentRecord, EventRule), ServiceError> {
-        if let Some(held) = self.record(name) {
-            return Ok(held);
+        if let Some(stored) = self.record(name) {
+            return Ok(stored);
         }
         self.proposer.barrier().await?;
         self.record(name).ok_or_else(|| Refusal::NoDocument(DocumentId::of::<EventRule>(name)).into())
     }
 
-    fn shown(&self, name: &str) -> Result<EventRuleView, ServiceError> {
+    fn rule_view(&self, name: &str) -> Result<EventRuleView, ServiceError> {
         let (record, rule) = self.record(name).ok_or(ServiceError::Unexpected("PutDocument"))?;
-        shown(&self.view.load(), &record, &rule)
+        rule_view(&self.view.load(), &record, &rule)
     }
 }
 
-fn shown(view: &View, record: &DocumentRecord, rule: &EventRule) -> Result<EventRuleView, ServiceError> {
+fn rule_view(view: &View, record: &DocumentRecord, rule: &EventRule) -> Result<EventRuleView, ServiceError> {
     let position = view.tables().event_position(&rule.name)?.unwrap_or_default();
     let waiting = view.events.next.saturating_sub(position.max(view.events.first));
     Ok(EventRuleView { record: record.clone(), rule: rule.clone(), waiting })

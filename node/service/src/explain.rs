@@ -9,7 +9,7 @@ use flotilla_registry::{access::Action, cache_rule::Target, mapping::Namespace};
 
 use crate::{
     Access, Caller, Permit, Prefetch, Pull, ServiceError,
-    access::{Lack, PULL, Sought},
+    access::{MissingPermission, PULL, RequestedContent},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum StepResult {
     Ok,
     Failed,
     /// The step was not run, because an earlier step settles the outcome or because it was not requested.
@@ -34,7 +34,7 @@ pub enum Finding {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExplainedStep {
     pub step: Step,
-    pub finding: Finding,
+    pub finding: StepResult,
     pub text: String,
     /// Advice on how to fix the problem.
     pub hint: Option<String>,
@@ -51,7 +51,7 @@ pub struct ExplainedBlob {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobState {
     /// Stored completely, on this node or another.
-    Held,
+    Stored,
     /// Being fetched now.
     Growing,
     /// Not stored, but the repository's cache rule can fetch it.
@@ -61,7 +61,7 @@ pub enum BlobState {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Explained {
+pub struct Explanation {
     pub repository: Option<Name>,
     pub steps: Vec<ExplainedStep>,
     pub blobs: Vec<ExplainedBlob>,
@@ -73,7 +73,7 @@ pub struct Explained {
 
 /// The pull to explain.
 #[derive(Clone, Debug)]
-pub struct Question<'a> {
+pub struct ExplainRequest<'a> {
     pub namespace: Namespace<'a>,
     pub name: Name,
     pub reference: Reference,
@@ -91,15 +91,15 @@ pub struct Explain {
 
 impl ExplainedStep {
     pub(crate) fn ok(step: Step, text: impl Into<String>) -> Self {
-        Self { step, finding: Finding::Ok, text: text.into(), hint: None }
+        Self { step, finding: StepResult::Ok, text: text.into(), hint: None }
     }
 
     pub(crate) fn failed(step: Step, text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { step, finding: Finding::Failed, text: text.into(), hint: Some(hint.into()) }
+        Self { step, finding: StepResult::Failed, text: text.into(), hint: Some(hint.into()) }
     }
 
     pub(crate) fn skipped(step: Step, text: impl Into<String>) -> Self {
-        Self { step, finding: Finding::Skipped, text: text.into(), hint: None }
+        Self { step, finding: StepResult::Skipped, text: text.into(), hint: None }
     }
 }
 
@@ -113,20 +113,20 @@ impl Explain {
     ///
     /// # Errors
     /// Fails if the state cannot be read. Problems with the pull itself are reported in the steps.
-    pub async fn explain(&self, permit: Permit<'_>, question: &Question<'_>) -> Result<Explained, ServiceError> {
-        let target = match self.pull.map(question.namespace, &question.name) {
+    pub async fn explain(&self, permit: Permit<'_>, request: &ExplainRequest<'_>) -> Result<Explanation, ServiceError> {
+        let target = match self.pull.map(request.namespace, &request.name) {
             Ok(target) => target,
             Err(ServiceError::Unmapped(unmapped)) => {
                 let hint = "`flotilla rule list` shows the mirror rules, and `flotilla rule set PREFIX --mirror` \
                      adds one";
                 let failed = ExplainedStep::failed(Step::Mapping, unmapped.to_string(), hint);
-                return Ok(Explained { steps: vec![failed], ..Explained::default() });
+                return Ok(Explanation { steps: vec![failed], ..Explanation::default() });
             }
             Err(error) => return Err(error),
         };
-        let mut steps = vec![mapped(question, &target)];
-        let mut examined = self.pull.examine(&target, &question.reference, question.live).await?;
-        let decision = self.decision(question, &target)?;
+        let mut steps = vec![mapping_step(request, &target)];
+        let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
+        let decision = self.decision(request, &target)?;
         // Keep the order of a real pull: the permission check comes after the rule and template steps, and before the
         // tag step.
         let after = examined.steps.iter().position(|step| step.step == Step::Tag).unwrap_or(examined.steps.len());
@@ -143,12 +143,12 @@ impl Explain {
                 });
             }
         }
-        Ok(Explained { repository: Some(target.repository), steps, is_complete, ..examined })
+        Ok(Explanation { repository: Some(target.repository), steps, is_complete, ..examined })
     }
 
     /// Checks blocks and permissions as the registry API does, including the actions that the pull implies.
-    fn decision(&self, question: &Question<'_>, target: &Target) -> Result<ExplainedStep, ServiceError> {
-        match self.pull.check_held(target, &question.reference) {
+    fn decision(&self, request: &ExplainRequest<'_>, target: &Target) -> Result<ExplainedStep, ServiceError> {
+        match self.pull.check_stored_not_blocked(target, &request.reference) {
             Err(blocked @ ServiceError::Blocked { .. }) => {
                 let hint = "`flotilla image unblock` removes the block";
                 return Ok(ExplainedStep::failed(Step::Decision, blocked.to_string(), hint));
@@ -156,26 +156,26 @@ impl Explain {
             checked => checked?,
         }
         let actions = if target.origin.is_some() { &PULL[..] } else { &PULL[..1] };
-        let Caller { principal, .. } = &question.puller;
+        let Caller { principal, .. } = &request.puller;
         let may_not = |action: Action| format!("{principal} may not {} on '{}'", action.0, target.repository);
-        let sought = Sought::Manifest(&question.reference);
-        Ok(match self.access.lack(&question.puller, actions, target, sought)? {
+        let requested = RequestedContent::Manifest(&request.reference);
+        Ok(match self.access.missing_permission(&request.puller, actions, target, requested)? {
             None => ExplainedStep::ok(Step::Decision, format!("{principal} may pull it")),
-            Some(Lack::Import(action, denial)) if self.pull.holds(target, &question.reference)? => {
+            Some(MissingPermission::Import(action, denial)) if self.pull.is_stored(target, &request.reference)? => {
                 let text = format!("{principal} may pull stored images, but {}: {denial}", may_not(action));
                 ExplainedStep { hint: Some(denial.hint().to_owned()), ..ExplainedStep::ok(Step::Decision, text) }
             }
-            Some(Lack::Read(action, denial) | Lack::Import(action, denial)) => {
+            Some(MissingPermission::Read(action, denial) | MissingPermission::Import(action, denial)) => {
                 ExplainedStep::failed(Step::Decision, format!("{}: {denial}", may_not(action)), denial.hint())
             }
         })
     }
 }
 
-fn mapped(question: &Question<'_>, target: &Target) -> ExplainedStep {
-    let text = match question.namespace {
+fn mapping_step(request: &ExplainRequest<'_>, target: &Target) -> ExplainedStep {
+    let text = match request.namespace {
         Namespace::Own => format!("repository '{}'", target.repository),
-        Namespace::Of(host) => format!("'{}' of {host} is repository '{}'", question.name, target.repository),
+        Namespace::Other(host) => format!("'{}' of {host} is repository '{}'", request.name, target.repository),
     };
     ExplainedStep::ok(Step::Mapping, text)
 }

@@ -8,76 +8,71 @@
 mod access;
 mod audit;
 mod batch;
-mod blocks;
 mod caller;
-mod configuration;
+mod content;
 mod error;
 mod events;
 mod explain;
-mod images;
-mod layers;
-mod lifecycle;
+mod iam;
 mod limits;
 mod parts;
-mod policies;
 mod prefetch;
-mod principals;
 mod proposer;
 mod pull;
 mod push;
-mod referrers;
-mod replication;
-mod repositories;
-mod rules;
-mod secrets;
 mod services;
-mod sessions;
-mod stacks;
-mod templates;
+mod settings;
 #[cfg(any(test, feature = "test-support"))]
 pub mod test_machine;
-mod token;
-mod warm;
-mod warmings;
+mod warming;
 
 pub use access::{
-    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, Credential, Grant, IssuedToken, Scope, SessionKeys,
-    SignInError, SignInFailure, SignedIn, Simulated, SimulatedDecision, Sought, TooManyScopes, Wanted,
+    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, Credential, Grant, IssuedToken, RequestedContent,
+    RequiredScope, Scope, SessionKeys, SignInError, SignInFailure, SignedIn, SimulatedDecision, Simulation,
+    TooManyScopes,
 };
 pub use audit::{
-    AskAudit, Audit, AuditConfig, AuditOutcome, AuditPage, AuditPosition, AuditQuery, AuditRecord, subject_of,
+    Audit, AuditConfig, AuditOutcome, AuditPage, AuditPosition, AuditQuery, AuditRecord, SearchAuditLog, subject_of,
 };
 pub use caller::{Caller, OwnedPermit, Permit};
-pub use configuration::Configuration;
+pub use content::{
+    images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
+    layers::StoredLayer,
+    lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, StoredLifecyclePolicy},
+    referrers::{Referrer, ReferrerFilter},
+    replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
+    repositories::{Largest, NewRepository, Repositories},
+};
 pub use error::ServiceError;
-pub use events::{EventRuleView, EventRuleWish, Events, HappenedPage};
-pub use explain::{BlobState, Explain, Explained, ExplainedBlob, ExplainedStep, Finding, Question, Step};
-pub use flotilla_consensus::Apart;
-pub use images::{HeldImage, ImageFilter, ImageView, Images, RestoredImage};
-pub use layers::HeldLayer;
-pub use lifecycle::{DoomedImage, KeptPolicy, Lifecycle, Retired};
+pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
+pub use explain::{BlobState, Explain, ExplainRequest, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
+pub use flotilla_consensus::DisasterRecoveryError;
+pub use iam::{
+    policies::PolicyTexts,
+    principals::{DocumentEntry, KeyUses, NewKey, PolicyHolder, Principals, RobotView, RoleUpdate, Tagged},
+    sessions::{AssumeRoleOptions, AssumedRoleSession, OidcIssuer, Sessions, WebIdentity, WebIdentityError},
+};
 pub use limits::{CallerLimits, Limit, LimitsConfig, Rate};
 pub use parts::{NodeIdentity, Parts};
-pub use policies::PolicyTexts;
 pub use prefetch::Prefetch;
-pub use principals::{Entry, Holder, KeyUses, NewKey, Principals, RobotView, RoleUpdate, Tagged};
 pub use proposer::Proposer;
 pub use pull::{
     Freshness, IsolatedPulls, ListedReferrers, ListedTags, Pull, PullConfig, Refreshed, ServedBlob, ServedManifest,
     Source, Validation,
 };
 pub use push::{NewManifest, Push, PushError, Pushed};
-pub use referrers::{Referrer, ReferrerFilter};
-pub use replication::{BackfillResult, ImageReplication, RegionBacklog, Replications};
-pub use repositories::{Largest, NewRepository, Repositories};
-pub use rules::{
-    CacheRuleContentUpdate, CacheRuleOptionsUpdate, Check, NewCacheRule, Rules, RulesConfig,
-    budget::{blobs_of, budget_of},
-};
-pub use secrets::{NewSecret, OpenedSecret, SecretUpdate, Secrets};
 pub use services::{Services, ServicesConfig};
-pub use sessions::{OidcIssuer, Provider, RoleWish, Sessions, TakenRole, WebIdentityError};
-pub use stacks::{KnownStack, StackSummary, Stacks};
-pub use templates::Templates;
-pub use warm::{Warm, WarmWish, Warmed, WarmedNode};
-pub use warmings::{KnownWarming, WarmingWish, Warmings};
+pub use settings::{
+    configuration::Configuration,
+    rules::{
+        CacheRuleContentUpdate, CacheRuleOptionsUpdate, NameResolution, NewCacheRule, Rules, RulesConfig,
+        budget::{blobs_of, budget_of},
+    },
+    secrets::{DecryptedSecret, NewSecret, SecretUpdate, Secrets},
+    stacks::{StackSummary, Stacks, StoredStack},
+    templates::Templates,
+};
+pub use warming::{
+    background::{StoredWarming, WarmingRequest, Warmings},
+    warm::{NodeWarmProgress, Warm, WarmProgress, WarmRequest},
+};

@@ -31,14 +31,14 @@ use crate::Caller;
 
 /// Maximum number of source networks with their own buckets, which takes less than 3 MiB. Further networks share
 /// buckets.
-const NETWORKS_MOST: usize = 32_768;
+const MAX_NETWORKS: usize = 32_768;
 
 /// Maximum number of principals with their own buckets. They have a separate table, so that a flood of networks cannot
 /// affect them.
-const PRINCIPALS_MOST: usize = 8_192;
+const MAX_PRINCIPALS: usize = 8_192;
 
 /// Minimum time between two warnings about the same limit.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The kinds of upstream work that are rate-limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -90,8 +90,8 @@ impl Limits {
         Self {
             config,
             begun: Instant::now(),
-            networks: Table::new(NETWORKS_MOST, metrics.entries_of("anonymous")),
-            principals: Table::new(PRINCIPALS_MOST, metrics.entries_of("principal")),
+            networks: Table::new(MAX_NETWORKS, metrics.entries_of("anonymous")),
+            principals: Table::new(MAX_PRINCIPALS, metrics.entries_of("principal")),
             metrics,
             warned: Default::default(),
         }
@@ -106,16 +106,19 @@ impl Limits {
     ///
     /// # Errors
     /// [`Limited`] if either limit is reached, or while the payer is still in debt for earlier bytes.
-    pub(crate) fn miss(&self, payer: &Payer, makes_repository: bool) -> Result<(), Limited> {
+    pub(crate) fn charge_miss(&self, payer: &Payer, makes_repository: bool) -> Result<(), Limited> {
         let now = self.now();
         // Check all limits together on a copy, so that the longest wait is reported and a refused miss costs nothing.
-        let refused = self.with(payer, now, |buckets| {
+        let refused = self.with_buckets(payer, now, |buckets| {
             let mut paid = *buckets;
             let limits = [Limit::Misses, Limit::NewRepositories, Limit::UpstreamBytes].into_iter();
             let waits = limits.filter(|what| makes_repository || *what != Limit::NewRepositories).filter_map(|what| {
                 let (bucket, rate) = (&mut paid[what as usize], self.rate(payer, what));
-                let taken =
-                    if what == Limit::UpstreamBytes { bucket.settled(rate, now) } else { bucket.take(rate, 1, now) };
+                let taken = if what == Limit::UpstreamBytes {
+                    bucket.check_not_empty(rate, now)
+                } else {
+                    bucket.take(rate, 1, now)
+                };
                 Some((what, taken.err()?))
             });
             let longest = waits.max_by_key(|(_, wait)| *wait);
@@ -124,29 +127,29 @@ impl Limits {
             }
             longest
         });
-        refused.map_or(Ok(()), |(what, wait)| Err(self.refused(payer, what, wait)))
+        refused.map_or(Ok(()), |(what, wait)| Err(self.record_refusal(payer, what, wait)))
     }
 
     /// Charges for revalidating a cached tag.
     ///
     /// # Errors
     /// [`Limited`]. The cached image is then served without revalidation.
-    pub(crate) fn revalidation(&self, payer: &Payer) -> Result<(), Limited> {
+    pub(crate) fn charge_revalidation(&self, payer: &Payer) -> Result<(), Limited> {
         self.take(payer, Limit::Revalidations)
     }
 
     /// Charges for bytes that an upstream starts to send. This never fails, because the miss was already allowed, but
     /// it can put the payer into debt.
-    pub(crate) fn owe(&self, payer: &Payer, bytes: ByteLen) {
+    pub(crate) fn charge_bytes(&self, payer: &Payer, bytes: ByteLen) {
         let rate = self.rate(payer, Limit::UpstreamBytes);
         let now = self.now();
-        self.with(payer, now, |buckets| buckets[Limit::UpstreamBytes as usize].owe(rate, bytes.0, now));
+        self.with_buckets(payer, now, |buckets| buckets[Limit::UpstreamBytes as usize].force_take(rate, bytes.0, now));
     }
 
     /// Returns whether the payer would keep at least half of its limits after these misses and bytes. Charges nothing.
     pub(crate) fn leaves_half(&self, payer: &Payer, misses: u64, bytes: ByteLen) -> bool {
         let (now, costs) = (self.now(), [(Limit::Misses, misses), (Limit::UpstreamBytes, bytes.0)]);
-        self.with(payer, now, |buckets| {
+        self.with_buckets(payer, now, |buckets| {
             costs
                 .iter()
                 .all(|(what, amount)| buckets[*what as usize].leaves_half(self.rate(payer, *what), *amount, now))
@@ -161,13 +164,13 @@ impl Limits {
     fn take(&self, payer: &Payer, what: Limit) -> Result<(), Limited> {
         let rate = self.rate(payer, what);
         let now = self.now();
-        let taken = self.with(payer, now, |buckets| buckets[what as usize].take(rate, 1, now));
-        taken.map_err(|wait| self.refused(payer, what, wait))
+        let taken = self.with_buckets(payer, now, |buckets| buckets[what as usize].take(rate, 1, now));
+        taken.map_err(|wait| self.record_refusal(payer, what, wait))
     }
 
-    fn with<T>(&self, payer: &Payer, now: u64, change: impl FnOnce(&mut table::Buckets) -> T) -> T {
+    fn with_buckets<T>(&self, payer: &Payer, now: u64, change: impl FnOnce(&mut table::Buckets) -> T) -> T {
         let table = if payer.is_anonymous() { &self.networks } else { &self.principals };
-        table.with(payer.key(), now, change)
+        table.with_buckets(payer.key(), now, change)
     }
 
     fn rate(&self, payer: &Payer, what: Limit) -> Rate {
@@ -186,12 +189,12 @@ impl Limits {
         u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    fn refused(&self, payer: &Payer, what: Limit, wait: Duration) -> Limited {
+    fn record_refusal(&self, payer: &Payer, what: Limit, wait: Duration) -> Limited {
         self.metrics.limited(what, payer.is_anonymous());
         let now = self.now().max(1);
         let warned = &self.warned[what as usize];
         let last = warned.load(Ordering::Relaxed);
-        let is_due = last == 0 || u128::from(now - last.min(now)) >= WARN_EVERY.as_nanos();
+        let is_due = last == 0 || u128::from(now - last.min(now)) >= WARN_INTERVAL.as_nanos();
         // Only the thread that wins the compare-and-swap logs the warning.
         if is_due && warned.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             let retry_after_seconds = wait.as_secs().max(1);

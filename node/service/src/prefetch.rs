@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, causes};
 use flotilla_oci::{Descriptor, Digest, Name};
 use flotilla_registry::{cache_rule::Target, document::PrefetchMode};
-use flotilla_runtime::{Backoff, Flight, Host, Published, Recent, SingleFlight};
+use flotilla_runtime::{Backoff, Flight, Host, Published, SingleFlight, TtlCache};
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
 use flotilla_transfer::{Transfer, TransferError};
@@ -31,7 +31,7 @@ use crate::{
     Caller, Parts, Pull, ServiceError,
     proposer::Proposer,
     pull::{PullEvent, PullEventKind},
-    warm::hold,
+    warming::warm::wait_until_stored,
 };
 
 /// Maximum number of images that this node is prefetching or waiting to retry. The sweep picks up any further ones
@@ -39,14 +39,14 @@ use crate::{
 const MAX_IMAGES: usize = 2_048;
 /// Maximum number of blobs and manifests of one image that are fetched at once. The upstream's own limit usually allows
 /// fewer.
-const PER_IMAGE: usize = 24;
+const MAX_FETCHES_PER_IMAGE: usize = 24;
 /// Maximum number of blobs that are prefetched at once, over all images. Each takes a fill slot that clients need too.
 const MAX_BLOBS: usize = 48;
 /// The pause before the second attempt. It doubles with each further one, for about eight minutes in all.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };
-const ATTEMPTS: u32 = 9;
+const MAX_ATTEMPTS: u32 = 9;
 /// How long the sweep skips an image after its prefetch has ended.
-const REST: Duration = Duration::from_secs(3600);
+const SWEEP_COOLDOWN: Duration = Duration::from_secs(3600);
 
 pub struct Prefetch {
     host: Host,
@@ -56,7 +56,7 @@ pub struct Prefetch {
     pull: Arc<Pull>,
     proposer: Proposer,
     running: SingleFlight<(Name, Digest), ()>,
-    ended: Recent<(Name, Digest), ()>,
+    ended: TtlCache<(Name, Digest), ()>,
     slots: Semaphore,
     admission: Admission,
     metrics: Metrics,
@@ -64,7 +64,7 @@ pub struct Prefetch {
 
 /// Why an attempt left an image incomplete.
 #[derive(Debug, thiserror::Error)]
-enum Unfinished {
+enum PrefetchError {
     #[error("the blob does not fit below the disk's high watermark")]
     NoRoom,
     #[error("the caller would be left with less than half of its limits")]
@@ -75,7 +75,7 @@ enum Unfinished {
     Failed(#[from] ServiceError),
 }
 
-impl Unfinished {
+impl PrefetchError {
     /// Returns whether a retry would fail in the same way.
     fn is_final(&self) -> bool {
         matches!(
@@ -101,7 +101,7 @@ impl Prefetch {
             pull,
             proposer,
             running: SingleFlight::default(),
-            ended: Recent::new(16 * MAX_IMAGES),
+            ended: TtlCache::new(16 * MAX_IMAGES),
             slots: Semaphore::new(MAX_BLOBS),
             admission: Admission::default(),
             metrics: Metrics::register(registry),
@@ -155,7 +155,7 @@ impl Prefetch {
             if let Err(error) = &outcome {
                 tracing::warn!(%repository, %digest, error = causes(error), "failed to prefetch a cached image");
             }
-            prefetch.ended.put((repository, digest), (), REST);
+            prefetch.ended.put((repository, digest), (), SWEEP_COOLDOWN);
             drop(lead);
             prefetch.metrics.ended(outcome.is_ok());
         });
@@ -168,8 +168,8 @@ impl Prefetch {
         (mode != PrefetchMode::None).then_some(target)
     }
 
-    async fn retry(self: &Arc<Self>, caller: &Caller, repository: &Name, digest: &Digest) -> Result<(), Unfinished> {
-        for attempt in 0..ATTEMPTS - 1 {
+    async fn retry(self: &Arc<Self>, caller: &Caller, repository: &Name, digest: &Digest) -> Result<(), PrefetchError> {
+        for attempt in 0..MAX_ATTEMPTS - 1 {
             match self.attempt(caller, repository, digest).await {
                 Err(error) if !error.is_final() => {
                     tracing::debug!(%repository, %digest, error = causes(&error), "a prefetch will be tried again");
@@ -182,7 +182,12 @@ impl Prefetch {
     }
 
     /// Fetches the missing parts of an image. A part that fails does not keep the others from being fetched.
-    async fn attempt(self: &Arc<Self>, caller: &Caller, repository: &Name, digest: &Digest) -> Result<(), Unfinished> {
+    async fn attempt(
+        self: &Arc<Self>,
+        caller: &Caller,
+        repository: &Name,
+        digest: &Digest,
+    ) -> Result<(), PrefetchError> {
         let Some(target) = &self.target(repository) else { return Ok(()) };
         let Some(contents) = self.contents(repository, digest).map_err(ServiceError::from)? else { return Ok(()) };
         let children = stream::iter(contents.wanted_children).map(|child| async move {
@@ -194,12 +199,14 @@ impl Prefetch {
             Ok(())
         });
         let blobs = stream::iter(contents.blobs).map(|blob| self.fetch_blob(caller, target, blob));
-        let outcomes = children.buffer_unordered(PER_IMAGE).chain(blobs.buffer_unordered(PER_IMAGE));
-        let errors: Vec<Unfinished> = outcomes.filter_map(|outcome| std::future::ready(outcome.err())).collect().await;
-        errors.into_iter().min_by_key(Unfinished::is_final).map_or(Ok(()), Err)
+        let outcomes =
+            children.buffer_unordered(MAX_FETCHES_PER_IMAGE).chain(blobs.buffer_unordered(MAX_FETCHES_PER_IMAGE));
+        let errors: Vec<PrefetchError> =
+            outcomes.filter_map(|outcome| std::future::ready(outcome.err())).collect().await;
+        errors.into_iter().min_by_key(PrefetchError::is_final).map_or(Ok(()), Err)
     }
 
-    async fn fetch_blob(&self, caller: &Caller, target: &Target, blob: Descriptor) -> Result<(), Unfinished> {
+    async fn fetch_blob(&self, caller: &Caller, target: &Target, blob: Descriptor) -> Result<(), PrefetchError> {
         let Descriptor { digest, size, .. } = blob;
         // The semaphore is never closed.
         let _slot = self.slots.acquire().await;
@@ -209,6 +216,6 @@ impl Prefetch {
         let admitted = self.admit(caller, target, &digest, size).await?;
         let blob = self.pull.prefetch_blob(caller, target, &digest).await?;
         drop(admitted);
-        if hold(&self.transfer, blob, &digest).await? { Ok(()) } else { Err(Unfinished::NotStored) }
+        if wait_until_stored(&self.transfer, blob, &digest).await? { Ok(()) } else { Err(PrefetchError::NotStored) }
     }
 }

@@ -9,9 +9,9 @@ use crate::{Audit, Caller, Parts, Permit, ServiceError};
 
 /// A node whose clock differs from the voters' median by more than this issues nothing that carries a timestamp (see
 /// `docs/operations.md`).
-const CLOCK_OFF_MOST: Duration = Duration::from_secs(30);
+const MAX_CLOCK_OFFSET: Duration = Duration::from_secs(30);
 /// The suggested retry delay while the clock is wrong. The value is a guess, because an operator has to fix the clock.
-const CLOCK_SET_WITHIN: Duration = Duration::from_secs(30);
+const WRONG_CLOCK_RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The only way for use cases to change the replicated state. It attributes each change to a principal, audits it, and
 /// makes client retries idempotent.
@@ -24,42 +24,42 @@ pub struct Proposer {
 
 impl Proposer {
     pub fn new(parts: &Parts) -> Self {
-        Self::over(parts.consensus.clone())
+        Self::from_consensus(parts.consensus.clone())
     }
 
-    pub fn over(consensus: Arc<Consensus>) -> Self {
+    pub fn from_consensus(consensus: Arc<Consensus>) -> Self {
         Self { consensus, audit: None }
     }
 
     /// Returns a proposer that records every change in `audit`.
     #[must_use]
-    pub fn noted_in(self, audit: &Arc<Audit>) -> Self {
+    pub fn with_audit(self, audit: &Arc<Audit>) -> Self {
         Self { audit: Some(audit.clone()), ..self }
     }
 
     /// Records a denied action in the audit log.
-    pub(crate) fn refused(&self, caller: &Caller, action: Action, on: &Resource) {
+    pub(crate) fn audit_denial(&self, caller: &Caller, action: Action, on: &Resource) {
         if let Some(audit) = &self.audit {
-            audit.refused(caller, action, on);
+            audit.record_denial(caller, action, on);
         }
     }
 
     /// Proposes a change on behalf of a caller. Returns once it is committed and applied on this node.
     pub async fn propose(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
-        self.propose_marked(permit, permit.caller().idempotency.clone(), op).await
+        self.propose_with_key(permit, permit.caller().idempotency.clone(), op).await
     }
 
-    async fn propose_marked(
+    async fn propose_with_key(
         &self,
         permit: Permit<'_>,
-        mark: Option<IdempotencyKey>,
+        idempotency_key: Option<IdempotencyKey>,
         op: Op,
     ) -> Result<Outcome, ServiceError> {
         let caller = permit.caller();
-        let change = self.audit.as_ref().map(|audit| audit.change(permit, &op));
-        let outcome = self.consensus.propose(&caller.principal, mark, op).await;
+        let change = self.audit.as_ref().map(|audit| audit.begin_change(permit, &op));
+        let outcome = self.consensus.propose(&caller.principal, idempotency_key, op).await;
         if let Some(change) = change {
-            change.ended(&outcome);
+            change.finish(&outcome);
         }
         let outcome = outcome?;
         tracing::info!(principal = %caller.principal, action = permit.action().0, request_id = %caller.request, "changed");
@@ -71,16 +71,16 @@ impl Proposer {
     /// - The change generates a secret. A retry would get the first attempt's success together with a new secret that
     ///   was never stored. Without the key, the client gets a conflict instead.
     /// - One call proposes several changes, which must not be taken for retries of each other.
-    pub async fn propose_unmarked(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
-        self.propose_marked(permit, None, op).await
+    pub async fn propose_without_key(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
+        self.propose_with_key(permit, None, op).await
     }
 
     /// Proposes a change on the node's own behalf, such as an import, a link or a counter update.
     pub async fn propose_as_node(&self, op: Op) -> Result<Outcome, ServiceError> {
-        let change = self.audit.as_ref().map(|audit| audit.own_change(&op));
+        let change = self.audit.as_ref().map(|audit| audit.begin_node_change(&op));
         let outcome = self.consensus.propose(&PrincipalArn::system(), None, op).await;
         if let Some(change) = change {
-            change.ended(&outcome);
+            change.finish(&outcome);
         }
         Ok(outcome?)
     }
@@ -96,17 +96,19 @@ impl Proposer {
     /// `Unavailable` while the clock is far from the voters'. The client can use another node.
     pub fn check_clock(&self) -> Result<(), ServiceError> {
         match self.consensus.status().clock_offset_ms {
-            Some(offset) if is_far_off(offset) => Err(ServiceError::Unavailable { retry_after: CLOCK_SET_WITHIN }),
+            Some(offset) if is_far_off(offset) => {
+                Err(ServiceError::Unavailable { retry_after: WRONG_CLOCK_RETRY_AFTER })
+            }
             _ => Ok(()),
         }
     }
 
     /// Records a forced promotion in the audit log. A promotion is decided locally, so it does not pass through
     /// `propose`.
-    pub fn promoted(&self, permit: Permit<'_>, promotion: &Promotion) {
+    pub fn audit_promotion(&self, permit: Permit<'_>, promotion: &Promotion) {
         if let Some(audit) = &self.audit {
             let op = Op::Promote(Box::new(promotion.clone()));
-            audit.change(permit, &op).ended(&Ok::<_, ProposeError>(()));
+            audit.begin_change(permit, &op).finish(&Ok::<_, ProposeError>(()));
         }
     }
 
@@ -126,7 +128,7 @@ impl Proposer {
 }
 
 fn is_far_off(offset_ms: i64) -> bool {
-    Duration::from_millis(offset_ms.unsigned_abs()) > CLOCK_OFF_MOST
+    Duration::from_millis(offset_ms.unsigned_abs()) > MAX_CLOCK_OFFSET
 }
 
 #[cfg(test)]

@@ -26,12 +26,12 @@ mod lists;
 mod manifest;
 mod metrics;
 mod prefetching;
+mod priority;
 mod provisional;
 mod refresh;
 mod served;
 #[cfg(test)]
 mod tests;
-mod turns;
 mod typed_host;
 
 use std::{sync::Arc, time::Duration};
@@ -43,9 +43,9 @@ use flotilla_registry::{
     Refusal,
     access::Resource,
     cache_rule::Target,
-    mapping::{Namespace, Unmapped},
+    mapping::{MappingError, Namespace},
 };
-use flotilla_runtime::Recent;
+use flotilla_runtime::TtlCache;
 use prometheus_client::registry::Registry;
 
 use self::{
@@ -66,23 +66,25 @@ pub(crate) use self::{
     lists::tag_of,
     manifest::{PullEvent, PullEventKind},
 };
-use crate::{Parts, Permit, ServiceError, Sought, blocks::Blocks, limits::Limits, proposer::Proposer};
+use crate::{
+    Parts, Permit, RequestedContent, ServiceError, content::blocks::Blocks, limits::Limits, proposer::Proposer,
+};
 
 /// Capacity of each in-memory cache of negative results, proofs and lengths. An evicted entry costs another upstream
 /// request.
-const REMEMBERED: usize = 16_384;
+const CACHE_CAPACITY: usize = 16_384;
 
 /// Maximum number of hosts for which mapping warnings are throttled. Each host is logged once per interval, not for
 /// every pull of a fleet.
-const MISMAPPED: usize = 256;
-const MISMAPPED_SAID: Duration = Duration::from_secs(60);
+const MAX_MISMAPPED_HOSTS: usize = 256;
+const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct Pull {
     context: Arc<PullContext>,
     manifests: Arc<ManifestResolver>,
     blobs: Arc<BlobProver>,
     lists: Arc<ListFetcher>,
-    mismapped: Recent<String, ()>,
+    mismapped: TtlCache<String, ()>,
 }
 
 impl Pull {
@@ -101,9 +103,9 @@ impl Pull {
         let lists = Arc::new(ListFetcher::new(context.clone(), importer, manifests.clone()));
         if context.config.isolated_pulls == IsolatedPulls::Refuse {
             let listener = context.clone();
-            context.host.tasks.spawn("isolation", async move { listener.keep_current().await });
+            context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
-        Arc::new(Self { context, manifests, blobs, lists, mismapped: Recent::new(MISMAPPED) })
+        Arc::new(Self { context, manifests, blobs, lists, mismapped: TtlCache::new(MAX_MISMAPPED_HOSTS) })
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
@@ -127,7 +129,7 @@ impl Pull {
 
     /// For the end of a node, when its tasks were asked to finish and before its consensus stops: what was pulled to the
     /// last moment is linked, or the next start asks upstream about it again. Waits for at most [`blob::SETTLE`].
-    pub async fn settle(&self) {
+    pub async fn finish_pending_writes(&self) {
         self.blobs.wait_for_links().await;
         self.manifests.flush().await;
     }
@@ -136,13 +138,17 @@ impl Pull {
     /// tasks were asked to finish. Nodes that are cut off would have to detect the failure first, and then fetch the
     /// rest of their blob again.
     pub async fn until_free(&self) {
-        self.context.transfer.until_free().await;
+        self.context.transfer.wait_until_idle().await;
     }
 
     /// Writes an audit record if the pull failed because the caller may not import.
-    fn note_withheld(&self, permit: Permit<'_>, target: &Target, error: Option<&ServiceError>) {
-        if let Some(ServiceError::Withheld { action, .. }) = error {
-            self.context.proposer.refused(permit.caller(), *action, &Resource::Repository(target.repository.clone()));
+    fn audit_denied_import(&self, permit: Permit<'_>, target: &Target, error: Option<&ServiceError>) {
+        if let Some(ServiceError::ImportDenied { action, .. }) = error {
+            self.context.proposer.audit_denial(
+                permit.caller(),
+                *action,
+                &Resource::Repository(target.repository.clone()),
+            );
         }
     }
 
@@ -175,11 +181,11 @@ impl Pull {
         let view = self.context.view.load();
         let mapped = view.rules.map(namespace, name);
         let mapped = match (namespace, mapped) {
-            (Namespace::Of(host), Ok(target)) => {
-                let held = view.tables().repository(&target.repository)?;
-                let created_here = held.is_some_and(|repository| repository.cached_by.is_none());
+            (Namespace::Other(host), Ok(target)) => {
+                let stored = view.tables().repository(&target.repository)?;
+                let created_here = stored.is_some_and(|repository| repository.cached_by.is_none());
                 match target.rule().filter(|_| created_here).cloned() {
-                    Some(rule) => Err(Unmapped::CreatedHere {
+                    Some(rule) => Err(MappingError::CreatedHere {
                         host: host.to_owned(),
                         name: name.to_string(),
                         repository: target.repository.to_string(),
@@ -192,12 +198,12 @@ impl Pull {
         };
         let mapped = mapped.map(|target| unless_offline(&view, target));
         mapped.map_err(|unmapped| {
-            if let Unmapped::Ambiguous { host, .. }
-            | Unmapped::Shadowed { host, .. }
-            | Unmapped::CreatedHere { host, .. } = &unmapped
+            if let MappingError::Ambiguous { host, .. }
+            | MappingError::Shadowed { host, .. }
+            | MappingError::CreatedHere { host, .. } = &unmapped
                 && self.mismapped.get(host.as_str()).is_none()
             {
-                self.mismapped.put(host.clone(), (), MISMAPPED_SAID);
+                self.mismapped.put(host.clone(), (), MISMAPPED_WARN_INTERVAL);
                 tracing::warn!(%unmapped, "failed to map a mirrored name to a repository");
             }
             unmapped.into()
@@ -206,7 +212,7 @@ impl Pull {
 
     /// Returns the updated target if a pull failed with "not found" while no cache rule covered the repository, and a
     /// rule covers it by now.
-    pub fn covered_since(&self, target: &Target, absence: &ServiceError) -> Option<Target> {
+    pub fn newly_covered_target(&self, target: &Target, absence: &ServiceError) -> Option<Target> {
         let is_absence = matches!(
             absence,
             ServiceError::NoManifest { .. }
@@ -228,7 +234,7 @@ impl Pull {
         target: &Target,
         reference: &Reference,
     ) -> Result<ServedManifest, ServiceError> {
-        let served = match self.alias_holding(target, Sought::Manifest(reference))? {
+        let served = match self.alias_holding(target, RequestedContent::Manifest(reference))? {
             None => self.manifests.serve_manifest(permit.caller(), target, reference).await,
             Some(alias) => {
                 let own = self.manifests.serve_manifest(permit.caller(), target, reference);
@@ -242,7 +248,7 @@ impl Pull {
         if let Ok(ServedManifest { digest, freshness: Freshness::Miss, .. }) = &served {
             self.lists.record_cached_referrers(target, digest);
         }
-        self.note_withheld(permit, target, served.as_ref().err());
+        self.audit_denied_import(permit, target, served.as_ref().err());
         self.context.metrics.pulled(Kind::Manifest, served.as_ref().map(|served| served.freshness));
         if served.is_ok() {
             self.context.metrics.pulled_from(&target.repository);
@@ -259,13 +265,13 @@ impl Pull {
     /// # Errors
     /// `NoBlob` only if the repository's own upstream confirmed it, or after a read barrier (invariant 13).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
-        let alias = self.alias_holding(target, Sought::Blob(digest))?;
+        let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
         let served = match &alias {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,
         };
-        self.note_withheld(permit, target, served.as_ref().err());
+        self.audit_denied_import(permit, target, served.as_ref().err());
         self.context.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
         served
     }
@@ -280,7 +286,7 @@ impl Pull {
         target: &Target,
         digest: &Digest,
     ) -> Result<ByteLen, ServiceError> {
-        let alias = self.alias_holding(target, Sought::Blob(digest))?;
+        let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
         let serve = |target| self.blobs.serve_blob_len(permit.caller(), target, digest);
         match &alias {
             None => serve(target).await,

@@ -10,8 +10,8 @@
 //! the upload and forward it.
 
 mod adopt;
-mod away;
 mod error;
+mod forward;
 mod manifest;
 mod owner;
 mod repository;
@@ -28,12 +28,14 @@ use flotilla_registry::access::{Action, Resource};
 use flotilla_runtime::{ByteStream, Clock, Published};
 use flotilla_state::{Op, Outcome, View};
 
-use self::owner::{Owner, Step, Upload};
+use self::owner::{Upload, UploadOwner, UploadStep};
 pub use self::{
     error::PushError,
     manifest::{NewManifest, Pushed},
 };
-use crate::{Access, Parts, Permit, Pull, ServiceError, access::UploadClaims, blocks::Blocks, proposer::Proposer};
+use crate::{
+    Access, Parts, Permit, Pull, ServiceError, access::UploadClaims, content::blocks::Blocks, proposer::Proposer,
+};
 
 /// The account setting that lets clients mount blobs from other repositories.
 const MOUNTING: &str = "BLOB_MOUNTING";
@@ -49,12 +51,12 @@ pub struct Push {
     pull: Arc<Pull>,
     blocks: Arc<Blocks>,
     proposer: Proposer,
-    owner: Arc<Owner>,
+    owner: Arc<UploadOwner>,
 }
 
 impl Push {
     pub(crate) fn new(parts: &Parts, access: Arc<Access>, pull: Arc<Pull>, proposer: Proposer) -> Self {
-        let owner = Arc::new(Owner::new(parts, proposer.clone()));
+        let owner = Arc::new(UploadOwner::new(parts, proposer.clone()));
         Self {
             node: parts.node.node,
             clock: parts.host.clock.clone(),
@@ -78,7 +80,7 @@ impl Push {
     /// # Errors
     /// [`PushError`]; `Denied` if the repository is missing and the caller may not create it.
     pub async fn begin(&self, permit: Permit<'_>, repository: &Name) -> Result<String, ServiceError> {
-        let incarnation = self.repository(permit, repository).await?;
+        let incarnation = self.ensure_repository(permit, repository).await?;
         let incarnation = self.view.load().meta.binds_uploads().then_some(incarnation);
         let session = self.owner.begin().await?.0;
         self.access.upload_token(permit.caller(), repository, UploadClaims { node: self.node, session, incarnation })
@@ -97,7 +99,7 @@ impl Push {
         from: Option<u64>,
         body: ByteStream,
     ) -> Result<ByteLen, ServiceError> {
-        self.ask(permit, repository, upload, Step::Append { from }, body).await
+        self.run_step(permit, repository, upload, UploadStep::Append { from }, body).await
     }
 
     /// Appends one part of a multipart upload. As in AWS, every part except the last must have at least 5 MiB.
@@ -112,7 +114,7 @@ impl Push {
         from: u64,
         part: Bytes,
     ) -> Result<ByteLen, ServiceError> {
-        self.ask(permit, repository, upload, Step::Part { from }, part.into()).await
+        self.run_step(permit, repository, upload, UploadStep::Part { from }, part.into()).await
     }
 
     /// Returns the number of bytes uploaded so far.
@@ -120,13 +122,13 @@ impl Push {
     /// # Errors
     /// [`PushError::UnknownUpload`].
     pub async fn status(&self, permit: Permit<'_>, repository: &Name, upload: &str) -> Result<ByteLen, ServiceError> {
-        self.ask(permit, repository, upload, Step::Append { from: None }, ByteStream::empty()).await
+        self.run_step(permit, repository, upload, UploadStep::Append { from: None }, ByteStream::empty()).await
     }
 
     /// # Errors
     /// [`PushError::UnknownUpload`].
     pub async fn cancel(&self, permit: Permit<'_>, repository: &Name, upload: &str) -> Result<(), ServiceError> {
-        self.ask(permit, repository, upload, Step::Cancel, ByteStream::empty()).await.map(|_| ())
+        self.run_step(permit, repository, upload, UploadStep::Cancel, ByteStream::empty()).await.map(|_| ())
     }
 
     /// Appends the last bytes, verifies the digest, and links the blob to the repository. Returns the blob's length.
@@ -144,7 +146,7 @@ impl Push {
     ) -> Result<ByteLen, ServiceError> {
         let (upload, incarnation) = self.open(permit, repository, upload).await?;
         repository::check_rule(&self.view.load(), repository)?;
-        let step = Step::Finish { from, repository: repository.clone(), incarnation, digest: *digest };
+        let step = UploadStep::Finish { from, repository: repository.clone(), incarnation, digest: *digest };
         self.send(&upload, step, body).await
     }
 
@@ -160,7 +162,7 @@ impl Push {
         digest: &Digest,
         from: Option<&Name>,
     ) -> Result<bool, ServiceError> {
-        let incarnation = self.repository(permit, repository).await?;
+        let incarnation = self.ensure_repository(permit, repository).await?;
         let view = self.view.load();
         if self.pull.link(repository, digest)?.is_some() {
             return Ok(!self.pull.is_unrecoverable(&self.pull.target(repository), digest).await?);
@@ -205,7 +207,7 @@ impl Push {
             return Err(ServiceError::NoBlob { repository: repository.clone(), digest: *digest });
         }
         let op = Op::UnlinkBlobs { links: vec![(repository.clone(), *digest)], older_than: Duration::ZERO };
-        match self.proposer.propose_unmarked(permit, op).await? {
+        match self.proposer.propose_without_key(permit, op).await? {
             Outcome::Blobs(unlinked) if unlinked.is_empty() => Err(PushError::BlobInUse.into()),
             Outcome::Blobs(_) => Ok(()),
             _ => Err(ServiceError::Unexpected("UnlinkBlobs")),

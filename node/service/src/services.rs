@@ -50,7 +50,7 @@ pub struct ServicesConfig {
 impl Services {
     pub fn new(parts: &Parts, config: ServicesConfig, registry: &mut Registry) -> Arc<Self> {
         let audit = Audit::start(parts, &config.audit, config.audit_dir, registry);
-        let proposer = Proposer::new(parts).noted_in(&audit);
+        let proposer = Proposer::new(parts).with_audit(&audit);
         let limits = Limits::new(config.limits, registry);
         let pull = Pull::new(parts, config.pull, limits, proposer.clone(), registry);
         let prefetch = Prefetch::start(parts, pull.clone(), proposer.clone(), registry);
@@ -71,7 +71,7 @@ impl Services {
             push: Push::new(parts, access.clone(), pull.clone(), proposer.clone()),
             secrets: Secrets::new(parts, proposer.clone()),
             templates: Templates::new(parts, proposer.clone()),
-            repositories: Repositories::new(parts, access.policy(), proposer.clone()),
+            repositories: Repositories::new(parts, access.policy_engine(), proposer.clone()),
             images: Images::new(parts, proposer.clone(), pull.clone()),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,

@@ -1,17 +1,17 @@
-//! What a node is made of in tests, before it meets others: a group of its own, its keys and its blobs.
+//! The parts of a standalone test node: a single-member Raft group, a keyring and a blob store.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp};
-use flotilla_consensus::{Consensus, ConsensusConfig, Parts};
-use flotilla_peer::{Health, Hub, PeerHealth, Peers};
+use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts};
+use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers};
 use flotilla_registry::{
     NodeRecord, NodeState,
     access::{AccessKey, Action, PrincipalArn},
 };
 use flotilla_runtime::{Host, MemoryDisk, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Founding};
-use flotilla_storage::{BlobConfig, BlobStore, Everything, ExportedKeys, Keyring, Watermarks};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, ExportedKeys, Keyring, Watermarks};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::{UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
@@ -32,13 +32,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// With the keys of another one, if they shall open what it sealed.
+    /// Starts the parts. Pass another node's `keys` if this node must decrypt that node's data.
     pub async fn start(id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // A busy machine takes seconds to sync its disk, and a proposal has five.
+        // Use an in-memory disk: a busy machine can take seconds to sync, and a proposal times out after five.
         let host = Host { disk: Arc::new(MemoryDisk::default()), ..Host::system() };
         let mut registry = Registry::default();
-        let parts = Parts::alone(id, host.clone(), dir.path().join("consensus"), ConsensusConfig::default());
+        let parts = ConsensusParts::alone(id, host.clone(), dir.path().join("consensus"), ConsensusConfig::default());
         let consensus = Consensus::start(parts, &mut registry).await.unwrap();
         let folder = dir.path().join("keyring");
         let keyring = match keys {
@@ -55,7 +55,7 @@ impl Machine {
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::default(),
         };
-        let blobs = BlobStore::open(host.clone(), blobs, Arc::new(Everything), &mut registry).await.unwrap();
+        let blobs = BlobStore::open(host.clone(), blobs, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let upstreams = Upstreams::new(host.clone(), UpstreamConfig::default(), &mut registry).unwrap();
         let origins = Arc::new(Origins::new(consensus.view(), upstreams.clone(), keyring.clone()));
         Self { host, registry, consensus, keyring, blobs, upstreams, origins, dir }
@@ -71,15 +71,16 @@ pub struct NetworkedMachine {
 }
 
 impl NetworkedMachine {
-    pub async fn start(hub: &Hub, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
+    pub async fn start(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = Machine::start(id, keys).await;
         let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir } = machine;
         let view = consensus.view();
-        let transfer = flotilla_transfer::Parts::alone(id, host.clone(), blobs.clone(), origins.clone(), view.clone());
+        let transfer =
+            flotilla_transfer::TransferParts::alone(id, host.clone(), blobs.clone(), origins.clone(), view.clone());
         let (health, heard) = Publisher::new(Health::default());
         let parts = crate::Parts {
             node: identity(id),
-            // The audit log asks when its files were written, which memory does not know.
+            // Use the real disk: the audit log reads file modification times, which the in-memory disk does not track.
             host: Host { disk: Host::system().disk, ..host },
             view: view.clone(),
             consensus,
@@ -100,7 +101,7 @@ impl NetworkedMachine {
         self.health.publish(Health::default());
     }
 
-    /// What the failure detector would say.
+    /// Marks the node `id` as suspect, as the failure detector would.
     pub fn hears_not(&self, id: NodeId) {
         let silent = PeerHealth { suspect: true, ..PeerHealth::default() };
         self.health.publish(Health::new(BTreeMap::from([(id, silent)])));
@@ -141,7 +142,7 @@ fn founding(id: NodeId, host: &Host, keyring: &Keyring) -> Founding {
         root_key: AccessKey {
             id: "AKIA0000000000000000".into(),
             principal: PrincipalArn::root(ACCOUNT),
-            secret: keyring.seal(ACCESS_KEY_PURPOSE, b"secret"),
+            secret: keyring.encrypt(ACCESS_KEY_PURPOSE, b"secret"),
             generation: 1,
             enabled: true,
             created_at: host.clock.now(),

@@ -5,28 +5,19 @@
 //! behind but its stored reply.
 
 mod blobs;
-mod cluster;
 mod collection;
+mod config;
+mod deduplication;
 mod deletion;
-mod documents;
 mod events;
 mod images;
 mod import;
-mod joining;
 mod lifecycle;
-mod nodes;
-mod once;
-mod promotion;
+mod membership;
 mod push;
-mod quotas;
 mod referrers;
 mod replication;
 mod repositories;
-mod ring;
-mod robots;
-mod rules;
-mod secrets;
-mod templates;
 mod time;
 mod undelete;
 mod unproven_links;
@@ -37,7 +28,7 @@ use flotilla_base::{
     store::{StoreError, Table},
 };
 use flotilla_registry::Refusal;
-pub use ring::UNSETTLED_MAX;
+pub use membership::ring::MAX_UNSETTLED_EPOCHS;
 use serde::Serialize;
 
 use crate::{
@@ -63,25 +54,25 @@ pub enum ApplyError {
 /// # Errors
 /// After an [`ApplyError`] the node must stop applying entries and discard the overlay.
 pub fn apply(overlay: &mut Overlay<'_>, entry: &[u8]) -> Result<Vec<Reply>, ApplyError> {
-    apply_speaking(overlay, entry, CLUSTER_VERSION)
+    apply_at_level(overlay, entry, CLUSTER_VERSION)
 }
 
 /// Like [`apply()`], but behaves as a program that supports only the levels up to `supported_level`.
 ///
 /// # Errors
 /// Same as [`apply()`].
-pub fn apply_speaking(overlay: &mut Overlay<'_>, entry: &[u8], speaks: u16) -> Result<Vec<Reply>, ApplyError> {
+pub fn apply_at_level(overlay: &mut Overlay<'_>, entry: &[u8], supported_level: u16) -> Result<Vec<Reply>, ApplyError> {
     let batch = match CommandBatch::decode(entry) {
         Ok(batch) => batch,
         Err(CodecError::Version { found, .. }) => return Err(ApplyError::Unknown(found)),
         Err(error) => return Err(ApplyError::Undecodable(error)),
     };
     for command in &batch.commands {
-        check_level(command.op.properties().level, speaks)?;
+        check_level(command.op.properties().level, supported_level)?;
     }
     let (meta, counters) = (overlay.tables().meta()?, overlay.tables().counters()?);
-    let mut applier = Applier { overlay, meta, counters, speaks };
-    let replies = if applier.advance(&batch)? {
+    let mut applier = Applier { overlay, meta, counters, supported_level };
+    let replies = if applier.advance_time(&batch)? {
         let single = batch.commands.len() == 1;
         batch.commands.into_iter().map(|command| applier.command(command, single)).collect::<Result<_, _>>()?
     } else {
@@ -95,8 +86,8 @@ pub fn apply_speaking(overlay: &mut Overlay<'_>, entry: &[u8], speaks: u16) -> R
 
 /// Fails if this program does not support `level`. The node must stop rather than refuse the operation, or its state
 /// would diverge from the others'.
-fn check_level(level: u16, speaks: u16) -> Result<(), ApplyError> {
-    if level > speaks {
+fn check_level(level: u16, supported_level: u16) -> Result<(), ApplyError> {
+    if level > supported_level {
         return Err(ApplyError::Unknown(u8::try_from(level).unwrap_or(u8::MAX)));
     }
     Ok(())
@@ -109,57 +100,57 @@ struct Applier<'o, 'b> {
     meta: Meta,
     counters: Counters,
     /// The highest level that this program supports.
-    speaks: u16,
+    supported_level: u16,
 }
 
 /// The reason why an operation ends early.
-enum Halt {
+enum OpError {
     /// The operation is refused. That is its reply, and the next operation is applied as usual.
     Refused(Refusal),
-    Stop(ApplyError),
+    Fatal(ApplyError),
 }
 
-impl From<Refusal> for Halt {
+impl From<Refusal> for OpError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<StoreError> for Halt {
+impl From<StoreError> for OpError {
     fn from(error: StoreError) -> Self {
-        Self::Stop(error.into())
+        Self::Fatal(error.into())
     }
 }
 
-impl From<ApplyError> for Halt {
+impl From<ApplyError> for OpError {
     fn from(error: ApplyError) -> Self {
-        Self::Stop(error)
+        Self::Fatal(error)
     }
 }
 
 impl Applier<'_, '_> {
     fn command(&mut self, command: Command, single: bool) -> Result<Reply, ApplyError> {
         let Command { id, acked_below, by, idempotency, op } = command;
-        if let Some(reply) = self.reply_of_before(id, acked_below)? {
+        if let Some(reply) = self.previous_reply(id, acked_below)? {
             return Ok(reply);
         }
-        let mark = idempotency.map(|key| once::mark(&by, &key));
-        let reply = match self.outcome_of_before(mark.as_ref())? {
+        let key_hash = idempotency.map(|key| deduplication::key_hash(&by, &key));
+        let reply = match self.previous_outcome(key_hash.as_ref())? {
             Some(outcome) => Ok(outcome),
             None => match self.op(op, single) {
                 Ok(outcome) => {
-                    self.keep_outcome(mark, &outcome)?;
+                    self.store_outcome(key_hash, &outcome)?;
                     Ok(outcome)
                 }
-                Err(Halt::Refused(refusal)) => Err(refusal),
-                Err(Halt::Stop(error)) => return Err(error),
+                Err(OpError::Refused(refusal)) => Err(refusal),
+                Err(OpError::Fatal(error)) => return Err(error),
             },
         };
-        self.keep_reply(id, &reply)?;
+        self.store_reply(id, &reply)?;
         Ok(reply)
     }
 
-    fn op(&mut self, op: Op, single: bool) -> Result<Outcome, Halt> {
+    fn op(&mut self, op: Op, single: bool) -> Result<Outcome, OpError> {
         match op {
             Op::Found(founding) => self.found(*founding),
             Op::Tick => self.tick(),
@@ -211,14 +202,14 @@ impl Applier<'_, '_> {
             Op::PutCertificate { node, spki, authority, serial, not_after } => {
                 self.put_certificate(node, (spki, authority, serial, not_after))
             }
-            Op::Announce { node, peer_addresses, http_addresses, speaks } => {
-                self.announce(node, peer_addresses, http_addresses, speaks)
+            Op::Announce { node, peer_addresses, http_addresses, speaks: supported_level } => {
+                self.announce(node, peer_addresses, http_addresses, supported_level)
             }
             Op::SetNodeState { node, state } => self.set_node_state(node, state),
             Op::SetMaintenance { node, until } => self.set_maintenance(node, until),
             Op::SetWeight { node, weight } => self.set_weight(node, weight),
-            Op::Placed { node, epoch } => self.placed(node, epoch),
-            Op::DesiredVoters { set, base_version } => self.desire_voters(set, base_version),
+            Op::Placed { node, epoch } => self.record_placed(node, epoch),
+            Op::DesiredVoters { set, base_version } => self.set_desired_voters(set, base_version),
             Op::RecordRoots(roots) => self.record_roots(&roots),
             Op::PlaceBlobs(digests) => self.place_blobs(&digests),
             Op::Condemn(digests) => self.condemn(digests),

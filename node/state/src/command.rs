@@ -17,7 +17,7 @@ use flotilla_registry::{
     access::{AccessKey, PrincipalArn, Robot},
     cache_rule::{CacheRule, CacheRuleOptions},
     document::{Document, DocumentId, DocumentRecord},
-    event::Happening,
+    event::EventKind,
     image::ImageId,
     repository::{Mutability, RepositorySettings},
     secret::Secret,
@@ -27,7 +27,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Authority, Backfill, BackfillPage, ClusterNode, ImageDeletion, ImportImage, Join, JoinRequest, JoinToken, KeyUse,
-    LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers, ReplicationReport, Use,
+    LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers, ReplicationReport,
+    UsageReport,
 };
 
 /// Maximum size of an encoded log entry. On a slow link, a larger append would delay heartbeats and depose the leader.
@@ -37,16 +38,16 @@ pub const COMMAND_LIMIT: ByteLen = ByteLen::kib(64);
 pub const PART_LIMIT: ByteLen = ByteLen::kib(48);
 
 /// Maximum number of BLAKE3 roots in one operation.
-pub const ROOTS_MAX: usize = 256;
+pub const MAX_ROOTS: usize = 256;
 
 /// Maximum number of blobs in one operation.
-pub const BLOBS_MAX: usize = 1_000;
+pub const MAX_BLOBS: usize = 1_000;
 
 /// Maximum number of events in one operation.
-pub const EVENTS_MAX: usize = 100;
+pub const MAX_EVENTS: usize = 100;
 
 /// Maximum number of access key uses in one operation.
-pub const KEY_USES_MAX: usize = 1_000;
+pub const MAX_KEY_USES: usize = 1_000;
 
 /// The format version of log entries.
 pub(crate) const COMMAND_VERSION: u8 = 1;
@@ -152,7 +153,7 @@ pub enum Op {
         images: Vec<ImageId>,
     },
     /// Records tag validations and image pulls. Each node proposes this at most once a minute.
-    RecordUse(Use),
+    RecordUse(UsageReport),
 
     // The following operations need cluster version 2.
     /// Replaces all options of a rule, if it still has `expect_version`. A `revalidate_after` of `None` keeps the
@@ -306,7 +307,7 @@ pub enum Op {
     PushBlob(Box<PushBlob>),
     PushImage(Box<PushImage>),
     /// Records up to [`MAX_EVENTS`] events that no other operation emits, such as upstream failures.
-    RecordEvents(Vec<Happening>),
+    RecordEvents(Vec<EventKind>),
     /// Advances an event rule's position: every event numbered under `below` was delivered or given up on.
     DeliverEvents {
         rule: String,

@@ -196,7 +196,7 @@ pub(crate) fn encode_row<T: Serialize>(record: &T) -> Bytes {
 }
 
 pub(crate) fn decode_row<T: DeserializeOwned>(table: Table, bytes: &[u8]) -> Result<T, StoreError> {
-    codec::decode_version(ROW_VERSION, ROW_LIMIT, bytes).map_err(|error| unreadable(table, error))
+    codec::decode_version(ROW_VERSION, ROW_LIMIT, bytes).map_err(|error| decode_error(table, error))
 }
 
 /// Returns the value for rows whose key carries all the information.
@@ -212,13 +212,13 @@ pub(crate) fn encode_verbatim(bytes: &[u8]) -> Bytes {
 pub(crate) fn decode_verbatim(table: Table, row: &Bytes) -> Result<Bytes, StoreError> {
     match row.first() {
         Some(&ROW_VERSION) => Ok(row.slice(1..)),
-        Some(&found) => Err(unreadable(table, CodecError::Version { found, known: ROW_VERSION })),
+        Some(&found) => Err(decode_error(table, CodecError::Version { found, known: ROW_VERSION })),
         None => Err(corrupt(table, CodecError::Empty)),
     }
 }
 
 /// Converts a decoding error. A higher version means that a newer program wrote the row; anything else is corruption.
-pub fn unreadable(table: Table, error: CodecError) -> StoreError {
+pub fn decode_error(table: Table, error: CodecError) -> StoreError {
     match error {
         CodecError::Version { found, known } if found > known => StoreError::UnknownVersion { table, found, known },
         error => corrupt(table, error),
@@ -230,7 +230,7 @@ pub(crate) fn corrupt(table: Table, reason: impl Display) -> StoreError {
 }
 
 /// Returns the key prefix of a repository's rows.
-pub(crate) fn in_repository(name: &Name) -> Vec<u8> {
+pub(crate) fn repository_prefix(name: &Name) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0]].concat()
 }
 
@@ -250,7 +250,7 @@ pub(crate) fn digest_key(name: &Name, digest: &Digest) -> Vec<u8> {
 }
 
 /// Returns the key prefix of the rows for one digest in a repository.
-pub(crate) fn under_digest(name: &Name, digest: &Digest) -> Vec<u8> {
+pub(crate) fn digest_prefix(name: &Name, digest: &Digest) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], &digest.key(), &[0]].concat()
 }
 
@@ -263,18 +263,18 @@ pub(crate) fn digest_pair_key(name: &Name, first: &Digest, second: &Digest) -> V
 }
 
 pub(crate) fn replication_key(name: &Name, digest: &Digest, region: &str) -> Vec<u8> {
-    [under_digest(name, digest).as_slice(), region.as_bytes()].concat()
+    [digest_prefix(name, digest).as_slice(), region.as_bytes()].concat()
 }
 
 /// Returns the key prefix of a region's rows.
-pub(crate) fn in_region(region: &str) -> Vec<u8> {
+pub(crate) fn region_prefix(region: &str) -> Vec<u8> {
     [region.as_bytes(), &[0]].concat()
 }
 
 /// Returns an image's key in a region's replication queue. Keys sort oldest first.
 pub(crate) fn waiting_key(region: &str, image: &WaitingImage) -> Vec<u8> {
-    let place = digest_key(&image.repository, &image.digest);
-    [region.as_bytes(), &[0], &image.wanted_at.0.to_be_bytes(), &place].concat()
+    let image_key = digest_key(&image.repository, &image.digest);
+    [region.as_bytes(), &[0], &image.wanted_at.0.to_be_bytes(), &image_key].concat()
 }
 
 /// Returns a deleted image's key in [`DELETED_BY_TIME`]. Keys sort oldest first.
@@ -307,8 +307,8 @@ pub(crate) fn reply_key(id: OpId) -> Vec<u8> {
     [id.node.0.to_be_bytes(), id.boot.0.to_be_bytes(), id.seq.to_be_bytes()].concat()
 }
 
-pub(crate) fn time_key(at: Timestamp, mark: &[u8; 32]) -> Vec<u8> {
-    [at.0.to_be_bytes().as_slice(), mark].concat()
+pub(crate) fn time_key(at: Timestamp, key_hash: &[u8; 32]) -> Vec<u8> {
+    [at.0.to_be_bytes().as_slice(), key_hash].concat()
 }
 
 /// Parses a tag from part of a key.

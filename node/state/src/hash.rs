@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn carries_run_through() {
+    fn addition_propagates_carries() {
         let mut one = [0; 32];
         one[0] = 1;
         assert_eq!(add([0xff; 32], one), [0; 32]);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_does_not_wander_from_key_to_value() {
+    fn moving_a_byte_from_key_to_value_changes_the_hash() {
         let (mut hash, mut other) = (StateHash::default(), StateHash::default());
         hash.replace(Table(7), b"ab", None, Some(b"c"));
         other.replace(Table(7), b"a", None, Some(b"bc"));

@@ -7,7 +7,7 @@ use crate::{BlobRecord, Meta, format::*};
 
 /// A row decoded outside of any store. Covers only the kinds of rows that backup tools need to understand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KnownRow {
+pub enum BackupRow {
     Meta(Meta),
     Settings(Settings),
     /// An image record: a manifest's membership in a repository.
@@ -21,7 +21,7 @@ pub enum KnownRow {
     Other,
 }
 
-impl KnownRow {
+impl BackupRow {
     /// Decodes one row of `table`.
     ///
     /// # Errors

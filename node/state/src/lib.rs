@@ -19,50 +19,47 @@ mod command;
 mod deleted;
 mod format;
 mod hash;
-mod images;
 mod known_row;
-mod lifecycle;
-mod membership;
 mod meta;
 mod op;
 mod overlay;
-mod promotion;
+mod payloads;
 mod recent_blobs;
 mod records;
-mod referrers;
 mod refounding;
-mod replication;
 mod tables;
 #[cfg(test)]
 mod tests;
 mod view;
 
-pub use apply::{ApplyError, UNSETTLED_MAX, apply, apply_speaking};
+pub use apply::{ApplyError, MAX_UNSETTLED_EPOCHS, apply, apply_at_level};
 pub use cluster::{Cluster, ClusterNode, DesiredVoters};
 pub use command::{
-    BLOBS_MAX, COMMAND_LIMIT, CacheRuleUpdate, Command, CommandBatch, EVENTS_MAX, Founding, IdempotencyKey,
-    KEY_USES_MAX, Op, Outcome, PART_LIMIT, ROOTS_MAX, Reply, TemplateSettingsUpdate, TemplateUpdate,
+    COMMAND_LIMIT, CacheRuleUpdate, Command, CommandBatch, Founding, IdempotencyKey, MAX_BLOBS, MAX_EVENTS,
+    MAX_KEY_USES, MAX_ROOTS, Op, Outcome, PART_LIMIT, Reply, TemplateSettingsUpdate, TemplateUpdate,
 };
 pub use deleted::{DeletedImage, UNDELETE_WINDOW};
-pub use format::{BOOKKEEPING, TABLES, unreadable};
+pub use format::{BOOKKEEPING, TABLES, decode_error};
 pub use hash::StateHash;
-pub use images::{ImageDeletion, ImportImage, LinkBlob, PushBlob, PushImage, TagUpdate, Use};
-pub use known_row::KnownRow;
-pub use lifecycle::{DueImage, LIFECYCLE_MAX, LifecycleRun, tags_mark, text_mark};
-pub use membership::{Authority, Join, JoinRequest, JoinToken};
+pub use known_row::BackupRow;
 pub use meta::{CLUSTER_VERSION, Meta};
 pub use op::OpProperties;
 pub use overlay::{Changes, Overlay};
-pub use promotion::Promotion;
+pub use payloads::{
+    images::{ImageDeletion, ImportImage, LinkBlob, PushBlob, PushImage, TagUpdate, UsageReport},
+    lifecycle::{DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, policy_hash, tags_hash},
+    membership::{Authority, Join, JoinRequest, JoinToken},
+    promotion::Promotion,
+    referrers::{RecordReferrers, ReferrerList},
+    replication::{
+        Backfill, BackfillPage, BackfillStatus, ListedImages, MAX_REPLICATIONS, ReplicationOutcome, ReplicationRecord,
+        ReplicationReport, ReplicationState, WaitingImage,
+    },
+};
 pub use recent_blobs::RecentBlobs;
 pub use records::{
-    ArchiveRecord, BLOB_GRACE_MIN, BlobRecord, EventRange, KeyUse, LinkRecord, ManifestRecord, Placement, TagRecord,
+    ArchiveRecord, BlobRecord, EventRange, KeyUse, LinkRecord, MIN_BLOB_GRACE, ManifestRecord, Placement, TagRecord,
 };
-pub use referrers::{RecordReferrers, ReferrerList};
 pub use refounding::Refounding;
-pub use replication::{
-    Backfill, BackfillPage, BackfillStatus, ListedImages, REPLICATIONS_MAX, ReplicationOutcome, ReplicationRecord,
-    ReplicationReport, ReplicationState, WaitingImage,
-};
 pub use tables::Tables;
 pub use view::View;

@@ -1,7 +1,7 @@
 //! Properties of each operation. The matches have no wildcard arm, so a new operation does not compile until it is
 //! classified here.
 
-use flotilla_registry::{NodeState, document::Family, event::Happening};
+use flotilla_registry::{NodeState, document::Family, event::EventKind};
 
 use crate::Op;
 
@@ -14,11 +14,11 @@ pub struct OpProperties {
     /// Returns whether the proposer waits until every reachable node has applied the operation. This is needed for
     /// operations that revoke or replace something, so that no node allows it after the call has returned (invariant
     /// 10). Additions need no wait, because a node asks the leader before it reports that something is missing.
-    pub is_obeyed_at_once: bool,
+    pub waits_for_all_nodes: bool,
     /// Returns whether a client relies on the operation surviving the loss of its region. Such an operation is
     /// acknowledged only as the disaster recovery settings allow (`docs/protocols.md#losing-the-majority`). The other
     /// operations are housekeeping that nodes would repeat, or concern nodes that are unreachable.
-    pub is_relied_on: bool,
+    pub must_survive_region_loss: bool,
 }
 
 impl Op {
@@ -30,11 +30,11 @@ impl Op {
     pub fn properties(&self) -> OpProperties {
         let of_document = |family: Family| {
             let level = if family == Family::CacheRulePrefetch { 6 } else { 5 };
-            let is_of_people = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
-            (level, family.is_watched(), is_of_people)
+            let is_user_data = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
+            (level, family.is_watched(), is_user_data)
         };
-        let is_integrity_event = |event: &Happening| matches!(event, Happening::BlobIntegrity { .. });
-        let (level, is_obeyed_at_once, is_relied_on) = match self {
+        let is_integrity_event = |event: &EventKind| matches!(event, EventKind::BlobIntegrity { .. });
+        let (level, waits_for_all_nodes, must_survive_region_loss) = match self {
             Self::Found(_) => (1, false, false),
             Self::Tick => (1, false, false),
             Self::AdvanceTime { .. } => (1, false, false),
@@ -112,7 +112,7 @@ impl Op {
             Self::DeleteTag { .. } => (6, true, true),
             Self::RecordReferrers(_) => (6, false, false),
         };
-        OpProperties { level, is_obeyed_at_once, is_relied_on }
+        OpProperties { level, waits_for_all_nodes, must_survive_region_loss }
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_that_of_the_variant_alone() {
+    fn the_name_of_an_operation_is_its_variant_name() {
         let named = [
             (Op::Tick, "Tick"),
             (Op::RecordRoots(vec![]), "RecordRoots"),

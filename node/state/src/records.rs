@@ -29,7 +29,7 @@ pub struct ManifestRecord {
 /// Minimum state time for which a blob must be unreferenced before `apply` lets it be collected. The proposer waits
 /// longer, as configured. This minimum catches a reference that came and went between the proposer's read and the
 /// commit, because no proposal takes this long.
-pub const BLOB_GRACE_MIN: Duration = Duration::from_secs(10);
+pub const MIN_BLOB_GRACE: Duration = Duration::from_secs(10);
 
 /// A blob's metadata: size, reference counts and placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ pub(crate) struct StagedPart {
 
 /// Deduplication state for the latest process of a node that has proposed operations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Process {
+pub(crate) struct ProposerSession {
     pub(crate) boot: BootId,
     /// Operations with a lower sequence number were acknowledged or forgotten, and are refused as stale.
     pub(crate) floor: u64,
@@ -109,7 +109,7 @@ pub(crate) struct Process {
 
 /// The outcome of a successful call, stored under its idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptOutcome {
+pub(crate) struct StoredOutcome {
     pub(crate) at: Timestamp,
     pub(crate) outcome: Outcome,
 }
@@ -130,13 +130,13 @@ impl BlobRecord {
     }
 
     /// Returns whether a repository is linked to the blob, or an image refers to it.
-    pub fn is_held(&self) -> bool {
+    pub fn is_referenced(&self) -> bool {
         self.links > 0 || self.cached_references > 0 || self.pushed_references > 0
     }
 
     /// Returns whether the blob must be kept, because a push or replication of it was ever acknowledged. Other blobs
     /// can be fetched from their upstream again.
-    pub fn is_promised(&self) -> bool {
+    pub fn is_durable(&self) -> bool {
         self.pushed_references > 0 || !self.homes.is_empty() || self.placement != Placement::Cached
     }
 }

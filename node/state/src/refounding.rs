@@ -85,11 +85,11 @@ impl Refounding {
         }
         store.write(batch)?;
         let rows: &dyn Rows = store;
-        let hash = Tables::of(rows).counted_hash()?;
-        let mut books = Batch::default();
-        books.put(BOOKKEEPING, KEY_APPLIED, encode_row(&applied));
-        books.put(BOOKKEEPING, KEY_HASH, encode_row(&hash));
-        books.put(BOOKKEEPING, KEY_CONSENSUS, encode_verbatim(record));
-        store.write(books)
+        let hash = Tables::of(rows).compute_hash()?;
+        let mut bookkeeping = Batch::default();
+        bookkeeping.put(BOOKKEEPING, KEY_APPLIED, encode_row(&applied));
+        bookkeeping.put(BOOKKEEPING, KEY_HASH, encode_row(&hash));
+        bookkeeping.put(BOOKKEEPING, KEY_CONSENSUS, encode_verbatim(record));
+        store.write(bookkeeping)
     }
 }

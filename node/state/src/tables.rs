@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Maximum rows in one listing: an API page, plus one row to detect a next page.
-const LISTED_ROWS: usize = PAGE_ROWS + 1;
+const MAX_LISTED_ROWS: usize = PAGE_ROWS + 1;
 
 /// Rows read per page when scanning the rows of one image or tag.
 const WALK_ROWS: usize = 64;
@@ -65,7 +65,7 @@ impl<'a> Tables<'a> {
     }
 
     /// Recomputes the state hash from every row. The result should equal [`Tables::hash`].
-    pub fn counted_hash(&self) -> Result<StateHash, StoreError> {
+    pub fn compute_hash(&self) -> Result<StateHash, StoreError> {
         let mut hash = StateHash::default();
         for table in TABLES.into_iter().filter(|table| *table != BOOKKEEPING) {
             let mut from = Vec::new();
@@ -105,7 +105,7 @@ impl<'a> Tables<'a> {
 
     /// Lists access keys in order of their ids.
     pub fn access_keys(&self, after: Option<&str>, limit: usize) -> Result<Vec<AccessKey>, StoreError> {
-        self.listed(ACCESS_KEYS, after, limit)
+        self.list_records(ACCESS_KEYS, after, limit)
     }
 
     pub fn robot(&self, name: &str) -> Result<Option<Robot>, StoreError> {
@@ -113,7 +113,7 @@ impl<'a> Tables<'a> {
     }
 
     pub fn robots(&self, after: Option<&str>, limit: usize) -> Result<Vec<Robot>, StoreError> {
-        self.listed(ROBOTS, after, limit)
+        self.list_records(ROBOTS, after, limit)
     }
 
     /// Returns a secret by name, even if it is scheduled for deletion.
@@ -123,8 +123,8 @@ impl<'a> Tables<'a> {
 
     /// Returns a secret by name or ARN, even if it is scheduled for deletion.
     pub fn secret_by_id(&self, id: &str) -> Result<Option<Secret>, StoreError> {
-        for reading in SecretId::readings(id) {
-            if let Some(secret) = self.secret(&reading.name)?.filter(|secret| reading.is(secret)) {
+        for reading in SecretId::candidates(id) {
+            if let Some(secret) = self.secret(&reading.name)?.filter(|secret| reading.matches(secret)) {
                 return Ok(Some(secret));
             }
         }
@@ -132,7 +132,7 @@ impl<'a> Tables<'a> {
     }
 
     pub fn secrets(&self, after: Option<&str>, limit: usize) -> Result<Vec<Secret>, StoreError> {
-        self.listed(SECRETS, after, limit)
+        self.list_records(SECRETS, after, limit)
     }
 
     pub fn repository(&self, name: &Name) -> Result<Option<Repository>, StoreError> {
@@ -141,7 +141,7 @@ impl<'a> Tables<'a> {
 
     pub fn repositories(&self, after: Option<&Name>, limit: usize) -> Result<Vec<Repository>, StoreError> {
         let after = after.map(|name| name.as_str().as_bytes());
-        let rows = self.under(REPOSITORIES, &[], after, limit)?;
+        let rows = self.scan_prefix(REPOSITORIES, &[], after, limit)?;
         rows.iter().map(|(_, row)| decode_row(REPOSITORIES, row)).collect()
     }
 
@@ -172,14 +172,14 @@ impl<'a> Tables<'a> {
         limit: usize,
     ) -> Result<Vec<(Tag, TagRecord)>, StoreError> {
         let after = after.map(|tag| tag.as_str().as_bytes());
-        let rows = self.under(TAGS, &in_repository(repository), after, limit)?;
+        let rows = self.scan_prefix(TAGS, &repository_prefix(repository), after, limit)?;
         rows.iter().map(|(key, row)| Ok((read_tag(TAGS, key)?, decode_row(TAGS, row)?))).collect()
     }
 
     /// Returns the tags that point to `digest`, in order.
     pub fn tags_of(&self, repository: &Name, digest: &Digest) -> Result<Vec<Tag>, StoreError> {
         let mut tags = Vec::new();
-        self.walk(TAGS_BY_DIGEST, &under_digest(repository, digest), |key| {
+        self.walk(TAGS_BY_DIGEST, &digest_prefix(repository, digest), |key| {
             tags.push(read_tag(TAGS_BY_DIGEST, key)?);
             Ok(())
         })?;
@@ -198,7 +198,7 @@ impl<'a> Tables<'a> {
         limit: usize,
     ) -> Result<Vec<ImageRecord>, StoreError> {
         let after = after.map(Digest::key);
-        let rows = self.under(IMAGES, &in_repository(repository), after.as_deref(), limit)?;
+        let rows = self.scan_prefix(IMAGES, &repository_prefix(repository), after.as_deref(), limit)?;
         rows.iter().map(|(_, row)| decode_row(IMAGES, row)).collect()
     }
 
@@ -240,13 +240,13 @@ impl<'a> Tables<'a> {
 
     /// Returns whether a manifest list in this repository refers to the manifest.
     pub fn is_child(&self, repository: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        Ok(!self.under(CHILDREN, &under_digest(repository, digest), None, 1)?.is_empty())
+        Ok(!self.scan_prefix(CHILDREN, &digest_prefix(repository, digest), None, 1)?.is_empty())
     }
 
     /// Returns the manifest lists in this repository that refer to `child`.
-    pub fn lists_naming(&self, repository: &Name, child: &Digest) -> Result<Vec<Digest>, StoreError> {
+    pub fn parent_lists(&self, repository: &Name, child: &Digest) -> Result<Vec<Digest>, StoreError> {
         let mut lists = Vec::new();
-        self.walk(CHILDREN, &under_digest(repository, child), |key| {
+        self.walk(CHILDREN, &digest_prefix(repository, child), |key| {
             lists.push(read_digest(CHILDREN, key)?);
             Ok(())
         })?;
@@ -264,7 +264,7 @@ impl<'a> Tables<'a> {
 
     /// Returns the rows whose keys begin with `prefix`, starting after the key `prefix` + `after`. The prefix is
     /// stripped from the returned keys. Returns fewer than `limit` (capped at [`MAX_LISTED_ROWS`]) only at the end.
-    pub(crate) fn under(
+    pub(crate) fn scan_prefix(
         &self,
         table: Table,
         prefix: &[u8],
@@ -275,7 +275,7 @@ impl<'a> Tables<'a> {
             Some(after) => successor(&[prefix, after].concat()),
             None => prefix.to_vec(),
         };
-        let limit = limit.min(LISTED_ROWS);
+        let limit = limit.min(MAX_LISTED_ROWS);
         let mut rows = Vec::new();
         // The store returns short pages when rows are large, so keep reading.
         while rows.len() < limit {
@@ -302,7 +302,7 @@ impl<'a> Tables<'a> {
         let mut after: Option<Bytes> = None;
         loop {
             // Use small pages, because most scans end after a few rows and a page is always read completely.
-            let page = self.under(table, prefix, after.as_deref(), WALK_ROWS)?;
+            let page = self.scan_prefix(table, prefix, after.as_deref(), WALK_ROWS)?;
             for (key, _) in &page {
                 each(key)?;
             }
@@ -313,13 +313,13 @@ impl<'a> Tables<'a> {
         }
     }
 
-    pub(crate) fn listed<T: DeserializeOwned>(
+    pub(crate) fn list_records<T: DeserializeOwned>(
         &self,
         table: Table,
         after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<T>, StoreError> {
-        let rows = self.under(table, &[], after.map(str::as_bytes), limit)?;
+        let rows = self.scan_prefix(table, &[], after.map(str::as_bytes), limit)?;
         rows.iter().map(|(_, row)| decode_row(table, row)).collect()
     }
 

@@ -1,13 +1,14 @@
-//! The properties that the module's documentation claims, over its face.
+//! Tests of the replicated state, mostly by applying commands and querying the resulting tables.
 
+mod actions;
 mod collection;
+mod deduplication;
 mod documents;
 mod events;
 mod formats;
 mod images;
 mod joining;
 mod nodes;
-mod once;
 mod overlay;
 mod promotion;
 mod pushes;
@@ -24,4 +25,3 @@ mod support;
 mod time;
 mod undelete;
 mod view;
-mod wishes;

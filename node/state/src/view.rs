@@ -1,7 +1,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_base::{
-    LogIndex, Seen,
+    AppliedPosition, LogIndex,
     store::{Rows, Store, StoreError},
 };
 use flotilla_oci::Name;
@@ -9,11 +9,11 @@ use flotilla_registry::{
     Prefix, Settings,
     cache_rule::CacheRules,
     document::{CacheRuleContent, Documents, Recovery, Replication},
-    event::Registrar,
+    event::RegistryIdentity,
     template::Templates,
 };
 
-use crate::{Changes, Cluster, EventRange, Meta, RecentBlobs, Tables, replication::wanted_regions};
+use crate::{Changes, Cluster, EventRange, Meta, RecentBlobs, Tables, payloads::replication::wanted_regions};
 
 /// This node's view of the replicated state. A new view is published after every batch.
 ///
@@ -108,13 +108,13 @@ impl View {
     }
 
     /// Returns the epoch and applied index of this view. [`Tables`] may be ahead of it.
-    pub fn seen(&self) -> Seen {
-        Seen { epoch: self.meta.cluster_epoch, index: self.applied }
+    pub fn seen(&self) -> AppliedPosition {
+        AppliedPosition { epoch: self.meta.cluster_epoch, index: self.applied }
     }
 
     /// Returns the cluster id, account and region that identify this registry in events.
-    pub fn registrar(&self) -> Registrar {
-        Registrar {
+    pub fn registrar(&self) -> RegistryIdentity {
+        RegistryIdentity {
             cluster: self.meta.cluster.unwrap_or_default(),
             account_id: self.settings.account_id.clone(),
             region: self.settings.home_region.clone(),

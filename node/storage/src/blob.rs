@@ -1,48 +1,37 @@
 //! Stores blobs by digest. A blob is absent, partial (readable while it is being written) or complete. `store`
 //! describes the life cycle and the locks.
 
-mod begin;
-mod buffers;
-mod checksum;
-mod copies;
-mod count;
-mod damage;
-mod early;
+mod deletion;
 mod error;
 mod eviction;
-mod ghosts;
-mod lane;
+mod integrity;
 mod layout;
-mod leaving;
-mod live;
-mod marks;
-mod partial;
-mod pieces;
-mod reader;
-mod resume;
-mod room;
-mod seal;
+mod open_blob;
+mod queries;
+mod read;
 mod space;
+mod startup_scan;
 mod store;
-mod sums;
 mod table;
-mod tail;
 mod uploads;
-mod uses;
-mod verify;
+mod write;
 
-pub use checksum::Checksum;
-pub use damage::DamagedBlobs;
+pub use deletion::HiddenBlob;
 pub use error::StorageError;
-pub use eviction::{Among, Amount, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, Watermarks};
-pub use leaving::Leaving;
-pub use partial::PartialWriter;
-pub use pieces::{Part, PieceCheck, WrongPiece};
-pub use reader::BlobReader;
-pub use room::{Everything, Evictable};
+pub use eviction::{
+    BlobSelection, BlobTotals, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, Watermarks,
+    on_demand::{AlwaysEvictable, Evictable},
+};
+pub use integrity::{
+    checksum::Checksum,
+    damage::DamagedBlobs,
+    pieces::{BlobChunk, PieceMismatch, PieceVerifier},
+};
+pub use read::reader::BlobReader;
 pub(crate) use space::StorageClass;
-pub use store::{BlobConfig, BlobStore, BlobUsage, Found};
+pub use store::{BlobConfig, BlobLookup, BlobStore, BlobUsage};
 pub use uploads::{BadUploadId, Upload, UploadError, UploadId};
+pub use write::writer::PartialWriter;
 
 #[cfg(test)]
 mod tests;

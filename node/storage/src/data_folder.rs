@@ -25,7 +25,7 @@ const RESTORING: &str = "restoring";
 
 /// The folders that a restore deletes if an interrupted restore left them. Blobs are kept, because they are verified
 /// and take longest to copy.
-const MADE_ANEW: [&str; 4] = ["raft", "state", "snapshot", "keyring"];
+const CLEARED_BEFORE_RESTORE: [&str; 4] = ["raft", "state", "snapshot", "keyring"];
 
 /// The default storage limit, as a percentage of the free space at the first start.
 const STORAGE_SHARE_PERCENT: u64 = 80;
@@ -35,13 +35,13 @@ pub enum FolderError {
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is used by another process (pid {pid})", path.display())]
-    Used { path: PathBuf, pid: String },
+    InUse { path: PathBuf, pid: String },
     #[error("{} cannot be read: if a newer flotilla wrote the folder, run that one", path.display())]
     Record { path: PathBuf, source: codec::CodecError },
     #[error("{} is not empty", .0.display())]
     NotEmpty(PathBuf),
     #[error("{} holds an unfinished restore: run the restore again to continue it", .0.display())]
-    Unfinished(PathBuf),
+    UnfinishedRestore(PathBuf),
 }
 
 /// Returns whether the node in `folder` has a cluster certificate, which is the last file written when it founds or
@@ -52,7 +52,7 @@ pub fn has_joined(folder: &Path) -> bool {
 
 /// The content of the `node` file, which is created at the first start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRecord {
+pub struct NodeFile {
     pub node: NodeId,
     /// The storage limit that applies if `storage.max_bytes` is not configured.
     pub storage_max: ByteLen,
@@ -61,7 +61,7 @@ pub struct NodeRecord {
 /// A data folder that this process has locked.
 pub struct DataFolder {
     path: PathBuf,
-    pub record: NodeRecord,
+    pub record: NodeFile,
     /// The keyring's passphrase, if one is configured.
     pub passphrase: Option<Secret>,
     _lock: File,
@@ -72,10 +72,10 @@ impl DataFolder {
     ///
     /// # Errors
     /// Any [`FolderError`]. Nothing is changed if another process holds the lock.
-    pub fn take(host: &Host, path: &Path) -> Result<Self, FolderError> {
-        let folder = Self::take_any(host, path)?;
+    pub fn acquire(host: &Host, path: &Path) -> Result<Self, FolderError> {
+        let folder = Self::acquire_unchecked(host, path)?;
         match path.join(RESTORING).exists() {
-            true => Err(FolderError::Unfinished(path.to_owned())),
+            true => Err(FolderError::UnfinishedRestore(path.to_owned())),
             false => Ok(folder),
         }
     }
@@ -85,7 +85,7 @@ impl DataFolder {
     ///
     /// # Errors
     /// Any [`FolderError`], in particular [`FolderError::NotEmpty`].
-    pub fn take_to_restore(host: &Host, path: &Path) -> Result<Self, FolderError> {
+    pub fn acquire_for_restore(host: &Host, path: &Path) -> Result<Self, FolderError> {
         let failed = |operation| move |source| FolderError::Io { operation, path: path.to_owned(), source };
         host.disk.create_private_dir(path).map_err(failed("create"))?;
         let mark = path.join(RESTORING);
@@ -98,8 +98,8 @@ impl DataFolder {
             }
             write_file(&*host.disk, &mark, &[]).map_err(failed("write into"))?;
         }
-        let folder = Self::take_any(host, path)?;
-        for name in MADE_ANEW {
+        let folder = Self::acquire_unchecked(host, path)?;
+        for name in CLEARED_BEFORE_RESTORE {
             match fs::remove_dir_all(path.join(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("clear")(error)),
                 _ => {}
@@ -112,12 +112,12 @@ impl DataFolder {
     ///
     /// # Errors
     /// [`FolderError::Io`].
-    pub fn restored(&self, host: &Host) -> Result<(), FolderError> {
+    pub fn finish_restore(&self, host: &Host) -> Result<(), FolderError> {
         let removed = host.disk.remove(&self.join(RESTORING)).and_then(|()| host.disk.sync_dir(&self.path));
         removed.map_err(|source| FolderError::Io { operation: "finish", path: self.path.clone(), source })
     }
 
-    fn take_any(host: &Host, path: &Path) -> Result<Self, FolderError> {
+    fn acquire_unchecked(host: &Host, path: &Path) -> Result<Self, FolderError> {
         let failed = |operation, path: &Path| {
             let path = path.to_owned();
             move |source| FolderError::Io { operation, path, source }
@@ -131,7 +131,7 @@ impl DataFolder {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let pid = fs::read_to_string(path.join("pid")).unwrap_or_else(|_| "unknown".to_owned());
-                return Err(FolderError::Used { path: path.to_owned(), pid: pid.trim().to_owned() });
+                return Err(FolderError::InUse { path: path.to_owned(), pid: pid.trim().to_owned() });
             }
             Err(TryLockError::Error(source)) => return Err(failed("lock", &lock_path)(source)),
         }
@@ -146,11 +146,11 @@ impl DataFolder {
     ///
     /// # Errors
     /// Any [`FolderError`], in which case the id is unchanged.
-    pub async fn adopt(&mut self, host: &Host, node: NodeId) -> Result<(), FolderError> {
+    pub async fn set_node_id(&mut self, host: &Host, node: NodeId) -> Result<(), FolderError> {
         if node == self.record.node {
             return Ok(());
         }
-        let record = NodeRecord { node, ..self.record };
+        let record = NodeFile { node, ..self.record };
         let (writer, path) = (host.clone(), self.path.join("node"));
         host.blocking.run(move || write_record(&writer, &path, &record)).await?;
         self.record = record;
@@ -160,7 +160,7 @@ impl DataFolder {
     /// Returns a blocking closure that opens or creates the keyring.
     pub fn keyring(&self, host: &Host) -> impl FnOnce() -> Result<Keyring, KeyringError> + Send + use<> {
         let (host, dir, passphrase) = (host.clone(), self.join("keyring"), self.passphrase.clone());
-        move || Keyring::open_or_create_under(&host, &dir, passphrase.as_ref())
+        move || Keyring::open_or_create_with_passphrase(&host, &dir, passphrase.as_ref())
     }
 
     pub fn path(&self) -> &Path {
@@ -179,7 +179,7 @@ impl Drop for DataFolder {
     }
 }
 
-fn node_record(host: &Host, folder: &Path) -> Result<NodeRecord, FolderError> {
+fn node_record(host: &Host, folder: &Path) -> Result<NodeFile, FolderError> {
     let path = folder.join("node");
     let failed = |operation| {
         let path = path.clone();
@@ -191,12 +191,12 @@ fn node_record(host: &Host, folder: &Path) -> Result<NodeRecord, FolderError> {
     }
     let free = host.disk.usage(folder).map_err(failed("query the disk space of"))?.free_bytes;
     let storage_max = ByteLen(free / 100 * STORAGE_SHARE_PERCENT);
-    let record = NodeRecord { node: NodeId(host.entropy.u64()), storage_max };
+    let record = NodeFile { node: NodeId(host.entropy.u64()), storage_max };
     write_record(host, &path, &record)?;
     Ok(record)
 }
 
-fn write_record(host: &Host, path: &Path, record: &NodeRecord) -> Result<(), FolderError> {
+fn write_record(host: &Host, path: &Path, record: &NodeFile) -> Result<(), FolderError> {
     let path = path.to_owned();
     let bytes = codec::encode(FORMAT, record).map_err(|source| FolderError::Record { path: path.clone(), source })?;
     write_file(&*host.disk, &path, &bytes).map_err(|source| FolderError::Io { operation: "write", path, source })
@@ -219,34 +219,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_has_one_user_at_a_time_and_names_one_node() {
+    fn a_folder_is_locked_exclusively_and_keeps_its_node_identity() {
         let dir = tempfile::tempdir().unwrap();
         let host = Host::system();
-        let first = DataFolder::take(&host, dir.path()).unwrap();
+        let first = DataFolder::acquire(&host, dir.path()).unwrap();
         let record = first.record;
-        let second = DataFolder::take(&host, dir.path()).map(|_| ()).unwrap_err();
+        let second = DataFolder::acquire(&host, dir.path()).map(|_| ()).unwrap_err();
         assert!(second.to_string().contains(&std::process::id().to_string()), "{second}");
         drop(first);
-        assert_eq!(DataFolder::take(&host, dir.path()).unwrap().record, record);
+        assert_eq!(DataFolder::acquire(&host, dir.path()).unwrap().record, record);
     }
     #[test]
-    fn a_restore_takes_an_empty_folder_and_no_node_begins_before_its_end() {
+    fn a_restore_needs_an_empty_folder_and_must_finish_before_a_node_starts() {
         let (host, dir) = (Host::system(), tempfile::tempdir().unwrap());
         let path = dir.path().join("n1");
-        let restoring = DataFolder::take_to_restore(&host, &path).unwrap();
+        let restoring = DataFolder::acquire_for_restore(&host, &path).unwrap();
         fs::create_dir_all(path.join("state/1")).unwrap();
         fs::create_dir_all(path.join("blobs/sealed")).unwrap();
         drop(restoring);
-        let unfinished = DataFolder::take(&host, &path).map(drop).unwrap_err();
-        assert!(matches!(unfinished, FolderError::Unfinished(_)), "{unfinished}");
+        let unfinished = DataFolder::acquire(&host, &path).map(drop).unwrap_err();
+        assert!(matches!(unfinished, FolderError::UnfinishedRestore(_)), "{unfinished}");
 
-        let again = DataFolder::take_to_restore(&host, &path).unwrap();
+        let again = DataFolder::acquire_for_restore(&host, &path).unwrap();
         assert!(!path.join("state").exists() && path.join("blobs/sealed").exists());
-        again.restored(&host).unwrap();
+        again.finish_restore(&host).unwrap();
         let record = again.record;
         drop(again);
-        assert_eq!(DataFolder::take(&host, &path).unwrap().record, record);
-        let full = DataFolder::take_to_restore(&host, &path).map(drop).unwrap_err();
+        assert_eq!(DataFolder::acquire(&host, &path).unwrap().record, record);
+        let full = DataFolder::acquire_for_restore(&host, &path).map(drop).unwrap_err();
         assert!(matches!(full, FolderError::NotEmpty(_)), "{full}");
     }
 }

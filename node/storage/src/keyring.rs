@@ -26,37 +26,36 @@ use std::{
 };
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+pub use exported::ExportedKeys;
 use flotilla_base::{
     ByteLen, Secret,
     codec::{self, CodecError},
 };
-use flotilla_registry::Sealed;
+use flotilla_registry::Encrypted;
 use flotilla_runtime::{Host, read_file, write_private_file};
-
-pub use exported::ExportedKeys;
-use wrap::Wrapped;
+use wrap::WrappedKeyring;
 
 /// The file format that holds only the keys. The newest key is the active one.
 const FILE_VERSION: u8 = 1;
 /// The file format that also names the active key. It is written only while a newer key is being distributed, so that
 /// older releases can read the file again afterwards.
-const WAITING_FILE_VERSION: u8 = 2;
+const ROTATING_FILE_VERSION: u8 = 2;
 /// The file format that wraps one of the other two, encrypted with a passphrase.
 const WRAPPED_FILE_VERSION: u8 = 3;
 /// The first byte of every encrypted value.
-const SEALED_VERSION: u8 = 1;
+const CIPHERTEXT_VERSION: u8 = 1;
 const KEY_BYTES: usize = 32;
 /// Maximum size of the keyring file. Even a thousand keys fit.
 const FILE_LIMIT: ByteLen = ByteLen::kib(64);
 /// The key derivation context. It must never change, because the encrypted values in the state depend on it.
 const DERIVATION: &str = "flotilla 2026-11 keyring: key of a purpose";
 /// The permission bits for group and others.
-const FOREIGN_BITS: u32 = 0o077;
+const GROUP_OTHER_BITS: u32 = 0o077;
 /// Maximum increment from one key id to the next. Increments are random, so that ids are unlikely to collide when two
 /// nodes generate a key at once, or a key is lost with the only node that had it.
-const STEP_MAX: u32 = 1 << 16;
+const MAX_ID_STEP: u32 = 1 << 16;
 /// How far the id of an added key may exceed the newest local id. This prevents a node from exhausting the id space.
-const AHEAD_MAX: u32 = 64 * STEP_MAX;
+const MAX_ID_AHEAD: u32 = 64 * MAX_ID_STEP;
 
 /// The cluster's encryption keys, stored in a file with mode 0600. Each encrypted value records the id of its key.
 pub struct Keyring {
@@ -66,7 +65,7 @@ pub struct Keyring {
     passphrase: Option<Secret>,
     keys: RwLock<Arc<Keys>>,
     /// Serialises updates of the file.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
 }
 
 #[derive(Clone)]
@@ -74,7 +73,7 @@ struct Keys {
     /// The keys, sorted by id. Never empty.
     keys: Vec<(u32, Secret)>,
     /// The id of the key that encrypts new values. It is always in `keys`.
-    sealing: u32,
+    active_key_id: u32,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -89,28 +88,28 @@ pub enum KeyringError {
     NoKey { path: PathBuf },
     /// The file is encrypted with a passphrase, but none is configured.
     #[error("{} is encrypted with a passphrase: set node.keyring_passphrase_file or node.keyring_passphrase_command", .0.display())]
-    Wrapped(PathBuf),
+    PassphraseRequired(PathBuf),
     #[error("cannot decrypt {}: the passphrase is wrong, or the file is damaged", .0.display())]
     WrongPassphrase(PathBuf),
     /// A different key has the same id. Either two nodes generated that id at once, or the key belongs to another
     /// cluster.
     #[error("the keyring already has a different key with id {id}")]
-    OtherKey { id: u32 },
+    ConflictingKey { id: u32 },
     #[error("the keyring has no key {id}")]
     UnknownKey { id: u32 },
     #[error("key id {id} is too far above the newest id in the keyring")]
-    TooFar { id: u32 },
+    IdTooHigh { id: u32 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
+pub enum DecryptError {
     #[error("encrypted with key {0}, which this node does not have")]
     UnknownKey(u32),
     #[error("encrypted in unknown format {0}")]
     UnknownFormat(u8),
     /// The value is damaged, or was encrypted for another purpose.
     #[error("cannot decrypt the value")]
-    Refused,
+    Invalid,
 }
 
 impl Keyring {
@@ -120,7 +119,7 @@ impl Keyring {
     /// Any [`KeyringError`]. In particular, fails with [`KeyringError::Exposed`] instead of using keys that other users
     /// may have read.
     pub fn open_or_create(host: &Host, dir: &Path) -> Result<Self, KeyringError> {
-        Self::open_or_create_under(host, dir, None)
+        Self::open_or_create_with_passphrase(host, dir, None)
     }
 
     /// Like [`Keyring::open_or_create`], but the file is encrypted with `passphrase` if one is given. An existing
@@ -129,8 +128,12 @@ impl Keyring {
     /// # Errors
     /// Same as [`Keyring::open_or_create`], including [`KeyringError::PassphraseRequired`] and
     /// [`KeyringError::WrongPassphrase`].
-    pub fn open_or_create_under(host: &Host, dir: &Path, passphrase: Option<&Secret>) -> Result<Self, KeyringError> {
-        let first = || Keys { keys: vec![(1, Secret::new(host.entropy.bytes::<KEY_BYTES>()))], sealing: 1 };
+    pub fn open_or_create_with_passphrase(
+        host: &Host,
+        dir: &Path,
+        passphrase: Option<&Secret>,
+    ) -> Result<Self, KeyringError> {
+        let first = || Keys { keys: vec![(1, Secret::new(host.entropy.bytes::<KEY_BYTES>()))], active_key_id: 1 };
         Self::open_or(host, dir, passphrase, first)
     }
 
@@ -153,7 +156,7 @@ impl Keyring {
             for (id, key) in &imported.keys {
                 keys.insert(*id, key)?;
             }
-            keys.sealing = keys.sealing.max(imported.sealing);
+            keys.active_key_id = keys.active_key_id.max(imported.active_key_id);
             Ok(())
         })?;
         Ok(keyring)
@@ -167,30 +170,30 @@ impl Keyring {
     ) -> Result<Self, KeyringError> {
         let path = dir.join("keys");
         let disk = &*host.disk;
-        disk.create_private_dir(dir).map_err(failed("create", dir))?;
-        refuse_exposed(dir, disk.stat(dir).map_err(failed("examine", dir))?.mode)?;
+        disk.create_private_dir(dir).map_err(io_error("create", dir))?;
+        refuse_exposed(dir, disk.stat(dir).map_err(io_error("examine", dir))?.mode)?;
         match disk.stat(&path) {
             Ok(found) => refuse_exposed(&path, found.mode)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 write(host, &path, passphrase, &first())?;
                 tracing::info!(path = %path.display(), "keyring created");
             }
-            Err(error) => return Err(failed("examine", &path)(error)),
+            Err(error) => return Err(io_error("examine", &path)(error)),
         }
-        let mut content = read_file(disk, &path, FILE_LIMIT.0).map_err(failed("read", &path))?.unwrap_or_default();
+        let mut content = read_file(disk, &path, FILE_LIMIT.0).map_err(io_error("read", &path))?.unwrap_or_default();
         let malformed = |source| KeyringError::Malformed { path: path.clone(), source };
         let was_wrapped = content.first() == Some(&WRAPPED_FILE_VERSION);
         if was_wrapped {
-            let passphrase = passphrase.ok_or_else(|| KeyringError::Wrapped(path.clone()))?;
-            let wrapped: Wrapped =
+            let passphrase = passphrase.ok_or_else(|| KeyringError::PassphraseRequired(path.clone()))?;
+            let wrapped: WrappedKeyring =
                 codec::decode_version(WRAPPED_FILE_VERSION, FILE_LIMIT, &content).map_err(malformed)?;
-            content = wrapped.open(passphrase).ok_or_else(|| KeyringError::WrongPassphrase(path.clone()))?;
+            content = wrapped.decrypt(passphrase).ok_or_else(|| KeyringError::WrongPassphrase(path.clone()))?;
         }
         let exported = match content.first() {
-            Some(&WAITING_FILE_VERSION) => {
-                let (sealing, keys) =
-                    codec::decode_version(WAITING_FILE_VERSION, FILE_LIMIT, &content).map_err(malformed)?;
-                ExportedKeys { sealing, keys }
+            Some(&ROTATING_FILE_VERSION) => {
+                let (active_key_id, keys) =
+                    codec::decode_version(ROTATING_FILE_VERSION, FILE_LIMIT, &content).map_err(malformed)?;
+                ExportedKeys { sealing: active_key_id, keys }
             }
             _ => {
                 let keys: Vec<(u32, [u8; KEY_BYTES])> =
@@ -204,7 +207,7 @@ impl Keyring {
             tracing::info!(path = %path.display(), "encrypted the keyring with the passphrase");
         }
         let (passphrase, keys) = (passphrase.cloned(), RwLock::new(Arc::new(keys)));
-        Ok(Self { host: host.clone(), path, passphrase, keys, changing: Mutex::default() })
+        Ok(Self { host: host.clone(), path, passphrase, keys, update_lock: Mutex::default() })
     }
 
     /// Returns all keys, for sending to a node that has been admitted to the cluster.
@@ -213,8 +216,8 @@ impl Keyring {
     }
 
     /// Returns the id of the key that encrypts new values.
-    pub fn sealing(&self) -> u32 {
-        self.keys().sealing
+    pub fn active_key_id(&self) -> u32 {
+        self.keys().active_key_id
     }
 
     /// Returns whether the keyring has the key `id`.
@@ -223,9 +226,9 @@ impl Keyring {
     }
 
     /// Generates a new key, with an id above all local ids. The key is not added to the keyring.
-    pub fn make_key(&self) -> (u32, Secret) {
+    pub fn generate_key(&self) -> (u32, Secret) {
         let last = self.keys().keys.last().map_or(0, |(id, _)| *id);
-        let step = 1 + u32::from_be_bytes(self.host.entropy.bytes()) % STEP_MAX;
+        let step = 1 + u32::from_be_bytes(self.host.entropy.bytes()) % MAX_ID_STEP;
         (last.saturating_add(step), Secret::new(self.host.entropy.bytes::<KEY_BYTES>()))
     }
 
@@ -236,8 +239,8 @@ impl Keyring {
     pub fn add(&self, id: u32, key: &Secret) -> Result<(), KeyringError> {
         self.change(|keys| {
             let last = keys.keys.last().map_or(0, |(id, _)| *id);
-            if id > last.saturating_add(AHEAD_MAX) {
-                return Err(KeyringError::TooFar { id });
+            if id > last.saturating_add(MAX_ID_AHEAD) {
+                return Err(KeyringError::IdTooHigh { id });
             }
             keys.insert(id, key)
         })
@@ -249,16 +252,16 @@ impl Keyring {
     ///
     /// # Errors
     /// [`KeyringError::NoKey`] or [`KeyringError::Io`].
-    pub fn follow(&self, other: &ExportedKeys) -> Result<(), KeyringError> {
+    pub fn catch_up_with(&self, other: &ExportedKeys) -> Result<(), KeyringError> {
         let other = other.to_keys().ok_or_else(|| KeyringError::NoKey { path: self.path.clone() })?;
         self.change(|keys| {
             let own = std::mem::take(&mut keys.keys);
-            let has = |keys: &[(u32, Secret)], id| keys.iter().any(|(held, _)| *held == id);
-            let newer = own.iter().filter(|(id, _)| *id > other.sealing && !has(&other.keys, *id));
-            let taken = other.keys.iter().filter(|(id, _)| *id > keys.sealing || has(&own, *id));
+            let has = |keys: &[(u32, Secret)], id| keys.iter().any(|(existing, _)| *existing == id);
+            let newer = own.iter().filter(|(id, _)| *id > other.active_key_id && !has(&other.keys, *id));
+            let taken = other.keys.iter().filter(|(id, _)| *id > keys.active_key_id || has(&own, *id));
             let mut all: Vec<_> = taken.chain(newer).cloned().collect();
             all.sort_by_key(|(id, _)| *id);
-            *keys = Keys { keys: all, sealing: keys.sealing.max(other.sealing) };
+            *keys = Keys { keys: all, active_key_id: keys.active_key_id.max(other.active_key_id) };
             Ok(())
         })
     }
@@ -268,12 +271,12 @@ impl Keyring {
     ///
     /// # Errors
     /// [`KeyringError::UnknownKey`] or [`KeyringError::Io`].
-    pub fn seal_with(&self, id: u32) -> Result<(), KeyringError> {
+    pub fn activate(&self, id: u32) -> Result<(), KeyringError> {
         self.change(|keys| {
-            if keys.keys.iter().all(|(held, _)| *held != id) {
+            if keys.keys.iter().all(|(existing, _)| *existing != id) {
                 return Err(KeyringError::UnknownKey { id });
             }
-            keys.sealing = keys.sealing.max(id);
+            keys.active_key_id = keys.active_key_id.max(id);
             Ok(())
         })
     }
@@ -285,19 +288,19 @@ impl Keyring {
     /// [`KeyringError::Io`].
     pub fn drop_before(&self, id: u32) -> Result<(), KeyringError> {
         self.change(|keys| {
-            let sealing = keys.sealing;
-            keys.keys.retain(|(held, _)| *held >= id || *held >= sealing);
+            let active_key_id = keys.active_key_id;
+            keys.keys.retain(|(existing, _)| *existing >= id || *existing >= active_key_id);
             Ok(())
         })
     }
 
     fn change(&self, change: impl FnOnce(&mut Keys) -> Result<(), KeyringError>) -> Result<(), KeyringError> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = self.keys();
-        let mut keys = Keys::clone(&held);
+        let _changing = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let existing = self.keys();
+        let mut keys = Keys::clone(&existing);
         change(&mut keys)?;
-        let are_same = keys.bare().eq(held.bare());
-        if keys.sealing == held.sealing && are_same {
+        let are_same = keys.exposed().eq(existing.exposed());
+        if keys.active_key_id == existing.active_key_id && are_same {
             return Ok(());
         }
         write(&self.host, &self.path, self.passphrase.as_ref(), &keys)?;
@@ -313,35 +316,35 @@ impl Keyring {
     ///
     /// # Panics
     /// Panics if `plaintext` exceeds the limit of AES-GCM (64 GiB).
-    pub fn seal(&self, purpose: &str, plaintext: &[u8]) -> Sealed {
+    pub fn encrypt(&self, purpose: &str, plaintext: &[u8]) -> Encrypted {
         let keys = self.keys();
-        let key_id = keys.sealing;
+        let key_id = keys.active_key_id;
         let key = keys.get(key_id).expect("the active key was checked to be present when the file was read");
         let nonce: [u8; NONCE_LEN] = self.host.entropy.bytes();
         let mut text = plaintext.to_vec();
         cipher(key, purpose)
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), bound(key_id, purpose), &mut text)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), associated_data(key_id, purpose), &mut text)
             .expect("a value in memory is far below 64 GiB");
-        let bytes = [&[SEALED_VERSION], nonce.as_slice(), &text].concat();
-        Sealed { key_id, bytes }
+        let bytes = [&[CIPHERTEXT_VERSION], nonce.as_slice(), &text].concat();
+        Encrypted { key_id, bytes }
     }
 
     /// Decrypts a value that was encrypted for `purpose`.
     ///
     /// # Errors
     /// [`DecryptError`] if the key is missing, or the value is damaged or was encrypted for another purpose.
-    pub fn open(&self, purpose: &str, sealed: &Sealed) -> Result<Secret, OpenError> {
-        self.keys().open(purpose, sealed)
+    pub fn decrypt(&self, purpose: &str, encrypted: &Encrypted) -> Result<Secret, DecryptError> {
+        self.keys().decrypt(purpose, encrypted)
     }
 }
 
 impl Keys {
-    fn bare(&self) -> impl Iterator<Item = (u32, &[u8])> {
+    fn exposed(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.keys.iter().map(|(id, key)| (*id, key.expose()))
     }
 
     fn get(&self, id: u32) -> Option<&Secret> {
-        self.keys.iter().find(|(held, _)| *held == id).map(|(_, key)| key)
+        self.keys.iter().find(|(existing, _)| *existing == id).map(|(_, key)| key)
     }
 
     fn insert(&mut self, id: u32, key: &Secret) -> Result<(), KeyringError> {
@@ -351,29 +354,29 @@ impl Keys {
                 self.keys.insert(at, (id, key.clone()));
                 Ok(())
             }
-            _ => Err(KeyringError::OtherKey { id }),
+            _ => Err(KeyringError::ConflictingKey { id }),
         }
     }
 
-    fn open(&self, purpose: &str, sealed: &Sealed) -> Result<Secret, OpenError> {
-        let unknown = OpenError::UnknownKey(sealed.key_id);
-        let key = self.get(sealed.key_id).ok_or(unknown)?;
-        let (&format, rest) = sealed.bytes.split_first().ok_or(OpenError::Refused)?;
-        if format != SEALED_VERSION {
-            return Err(OpenError::UnknownFormat(format));
+    fn decrypt(&self, purpose: &str, encrypted: &Encrypted) -> Result<Secret, DecryptError> {
+        let unknown = DecryptError::UnknownKey(encrypted.key_id);
+        let key = self.get(encrypted.key_id).ok_or(unknown)?;
+        let (&format, rest) = encrypted.bytes.split_first().ok_or(DecryptError::Invalid)?;
+        if format != CIPHERTEXT_VERSION {
+            return Err(DecryptError::UnknownFormat(format));
         }
-        let (nonce, text) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Refused)?;
+        let (nonce, text) = rest.split_first_chunk::<NONCE_LEN>().ok_or(DecryptError::Invalid)?;
         let mut text = text.to_vec();
         let plain = cipher(key, purpose)
-            .open_in_place(Nonce::assume_unique_for_key(*nonce), bound(sealed.key_id, purpose), &mut text)
-            .map_err(|_| OpenError::Refused)?;
+            .open_in_place(Nonce::assume_unique_for_key(*nonce), associated_data(encrypted.key_id, purpose), &mut text)
+            .map_err(|_| DecryptError::Invalid)?;
         let secret = Secret::new(&*plain);
         text.fill(0);
         Ok(secret)
     }
 }
 
-fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyringError {
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> KeyringError {
     let path = path.to_owned();
     move |source| KeyringError::Io { operation, path, source }
 }
@@ -382,18 +385,18 @@ fn write(host: &Host, path: &Path, passphrase: Option<&Secret>, keys: &Keys) -> 
     let exported = ExportedKeys::of(keys);
     let content = match exported.keys.last() {
         Some((newest, _)) if *newest == exported.sealing => codec::encode(FILE_VERSION, &exported.keys),
-        _ => codec::encode(WAITING_FILE_VERSION, &(exported.sealing, &exported.keys)),
+        _ => codec::encode(ROTATING_FILE_VERSION, &(exported.sealing, &exported.keys)),
     };
     let wrapped = content.and_then(|content| match passphrase {
-        Some(passphrase) => codec::encode(WRAPPED_FILE_VERSION, &Wrapped::seal(host, passphrase, content)),
+        Some(passphrase) => codec::encode(WRAPPED_FILE_VERSION, &WrappedKeyring::encrypt(host, passphrase, content)),
         None => Ok(content),
     });
     let content = wrapped.map_err(|source| KeyringError::Malformed { path: path.to_owned(), source })?;
-    write_private_file(&*host.disk, path, &content).map_err(failed("write", path))
+    write_private_file(&*host.disk, path, &content).map_err(io_error("write", path))
 }
 
 fn refuse_exposed(path: &Path, mode: u32) -> Result<(), KeyringError> {
-    match mode & FOREIGN_BITS {
+    match mode & GROUP_OTHER_BITS {
         0 => Ok(()),
         _ => Err(KeyringError::Exposed { path: path.to_owned(), mode }),
     }
@@ -407,6 +410,6 @@ fn cipher(key: &Secret, purpose: &str) -> LessSafeKey {
 }
 
 /// Returns the additional authenticated data: the key id and the purpose.
-fn bound(key_id: u32, purpose: &str) -> Aad<Vec<u8>> {
+fn associated_data(key_id: u32, purpose: &str) -> Aad<Vec<u8>> {
     Aad::from([&key_id.to_be_bytes(), purpose.as_bytes()].concat())
 }

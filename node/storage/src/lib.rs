@@ -18,14 +18,14 @@ pub mod segment_log;
 mod sled;
 
 pub use blob::{
-    Among, Amount, BadUploadId, BlobConfig, BlobReader, BlobStore, BlobUsage, Checksum, DamagedBlobs, Everything,
-    Evictable, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome, Found, Leaving, Part, PartialWriter, PieceCheck,
-    StorageError, Upload, UploadError, UploadId, Watermarks, WrongPiece,
+    AlwaysEvictable, BadUploadId, BlobChunk, BlobConfig, BlobLookup, BlobReader, BlobSelection, BlobStore, BlobTotals,
+    BlobUsage, Checksum, DamagedBlobs, Evictable, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest,
+    HiddenBlob, PartialWriter, PieceMismatch, PieceVerifier, StorageError, Upload, UploadError, UploadId, Watermarks,
 };
-pub use keyring::{ExportedKeys, Keyring, KeyringError, OpenError};
+pub use keyring::{DecryptError, ExportedKeys, Keyring, KeyringError};
 pub use passphrase::Passphrase;
 pub use segment_log::{LogError, LogReader, SegmentLog, SegmentLogConfig, Slot};
-pub use sled::{Sled, lock_soon};
+pub use sled::{Sled, lock_with_retry};
 
 #[cfg(test)]
 mod test_disk;

@@ -70,7 +70,7 @@ impl Metrics {
 
     pub(crate) fn set_bytes(&self, class: StorageClass, bytes: u64) {
         let class = match class {
-            StorageClass::Sealed => "sealed",
+            StorageClass::Complete => "sealed",
             StorageClass::Partial => "partial",
             StorageClass::Quarantine => "quarantine",
         };

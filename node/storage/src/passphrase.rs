@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_bytes_are_a_passphrase_as_they_are() {
+    fn a_binary_passphrase_is_used_unchanged() {
         assert_eq!(Passphrase::of(b"\x9c\r\0\xf1 \n").current.expose(), b"\x9c\r\0\xf1 ");
     }
 }

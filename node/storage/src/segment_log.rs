@@ -86,7 +86,7 @@ fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(LogIndex, PathBuf)>, 
     paths.retain(|path| path.extension().is_some_and(|extension| extension == segment::EXTENSION));
     // The names are zero-padded, so sorting by name sorts by index.
     paths.sort();
-    paths.into_iter().map(|path| Ok((segment::first_of(&path)?, path))).collect()
+    paths.into_iter().map(|path| Ok((segment::parse_first_index(&path)?, path))).collect()
 }
 
 /// The writable Raft log. Its methods block, so its single owner must call them where disk I/O is allowed.
@@ -108,7 +108,7 @@ impl SegmentLog {
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: SegmentLogConfig) -> Result<Self, LogError> {
         disk.create_dir(dir).map_err(io_error("create", dir))?;
         let slots = Slots::open(&*disk, dir)?;
-        let floor = slots.purged_upto();
+        let purge_point = slots.purged_upto();
         let found = segments_in(&*disk, dir)?;
         let mut segments = VecDeque::new();
         let mut obsolete = Vec::new();
@@ -116,7 +116,7 @@ impl SegmentLog {
             let next = found.get(at + 1).map(|(first, _)| *first);
             // This segment is left over from an interrupted purge. Do not read it, because it may not be contiguous
             // with the next.
-            if next.zip(floor).is_some_and(|(next, floor)| next.0 <= floor.0.saturating_add(1)) {
+            if next.zip(purge_point).is_some_and(|(next, purge_point)| next.0 <= purge_point.0.saturating_add(1)) {
                 obsolete.push(path);
                 continue;
             }
@@ -127,7 +127,9 @@ impl SegmentLog {
             }
             // The last segment can be entirely purged if a snapshot was ahead of the log, or empty if its first append
             // was interrupted.
-            if segment.is_empty() || floor.is_some_and(|floor| segment.next().0 <= floor.0.saturating_add(1)) {
+            if segment.is_empty()
+                || purge_point.is_some_and(|purge_point| segment.next().0 <= purge_point.0.saturating_add(1))
+            {
                 obsolete.push(path);
                 continue;
             }
@@ -176,11 +178,11 @@ impl SegmentLog {
     /// Any error poisons the log.
     pub fn truncate(&mut self, from: LogIndex) -> Result<(), LogError> {
         self.writable()?;
-        let outcome = self.cut(from);
+        let outcome = self.truncate_segments(from);
         self.poison(outcome)
     }
 
-    fn cut(&mut self, from: LogIndex) -> Result<(), LogError> {
+    fn truncate_segments(&mut self, from: LogIndex) -> Result<(), LogError> {
         while let Some(last) = self.segments.pop_back_if(|last| last.first() >= from) {
             self.delete(&last)?;
             // Sync after each deletion. If the disk reordered the deletions, a crash could leave a hole.
@@ -199,13 +201,13 @@ impl SegmentLog {
     /// Any error poisons the log.
     pub fn purge(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
         self.writable()?;
-        let outcome = self.forget(upto, purged);
+        let outcome = self.purge_segments(upto, purged);
         self.poison(outcome)
     }
 
-    fn forget(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
+    fn purge_segments(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
         // Never lower the purge point, because the entries below it may already be deleted.
-        let upto = self.slots.purged_upto().map_or(upto, |floor| floor.max(upto));
+        let upto = self.slots.purged_upto().map_or(upto, |purge_point| purge_point.max(upto));
         self.slots.save_purged(&*self.disk, upto, purged)?;
         let mut deleted = false;
         while let Some(first) = self.segments.pop_front_if(|first| first.next().0 <= upto.0.saturating_add(1)) {
@@ -240,9 +242,9 @@ impl SegmentLog {
             let end = to.min(segment.next());
             let read = segment.read(from, end, budget_bytes, entries.is_empty())?;
             let read_bytes: u64 = read.iter().map(|(_, payload)| payload.len() as u64).sum();
-            let whole = read.last().is_some_and(|(index, _)| index.0.saturating_add(1) == end.0);
+            let reached_end = read.last().is_some_and(|(index, _)| index.0.saturating_add(1) == end.0);
             entries.extend(read);
-            if !whole {
+            if !reached_end {
                 break;
             }
             budget_bytes = budget_bytes.saturating_sub(read_bytes);
@@ -268,7 +270,7 @@ impl SegmentLog {
 
     pub fn first(&self) -> Option<LogIndex> {
         let first = self.segments.iter().find(|segment| !segment.is_empty())?.first();
-        Some(self.slots.purged_upto().map_or(first, |floor| first.max(LogIndex(floor.0.saturating_add(1)))))
+        Some(self.slots.purged_upto().map_or(first, |purge_point| first.max(LogIndex(purge_point.0.saturating_add(1)))))
     }
 
     pub fn last(&self) -> Option<LogIndex> {
@@ -283,8 +285,9 @@ impl SegmentLog {
 
     /// Returns the index that the next entry must have, or `None` if the log is new and accepts any index.
     fn next(&self) -> Option<LogIndex> {
-        let after_floor = || self.slots.purged_upto().map(|floor| LogIndex(floor.0.saturating_add(1)));
-        self.segments.back().map(Segment::next).or_else(after_floor)
+        let after_purge_point =
+            || self.slots.purged_upto().map(|purge_point| LogIndex(purge_point.0.saturating_add(1)));
+        self.segments.back().map(Segment::next).or_else(after_purge_point)
     }
 
     fn writable(&self) -> Result<(), LogError> {

@@ -17,7 +17,7 @@
 
 mod compact;
 mod frozen;
-mod live;
+mod live_size;
 mod rows;
 mod side_files;
 
@@ -32,16 +32,16 @@ use std::{
 use bytes::Bytes;
 use compact::Threshold;
 use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
-use frozen::{Frozen, Images};
+use frozen::{BeforeImages, FrozenView};
 
 /// The size of sled's page cache. The hot part of the replicated state is smaller, and the operating system caches the
 /// rest.
 const CACHE_BYTES: u64 = 48 << 20;
 /// Maximum bytes of before-images (overwritten values) saved for one frozen view.
-const FROZEN_BYTES: usize = 64 << 20;
+const MAX_BEFORE_IMAGE_BYTES: usize = 64 << 20;
 
 /// How long to wait for a file lock. The background threads of a closed store can hold it for seconds on a busy disk.
-const LINGERS: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The key-value store on disk. Its methods block, so call them only where disk I/O is allowed.
 pub struct Sled(Arc<Inner>);
@@ -51,14 +51,14 @@ struct Inner {
     db: sled::Db,
     log: fs::File,
     dir: PathBuf,
-    guarded: RwLock<Guarded>,
+    guarded: RwLock<LockedState>,
     frozen_bytes: usize,
 }
 
 /// The state that is protected by the same lock as the tree.
-struct Guarded {
+struct LockedState {
     /// The frozen views, for which a write must first save the old values.
-    views: Vec<Weak<Images>>,
+    views: Vec<Weak<BeforeImages>>,
     /// The total size of all keys and values.
     live_bytes: u64,
 }
@@ -73,7 +73,7 @@ fn sled_error(operation: &'static str) -> impl Fn(sled::Error) -> StoreError {
 
 fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
     await_lock(dir)?;
-    caught(|| sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).open())
+    open_catching_panic(|| sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).open())
 }
 
 /// Waits until the store's file lock is free. sled's threads hold it briefly after the last handle is dropped, and
@@ -81,18 +81,18 @@ fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
 fn await_lock(dir: &Path) -> Result<(), StoreError> {
     // A store that does not exist yet cannot be locked.
     let Ok(log) = fs::File::open(dir.join("db")) else { return Ok(()) };
-    lock_soon(&log).map_err(|error| io_error("lock the store")(error.into()))
+    lock_with_retry(&log).map_err(|error| io_error("lock the store")(error.into()))
 }
 
 /// Locks `file`, retrying for up to 10 s in case the previous holder is about to release it. Blocks.
 ///
 /// # Errors
 /// `WouldBlock` if the lock is still held after that.
-pub fn lock_soon(file: &fs::File) -> Result<(), fs::TryLockError> {
-    let begun = Instant::now();
+pub fn lock_with_retry(file: &fs::File) -> Result<(), fs::TryLockError> {
+    let started = Instant::now();
     loop {
         match file.try_lock() {
-            Err(fs::TryLockError::WouldBlock) if begun.elapsed() < LINGERS => {
+            Err(fs::TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(5));
             }
             outcome => return outcome,
@@ -102,7 +102,7 @@ pub fn lock_soon(file: &fs::File) -> Result<(), fs::TryLockError> {
 
 /// Runs `open` and converts a panic into an error, because sled panics on some damaged logs. No state is shared with
 /// sled yet, so unwinding is safe.
-fn caught(open: impl FnOnce() -> sled::Result<sled::Db>) -> Result<sled::Db, StoreError> {
+fn open_catching_panic(open: impl FnOnce() -> sled::Result<sled::Db>) -> Result<sled::Db, StoreError> {
     match catch_unwind(AssertUnwindSafe(open)) {
         Ok(opened) => opened.map_err(sled_error("open the store")),
         Err(_) => Err(StoreError::Io { operation: "open the store", source: io::Error::other("sled panicked") }),
@@ -115,7 +115,7 @@ impl Sled {
     /// # Errors
     /// [`StoreError`] if the store cannot be opened. A damaged store is never repaired by dropping rows.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        Self::open_with(dir, Threshold::default(), FROZEN_BYTES)
+        Self::open_with(dir, Threshold::default(), MAX_BEFORE_IMAGE_BYTES)
     }
 
     /// Returns a hash of the files in which the store in `dir` keeps large pages. If the hash has changed since the
@@ -128,27 +128,27 @@ impl Sled {
     }
 
     fn open_with(dir: &Path, threshold: Threshold, frozen_bytes: usize) -> Result<Self, StoreError> {
-        compact::settle(dir)?;
+        compact::recover(dir)?;
         fs::create_dir_all(dir).map_err(io_error("create the store's folder"))?;
         let db = open_db(dir)?;
-        let live_bytes = live::bytes(&db)?;
+        let live_bytes = live_size::bytes(&db)?;
         let db = compact::compact(dir, db, live_bytes, threshold)?;
         let log = fs::File::open(dir.join("db")).map_err(io_error("open the store's log"))?;
         for folder in [Some(dir), dir.parent()].into_iter().flatten().filter(|folder| !folder.as_os_str().is_empty()) {
             compact::sync_dir(folder)?;
         }
-        let guarded = RwLock::new(Guarded { views: Vec::new(), live_bytes });
+        let guarded = RwLock::new(LockedState { views: Vec::new(), live_bytes });
         Ok(Self(Arc::new(Inner { db, log, dir: dir.to_owned(), guarded, frozen_bytes })))
     }
 }
 
 impl Inner {
     // Ignoring poisoning is safe: sled applies a batch in one call, so a panic cannot leave a partial row.
-    fn read(&self) -> RwLockReadGuard<'_, Guarded> {
+    fn read(&self) -> RwLockReadGuard<'_, LockedState> {
         self.guarded.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Guarded> {
+    fn write(&self) -> RwLockWriteGuard<'_, LockedState> {
         self.guarded.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -170,7 +170,7 @@ impl Store for Sled {
         let mut guarded = self.0.write();
         guarded.views.retain(|view| view.strong_count() > 0);
         for view in guarded.views.iter().filter_map(Weak::upgrade) {
-            view.keep(&self.0.db, &batch, self.0.frozen_bytes)?;
+            view.save_old_values(&self.0.db, &batch, self.0.frozen_bytes)?;
         }
         let (mut changes, mut live_bytes) = (sled::Batch::default(), guarded.live_bytes);
         for ((table, key), value) in &batch.0 {
@@ -179,22 +179,22 @@ impl Store for Sled {
             live_bytes = live_bytes.saturating_add(value.as_ref().map_or(0, |value| row_bytes(value.len())));
             live_bytes = live_bytes.saturating_sub(old_len.map_or(0, row_bytes));
         }
-        live::keep(&mut changes, live_bytes);
+        live_size::store(&mut changes, live_bytes);
         self.0.db.apply_batch(changes).map_err(sled_error("write to the store"))?;
         guarded.live_bytes = live_bytes;
         Ok(())
     }
 
-    fn durable(&self) -> Result<(), StoreError> {
+    fn make_durable(&self) -> Result<(), StoreError> {
         self.0.db.flush().map_err(sled_error("flush the store"))?;
         side_files::sync(&self.0.dir).map_err(io_error("sync the store's large pages"))?;
         self.0.log.sync_data().map_err(io_error("sync the store"))
     }
 
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError> {
-        let images = Arc::new(Images::default());
+        let images = Arc::new(BeforeImages::default());
         self.0.write().views.push(Arc::downgrade(&images));
-        Ok(Box::new(Frozen { inner: self.0.clone(), images }))
+        Ok(Box::new(FrozenView { inner: self.0.clone(), images }))
     }
 }
 

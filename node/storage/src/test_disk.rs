@@ -1,4 +1,4 @@
-//! A disk of tests with the faults that [`MemoryDisk`] does not have, around one.
+//! A wrapper around [`MemoryDisk`] that adds more kinds of faults for tests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_base::Timestamp;
-use flotilla_runtime::{Disk, File, MemoryDisk, Stat, Usage};
+use flotilla_runtime::{Disk, DiskUsage, File, MemoryDisk, Stat};
 
 #[derive(Clone, Default)]
 pub(crate) struct TestDisk {
@@ -18,12 +18,12 @@ pub(crate) struct TestDisk {
 
 #[derive(Default)]
 struct State {
-    /// Files whose last sync failed and that were not written since: the kernel has dropped their pages' marks, and a
-    /// sync of them succeeds without writing.
-    forgotten: BTreeSet<PathBuf>,
-    /// What reading these files fails with.
+    /// Files whose last sync failed and that have not been written since. As on Linux, their pages no longer count as
+    /// dirty, so another sync succeeds without writing anything.
+    failed_syncs: BTreeSet<PathBuf>,
+    /// The error number with which reads of each of these files fail.
     unreadable: BTreeMap<PathBuf, i32>,
-    stuck: BTreeSet<PathBuf>,
+    immovable: BTreeSet<PathBuf>,
     size_bytes: Option<u64>,
     inodes: Option<u64>,
 }
@@ -35,33 +35,33 @@ struct TestFile {
 }
 
 impl TestDisk {
-    /// Reading `path` fails with `errno`.
-    pub(crate) fn unreadable(&self, path: &Path, errno: i32) {
+    /// Makes reads of `path` fail with `errno`.
+    pub(crate) fn make_unreadable(&self, path: &Path, errno: i32) {
         self.state.lock().unwrap().unreadable.insert(path.to_owned(), errno);
     }
 
-    /// `path` can be neither renamed nor removed.
-    pub(crate) fn stuck(&self, path: &Path) {
-        self.state.lock().unwrap().stuck.insert(path.to_owned());
+    /// Makes renaming or removing `path` fail.
+    pub(crate) fn make_immovable(&self, path: &Path) {
+        self.state.lock().unwrap().immovable.insert(path.to_owned());
     }
 
-    /// Forgets what was said of single files.
+    /// Clears all faults and limits that were set on this wrapper.
     pub(crate) fn heal(&self) {
         *self.state.lock().unwrap() = State::default();
     }
 
-    /// This many inodes are free, beside the two that each sealed blob gives back.
+    /// Sets the number of free inodes. Deleting a complete blob frees two more.
     pub(crate) fn set_inodes(&self, free: u64) {
-        let held = self.sealed().len() as u64;
+        let held = self.complete_blob_files().len() as u64;
         self.state.lock().unwrap().inodes = Some(free + held);
     }
 
-    fn sealed(&self) -> Vec<PathBuf> {
+    fn complete_blob_files(&self) -> Vec<PathBuf> {
         let shards = (0..=u8::MAX).map(|shard| Path::new("/blobs/sealed").join(format!("{shard:02x}")));
         shards.flat_map(|shard| self.memory.list(&shard).unwrap_or_default()).collect()
     }
 
-    /// The file system is this large, and sealed blobs and partials are all that it holds.
+    /// Sets the size of the file system. Only complete blobs, partial files and uploads count as used space.
     pub(crate) fn set_size(&self, bytes: u64) {
         self.state.lock().unwrap().size_bytes = Some(bytes);
     }
@@ -70,8 +70,8 @@ impl TestDisk {
         Arc::new(TestFile { file, path: path.to_owned(), state: self.state.clone() })
     }
 
-    fn moves(&self, path: &Path) -> io::Result<()> {
-        match self.state.lock().unwrap().stuck.contains(path) {
+    fn check_movable(&self, path: &Path) -> io::Result<()> {
+        match self.state.lock().unwrap().immovable.contains(path) {
             true => Err(io::ErrorKind::PermissionDenied.into()),
             false => Ok(()),
         }
@@ -94,14 +94,14 @@ impl Disk for TestDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.moves(from)?;
+        self.check_movable(from)?;
         self.memory.rename(from, to)?;
         self.state.lock().unwrap().unreadable.remove(to);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.moves(path)?;
+        self.check_movable(path)?;
         self.memory.remove(path)
     }
 
@@ -129,25 +129,28 @@ impl Disk for TestDisk {
         self.memory.sync_dir(path)
     }
 
-    fn usage(&self, path: &Path) -> io::Result<Usage> {
+    fn usage(&self, path: &Path) -> io::Result<DiskUsage> {
         let mut usage = self.memory.usage(path)?;
         if let Some(size_bytes) = self.state.lock().unwrap().size_bytes {
             let partials = self.memory.list(&path.join("partial")).unwrap_or_default();
             let uploads = self.memory.list(&path.join("uploads")).unwrap_or_default();
-            let data =
-                partials.into_iter().chain(uploads).chain(self.sealed()).filter(|path| path.extension().is_none());
+            let data = partials
+                .into_iter()
+                .chain(uploads)
+                .chain(self.complete_blob_files())
+                .filter(|path| path.extension().is_none());
             let held: u64 = data.map(|path| self.memory.stat(&path).unwrap().len_bytes).sum();
             usage.free_bytes = size_bytes.saturating_sub(held);
         }
         if let Some(inodes) = self.state.lock().unwrap().inodes {
-            usage.free_inodes = inodes.saturating_sub(self.sealed().len() as u64);
+            usage.free_inodes = inodes.saturating_sub(self.complete_blob_files().len() as u64);
         }
         Ok(usage)
     }
 }
 
 impl TestFile {
-    fn readable(&self) -> io::Result<()> {
+    fn check_readable(&self) -> io::Result<()> {
         match self.state.lock().unwrap().unreadable.get(&self.path) {
             Some(errno) => Err(io::Error::from_raw_os_error(*errno)),
             None => Ok(()),
@@ -157,17 +160,17 @@ impl TestFile {
 
 impl File for TestFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        self.readable()?;
+        self.check_readable()?;
         self.file.read_at(offset, into)
     }
 
     fn read_cached(&self, offset: u64, into: &mut [u8]) -> io::Result<Option<usize>> {
-        self.readable()?;
+        self.check_readable()?;
         self.file.read_cached(offset, into)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.state.lock().unwrap().forgotten.remove(&self.path);
+        self.state.lock().unwrap().failed_syncs.remove(&self.path);
         self.file.write_at(offset, bytes)
     }
 
@@ -180,12 +183,12 @@ impl File for TestFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.state.lock().unwrap().forgotten.contains(&self.path) {
+        if self.state.lock().unwrap().failed_syncs.contains(&self.path) {
             return Ok(());
         }
         let outcome = self.file.sync();
         if outcome.is_err() {
-            self.state.lock().unwrap().forgotten.insert(self.path.clone());
+            self.state.lock().unwrap().failed_syncs.insert(self.path.clone());
         }
         outcome
     }

@@ -75,7 +75,7 @@ impl ServerCertVerifier for TrustStore {
         };
         if let Err(error) = verify(intermediates) {
             let is_trusted_itself = self.certificates.iter().any(|trusted| **trusted == **end_entity);
-            if !is_trusted_itself || !verify(&[]).is_err_and(|error| concerns_only_the_chain(&error)) {
+            if !is_trusted_itself || !verify(&[]).is_err_and(|error| is_chain_error(&error)) {
                 return Err(error);
             }
         }
@@ -109,7 +109,7 @@ impl ServerCertVerifier for TrustStore {
 /// Returns whether the error says only that the issuer is unknown or that the certificate is an authority. webpki
 /// checks the validity period before it reports either error, so the certificate has not expired. A test below guards
 /// that order.
-fn concerns_only_the_chain(error: &Error) -> bool {
+fn is_chain_error(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,
         Error::InvalidCertificate(CertificateError::Other(other)) => {
@@ -129,7 +129,7 @@ mod tests {
 
     const NAME: &str = "registry.test";
 
-    /// Valid from 2020 to 2030.
+    /// Returns the parameters of a certificate for `NAME` that is valid from 2020 to 2030.
     fn params(is_ca: IsCa) -> CertificateParams {
         let mut params = CertificateParams::new([NAME.to_owned()]).unwrap();
         (params.is_ca, params.not_before, params.not_after) =
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_is_trusted_itself_is_accepted_for_its_name_and_dates_only() {
+    fn a_directly_trusted_certificate_is_accepted_only_for_its_name_and_dates() {
         let authority = IsCa::Ca(BasicConstraints::Unconstrained);
         let mut issuer = params(authority);
         issuer.distinguished_name.push(DnType::CommonName, "an authority that is not trusted");

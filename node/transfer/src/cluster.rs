@@ -1,15 +1,15 @@
 //! The node-to-node part of the data plane: granting leases, finding the nodes that store a blob, and choosing the node
 //! to request it from.
 
-pub(crate) mod ahead;
+pub(crate) mod failure_reason;
 pub(crate) mod frames;
 pub(crate) mod have;
+pub(crate) mod holder_hints;
 pub(crate) mod lease;
-pub(crate) mod members;
-pub(crate) mod owed;
+pub(crate) mod lease_table;
 pub(crate) mod protocol;
-pub(crate) mod reason;
 pub(crate) mod remove;
+pub(crate) mod replica_requirement;
 pub(crate) mod serve;
 mod survey;
 #[cfg(test)]
@@ -27,14 +27,13 @@ use flotilla_peer::{Health, Peers};
 use flotilla_placement::{ClusterMap, RingKey};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Cluster as Nodes, View};
+pub use survey::SurveyResult;
+pub(crate) use survey::SurveyScope;
 use tokio::{sync::watch, time::Instant};
 
-pub use survey::Surveyed;
-pub(crate) use survey::Whom;
-
 use self::{
-    ahead::Ahead,
-    members::Members,
+    holder_hints::HolderHints,
+    lease_table::LeaseTable,
     protocol::{Attach, AttachRequest, ClaimAnswer, ClaimRequest},
 };
 use crate::LeaseKey;
@@ -43,7 +42,7 @@ use crate::LeaseKey;
 pub const COPIES: usize = 2;
 
 /// Maximum number of nodes that a requester tries for one blob.
-pub(crate) const CANDIDATES_MOST: usize = 8;
+pub(crate) const MAX_CANDIDATES: usize = 8;
 
 /// Returns the blob's position on the ring of each region.
 pub fn blob_key(digest: &Digest) -> RingKey {
@@ -67,19 +66,19 @@ pub(crate) struct Cluster {
     pub peers: Peers,
     pub health: Published<Health>,
     pub view: Published<View>,
-    members: Arc<Mutex<Members>>,
-    ahead: Ahead,
+    lease_table: Arc<Mutex<LeaseTable>>,
+    hints: HolderHints,
     /// Number of things that other nodes need this node to finish: response bodies they are reading, and unreleased
     /// leases.
-    debts: watch::Sender<usize>,
+    obligations: watch::Sender<usize>,
 }
 
 /// Guard for work that other nodes depend on. A stopping node waits for these guards to be dropped.
-pub(crate) struct Debt(watch::Sender<usize>);
+pub(crate) struct Obligation(watch::Sender<usize>);
 
-impl Drop for Debt {
+impl Drop for Obligation {
     fn drop(&mut self) {
-        self.0.send_modify(|debts| *debts = debts.saturating_sub(1));
+        self.0.send_modify(|obligations| *obligations = obligations.saturating_sub(1));
     }
 }
 
@@ -91,20 +90,20 @@ impl Cluster {
         health: Published<Health>,
         view: Published<View>,
     ) -> Self {
-        let members = Members::new(node, Instant::now(), view.load().cluster.map.clone());
-        let (members, debts) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
-        Self { node, host, peers, health, view, members, ahead: Ahead::default(), debts }
+        let members = LeaseTable::new(node, Instant::now(), view.load().cluster.map.clone());
+        let (lease_table, obligations) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
+        Self { node, host, peers, health, view, lease_table, hints: HolderHints::default(), obligations }
     }
 
-    pub(crate) fn owe(&self) -> Debt {
-        self.debts.send_modify(|debts| *debts += 1);
-        Debt(self.debts.clone())
+    pub(crate) fn begin_obligation(&self) -> Obligation {
+        self.obligations.send_modify(|obligations| *obligations += 1);
+        Obligation(self.obligations.clone())
     }
 
     /// Waits until no [`Obligation`] is left. Cancel safe.
-    pub(crate) async fn until_free(&self) {
+    pub(crate) async fn wait_for_obligations(&self) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.debts.subscribe().wait_for(|debts| *debts == 0).await;
+        let _ = self.obligations.subscribe().wait_for(|obligations| *obligations == 0).await;
     }
 
     /// Passes each ring change to the lease table, until the node stops.
@@ -120,19 +119,19 @@ impl Cluster {
             };
             let Some(view) = moved else { return };
             epoch = view.cluster.map.epoch();
-            self.members().observe(&view.cluster.map, Instant::now());
+            self.lease_table().observe(&view.cluster.map, Instant::now());
         }
     }
 
-    pub(crate) fn members(&self) -> MutexGuard<'_, Members> {
+    pub(crate) fn lease_table(&self) -> MutexGuard<'_, LeaseTable> {
         // Ignoring poisoning is safe: no method of the table can panic between two related changes.
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lease_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Answers a claim from this node's own lease table.
-    pub(crate) fn claim_here(&self, request: &ClaimRequest) -> ClaimAnswer {
+    pub(crate) fn claim_locally(&self, request: &ClaimRequest) -> ClaimAnswer {
         let (nodes, now) = (self.nodes(), Instant::now());
-        let mut members = self.members();
+        let mut members = self.lease_table();
         members.observe(&nodes.map, now);
         members.claim(request, now)
     }
@@ -157,7 +156,7 @@ impl Cluster {
     }
 
     /// Returns whether `node` is in this node's region.
-    pub(crate) fn is_near(&self, node: NodeId) -> bool {
+    pub(crate) fn is_in_region(&self, node: NodeId) -> bool {
         let nodes = self.nodes();
         nodes.map.region_of(node) == nodes.map.region_of(self.node)
     }
@@ -170,26 +169,26 @@ impl Cluster {
     /// Returns the region head for a blob, which is the node to request it from first. That is the first ring candidate
     /// in this region that is alive, accepts fills and is not in `avoid`. Returns `None` if that is this node, or if
     /// there is none.
-    pub(crate) fn head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
-        self.first(digest, avoid).filter(|head| *head != self.node)
+    pub(crate) fn region_head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
+        self.first_candidate(digest, avoid).filter(|head| *head != self.node)
     }
 
-    fn first(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
+    fn first_candidate(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
         let nodes = self.nodes();
         let health = self.health.load();
         let takes_fills = |node: NodeId| {
             let peer = health.get(node);
             node == self.node || !peer.is_some_and(|peer| peer.suspect || peer.sample.disk_full || peer.sample.draining)
         };
-        let candidates = nodes.map.candidates(self.region(&nodes.map), blob_key(digest), CANDIDATES_MOST);
+        let candidates = nodes.map.candidates(self.region(&nodes.map), blob_key(digest), MAX_CANDIDATES);
         candidates.iter().find(|node| takes_fills(*node) && !avoid.contains(node))
     }
 
     /// Returns the other nodes of this region that are alive and accept fills, in the order in which to try them.
-    pub(crate) fn others(&self, digest: &Digest) -> Vec<NodeId> {
+    pub(crate) fn other_candidates(&self, digest: &Digest) -> Vec<NodeId> {
         let mut avoid = vec![self.node];
-        while avoid.len() <= CANDIDATES_MOST
-            && let Some(head) = self.first(digest, &avoid)
+        while avoid.len() <= MAX_CANDIDATES
+            && let Some(head) = self.first_candidate(digest, &avoid)
         {
             avoid.push(head);
         }
@@ -208,13 +207,13 @@ impl Cluster {
     }
 
     /// Returns how long to wait for the next frame from `node` before treating the node as lost.
-    pub(crate) fn silence(&self, node: NodeId) -> Duration {
+    pub(crate) fn idle_timeout(&self, node: NodeId) -> Duration {
         let rtt = self.health.load().rtt(node);
         Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100))
     }
 
     /// Notifies the blob's other owners that this node has the blob or is fetching it, so that they copy it.
-    pub(crate) fn attach_owners(&self, digest: &Digest, len: ByteLen) {
+    pub(crate) fn notify_owners(&self, digest: &Digest, len: ByteLen) {
         let others: Vec<NodeId> =
             self.owners(digest).into_iter().filter(|node| *node != self.node && !self.is_suspect(*node)).collect();
         if others.is_empty() {

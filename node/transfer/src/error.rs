@@ -12,7 +12,7 @@ use crate::OriginError;
 pub enum TransferError {
     /// No node has the blob, and either it has no origin or every origin answered 404 or 410.
     #[error("blob {0} was not found")]
-    Nowhere(Digest),
+    NotFound(Digest),
     #[error("the bytes received for blob {0} do not match its digest")]
     Mismatch(Digest),
     #[error("the origin cannot be used")]
@@ -40,39 +40,42 @@ impl TransferError {
         matches!(self, Self::Storage(error) if matches!(**error, StorageError::Full { .. }))
     }
 
-    pub(crate) fn of_upstream(digest: &Digest, error: UpstreamError) -> Self {
+    pub(crate) fn from_upstream(digest: &Digest, error: UpstreamError) -> Self {
         match error {
-            UpstreamError::NotFound { .. } => Self::Nowhere(*digest),
+            UpstreamError::NotFound { .. } => Self::NotFound(*digest),
             error => Self::Upstream(Arc::new(error)),
         }
     }
 
     /// Returns whether the upstream request was refused as a loop between caches. This depends on the route of the
     /// request that started the fill, so it does not apply to the other followers.
-    pub(crate) fn is_circle(&self) -> bool {
+    pub(crate) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }
 
     /// Converts an error from an upstream's response body. `source` names the upstream if the error does not.
-    pub(crate) fn of_body(digest: &Digest, source: &str, error: StreamError) -> Self {
+    pub(crate) fn from_body(digest: &Digest, source: &str, error: StreamError) -> Self {
         match error.0.downcast::<UpstreamError>() {
             // A 404 in the middle of a body counts as a failure, not as a missing blob, because part of the blob was
             // there.
-            Ok(error) if !error.is_definite_absence() => Self::of_upstream(digest, *error),
+            Ok(error) if !error.is_definite_absence() => Self::from_upstream(digest, *error),
             _ => Self::short_body(source),
         }
     }
 
     /// Extracts the error of a verified stream, whose errors are already `TransferError`s.
-    pub(crate) fn of_passing(digest: Digest, error: StreamError) -> Self {
+    pub(crate) fn from_verified_stream(digest: Digest, error: StreamError) -> Self {
         error.0.downcast::<Self>().map_or(Self::Mismatch(digest), |error| *error)
     }
 
     pub(crate) fn short_body(source: &str) -> Self {
-        Self::Upstream(Arc::new(UpstreamError::Malformed { host: source.into(), reason: "the response body ended early" }))
+        Self::Upstream(Arc::new(UpstreamError::Malformed {
+            host: source.into(),
+            reason: "the response body ended early",
+        }))
     }
 
-    pub(crate) fn other_len(source: &str) -> Self {
+    pub(crate) fn length_mismatch(source: &str) -> Self {
         let reason = "the blob's length differs from its known length";
         Self::Upstream(Arc::new(UpstreamError::Mismatch { host: source.into(), reason }))
     }

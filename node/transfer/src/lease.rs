@@ -45,7 +45,7 @@ pub trait LeaseGuard: Send + Sync {
     fn is_valid(&self) -> bool;
 
     /// Returns whether a majority granted the lease. If no majority was available, the holder continues without one.
-    fn is_governed(&self) -> bool {
+    fn has_majority(&self) -> bool {
         true
     }
 
@@ -55,7 +55,7 @@ pub trait LeaseGuard: Send + Sync {
     }
 
     /// Marks the work as finished on this node. The members learn this when the lease is released.
-    fn done(&self) {}
+    fn mark_done(&self) {}
 }
 
 /// The other node that holds the lease.

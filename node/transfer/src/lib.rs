@@ -15,59 +15,40 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
 
-mod census;
 mod cluster;
 mod core;
-mod credentials;
-mod drive;
 mod error;
-mod failures;
-mod fetch;
 mod fill;
-mod fill_origin;
-mod handover;
-mod holdings;
-mod join;
 mod lease;
 mod metrics;
 mod origins;
-mod pump;
 mod reader;
 mod records;
-mod recovery;
-mod refetch;
-mod replicate;
-mod resume;
-mod secure;
-mod shares;
+mod replicas;
 #[cfg(any(test, feature = "test-support"))]
 mod simulation;
-mod supplier;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod verified;
 mod wanted;
 
 pub use cluster::{
-    COPIES, Surveyed, blob_key,
-    owed::{Owed, PROMISED_COPIES, keepers, owed},
-    remove::{Barrier, REMOVALS_MOST, Removal, Surplus, SurplusPage},
+    COPIES, SurveyResult, blob_key,
+    remove::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus, SurplusPage},
+    replica_requirement::{DURABLE_COPIES, ReplicaRequirement, keepers, replica_requirement},
 };
-pub use credentials::CredentialError;
 pub use error::TransferError;
-pub use fetch::Fetch;
-pub use handover::Handovers;
-pub use holdings::Holdings;
+pub use fill::supplier::Supplier;
 pub use lease::{HeldBy, Lease, LeaseGuard, LeaseKey};
-pub use origins::{OriginError, Origins, Resolved};
-pub use reader::{Reader, Sealing};
+pub use origins::{
+    OriginError, Origins, ResolvedOrigin, credentials::CredentialError, fetch::Fetch, limits::UpstreamHost,
+};
+pub use reader::{FillCompletion, Reader};
 pub use records::{NoRecords, Records};
-pub use refetch::Refetch;
-pub use secure::Kept;
-pub use shares::Site;
+pub use replicas::{
+    eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings, write_quorum::StoreOutcome,
+};
 #[cfg(any(test, feature = "test-support"))]
 pub use simulation::{Bug, SimulatedParts};
-pub use supplier::Supplier;
-pub use transfer::{Blob, Delivered, Parts, Presence, Proof, Transfer};
-pub use wanted::Wanted;
+pub use transfer::{Blob, OnDelivered, Presence, Proof, Transfer, TransferParts};
+pub use wanted::BlobRequest;

@@ -44,12 +44,12 @@ pub(crate) enum LeaseResult {
 
 /// The reason why a blob is streamed to the client without being stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Passing {
+pub(crate) enum PassThroughReason {
     DiskFull,
     /// The disk failed for a reason other than being full.
     DiskFailed,
     /// The disk filled up or failed, or a stored piece was corrupt, after the client had received part of the blob.
-    Rescue,
+    StoreFailedMidRead,
     /// The repository's own upstream must send the blob to prove that it has it, even if the blob is already stored.
     Unproven,
 }
@@ -74,7 +74,11 @@ impl Metrics {
             "Blobs downloaded from an upstream although they were already stored or being fetched",
             metrics.duplicates.clone(),
         );
-        registry.register("flotilla_fills_ungoverned", "Fills that ran without a lease granted by a majority", metrics.ungoverned.clone());
+        registry.register(
+            "flotilla_fills_ungoverned",
+            "Fills that ran without a lease granted by a majority",
+            metrics.ungoverned.clone(),
+        );
         registry.register(
             "flotilla_fills_paused",
             "Fills paused because too many were running without a client",
@@ -105,7 +109,7 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn lease(&self, result: LeaseResult) {
+    pub(crate) fn record_lease(&self, result: LeaseResult) {
         let result = match result {
             LeaseResult::Granted => "granted",
             LeaseResult::HeldByOther => "held",
@@ -115,16 +119,16 @@ impl Metrics {
         self.leases.get_or_create(&FillLabels { result }).inc();
     }
 
-    pub(crate) fn ended(&self, result: &'static str) {
+    pub(crate) fn record_fill_end(&self, result: &'static str) {
         self.fills.get_or_create(&FillLabels { result }).inc();
     }
 
-    pub(crate) fn passing(&self, reason: Passing) {
+    pub(crate) fn record_pass_through(&self, reason: PassThroughReason) {
         let label = match reason {
-            Passing::DiskFull => "disk_full",
-            Passing::DiskFailed => "disk_failed",
-            Passing::Rescue => "rescue",
-            Passing::Unproven => "unproven",
+            PassThroughReason::DiskFull => "disk_full",
+            PassThroughReason::DiskFailed => "disk_failed",
+            PassThroughReason::StoreFailedMidRead => "rescue",
+            PassThroughReason::Unproven => "unproven",
         };
         self.passthrough.get_or_create(&ReasonLabels { reason: label }).inc();
     }

@@ -1,3 +1,8 @@
+pub(crate) mod credentials;
+pub(crate) mod failure_cache;
+pub(crate) mod fetch;
+pub(crate) mod limits;
+
 use std::sync::Arc;
 
 use flotilla_oci::Name;
@@ -12,14 +17,14 @@ use flotilla_state::View;
 use flotilla_storage::Keyring;
 use flotilla_upstream::{Upstream, Upstreams};
 
-use crate::credentials::{CredentialError, Credentials};
+use crate::origins::credentials::{CredentialCache, CredentialError};
 
 /// Resolves an origin to an upstream client. Fills use it for blobs and `service::pull` for manifests, so both share
 /// one client, one rate limit and one token cache.
 pub struct Origins {
     view: Published<View>,
     upstreams: Upstreams,
-    credentials: Credentials,
+    credentials: CredentialCache,
 }
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -36,7 +41,7 @@ pub enum OriginError {
 
 /// The upstream client for an origin, and the repository's name at that upstream.
 #[derive(Clone)]
-pub struct Resolved {
+pub struct ResolvedOrigin {
     /// The upstream's canonical host. Rate limits and circuit breakers are keyed by it.
     pub host: String,
     pub upstream: Arc<Upstream>,
@@ -48,19 +53,19 @@ pub struct Resolved {
 
 impl Origins {
     pub fn new(view: Published<View>, upstreams: Upstreams, keyring: Arc<Keyring>) -> Self {
-        Self { view, upstreams, credentials: Credentials::new(keyring) }
+        Self { view, upstreams, credentials: CredentialCache::new(keyring) }
     }
 
     /// Returns the upstream client and repository name for `origin`.
     ///
     /// # Errors
     /// Fails if the rule no longer exists or its credential cannot be used.
-    pub fn resolve(&self, origin: &Origin) -> Result<Resolved, OriginError> {
+    pub fn resolve(&self, origin: &Origin) -> Result<ResolvedOrigin, OriginError> {
         let view = self.view.load();
         let rule = view.rules.get(&origin.rule).ok_or_else(|| OriginError::NoRule(origin.rule.clone()))?;
         let account = self.credentials.account(&view, rule, &self.upstreams);
         let account = account.map_err(|source| OriginError::Credential { rule: origin.rule.clone(), source })?;
-        Ok(Resolved {
+        Ok(ResolvedOrigin {
             upstream: self.upstreams.client(&account),
             name: origin.name.clone(),
             rule_version: rule.version,
@@ -74,7 +79,7 @@ impl Origins {
     /// # Errors
     /// Says what is wrong with the secret, and never quotes its value.
     pub fn check_secret(&self, secret: &Secret) -> Result<(), CredentialError> {
-        self.credentials.open(secret).map(|_| ())
+        self.credentials.decrypt(secret).map(|_| ())
     }
 
     /// Checks that the credential of `rule` is usable, without contacting the upstream.

@@ -1,3 +1,6 @@
+pub(crate) mod resume;
+pub(crate) mod verified_stream;
+
 use std::{
     sync::Arc,
     task::{Context, Poll, ready},
@@ -9,16 +12,15 @@ use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{BoxFuture, ByteStream, StreamError};
 use flotilla_storage::{BlobReader, StorageError};
-use flotilla_upstream::Class;
-
+use flotilla_upstream::Priority;
 use tokio::sync::watch;
 
 use crate::{
-    Supplier, TransferError, Wanted,
+    BlobRequest, Supplier, TransferError,
     core::Core,
-    fill::{Follow, Stage},
-    metrics::Passing,
-    resume::{Resume, take_part},
+    fill::{FillStage, Follower},
+    metrics::PassThroughReason,
+    reader::resume::{ResumedRead, take_part},
 };
 
 /// Reads a complete or growing blob on this node, like [`BlobReader`], but survives disk problems.
@@ -29,16 +31,16 @@ use crate::{
 pub struct Reader {
     digest: Digest,
     len: ByteLen,
-    feed: Feed,
+    source: ReadSource,
     /// The offset of the next byte to return. Only kept up to date after the store has failed.
-    at: u64,
+    position: u64,
     end: u64,
-    rescue: Rescue,
+    fallback: ReadFallback,
     /// Registers this reader as a follower of the blob's fill, if the blob is growing.
-    follow: Option<Follow>,
+    follow: Option<Follower>,
 }
 
-enum Feed {
+enum ReadSource {
     Store(BlobReader),
     /// The rest comes from another copy. `damaged` is kept for [`Reader::reopen`].
     Resumed {
@@ -47,7 +49,7 @@ enum Feed {
     },
     Opening(BoxFuture<'static, Result<ByteStream, TransferError>>),
     /// The entire blob is streamed without being stored. Bytes that were already returned are skipped.
-    Passing {
+    PassThrough {
         body: ByteStream,
         passed: u64,
     },
@@ -55,12 +57,12 @@ enum Feed {
 }
 
 /// A handle for awaiting the end of a fill. Holding it does not count as following the fill.
-pub struct Sealing {
+pub struct FillCompletion {
     matched: Option<BoxFuture<'static, bool>>,
-    stage: watch::Receiver<Stage>,
+    stage: watch::Receiver<FillStage>,
 }
 
-impl Sealing {
+impl FillCompletion {
     /// Waits until the bytes of this particular fill have matched the digest. Returns `false` if the fill ends without
     /// a match, even if a later fill succeeds. The blob can still fail to reach the disk after a match.
     pub async fn matched(mut self) -> bool {
@@ -70,32 +72,32 @@ impl Sealing {
             return true;
         }
         // A first mismatch is not final: the same fill fetches the blob again if its bytes came from several sources.
-        let ended = self.stage.wait_for(|stage| !matches!(stage, Stage::Deciding | Stage::Flowing)).await;
-        ended.is_ok_and(|stage| matches!(*stage, Stage::Sealed))
+        let ended = self.stage.wait_for(|stage| !matches!(stage, FillStage::Deciding | FillStage::Streaming)).await;
+        ended.is_ok_and(|stage| matches!(*stage, FillStage::Complete))
     }
 }
 
 /// The context needed to get the blob from elsewhere if the store fails.
 #[derive(Clone)]
-pub(crate) struct Rescue {
+pub(crate) struct ReadFallback {
     pub core: Arc<Core>,
     pub origin: Option<Origin>,
-    pub class: Class,
-    pub reason: Passing,
+    pub class: Priority,
+    pub reason: PassThroughReason,
     /// Whether the reader continues from another copy if the local copy is damaged.
     pub resumes: bool,
 }
 
 impl Reader {
-    pub(crate) fn new(reader: BlobReader, rescue: Rescue, follow: Option<Follow>) -> Self {
-        let (digest, len, at) = (*reader.digest(), reader.len(), reader.position());
-        Self { digest, len, feed: Feed::Store(reader), at, end: len.0, rescue, follow }
+    pub(crate) fn new(reader: BlobReader, fallback: ReadFallback, follow: Option<Follower>) -> Self {
+        let (digest, len, position) = (*reader.digest(), reader.len(), reader.position());
+        Self { digest, len, source: ReadSource::Store(reader), position, end: len.0, fallback, follow }
     }
 
     /// Disables continuing from another copy. Used for the reader of a replacement copy, because a failing disk would
     /// otherwise cause endless replacements.
     pub(crate) fn without_resume(mut self) -> Self {
-        self.rescue.resumes = false;
+        self.fallback.resumes = false;
         self
     }
 
@@ -104,13 +106,13 @@ impl Reader {
     }
 
     /// Returns a handle for the end of the fill that this reader follows, or `None` if the blob was already complete.
-    pub fn sealing(&self) -> Option<Sealing> {
+    pub fn completion(&self) -> Option<FillCompletion> {
         let stage = self.follow.as_ref()?.fill().stage();
-        let matched = match &self.feed {
-            Feed::Store(reader) => Some(reader.matched()),
+        let matched = match &self.source {
+            ReadSource::Store(reader) => Some(reader.matched()),
             _ => None,
         };
-        Some(Sealing { matched, stage })
+        Some(FillCompletion { matched, stage })
     }
 
     /// Returns where the fill gets its bytes, or `None` if the blob was already complete.
@@ -119,8 +121,8 @@ impl Reader {
     }
 
     /// Returns whether the store has failed, so that the remaining bytes are streamed without being stored.
-    pub fn is_passing(&self) -> bool {
-        matches!(self.feed, Feed::Opening(_) | Feed::Passing { .. })
+    pub fn is_pass_through(&self) -> bool {
+        matches!(self.source, ReadSource::Opening(_) | ReadSource::PassThrough { .. })
     }
 
     /// Returns the length of the entire blob, regardless of the range.
@@ -136,9 +138,9 @@ impl Reader {
     #[must_use]
     pub fn range(mut self, range: ByteRange) -> Self {
         self.end = range.end.min(self.len.0);
-        self.at = range.start.min(self.end);
-        self.feed = match self.feed {
-            Feed::Store(reader) => Feed::Store(reader.range(range)),
+        self.position = range.start.min(self.end);
+        self.source = match self.source {
+            ReadSource::Store(reader) => ReadSource::Store(reader.range(range)),
             other => other,
         };
         self
@@ -146,69 +148,71 @@ impl Reader {
 
     /// Returns a new reader of the entire blob.
     #[must_use]
-    pub fn again(&self) -> Self {
-        let feed = match (&self.feed, &self.rescue.origin) {
-            (Feed::Store(reader) | Feed::Resumed { damaged: reader, .. }, _) => Feed::Store(reader.again()),
-            (_, Some(origin)) => self.rescue.open(origin, self.digest, self.len, None),
-            (_, None) => Feed::Ended,
+    pub fn reopen(&self) -> Self {
+        let source = match (&self.source, &self.fallback.origin) {
+            (ReadSource::Store(reader) | ReadSource::Resumed { damaged: reader, .. }, _) => {
+                ReadSource::Store(reader.reopen())
+            }
+            (_, Some(origin)) => self.fallback.open(origin, self.digest, self.len, None),
+            (_, None) => ReadSource::Ended,
         };
-        let (rescue, follow) = (self.rescue.clone(), self.follow.clone());
-        Self { digest: self.digest, len: self.len, feed, at: 0, end: self.len.0, rescue, follow }
+        let (fallback, follow) = (self.fallback.clone(), self.follow.clone());
+        Self { digest: self.digest, len: self.len, source, position: 0, end: self.len.0, fallback, follow }
     }
 
     pub fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, TransferError>>> {
         loop {
-            match &mut self.feed {
-                Feed::Store(reader) => match (ready!(reader.poll_chunk(cx)), &self.rescue.origin) {
+            match &mut self.source {
+                ReadSource::Store(reader) => match (ready!(reader.poll_chunk(cx)), &self.fallback.origin) {
                     (Some(Ok(bytes)), _) => return Poll::Ready(Some(Ok(bytes))),
-                    (Some(Err(StorageError::Quarantined { .. })), _) if self.rescue.resumes && reader.is_proven() => {
-                        let rest = self.rescue.resume(reader, self.end);
-                        self.feed = Feed::Resumed { rest, damaged: reader.again() };
+                    (Some(Err(StorageError::Quarantined { .. })), _) if self.fallback.resumes && reader.is_verified() => {
+                        let rest = self.fallback.resume(reader, self.end);
+                        self.source = ReadSource::Resumed { rest, damaged: reader.reopen() };
                     }
-                    (Some(Err(error)), Some(origin)) if is_loss(&error) => {
-                        let given = ByteRange { start: self.at, end: reader.position() };
-                        self.at = given.end;
-                        tracing::debug!(digest = %self.digest, at = self.at, "the store failed during a read, downloading the blob again");
-                        let unproven = (!reader.is_proven()).then(|| Unproven { blob: reader.again(), given });
-                        self.feed = self.rescue.open(origin, self.digest, self.len, unproven);
+                    (Some(Err(error)), Some(origin)) if is_store_failure(&error) => {
+                        let returned = ByteRange { start: self.position, end: reader.position() };
+                        self.position = returned.end;
+                        tracing::debug!(digest = %self.digest, at = self.position, "the store failed during a read, downloading the blob again");
+                        let unverified = (!reader.is_verified()).then(|| UnverifiedBytes { blob: reader.reopen(), returned });
+                        self.source = self.fallback.open(origin, self.digest, self.len, unverified);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
                         // Only a reader that has returned nothing can switch. Bytes from the preempted fill are
                         // unverified, and must not be completed from another download.
-                        if reader.position() == self.at
-                            && self.follow.as_ref().is_some_and(|follow| follow.fill().gave_way()) =>
+                        if reader.position() == self.position
+                            && self.follow.as_ref().is_some_and(|follow| follow.fill().is_preempted()) =>
                     {
-                        self.feed = self.rescue.open(origin, self.digest, self.len, None);
+                        self.source = self.fallback.open(origin, self.digest, self.len, None);
                     }
                     (Some(Err(error)), _) => return self.fail(error.into()),
                     (None, _) => return Poll::Ready(None),
                 },
-                Feed::Resumed { rest, .. } => match ready!(rest.poll_chunk(cx)) {
+                ReadSource::Resumed { rest, .. } => match ready!(rest.poll_chunk(cx)) {
                     Some(Ok(bytes)) => return Poll::Ready(Some(Ok(bytes))),
-                    Some(Err(error)) => return self.fail(TransferError::of_passing(self.digest, error)),
+                    Some(Err(error)) => return self.fail(TransferError::from_verified_stream(self.digest, error)),
                     None => return Poll::Ready(None),
                 },
-                Feed::Opening(opening) => match ready!(opening.as_mut().poll(cx)) {
-                    Ok(body) => self.feed = Feed::Passing { body, passed: 0 },
+                ReadSource::Opening(opening) => match ready!(opening.as_mut().poll(cx)) {
+                    Ok(body) => self.source = ReadSource::PassThrough { body, passed: 0 },
                     Err(error) => return self.fail(error),
                 },
                 // The requested range has been returned. If it included the blob's last byte, the digest has matched.
-                Feed::Passing { .. } if self.at >= self.end => self.feed = Feed::Ended,
-                Feed::Passing { body, passed } => match ready!(body.poll_chunk(cx)) {
+                ReadSource::PassThrough { .. } if self.position >= self.end => self.source = ReadSource::Ended,
+                ReadSource::PassThrough { body, passed } => match ready!(body.poll_chunk(cx)) {
                     Some(Ok(bytes)) => {
-                        let mut rest = ByteRange { start: self.at, end: self.end };
+                        let mut rest = ByteRange { start: self.position, end: self.end };
                         if let Some(part) = take_part(bytes, passed, &mut rest) {
-                            self.at = rest.start;
+                            self.position = rest.start;
                             return Poll::Ready(Some(Ok(part)));
                         }
                     }
                     Some(Err(error)) => {
-                        let error = TransferError::of_passing(self.digest, error);
+                        let error = TransferError::from_verified_stream(self.digest, error);
                         return self.fail(error);
                     }
-                    None => self.feed = Feed::Ended,
+                    None => self.source = ReadSource::Ended,
                 },
-                Feed::Ended => return Poll::Ready(None),
+                ReadSource::Ended => return Poll::Ready(None),
             }
         }
     }
@@ -219,9 +223,9 @@ impl Reader {
     }
 
     fn fail(&mut self, error: TransferError) -> Poll<Option<Result<Bytes, TransferError>>> {
-        self.feed = Feed::Ended;
+        self.source = ReadSource::Ended;
         // Prefer the fill's own error, which is more informative than "the writer was dropped".
-        let why = self.follow.as_ref().and_then(|follow| match (&error, &self.rescue.origin) {
+        let why = self.follow.as_ref().and_then(|follow| match (&error, &self.fallback.origin) {
             (TransferError::Storage(gone), Some(origin)) if matches!(**gone, StorageError::Abandoned { .. }) => {
                 follow.fill().failure_for(Some(origin))
             }
@@ -232,25 +236,25 @@ impl Reader {
 }
 
 /// The bytes of a growing blob that were returned to the client before they were verified.
-struct Unproven {
+struct UnverifiedBytes {
     blob: BlobReader,
-    given: ByteRange,
+    returned: ByteRange,
 }
 
-impl Unproven {
+impl UnverifiedBytes {
     /// Wraps `body` so that it fails if it differs from the bytes already returned. Otherwise the client would receive
     /// a complete but corrupt blob (invariant 2).
     fn check(self, digest: Digest, body: ByteStream) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold((self, body, 0), move |(this, mut body, from)| async move {
             let mut chunk = body.chunk().await?;
             let upto = from + chunk.as_ref().map_or(0, |bytes| bytes.len() as u64);
-            let both = ByteRange { start: this.given.start.max(from), end: this.given.end.min(upto) };
+            let overlap = ByteRange { start: this.returned.start.max(from), end: this.returned.end.min(upto) };
             if let Ok(bytes) = &chunk
-                && both.start < both.end
+                && overlap.start < overlap.end
             {
-                let given = this.blob.unproven(both).await;
+                let given = this.blob.read_unverified(overlap).await;
                 let at = |to: u64| usize::try_from(to - from).unwrap_or(usize::MAX);
-                if !given.is_ok_and(|given| Some(&given[..]) == bytes.get(at(both.start)..at(both.end))) {
+                if !given.is_ok_and(|given| Some(&given[..]) == bytes.get(at(overlap.start)..at(overlap.end))) {
                     chunk = Err(StreamError(Box::new(TransferError::Mismatch(digest))));
                 }
             }
@@ -260,30 +264,30 @@ impl Unproven {
 }
 
 /// Returns whether the error comes from the store itself, not from the blob's source.
-fn is_loss(error: &StorageError) -> bool {
+fn is_store_failure(error: &StorageError) -> bool {
     matches!(error, StorageError::Full { .. } | StorageError::Quarantined { .. } | StorageError::Io { .. })
 }
 
-impl Rescue {
+impl ReadFallback {
     /// Returns a stream of the bytes up to `end` that the reader of a damaged copy has not returned yet.
     fn resume(&self, damaged: &BlobReader, end: u64) -> ByteStream {
         let (digest, len) = (*damaged.digest(), damaged.len());
-        let wanted = Wanted { digest, len: Some(len), origin: self.origin.clone(), class: self.class };
+        let wanted = BlobRequest { digest, len: Some(len), origin: self.origin.clone(), class: self.class };
         let (hashes, start) = (damaged.pieces().unwrap_or_default().to_vec(), damaged.position());
         tracing::debug!(%digest, at = start, "the local copy is damaged, continuing the read from another copy");
-        Resume::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
+        ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
     }
 
     /// Starts a pass-through download of the blob. The download must match the `unverified` bytes that were already
     /// returned.
-    fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unproven: Option<Unproven>) -> Feed {
+    fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unverified: Option<UnverifiedBytes>) -> ReadSource {
         let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();
-        Feed::Opening(Box::pin(async move {
-            let wanted = Wanted { digest, len: Some(len), origin: None, class };
-            let passing = core.pass(&wanted, &origin, reason, None, Box::new(|_| ())).await;
-            passing.map(|(_, body)| match unproven {
-                Some(unproven) => unproven.check(digest, body),
+        ReadSource::Opening(Box::pin(async move {
+            let wanted = BlobRequest { digest, len: Some(len), origin: None, class };
+            let passing = core.pass_through(&wanted, &origin, reason, None, Box::new(|_| ())).await;
+            passing.map(|(_, body)| match unverified {
+                Some(unverified) => unverified.check(digest, body),
                 None => body,
             })
         }))

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::{
     Fetch, Records, Transfer,
-    cluster::{Cluster, members::Rules},
+    cluster::{Cluster, lease_table::LeaseRules},
 };
 
 /// Like [`crate::TransferParts`], with a scripted [`Fetch`] instead of real origins.
@@ -41,19 +41,19 @@ impl Transfer {
     pub fn simulated(parts: SimulatedParts, registry: &mut Registry) -> Arc<Self> {
         let SimulatedParts { node, host, blobs, fetch, peers, health, view, records } = parts;
         let cluster = Cluster::new(node, host, peers, health, view);
-        Self::over(cluster, blobs, fetch, records, registry)
+        Self::from_cluster(cluster, blobs, fetch, records, registry)
     }
 
     pub fn misbehave(&self, bug: Bug) {
         let rules = match bug {
-            Bug::NoWarming => Rules { warming: false, spent: true },
-            Bug::ReusedFillId => Rules { warming: true, spent: false },
+            Bug::NoWarming => LeaseRules { warm_up: false, unique_ids: true },
+            Bug::ReusedFillId => LeaseRules { warm_up: true, unique_ids: false },
         };
-        self.core.cluster.members().set_rules(rules);
+        self.core.cluster.lease_table().set_rules(rules);
     }
 
     /// Leases that this node has granted as a member and that have not run out.
     pub fn leases_granted(&self) -> usize {
-        self.core.cluster.members().held(Instant::now())
+        self.core.cluster.lease_table().active_leases(Instant::now())
     }
 }

@@ -4,45 +4,52 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_registry::cache_rule::{CacheRule, Origin};
-use flotilla_runtime::{ByteStream, Host, Published, Publisher, Recent, SingleFlight, StreamError};
+use flotilla_runtime::{ByteStream, Host, Published, Publisher, SingleFlight, StreamError, TtlCache};
 use flotilla_state::View;
-use flotilla_storage::{BlobReader, BlobStore, Found};
-use flotilla_upstream::{Class, Download, Turn};
+use flotilla_storage::{BlobLookup, BlobReader, BlobStore};
+use flotilla_upstream::{Download, Priority, SharedPriority};
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Lease, NoRecords, Origins, Reader, Records, TransferError, Wanted,
-    census::Lengths,
+    BlobRequest, Lease, NoRecords, Origins, Reader, Records, TransferError,
     cluster::{
         Cluster,
         lease::MajorityLease,
-        protocol::{self, Attach, Claim, Release},
+        protocol,
+        protocol::{Attach, Claim, Release},
     },
     core::Core,
-    failures::Failures,
-    fetch::Fetch,
-    fill::{Follow, Orphans, Stage},
-    fill_origin::FillOrigin,
-    handover::{Verifier, Verify},
-    join::{FILLS_PER_UPSTREAM, Joined},
-    metrics::{Metrics, Passing},
-    reader::Rescue,
-    shares::{Passes, Shares},
+    fill::{
+        FillStage, Follower, OrphanedFills,
+        bound_origin::FillOrigin,
+        join::{JoinedFill, MAX_FILLS_PER_UPSTREAM},
+    },
+    metrics::{Metrics, PassThroughReason},
+    origins::{
+        failure_cache::FailureCache,
+        fetch::Fetch,
+        limits::{FillQuotas, PassThroughLimiter},
+    },
+    reader::ReadFallback,
+    replicas::{
+        census::Lengths,
+        handover::{Verifier, Verify},
+    },
 };
 
 /// Maximum number of fills that keep running without a client.
-pub(crate) const ORPHANS_MOST: usize = 32;
+pub(crate) const MAX_ORPHANED_FILLS: usize = 32;
 
 /// Maximum number of remembered downloads from untrusted origins.
 const MAX_DELIVERED: usize = 4_096;
 
 /// Maximum attempts to join a fill. An attempt fails if the fill is just ending.
-pub(crate) const ATTEMPTS: usize = 8;
+pub(crate) const MAX_JOIN_ATTEMPTS: usize = 8;
 
 /// How much of a blob this node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    Sealed,
+    Complete,
     /// A fill is writing the blob.
     Growing,
     Absent,
@@ -54,7 +61,7 @@ pub enum Blob {
     /// The blob is on this node, complete or growing.
     Local(Reader),
     /// The blob is streamed without being stored. Its last piece is held back until the digest has matched.
-    Through { len: ByteLen, body: ByteStream },
+    PassThrough { len: ByteLen, body: ByteStream },
 }
 
 impl Blob {
@@ -62,7 +69,7 @@ impl Blob {
     pub fn len(&self) -> ByteLen {
         match self {
             Self::Local(reader) => reader.len(),
-            Self::Through { len, .. } => *len,
+            Self::PassThrough { len, .. } => *len,
         }
     }
 
@@ -75,13 +82,13 @@ impl Blob {
             Self::Local(mut reader) => ByteStream::new(futures_util::stream::poll_fn(move |cx| {
                 reader.poll_chunk(cx).map_err(|error| StreamError(Box::new(error)))
             })),
-            Self::Through { body, .. } => body,
+            Self::PassThrough { body, .. } => body,
         }
     }
 }
 
 /// A callback that gets the blob's length when a pass-through download has finished and matched its digest.
-pub type Delivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
+pub type OnDelivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
 
 /// An origin's confirmation that it has a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +99,7 @@ pub struct Proof {
 }
 
 /// The dependencies of a [`Transfer`].
-pub struct Parts {
+pub struct TransferParts {
     pub node: NodeId,
     pub host: Host,
     pub blobs: BlobStore,
@@ -104,7 +111,7 @@ pub struct Parts {
     pub records: Arc<dyn Records>,
 }
 
-impl Parts {
+impl TransferParts {
     /// Returns the parts for a node without peers.
     pub fn alone(node: NodeId, host: Host, blobs: BlobStore, origins: Arc<Origins>, view: Published<View>) -> Self {
         let (_, health) = Publisher::new(Health::default());
@@ -120,13 +127,13 @@ pub struct Transfer {
 
 impl Transfer {
     /// Creates the node's data plane. Call [`Transfer::mount`] to let it answer other nodes.
-    pub fn new(parts: Parts, registry: &mut Registry) -> Arc<Self> {
-        let Parts { node, host, blobs, origins, peers, health, view, records } = parts;
+    pub fn new(parts: TransferParts, registry: &mut Registry) -> Arc<Self> {
+        let TransferParts { node, host, blobs, origins, peers, health, view, records } = parts;
         let cluster = Cluster::new(node, host, peers, health, view);
-        Self::over(cluster, blobs, origins, records, registry)
+        Self::from_cluster(cluster, blobs, origins, records, registry)
     }
 
-    pub(crate) fn over(
+    pub(crate) fn from_cluster(
         cluster: Cluster,
         blobs: BlobStore,
         fetch: Arc<dyn Fetch>,
@@ -136,11 +143,12 @@ impl Transfer {
         let metrics = Metrics::register(registry);
         let host = cluster.host.clone();
         let lease: Arc<dyn Lease> = Arc::new(MajorityLease::new(cluster.clone(), metrics.clone()));
-        let orphans = Arc::new(Orphans::new(ORPHANS_MOST, metrics.orphans_paused.clone()));
-        let (fills, failures) = (SingleFlight::default(), Failures::default());
-        let (shares, passes) = (Shares::new(FILLS_PER_UPSTREAM, FILLS_PER_UPSTREAM / 4 * 3), Passes::default());
+        let orphans = Arc::new(OrphanedFills::new(MAX_ORPHANED_FILLS, metrics.orphans_paused.clone()));
+        let (fills, failures) = (SingleFlight::default(), FailureCache::default());
+        let (fill_quotas, pass_through_limiter) =
+            (FillQuotas::new(MAX_FILLS_PER_UPSTREAM, MAX_FILLS_PER_UPSTREAM / 4 * 3), PassThroughLimiter::default());
         host.tasks.spawn("ring", cluster.clone().watch_ring());
-        let delivered = Recent::new(MAX_DELIVERED);
+        let delivered = TtlCache::new(MAX_DELIVERED);
         let core = Core {
             host,
             blobs,
@@ -153,8 +161,8 @@ impl Transfer {
             delivered,
             verifier: Verifier::default(),
             orphans,
-            shares,
-            passes,
+            fill_quotas,
+            pass_through_limiter,
             metrics,
         };
         Arc::new(Self { core: Arc::new(core) })
@@ -166,7 +174,7 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
-        self.mount_secure(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
+        self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
     /// Returns the cluster-wide lease, for callers that lock other keys such as tags and manifests.
@@ -180,17 +188,17 @@ impl Transfer {
     ///
     /// # Errors
     /// [`TransferError::NotFound`] is returned only if the request's own origin said so, or the request has no origin.
-    pub async fn open(self: &Arc<Self>, wanted: &Wanted) -> Result<Blob, TransferError> {
-        for _ in 0..ATTEMPTS {
-            if let Found::Sealed(reader) = self.core.blobs.find(&wanted.digest).await? {
+    pub async fn open(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Blob, TransferError> {
+        for _ in 0..MAX_JOIN_ATTEMPTS {
+            if let BlobLookup::Complete(reader) = self.core.blobs.find(&wanted.digest).await? {
                 return Ok(Blob::Local(self.reader(reader, wanted, None)));
             }
             let Some(joined) = self.join(wanted, None, None).await? else { continue };
-            let led = joined.led;
+            let started = joined.started;
             match self.follow(joined, wanted).await {
                 Ok(Some(blob)) => return Ok(blob),
                 Ok(None) => {}
-                Err(error) if error.is_circle() && !led => {}
+                Err(error) if error.is_loop() && !started => {}
                 Err(error) => return Err(error),
             }
         }
@@ -202,12 +210,12 @@ impl Transfer {
     ///
     /// # Errors
     /// As [`Transfer::open`].
-    pub async fn open_begun(self: &Arc<Self>, wanted: &Wanted) -> Result<Option<Blob>, TransferError> {
-        for _ in 0..ATTEMPTS {
-            if let Found::Sealed(reader) = self.core.blobs.find(&wanted.digest).await? {
+    pub async fn open_if_started(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
+        for _ in 0..MAX_JOIN_ATTEMPTS {
+            if let BlobLookup::Complete(reader) = self.core.blobs.find(&wanted.digest).await? {
                 return Ok(Some(Blob::Local(self.reader(reader, wanted, None))));
             }
-            if !self.has_begun(wanted) {
+            if !self.has_joinable_fill(wanted) {
                 return Ok(None);
             }
             if let Some(joined) = self.join(wanted, None, None).await?
@@ -221,10 +229,10 @@ impl Transfer {
 
     /// Returns whether a fill is running that `wanted` can join. A fill that is bound to a different origin does not
     /// count, because it would have to be restarted.
-    fn has_begun(&self, wanted: &Wanted) -> bool {
+    fn has_joinable_fill(&self, wanted: &BlobRequest) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
-            let only = fill.as_ref().and_then(|fill| fill.only.as_ref());
+            let only = fill.as_ref().and_then(|fill| fill.bound_origin.as_ref());
             only.is_none_or(|only| wanted.origin.as_ref() == Some(only))
         })
     }
@@ -240,41 +248,41 @@ impl Transfer {
     /// As [`Transfer::open`].
     pub async fn open_unproven(
         self: &Arc<Self>,
-        wanted: &Wanted,
-        turn: &Turn,
-        done: &Delivered,
+        wanted: &BlobRequest,
+        turn: &SharedPriority,
+        done: &OnDelivered,
     ) -> Result<Option<Blob>, TransferError> {
-        let origin = wanted.origin.as_ref().ok_or(TransferError::Nowhere(wanted.digest))?;
+        let origin = wanted.origin.as_ref().ok_or(TransferError::NotFound(wanted.digest))?;
         let trusted = self.is_trusted(origin, &wanted.digest);
-        for _ in 0..ATTEMPTS {
-            if let Found::Sealed(_) = self.core.blobs.look(&wanted.digest).await? {
+        for _ in 0..MAX_JOIN_ATTEMPTS {
+            if let BlobLookup::Complete(_) = self.core.blobs.peek(&wanted.digest).await? {
                 return Ok(None);
             }
             let Some(joined) = self.join(wanted, (!trusted).then_some(origin), Some(turn)).await? else { continue };
-            let alone = joined.follow.fill().only.as_ref() == Some(origin);
-            if !trusted && !alone {
+            let is_bound_to_origin = joined.follow.fill().bound_origin.as_ref() == Some(origin);
+            if !trusted && !is_bound_to_origin {
                 return Ok(None);
             }
-            let (fill, led) = (joined.follow.fill().clone(), joined.led);
-            let met = match self.meet(joined, wanted).await {
-                Ok(Some(met)) => met,
+            let (fill, started) = (joined.follow.fill().clone(), joined.started);
+            let outcome = match self.wait_for_outcome(joined, wanted).await {
+                Ok(Some(outcome)) => outcome,
                 Ok(None) => continue,
-                Err(error) if error.is_circle() && !led => continue,
+                Err(error) if error.is_loop() && !started => continue,
                 Err(error) => return Err(error),
             };
-            if !alone && !fill.is_delivered_by(origin) {
+            if !is_bound_to_origin && !fill.is_confirmed_by(origin) {
                 return match fill.failure_for(Some(origin)) {
-                    Some(error) if led => Err(error),
+                    Some(error) if started => Err(error),
                     _ => Ok(None),
                 };
             }
             drop(fill);
             // Each such client would start its own upstream download. Return `None`, so that the caller lets one client
             // go first.
-            if !trusted && matches!(met, Met::Passes { opened: None, .. }) {
+            if !trusted && matches!(outcome, FollowOutcome::PassThrough { opened: None, .. }) {
                 return Ok(None);
             }
-            return self.give(met, wanted, done).await.map(Some);
+            return self.open_outcome(outcome, wanted, done).await.map(Some);
         }
         Err(TransferError::Busy)
     }
@@ -285,9 +293,13 @@ impl Transfer {
     ///
     /// # Errors
     /// As [`Transfer::open`].
-    pub async fn through(self: &Arc<Self>, wanted: &Wanted, done: &Delivered) -> Result<Blob, TransferError> {
+    pub async fn stream_from_origin(
+        self: &Arc<Self>,
+        wanted: &BlobRequest,
+        done: &OnDelivered,
+    ) -> Result<Blob, TransferError> {
         self.core.metrics.duplicates.inc();
-        self.pass(wanted, Passing::Unproven, None, done).await
+        self.pass_through(wanted, PassThroughReason::Unproven, None, done).await
     }
 
     /// Opens the blob only if it is complete on this node. This does not count as a use of the blob, and starts no
@@ -295,11 +307,11 @@ impl Transfer {
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
-    pub async fn held(&self, digest: &Digest) -> Result<Option<Reader>, TransferError> {
-        let wanted = Wanted { digest: *digest, len: None, origin: None, class: Class::Authenticated };
-        match self.core.blobs.look(digest).await? {
-            Found::Sealed(reader) => Ok(Some(self.reader(reader, &wanted, None))),
-            Found::Partial(_) | Found::Absent => Ok(None),
+    pub async fn open_local(&self, digest: &Digest) -> Result<Option<Reader>, TransferError> {
+        let wanted = BlobRequest { digest: *digest, len: None, origin: None, class: Priority::Authenticated };
+        match self.core.blobs.peek(digest).await? {
+            BlobLookup::Complete(reader) => Ok(Some(self.reader(reader, &wanted, None))),
+            BlobLookup::Partial(_) | BlobLookup::Absent => Ok(None),
         }
     }
 
@@ -308,38 +320,38 @@ impl Transfer {
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
     pub async fn presence(&self, digest: &Digest) -> Result<Presence, TransferError> {
-        Ok(match self.core.blobs.look(digest).await? {
-            Found::Sealed(_) => Presence::Sealed,
-            Found::Partial(_) => Presence::Growing,
-            Found::Absent => Presence::Absent,
+        Ok(match self.core.blobs.peek(digest).await? {
+            BlobLookup::Complete(_) => Presence::Complete,
+            BlobLookup::Partial(_) => Presence::Growing,
+            BlobLookup::Absent => Presence::Absent,
         })
     }
 
     /// Raises the priority of the running fill of `digest`, if any, for a caller that is waiting but has not joined it
     /// yet.
-    pub fn raise(&self, digest: &Digest, class: Class) {
+    pub fn raise_priority(&self, digest: &Digest, class: Priority) {
         if let Some(flight) = self.core.fills.follow(digest)
             && let Some(fill) = &*flight.borrow()
         {
-            fill.raise(class);
+            fill.raise_priority(class);
         }
     }
 
     /// Removes the rate limit of the running fill of `digest`, if any, for a caller that waits for its end without
     /// joining it.
-    pub fn hurry(&self, digest: &Digest) {
+    pub fn lift_rate_limit(&self, digest: &Digest) {
         if let Some(fill) = self.core.fill_of(digest)
             && fill.rate().is_some()
         {
-            fill.lead();
+            fill.take_over();
         }
     }
 
     /// Waits until other nodes have finished their downloads from this node, except rate-limited ones, and all leases
     /// are released. Used at shutdown: a draining node starts no new fills, and fills with followers continue for a
     /// while. Cancel safe.
-    pub async fn until_free(&self) {
-        self.core.cluster.until_free().await;
+    pub async fn wait_until_idle(&self) {
+        self.core.cluster.wait_for_obligations().await;
     }
 
     /// Returns the number of running fills.
@@ -349,12 +361,12 @@ impl Transfer {
 
     /// Waits until the running fill of `digest`, if any, has ended. Returns whether the blob is then complete on this
     /// node.
-    pub async fn sealed(&self, digest: &Digest) -> bool {
+    pub async fn wait_for_fill(&self, digest: &Digest) -> bool {
         if let Some(mut flight) = self.core.fills.follow(digest) {
             // The channel closes when the fill's task ends. An `Ok` only means that the fill has been published.
             while flight.changed().await.is_ok() {}
         }
-        matches!(self.core.blobs.look(digest).await, Ok(Found::Sealed(_)))
+        matches!(self.core.blobs.peek(digest).await, Ok(BlobLookup::Complete(_)))
     }
 
     /// Returns whether the origin's confirmation is enough to prove that it has the blob. That is true for a built-in
@@ -371,8 +383,8 @@ impl Transfer {
     ///
     /// # Errors
     /// As [`Transfer::open`].
-    pub async fn prove(&self, digest: &Digest, origin: &Origin, turn: Turn) -> Result<Proof, TransferError> {
-        if let Some(error) = self.core.failures.of(digest, origin) {
+    pub async fn prove(&self, digest: &Digest, origin: &Origin, turn: SharedPriority) -> Result<Proof, TransferError> {
+        if let Some(error) = self.core.failures.get(digest, origin) {
             return Err(error);
         }
         let proof = self.core.fetch.prove(origin, digest, turn).await;
@@ -386,87 +398,98 @@ impl Transfer {
         fill.followed_by(count).await;
     }
 
-    fn reader(&self, reader: BlobReader, wanted: &Wanted, follow: Option<Follow>) -> Reader {
-        let reason = follow.as_ref().map_or(Passing::Rescue, |follow| follow.fill().passing(Passing::Rescue));
+    fn reader(&self, reader: BlobReader, wanted: &BlobRequest, follow: Option<Follower>) -> Reader {
+        let reason = follow.as_ref().map_or(PassThroughReason::StoreFailedMidRead, |follow| {
+            follow.fill().pass_through_reason(PassThroughReason::StoreFailedMidRead)
+        });
         let (core, origin, class) = (self.core.clone(), wanted.origin.clone(), wanted.class);
-        Reader::new(reader, Rescue { core, origin, class, reason, resumes: true }, follow)
+        Reader::new(reader, ReadFallback { core, origin, class, reason, resumes: true }, follow)
     }
 
-    async fn pass(
+    async fn pass_through(
         &self,
-        wanted: &Wanted,
-        reason: Passing,
+        wanted: &BlobRequest,
+        reason: PassThroughReason,
         opened: Option<Download>,
-        done: &Delivered,
+        done: &OnDelivered,
     ) -> Result<Blob, TransferError> {
-        let origin = wanted.origin.as_ref().ok_or(TransferError::Nowhere(wanted.digest))?;
+        let origin = wanted.origin.as_ref().ok_or(TransferError::NotFound(wanted.digest))?;
         let done = done.clone();
-        let verdict = Box::new(move |end: Result<ByteLen, &TransferError>| {
+        let on_end = Box::new(move |end: Result<ByteLen, &TransferError>| {
             if let Ok(len) = end {
                 done(len);
             }
         });
-        let (len, body) = self.core.pass(wanted, origin, reason, opened, verdict).await?;
-        Ok(Blob::Through { len, body })
+        let (len, body) = self.core.pass_through(wanted, origin, reason, opened, on_end).await?;
+        Ok(Blob::PassThrough { len, body })
     }
 
     /// Waits until the fill can serve the blob, and opens it. Returns `None` if the fill cannot serve this request, in
     /// which case the caller retries.
-    async fn follow(&self, joined: Joined, wanted: &Wanted) -> Result<Option<Blob>, TransferError> {
-        match self.meet(joined, wanted).await? {
-            Some(met) => self.give(met, wanted, &unheard()).await.map(Some),
+    async fn follow(&self, joined: JoinedFill, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
+        match self.wait_for_outcome(joined, wanted).await? {
+            Some(outcome) => self.open_outcome(outcome, wanted, &no_callback()).await.map(Some),
             None => Ok(None),
         }
     }
 
-    async fn give(&self, met: Met, wanted: &Wanted, done: &Delivered) -> Result<Blob, TransferError> {
-        match met {
-            Met::Here(reader) => Ok(Blob::Local(reader)),
-            Met::Passes { reason, opened } => self.pass(wanted, reason, opened, done).await,
+    async fn open_outcome(
+        &self,
+        outcome: FollowOutcome,
+        wanted: &BlobRequest,
+        done: &OnDelivered,
+    ) -> Result<Blob, TransferError> {
+        match outcome {
+            FollowOutcome::Local(reader) => Ok(Blob::Local(reader)),
+            FollowOutcome::PassThrough { reason, opened } => self.pass_through(wanted, reason, opened, done).await,
         }
     }
 
     /// Like [`Transfer::follow`], but does not start a pass-through download. Such a download may come from another
     /// node, which is not allowed for a repository whose origin has not proven the blob.
-    async fn meet(&self, joined: Joined, wanted: &Wanted) -> Result<Option<Met>, TransferError> {
-        let Joined { follow, flight, .. } = joined;
-        let stage = follow.fill().decided(flight).await;
+    async fn wait_for_outcome(
+        &self,
+        joined: JoinedFill,
+        wanted: &BlobRequest,
+    ) -> Result<Option<FollowOutcome>, TransferError> {
+        let JoinedFill { follow, flight, .. } = joined;
+        let stage = follow.fill().wait_until_decided(flight).await;
         match stage {
-            Some(Stage::Flowing | Stage::Sealed) => match self.core.blobs.find(&wanted.digest).await? {
+            Some(FillStage::Streaming | FillStage::Complete) => match self.core.blobs.find(&wanted.digest).await? {
                 _ if follow.fill().is_abandoned_proof() => Ok(None),
-                Found::Sealed(reader) | Found::Partial(reader) => {
-                    Ok(Some(Met::Here(self.reader(reader, wanted, Some(follow)))))
+                BlobLookup::Complete(reader) | BlobLookup::Partial(reader) => {
+                    Ok(Some(FollowOutcome::Local(self.reader(reader, wanted, Some(follow)))))
                 }
-                Found::Absent => Ok(None),
+                BlobLookup::Absent => Ok(None),
             },
             // Returning drops the follower before the caller waits for a slot. Otherwise it would keep the fill, and a
             // download meant for another follower, alive during that wait.
-            Some(Stage::Pass(reason)) => {
-                let opened = follow.fill().handed_over(wanted.origin.as_ref());
-                Ok(Some(Met::Passes { reason: follow.fill().passing(reason), opened }))
+            Some(FillStage::PassThrough(reason)) => {
+                let opened = follow.fill().take_unstored_download(wanted.origin.as_ref());
+                Ok(Some(FollowOutcome::PassThrough { reason: follow.fill().pass_through_reason(reason), opened }))
             }
-            Some(Stage::Failed(Some(error))) => Err(error),
-            Some(Stage::Failed(None)) => match follow.fill().failure_for(wanted.origin.as_ref()) {
+            Some(FillStage::Failed(Some(error))) => Err(error),
+            Some(FillStage::Failed(None)) => match follow.fill().failure_for(wanted.origin.as_ref()) {
                 Some(error) => Err(error),
                 None => Ok(None),
             },
-            Some(Stage::Deciding | Stage::Paused) | None => Ok(None),
+            Some(FillStage::Deciding | FillStage::Paused) | None => Ok(None),
         }
     }
 }
 
 /// How a follower gets the blob, once the fill has reached a source.
 #[expect(clippy::large_enum_variant, reason = "as `Blob`, which it becomes")]
-enum Met {
-    Here(Reader),
+enum FollowOutcome {
+    Local(Reader),
     /// The blob cannot be stored. `opened` is a download from the follower's own origin that the fill had already
     /// started.
-    Passes {
-        reason: Passing,
+    PassThrough {
+        reason: PassThroughReason,
         opened: Option<Download>,
     },
 }
 
-fn unheard() -> Delivered {
+fn no_callback() -> OnDelivered {
     Arc::new(|_| ())
 }

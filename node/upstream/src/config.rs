@@ -7,13 +7,15 @@ use url::Url;
 
 use crate::{
     Resolver,
-    destinations::Destinations,
-    origin::{Origin, authority},
-    proxy::Proxies,
+    net::{
+        destinations::Destinations,
+        origin::{Origin, authority},
+        proxy::Proxies,
+    },
 };
 
 /// Maximum value of any timeout. A longer one is probably given in the wrong unit.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The `[upstream]` table of `flotilla.toml`: how the node reaches upstream registries. Times are in seconds, may be
 /// fractional, and must be above 0 and at most 3600.
@@ -168,7 +170,7 @@ impl UpstreamConfig {
             ("progress_timeout_seconds", self.progress_timeout),
             ("queue_timeout_seconds", self.queue_timeout),
         ] {
-            if timeout.is_zero() || timeout > LONGEST_TIMEOUT {
+            if timeout.is_zero() || timeout > MAX_TIMEOUT {
                 return Err(UpstreamConfigError::Timeout { key });
             }
         }
@@ -236,7 +238,7 @@ pub(crate) fn canonical(host: &str) -> String {
 
 fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let seconds = f64::deserialize(deserializer)?;
-    if seconds > 0.0 && seconds <= LONGEST_TIMEOUT.as_secs_f64() {
+    if seconds > 0.0 && seconds <= MAX_TIMEOUT.as_secs_f64() {
         Ok(Duration::from_secs_f64(seconds))
     } else {
         Err(de::Error::custom("must be more than 0 seconds and at most 3600"))
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_configuration_is_refused_by_the_name_of_its_key() {
+    fn a_configuration_error_names_the_offending_key() {
         for (text, key) in [
             ("concurency = 1", "concurency"),
             ("hop_header_id = 'x'", "hop_header_id"),

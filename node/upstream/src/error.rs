@@ -12,7 +12,7 @@ pub enum UpstreamError {
     NotFound { host: Arc<str> },
     /// 401, or the token service rejected the request.
     #[error("{host} rejected the sign-in: {reason}")]
-    Unauthorized { host: Arc<str>, reason: Refusal },
+    Unauthorized { host: Arc<str>, reason: AuthFailure },
     /// 403: the account may not access the content.
     #[error("{host} denies this to our account")]
     Denied { host: Arc<str> },
@@ -88,7 +88,7 @@ impl UpstreamError {
 
 /// The reason why authentication to an upstream failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AuthFailure {
     #[error("it requires a username and a password")]
     WantsPassword,
     #[error("its token service refuses to give a token")]
@@ -169,7 +169,10 @@ impl UpstreamError {
         match self {
             Self::Unauthorized { reason, .. } => matches!(
                 reason,
-                Refusal::NotAccepted | Refusal::NoChallenge | Refusal::WantsPassword | Refusal::TokenService
+                AuthFailure::NotAccepted
+                    | AuthFailure::NoChallenge
+                    | AuthFailure::WantsPassword
+                    | AuthFailure::TokenService
             ),
             Self::Unavailable { source, retry_after, .. } => {
                 retry_after.is_none() && matches!(source, HttpError::Status { .. } | HttpError::Cut { .. })

@@ -9,26 +9,26 @@ use prometheus_client::{
 /// The metrics of all upstreams, labelled by canonical host. The cache rules bound the number of hosts.
 #[derive(Clone)]
 pub(crate) struct Metrics {
-    requests: Family<Request, Counter>,
-    bytes: Family<Host, Counter>,
-    remaining: Family<Host, Gauge>,
-    circuit_open: Family<Host, Gauge>,
-    blocked: Family<Blocked, Counter>,
+    requests: Family<RequestLabels, Counter>,
+    bytes: Family<HostLabels, Counter>,
+    remaining: Family<HostLabels, Gauge>,
+    circuit_open: Family<HostLabels, Gauge>,
+    blocked: Family<BlockedLabels, Counter>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Blocked {
+struct BlockedLabels {
     reason: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Request {
+struct RequestLabels {
     upstream: String,
     code: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Host {
+struct HostLabels {
     upstream: String,
 }
 
@@ -36,12 +36,12 @@ struct Host {
 #[derive(Clone)]
 pub(crate) struct HostMetrics {
     upstream: Arc<str>,
-    requests: Family<Request, Counter>,
+    requests: Family<RequestLabels, Counter>,
     /// Body bytes received from the upstream, its token service and its redirect targets, before any decoding.
     pub(crate) bytes: Counter,
     pub(crate) circuit_open: Gauge,
-    remaining: Family<Host, Gauge>,
-    blocked: Family<Blocked, Counter>,
+    remaining: Family<HostLabels, Gauge>,
+    blocked: Family<BlockedLabels, Counter>,
 }
 
 impl Metrics {
@@ -78,7 +78,7 @@ impl Metrics {
     }
 
     pub(crate) fn host(&self, upstream: &Arc<str>) -> HostMetrics {
-        let label = Host { upstream: upstream.to_string() };
+        let label = HostLabels { upstream: upstream.to_string() };
         HostMetrics {
             upstream: upstream.clone(),
             requests: self.requests.clone(),
@@ -93,17 +93,19 @@ impl Metrics {
 impl HostMetrics {
     /// Counts a request. `code` is an HTTP status below 600, or one of a few fixed failure labels.
     pub(crate) fn request(&self, code: &str) {
-        self.requests.get_or_create(&Request { upstream: self.upstream.to_string(), code: code.to_owned() }).inc();
+        self.requests
+            .get_or_create(&RequestLabels { upstream: self.upstream.to_string(), code: code.to_owned() })
+            .inc();
     }
 
     /// Counts a blocked destination. `reason` is one of a few fixed labels.
     pub(crate) fn blocked(&self, reason: &'static str) {
-        self.blocked.get_or_create(&Blocked { reason }).inc();
+        self.blocked.get_or_create(&BlockedLabels { reason }).inc();
     }
 
     pub(crate) fn remaining(&self, requests: i64) {
         // Create the gauge only when a header arrives: most upstreams send none, and a zero would look like an
         // exhausted limit.
-        self.remaining.get_or_create(&Host { upstream: self.upstream.to_string() }).set(requests);
+        self.remaining.get_or_create(&HostLabels { upstream: self.upstream.to_string() }).set(requests);
     }
 }

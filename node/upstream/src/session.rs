@@ -12,7 +12,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
 use flotilla_base::{ByteLen, Secret};
 use flotilla_oci::Name;
-use flotilla_runtime::{Clock, Entropy, Host, Recent};
+use flotilla_runtime::{Clock, Entropy, Host, TtlCache};
 use http::{HeaderMap, HeaderValue};
 use rustls::ClientConfig;
 use tokio::time::Instant;
@@ -20,18 +20,18 @@ use url::Url;
 
 use crate::{
     BlockReason, Credential, HttpError, UpstreamConfig, UpstreamConfigError, UpstreamError,
-    bounded::BoundedMap,
-    breaker::Breaker,
-    challenge::Challenge,
-    ecr::Endpoint,
-    gate::Gates,
-    gzip::Gunzip,
-    headers,
-    origin::Origin,
-    pauses::Pauses,
-    quota::Quota,
-    tokens::{Granted, TokenKey, Tokens},
-    wire::{Behalf, Body, Incame, Outgoing, Wire},
+    auth::{
+        challenge::Challenge,
+        ecr::EcrEndpoint,
+        tokens::{GrantedToken, TokenCache, TokenKey},
+    },
+    limits::{breaker::Breaker, concurrency::NodeShareLimiter, pauses::Pauses, rate_limit::RateLimitTracker},
+    lru_map::LruMap,
+    net::{
+        http_client::{Body, ClientProfile, HttpClient, OutgoingRequest, UpstreamResponse},
+        origin::Origin,
+    },
+    requests::{gzip::Gunzip, headers},
 };
 
 /// Maximum repositories whose challenge is remembered per account. Some registries, such as nvcr.io, use different
@@ -39,16 +39,16 @@ use crate::{
 const MAX_CHALLENGES: usize = 1024;
 
 /// Time limit for reading a body into memory: 4 MiB at 70 kB/s.
-const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blocked destination is logged at most once per interval, however many pulls hit it.
-const TOLD: Duration = Duration::from_secs(60);
-const TOLD_MOST: usize = 256;
+const BLOCK_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_LOGGED_BLOCKS: usize = 256;
 
 /// The state shared by all upstreams.
-pub(crate) struct Shared {
-    pub(crate) wire: Wire,
-    pub(crate) tokens: Tokens,
+pub(crate) struct SharedState {
+    pub(crate) http: HttpClient,
+    pub(crate) tokens: TokenCache,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) head_timeout: Duration,
@@ -59,11 +59,11 @@ pub(crate) struct Shared {
     /// it.
     pub(crate) listed: Vec<Origin>,
     /// The blocked destinations that were logged recently.
-    told: Recent<(Arc<str>, Arc<str>, &'static str), ()>,
+    logged_blocks: TtlCache<(Arc<str>, Arc<str>, &'static str), ()>,
     numbers: AtomicU64,
 }
 
-impl Shared {
+impl SharedState {
     pub(crate) fn new(
         host: &Host,
         config: &UpstreamConfig,
@@ -71,9 +71,9 @@ impl Shared {
         listed: Vec<Origin>,
     ) -> Result<Self, UpstreamConfigError> {
         Ok(Self {
-            wire: Wire::new(host, config, tls)?,
-            told: Recent::new(TOLD_MOST),
-            tokens: Tokens::new(),
+            http: HttpClient::new(host, config, tls)?,
+            logged_blocks: TtlCache::new(MAX_LOGGED_BLOCKS),
+            tokens: TokenCache::new(),
             clock: host.clock.clone(),
             entropy: host.entropy.clone(),
             head_timeout: config.head_timeout,
@@ -85,27 +85,27 @@ impl Shared {
     }
 
     /// Returns a new number, unique among this node's upstreams and accounts.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 }
 
 /// The state shared by all accounts of one upstream.
-pub(crate) struct Site {
+pub(crate) struct HostState {
     /// The canonical host, which identifies the upstream even if `base` points elsewhere.
     pub(crate) name: Arc<str>,
     /// The base URL under which `/v2/` is, and its origin; `None` if the name is not a valid host.
     pub(crate) base: Option<(Url, Origin)>,
-    pub(crate) behalf: Behalf,
+    pub(crate) profile: ClientProfile,
     /// The endpoint that issues passwords, if the upstream is an Amazon ECR registry.
-    pub(crate) ecr: Option<Endpoint>,
-    pub(crate) gate: Gates,
+    pub(crate) ecr: Option<EcrEndpoint>,
+    pub(crate) limiter: NodeShareLimiter,
     pub(crate) breaker: Arc<Breaker>,
 }
 
 pub(crate) struct Session {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) site: Arc<Site>,
+    pub(crate) shared: Arc<SharedState>,
+    pub(crate) site: Arc<HostState>,
     /// The key that separates this account's cached tokens from those of others.
     number: u64,
     credential: Option<Credential>,
@@ -113,23 +113,23 @@ pub(crate) struct Session {
     pub(crate) pauses: Arc<Pauses>,
     /// Whether the upstream rejected the credential itself, and has not accepted it since.
     refused: AtomicBool,
-    pub(crate) quota: Quota,
+    pub(crate) rate_limit: RateLimitTracker,
     /// Whether the upstream rejected a HEAD of a blob but served its GET, as ECR Public does. HEAD is then not tried
     /// again.
     pub(crate) refuses_blob_head: AtomicBool,
 }
 
 pub(crate) struct Challenges {
-    by_name: BoundedMap<Name, Learned>,
+    by_name: LruMap<Name, CachedChallenge>,
     /// The most recent challenge, used for repositories that have not been requested yet.
-    latest: Option<Learned>,
+    latest: Option<CachedChallenge>,
     /// After `/v2/` offered no way to sign in, it is not requested again before this time.
     pub(crate) no_ping_before: Option<Instant>,
 }
 
 /// A remembered challenge, and whether it came from this machine.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Learned {
+pub(crate) struct CachedChallenge {
     pub(crate) challenge: Challenge,
     pub(crate) from_loopback: bool,
     /// The scope to request, if it is not the repository's usual one.
@@ -139,7 +139,7 @@ pub(crate) struct Learned {
 /// The credential or token for an `Authorization` header.
 pub(crate) enum Authorization {
     Basic(HeaderValue),
-    Token(TokenKey, Granted),
+    Token(TokenKey, GrantedToken),
 }
 
 impl Authorization {
@@ -153,13 +153,13 @@ impl Authorization {
 
 impl Session {
     pub(crate) fn new(
-        shared: Arc<Shared>,
-        site: Arc<Site>,
+        shared: Arc<SharedState>,
+        site: Arc<HostState>,
         number: u64,
         credential: Option<Credential>,
         pauses: Arc<Pauses>,
     ) -> Self {
-        let challenges = Challenges { by_name: BoundedMap::new(MAX_CHALLENGES), latest: None, no_ping_before: None };
+        let challenges = Challenges { by_name: LruMap::new(MAX_CHALLENGES), latest: None, no_ping_before: None };
         Self {
             shared,
             site,
@@ -168,7 +168,7 @@ impl Session {
             challenges: Mutex::new(challenges),
             pauses,
             refused: AtomicBool::new(false),
-            quota: Quota::default(),
+            rate_limit: RateLimitTracker::default(),
             refuses_blob_head: AtomicBool::new(false),
         }
     }
@@ -183,7 +183,7 @@ impl Session {
 
     /// Records whether the upstream accepted the credential, and logs changes. Do not call this for errors that concern
     /// one repository or an outage.
-    pub(crate) fn judged(&self, accepted: bool) {
+    pub(crate) fn set_credential_accepted(&self, accepted: bool) {
         if self.credential.is_some() && self.refused.swap(!accepted, Ordering::Relaxed) == accepted {
             let host = &self.site.name;
             if accepted {
@@ -203,18 +203,18 @@ impl Session {
     }
 
     /// Returns the challenge that requests for `name` will probably have to answer.
-    pub(crate) fn learned(&self, name: Option<&Name>) -> Option<Learned> {
+    pub(crate) fn learned(&self, name: Option<&Name>) -> Option<CachedChallenge> {
         let mut challenges = self.challenges();
         let own = name.and_then(|name| challenges.by_name.get(name)).cloned();
         own.or_else(|| challenges.latest.clone())
     }
 
-    pub(crate) fn learn(&self, name: Option<&Name>, learned: Learned) {
+    pub(crate) fn learn(&self, name: Option<&Name>, learned: CachedChallenge) {
         let mut challenges = self.challenges();
         if let Some(name) = name {
             challenges.by_name.insert(name.clone(), learned.clone());
         }
-        challenges.latest = Some(Learned { scope: None, ..learned });
+        challenges.latest = Some(CachedChallenge { scope: None, ..learned });
     }
 
     pub(crate) fn forget(&self, name: Option<&Name>) {
@@ -226,11 +226,11 @@ impl Session {
     }
 
     /// Waits for a token, for at most `token_timeout`.
-    pub(crate) async fn bounded(
+    pub(crate) async fn with_token_timeout(
         &self,
         origin: &Origin,
-        granted: impl Future<Output = Result<Granted, UpstreamError>>,
-    ) -> Result<Granted, UpstreamError> {
+        granted: impl Future<Output = Result<GrantedToken, UpstreamError>>,
+    ) -> Result<GrantedToken, UpstreamError> {
         let late = |_| {
             let source = HttpError::HeadTimeout { target: origin.to_string().into() };
             Err(self.failed(source))
@@ -239,12 +239,16 @@ impl Session {
     }
 
     /// Sends one request on behalf of this upstream.
-    pub(crate) async fn send(&self, outgoing: Outgoing<'_>) -> Result<Incame, UpstreamError> {
+    pub(crate) async fn send(&self, outgoing: OutgoingRequest<'_>) -> Result<UpstreamResponse, UpstreamError> {
         self.send_body(outgoing, Bytes::new()).await
     }
 
-    pub(crate) async fn send_body(&self, outgoing: Outgoing<'_>, body: Bytes) -> Result<Incame, UpstreamError> {
-        self.shared.wire.send(&self.site.behalf, outgoing, body).await.map_err(|error| self.failed(error))
+    pub(crate) async fn send_body(
+        &self,
+        outgoing: OutgoingRequest<'_>,
+        body: Bytes,
+    ) -> Result<UpstreamResponse, UpstreamError> {
+        self.shared.http.send(&self.site.profile, outgoing, body).await.map_err(|error| self.failed(error))
     }
 
     pub(crate) fn failed(&self, error: HttpError) -> UpstreamError {
@@ -257,10 +261,10 @@ impl Session {
     /// Counts and logs a blocked destination, and returns its error. Only the operator can allow it.
     pub(crate) fn blocked(&self, target: Arc<str>, reason: BlockReason) -> UpstreamError {
         let host = &self.site.name;
-        self.site.behalf.metrics.blocked(reason.label());
-        let told = (host.clone(), target.clone(), reason.label());
-        if self.shared.told.get(&told).is_none() {
-            self.shared.told.put(told, (), TOLD);
+        self.site.profile.metrics.blocked(reason.label());
+        let log_key = (host.clone(), target.clone(), reason.label());
+        if self.shared.logged_blocks.get(&log_key).is_none() {
+            self.shared.logged_blocks.put(log_key, (), BLOCK_LOG_INTERVAL);
             tracing::warn!(upstream = %host, %target, %reason, "an upstream leads to an address that is not allowed");
         }
         UpstreamError::Blocked { host: host.clone(), target, reason }
@@ -277,18 +281,21 @@ impl Session {
     pub(crate) fn url(&self, path: &str) -> Result<Url, UpstreamError> {
         // Join as text, because the base URL may have its own path.
         Url::parse(&format!("{}{path}", self.base()?.0.as_str().trim_end_matches('/'))).map_err(|_| {
-            UpstreamError::Malformed { host: self.site.name.clone(), reason: "its base URL and the request path do not form a valid URL" }
+            UpstreamError::Malformed {
+                host: self.site.name.clone(),
+                reason: "its base URL and the request path do not form a valid URL",
+            }
         })
     }
 
     /// Reads a JSON body like [`Session::read_body`], and decompresses it if it is labelled as gzip and really is.
-    pub(crate) async fn whole_decoded(
+    pub(crate) async fn read_decoded_body(
         &self,
         headers: &HeaderMap,
         body: &mut Body,
         limit: ByteLen,
     ) -> Result<Bytes, UpstreamError> {
-        let mut bytes = self.whole(body, limit).await?;
+        let mut bytes = self.read_body(body, limit).await?;
         if !headers::is_gzip(headers) || !bytes.starts_with(&[0x1f, 0x8b]) {
             return Ok(bytes);
         }
@@ -305,13 +312,13 @@ impl Session {
     }
 
     /// Reads the rest of a body into memory, up to `limit` and within `READ_BODY_TIMEOUT`.
-    pub(crate) async fn whole(&self, body: &mut Body, limit: ByteLen) -> Result<Bytes, UpstreamError> {
+    pub(crate) async fn read_body(&self, body: &mut Body, limit: ByteLen) -> Result<Bytes, UpstreamError> {
         let stalled = HttpError::Stalled { target: body.target().clone() };
-        let read = tokio::time::timeout(WHOLE_TIMEOUT, self.read_whole(body, limit)).await;
+        let read = tokio::time::timeout(READ_BODY_TIMEOUT, self.collect_chunks(body, limit)).await;
         read.unwrap_or_else(|_| Err(self.failed(stalled)))
     }
 
-    async fn read_whole(&self, body: &mut Body, limit: ByteLen) -> Result<Bytes, UpstreamError> {
+    async fn collect_chunks(&self, body: &mut Body, limit: ByteLen) -> Result<Bytes, UpstreamError> {
         let mut first = Bytes::new();
         let mut all = BytesMut::new();
         let limit_bytes = usize::try_from(limit.0).unwrap_or(usize::MAX);

@@ -9,20 +9,23 @@ use http::{HeaderMap, Method};
 use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
-    Class, Turn, UpstreamError, download,
-    exchange::{Answer, Ask},
-    gate::Permit,
-    headers, probe,
-    scan::hash_function,
+    Priority, SharedPriority, UpstreamError,
+    limits::concurrency::ConcurrencyPermit,
+    requests::{
+        download,
+        exchange::{FinalResponse, RegistryRequest},
+        headers, probe,
+        scan::hash_function,
+        stat::stat,
+    },
     session::Session,
-    stat::stat,
 };
 
 /// A client for one upstream registry, with one account and one priority. All calls are cancel safe: dropping one
 /// closes its connection.
 pub struct Upstream {
     session: Arc<Session>,
-    turn: Turn,
+    priority: SharedPriority,
 }
 
 /// The result of a HEAD request for a manifest. Each field is set only if the upstream sent it.
@@ -77,13 +80,13 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, applic
 
 impl Upstream {
     pub(crate) fn new(session: Session) -> Self {
-        Self { session: Arc::new(session), turn: Class::default().into() }
+        Self { session: Arc::new(session), priority: Priority::default().into() }
     }
 
     /// Returns a client for the same upstream and account that sends its requests with the given priority.
     #[must_use]
-    pub fn on_behalf_of(&self, turn: impl Into<Turn>) -> Self {
-        Self { session: self.session.clone(), turn: turn.into() }
+    pub fn with_priority(&self, priority: impl Into<SharedPriority>) -> Self {
+        Self { session: self.session.clone(), priority: priority.into() }
     }
 
     pub(crate) fn session(&self) -> &Session {
@@ -101,7 +104,7 @@ impl Upstream {
 
     /// Returns this account's remaining rate limit, if its upstream is `host`.
     pub(crate) fn remaining_at(&self, host: &str) -> Option<u64> {
-        self.session.quota.remaining().filter(|_| *self.session.site.name == *host)
+        self.session.rate_limit.remaining().filter(|_| *self.session.site.name == *host)
     }
 
     /// Sends a HEAD request for a manifest.
@@ -109,16 +112,16 @@ impl Upstream {
     /// # Errors
     /// If [`UpstreamError::may_be_specific_to_head`] is true for the error, [`Upstream::manifest`] may still succeed.
     pub async fn head(&self, name: &Name, reference: &Reference) -> Result<ManifestHead, UpstreamError> {
-        let _permit = self.enter().await?;
-        let ask = manifest(Method::HEAD, name, reference);
-        let Answer { headers, .. } = self.session.retrying(|| self.ask(&ask)).await?;
+        let _permit = self.acquire_slot().await?;
+        let request = manifest(Method::HEAD, name, reference);
+        let FinalResponse { headers, .. } = self.session.with_retries(|| self.send(&request)).await?;
         if headers::is_html(&headers) {
-            return Err(self.web_page());
+            return Err(self.web_page_error());
         }
         let digest = headers::content_digest(&headers);
-        if let (Reference::Digest(asked), Some(digest)) = (reference, &digest)
-            && asked.algorithm() == digest.algorithm()
-            && asked != digest
+        if let (Reference::Digest(requested), Some(digest)) = (reference, &digest)
+            && requested.algorithm() == digest.algorithm()
+            && requested != digest
         {
             return Err(self.mismatch("a different digest than requested"));
         }
@@ -131,27 +134,27 @@ impl Upstream {
     /// # Errors
     /// Fails if the request fails, or the manifest is too large, uses schema 1 or does not match the digest.
     pub async fn manifest(&self, name: &Name, reference: &Reference) -> Result<FetchedManifest, UpstreamError> {
-        let _permit = self.enter().await?;
+        let _permit = self.acquire_slot().await?;
         // Check only after acquiring the slot, so that the latest rate limit report and any raised priority are taken
         // into account.
-        if self.turn.class() == Class::Anonymous
-            && let Some(retry_after) = self.session.quota.kept()
+        if self.priority.priority() == Priority::Anonymous
+            && let Some(retry_after) = self.session.rate_limit.reserved_for()
         {
             return Err(UpstreamError::Reserved { host: self.session.site.name.clone(), retry_after });
         }
-        let ask = manifest(Method::GET, name, reference);
-        let (headers, bytes) = self.session.retrying(|| self.ask_whole(&ask, MANIFEST_LIMIT)).await?;
+        let request = manifest(Method::GET, name, reference);
+        let (headers, bytes) = self.session.with_retries(|| self.fetch_body(&request, MANIFEST_LIMIT)).await?;
         // Check this before comparing the digest, because a signed schema 1 manifest's digest excludes its signatures.
         if is_schema_1(&bytes) {
             return Err(UpstreamError::Schema1 { host: self.session.site.name.clone() });
         }
         let algorithm = match reference {
-            Reference::Digest(asked) => asked.algorithm(),
+            Reference::Digest(requested) => requested.algorithm(),
             Reference::Tag(_) => Algorithm::Sha256,
         };
         let digest = hash(algorithm, &bytes).ok_or_else(|| self.mismatch("bytes that cannot be hashed"))?;
-        if let Reference::Digest(asked) = reference
-            && *asked != digest
+        if let Reference::Digest(requested) = reference
+            && *requested != digest
         {
             return Err(self.mismatch("bytes that do not match the digest asked for"));
         }
@@ -164,7 +167,7 @@ impl Upstream {
     /// Fails unless the final response, after all redirects, is a success that does not look like a page which the
     /// server sends for any path.
     pub async fn blob_head(&self, name: &Name, digest: &Digest) -> Result<BlobHead, UpstreamError> {
-        let _permit = self.enter().await?;
+        let _permit = self.acquire_slot().await?;
         let stat = Box::pin(stat(&self.session, name, digest)).await?;
         Ok(BlobHead { len: Some(ByteLen(stat.len())) })
     }
@@ -176,14 +179,14 @@ impl Upstream {
     /// Fails if no slot becomes free in time, or the request fails.
     pub async fn blob(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
         let site = &self.session.site;
-        let permit = site.gate.now().enter_blob(&self.turn).await;
+        let permit = site.limiter.current().acquire_blob(&self.priority).await;
         let permit = permit.ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })?;
         download::open(&self.session, permit, name, digest, from).await
     }
 
     /// Returns how many blob downloads this node may run at once from this upstream, over all accounts.
-    pub fn blobs_at_once(&self) -> usize {
-        self.session.site.gate.now().blobs_at_once()
+    pub fn max_concurrent_blobs(&self) -> usize {
+        self.session.site.limiter.current().max_concurrent_blobs()
     }
 
     /// Checks that the upstream is a registry and accepts this account, without using cached tokens.
@@ -191,32 +194,40 @@ impl Upstream {
     /// # Errors
     /// `NotARegistry` and `Unauthorized` are definite answers. Any other error means that the check was inconclusive.
     pub async fn probe(&self) -> Result<Probe, UpstreamError> {
-        let _permit = self.enter().await?;
+        let _permit = self.acquire_slot().await?;
         probe::probe(&self.session).await
     }
 
-    pub(crate) async fn enter(&self) -> Result<Permit, UpstreamError> {
+    pub(crate) async fn acquire_slot(&self) -> Result<ConcurrencyPermit, UpstreamError> {
         let site = &self.session.site;
-        site.gate.now().enter(&self.turn).await.ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })
+        site.limiter
+            .current()
+            .acquire(&self.priority)
+            .await
+            .ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })
     }
 
-    async fn ask(&self, ask: &Ask) -> Result<Answer, UpstreamError> {
-        self.session.accept(self.session.exchange(ask).await?).await
+    async fn send(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
+        self.session.check_status(self.session.exchange(request).await?).await
     }
 
-    pub(crate) async fn ask_whole(&self, ask: &Ask, limit: ByteLen) -> Result<(HeaderMap, Bytes), UpstreamError> {
-        let Answer { headers, mut body, .. } = self.ask(ask).await?;
+    pub(crate) async fn fetch_body(
+        &self,
+        request: &RegistryRequest,
+        limit: ByteLen,
+    ) -> Result<(HeaderMap, Bytes), UpstreamError> {
+        let FinalResponse { headers, mut body, .. } = self.send(request).await?;
         if headers::content_length(&headers).is_some_and(|len| len > limit) {
             return Err(UpstreamError::TooLarge { host: self.session.site.name.clone(), limit });
         }
-        let bytes = self.session.whole_decoded(&headers, &mut body, limit).await?;
+        let bytes = self.session.read_decoded_body(&headers, &mut body, limit).await?;
         if headers::is_html(&headers) && !bytes.trim_ascii_start().starts_with(b"{") {
-            return Err(self.web_page());
+            return Err(self.web_page_error());
         }
         Ok((headers, bytes))
     }
 
-    fn web_page(&self) -> UpstreamError {
+    fn web_page_error(&self) -> UpstreamError {
         UpstreamError::NotARegistry { host: self.session.site.name.clone(), reason: "it answers with a web page" }
     }
 
@@ -225,9 +236,9 @@ impl Upstream {
     }
 }
 
-fn manifest(method: Method, name: &Name, reference: &Reference) -> Ask {
+fn manifest(method: Method, name: &Name, reference: &Reference) -> RegistryRequest {
     let path = format!("/v2/{name}/manifests/{reference}");
-    Ask { name: Some(name.clone()), accept: Some(MANIFEST_TYPES), ..Ask::new(method, path) }
+    RegistryRequest { name: Some(name.clone()), accept: Some(MANIFEST_TYPES), ..RegistryRequest::new(method, path) }
 }
 
 fn hash(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
@@ -237,9 +248,10 @@ fn hash(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
 fn is_schema_1(bytes: &[u8]) -> bool {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Marks {
+    struct Schema1Markers {
         schema_version: Option<u64>,
         fs_layers: Option<IgnoredAny>,
     }
-    serde_json::from_slice(bytes).is_ok_and(|marks: Marks| marks.schema_version == Some(1) || marks.fs_layers.is_some())
+    serde_json::from_slice(bytes)
+        .is_ok_and(|marks: Schema1Markers| marks.schema_version == Some(1) || marks.fs_layers.is_some())
 }

@@ -5,7 +5,7 @@ use std::{
 };
 
 use aws_lc_rs::digest;
-use flotilla_base::Pause;
+use flotilla_base::UpstreamPause;
 use flotilla_runtime::Host;
 use prometheus_client::registry::Registry;
 use rustls::ClientConfig;
@@ -13,17 +13,21 @@ use url::Url;
 
 use crate::{
     Account, HostConfig, Upstream, UpstreamConfig, UpstreamConfigError, Webhooks,
-    bounded::BoundedMap,
-    breaker::{Breaker, Reachability},
+    auth::ecr::EcrEndpoint,
     config::canonical,
-    ecr::Endpoint,
-    gate::Gates,
+    limits::{
+        breaker::{Breaker, Reachability},
+        concurrency::NodeShareLimiter,
+        pauses::Pauses,
+    },
+    lru_map::LruMap,
     metrics::Metrics,
-    origin::{Origin, authority},
-    pauses::Pauses,
-    session::{Session, Shared, Site},
-    tls::Trust,
-    wire::Behalf,
+    net::{
+        http_client::ClientProfile,
+        origin::{Origin, authority},
+        tls::TrustedRoots,
+    },
+    session::{HostState, Session, SharedState},
 };
 
 /// Maximum number of cached clients, and of cached upstream hosts. An evicted one is recreated without its tokens or
@@ -38,26 +42,26 @@ const WEBHOOKS: &str = "(webhooks)";
 pub struct Upstreams(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     config: UpstreamConfig,
     /// The TLS configurations of the hosts that have their own CA file.
     tls: BTreeMap<String, Arc<ClientConfig>>,
     system_tls: Arc<ClientConfig>,
     metrics: Metrics,
-    known: Mutex<Known>,
+    clients: Mutex<Clients>,
 }
 
-struct Known {
-    sites: BoundedMap<String, Arc<Site>>,
-    accounts: BoundedMap<AccountKey, Arc<Upstream>>,
+struct Clients {
+    sites: LruMap<String, Arc<HostState>>,
+    accounts: LruMap<AccountKey, Arc<Upstream>>,
     /// Pauses by cluster-wide account number. Kept apart from the clients, so that a pause reported by another node
     /// also applies to an account not yet used here.
-    pauses: BoundedMap<u64, Arc<Pauses>>,
+    pauses: LruMap<u64, Arc<Pauses>>,
     /// Number of nodes that share each upstream's concurrency limit.
     nodes: usize,
 }
 
-impl Known {
+impl Clients {
     fn pauses(&mut self, account: u64) -> Arc<Pauses> {
         if let Some(pauses) = self.pauses.get(&account) {
             return pauses.clone();
@@ -78,13 +82,13 @@ pub(crate) struct AccountKey {
 impl AccountKey {
     pub(crate) fn of(account: &Account) -> Self {
         let credential = account.credential.as_ref().map(|credential| {
-            let (who, secrets) = credential.parts();
+            let (user, secrets) = credential.parts();
             let mut hash = digest::Context::new(&digest::SHA256);
             for secret in secrets {
                 hash.update(&(secret.expose().len() as u64).to_le_bytes());
                 hash.update(secret.expose());
             }
-            (who.to_owned(), hash.finish().as_ref().to_vec())
+            (user.to_owned(), hash.finish().as_ref().to_vec())
         });
         Self { host: canonical(&account.host), credential }
     }
@@ -108,7 +112,7 @@ impl Upstreams {
     /// Fails if the configuration is invalid. The error names the offending key.
     pub fn new(host: Host, config: UpstreamConfig, registry: &mut Registry) -> Result<Self, UpstreamConfigError> {
         let config = config.checked()?;
-        let trust = Trust::load(config.ca_file.as_deref())?;
+        let trust = TrustedRoots::load(config.ca_file.as_deref())?;
         let mut tls = BTreeMap::new();
         for (name, host) in &config.hosts {
             if let Some(path) = &host.ca_file {
@@ -116,11 +120,11 @@ impl Upstreams {
             }
         }
         let listed = config.hosts.iter().filter_map(|(name, host)| base(name, Some(host))).map(|(_, origin)| origin);
-        let shared = Shared::new(&host, &config, trust.system.clone(), listed.collect())?;
-        let known = Known {
-            sites: BoundedMap::new(MAX_ACCOUNTS),
-            accounts: BoundedMap::new(MAX_ACCOUNTS),
-            pauses: BoundedMap::new(MAX_ACCOUNTS),
+        let shared = SharedState::new(&host, &config, trust.system.clone(), listed.collect())?;
+        let clients = Clients {
+            sites: LruMap::new(MAX_ACCOUNTS),
+            accounts: LruMap::new(MAX_ACCOUNTS),
+            pauses: LruMap::new(MAX_ACCOUNTS),
             nodes: 1,
         };
         Ok(Self(Arc::new(Inner {
@@ -128,7 +132,7 @@ impl Upstreams {
             tls,
             system_tls: trust.system,
             metrics: Metrics::register(registry),
-            known: Mutex::new(known),
+            clients: Mutex::new(clients),
             config,
         })))
     }
@@ -137,25 +141,28 @@ impl Upstreams {
     /// circuit breaker.
     pub fn client(&self, account: &Account) -> Arc<Upstream> {
         let key = AccountKey::of(account);
-        let mut known = self.lock();
-        if let Some(upstream) = known.accounts.get(&key) {
+        let mut clients = self.lock();
+        if let Some(upstream) = clients.accounts.get(&key) {
             return upstream.clone();
         }
-        let site = self.site(&mut known, &key.host);
+        let site = self.site(&mut clients, &key.host);
         let shared = &self.0.shared;
-        let pauses = known.pauses(key.number());
-        let session = Session::new(shared.clone(), site, shared.number(), account.credential.clone(), pauses);
+        let pauses = clients.pauses(key.number());
+        let session = Session::new(shared.clone(), site, shared.next_number(), account.credential.clone(), pauses);
         let upstream = Arc::new(Upstream::new(session));
-        known.accounts.insert(key, upstream.clone());
+        clients.accounts.insert(key, upstream.clone());
         upstream
     }
 
     /// Returns a client for delivering events to webhooks.
     pub fn webhooks(&self) -> Webhooks {
         let Inner { shared, system_tls, metrics, .. } = &*self.0;
-        let behalf =
-            Behalf { number: shared.number(), tls: system_tls.clone(), metrics: metrics.host(&WEBHOOKS.into()) };
-        Webhooks::new(shared.clone(), behalf)
+        let profile = ClientProfile {
+            number: shared.next_number(),
+            tls: system_tls.clone(),
+            metrics: metrics.host(&WEBHOOKS.into()),
+        };
+        Webhooks::new(shared.clone(), profile)
     }
 
     /// Drops an unused account with its credential and tokens. Requests in flight continue.
@@ -168,28 +175,28 @@ impl Upstreams {
     }
 
     /// Returns up to `limit` pauses that upstreams have imposed on this node, to share with other nodes.
-    pub fn pauses(&self, most: usize) -> Vec<Pause> {
-        let known = self.lock();
-        let all = known.pauses.iter().flat_map(|(account, pauses)| {
-            let pause = |(kind, left): (u8, Duration)| Pause { account: *account, kind, left_ms: millis(left) };
+    pub fn pauses(&self, limit: usize) -> Vec<UpstreamPause> {
+        let clients = self.lock();
+        let all = clients.pauses.iter().flat_map(|(account, pauses)| {
+            let pause = |(kind, left): (u8, Duration)| UpstreamPause { account: *account, kind, left_ms: millis(left) };
             pauses.own().map(pause)
         });
-        all.take(most).collect()
+        all.take(limit).collect()
     }
 
     /// Applies pauses that another node has reported.
-    pub fn hear(&self, pauses: impl IntoIterator<Item = Pause>) {
-        for Pause { account, kind, left_ms } in pauses {
+    pub fn add_peer_pauses(&self, pauses: impl IntoIterator<Item = UpstreamPause>) {
+        for UpstreamPause { account, kind, left_ms } in pauses {
             let pauses = self.lock().pauses(account);
-            pauses.hear(kind, Duration::from_millis(left_ms));
+            pauses.add_from_peer(kind, Duration::from_millis(left_ms));
         }
     }
 
     /// Sets how many nodes, including this one, share each upstream's `concurrency`.
     pub fn share_among(&self, nodes: usize) {
-        let mut known = self.lock();
-        if std::mem::replace(&mut known.nodes, nodes) != nodes {
-            known.sites.values().for_each(|site| site.gate.share_among(nodes));
+        let mut clients = self.lock();
+        if std::mem::replace(&mut clients.nodes, nodes) != nodes {
+            clients.sites.values().for_each(|site| site.limiter.share_among(nodes));
         }
     }
 
@@ -215,30 +222,34 @@ impl Upstreams {
         self.lock().sites.get(canonical(host).as_str()).map(|site| site.breaker.reachability()).unwrap_or_default()
     }
 
-    fn site(&self, known: &mut Known, host: &str) -> Arc<Site> {
-        if let Some(site) = known.sites.get(host) {
+    fn site(&self, clients: &mut Clients, host: &str) -> Arc<HostState> {
+        if let Some(site) = clients.sites.get(host) {
             return site.clone();
         }
         let Inner { shared, config, tls, system_tls, metrics, .. } = &*self.0;
-        let own = config.hosts.get(host);
+        let host_config = config.hosts.get(host);
         let name: Arc<str> = host.into();
         let metrics = metrics.host(&name);
-        let concurrency = own.and_then(|own| own.concurrency).unwrap_or(config.concurrency);
-        let site = Arc::new(Site {
-            base: base(host, own),
-            ecr: Endpoint::of(host, own.and_then(|own| own.ecr_endpoint.as_ref())),
-            gate: Gates::new(concurrency, config.head_timeout, config.queue_timeout, known.nodes),
+        let concurrency = host_config.and_then(|host_config| host_config.concurrency).unwrap_or(config.concurrency);
+        let site = Arc::new(HostState {
+            base: base(host, host_config),
+            ecr: EcrEndpoint::of(host, host_config.and_then(|host_config| host_config.ecr_endpoint.as_ref())),
+            limiter: NodeShareLimiter::new(concurrency, config.head_timeout, config.queue_timeout, clients.nodes),
             breaker: Arc::new(Breaker::new(name.clone(), metrics.circuit_open.clone())),
-            behalf: Behalf { number: shared.number(), tls: tls.get(host).unwrap_or(system_tls).clone(), metrics },
+            profile: ClientProfile {
+                number: shared.next_number(),
+                tls: tls.get(host).unwrap_or(system_tls).clone(),
+                metrics,
+            },
             name,
         });
-        known.sites.insert(host.to_owned(), site.clone());
+        clients.sites.insert(host.to_owned(), site.clone());
         site
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, Clients> {
         // The maps stay valid after a panic: entries are written whole, and a lost one is recreated.
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -247,8 +258,8 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Returns the base URL and origin for requests to `host`.
-fn base(host: &str, own: Option<&HostConfig>) -> Option<(Url, Origin)> {
-    let url = match own.and_then(|own| own.base_url.clone()) {
+fn base(host: &str, host_config: Option<&HostConfig>) -> Option<(Url, Origin)> {
+    let url = match host_config.and_then(|host_config| host_config.base_url.clone()) {
         Some(url) => url,
         None => Url::parse(&format!("https://{}/", authority(host)?)).ok()?,
     };

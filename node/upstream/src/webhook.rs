@@ -11,10 +11,12 @@ use url::Url;
 
 use crate::{
     HttpError,
-    destinations::Named,
-    origin::Origin,
-    session::Shared,
-    wire::{Behalf, Outgoing},
+    net::{
+        destinations::NamedBy,
+        http_client::{ClientProfile, OutgoingRequest},
+        origin::Origin,
+    },
+    session::SharedState,
 };
 
 /// The signature header: `t=<Unix seconds>,v1=<hex HMAC-SHA256>`, computed over the seconds, a dot and the body.
@@ -23,13 +25,13 @@ const EVENT_ID: &str = "flotilla-event-id";
 
 /// Time limit for connecting, sending and receiving the response headers. A slow receiver should respond before it
 /// processes the event.
-const DEADLINE: Duration = Duration::from_secs(15);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client for webhook receivers. Clones share connections.
 #[derive(Clone)]
 pub struct Webhooks {
-    shared: Arc<Shared>,
-    behalf: Behalf,
+    shared: Arc<SharedState>,
+    profile: ClientProfile,
 }
 
 /// A failed webhook delivery. Errors show only the host of the receiver's URL, because the rest may be secret.
@@ -48,8 +50,8 @@ pub enum WebhookError {
 }
 
 impl Webhooks {
-    pub(crate) fn new(shared: Arc<Shared>, behalf: Behalf) -> Self {
-        Self { shared, behalf }
+    pub(crate) fn new(shared: Arc<SharedState>, profile: ClientProfile) -> Self {
+        Self { shared, profile }
     }
 
     /// Checks that `url` is allowed as a receiver, without contacting it.
@@ -76,9 +78,10 @@ impl Webhooks {
             let signature = signature(secret, self.shared.clock.now().0 / 1000, &event);
             headers.insert(SIGNATURE, HeaderValue::try_from(signature).map_err(|_| WebhookError::Url)?);
         }
-        let outgoing = Outgoing { method: Method::POST, url: &url, origin: &origin, named: Named::Caller, headers };
-        let sent = tokio::time::timeout(DEADLINE, self.shared.wire.send(&self.behalf, outgoing, event)).await;
-        let answer = sent.map_err(|_| WebhookError::TimedOut(DEADLINE))?.map_err(WebhookError::Http)?;
+        let outgoing =
+            OutgoingRequest { method: Method::POST, url: &url, origin: &origin, named_by: NamedBy::Caller, headers };
+        let sent = tokio::time::timeout(DELIVERY_TIMEOUT, self.shared.http.send(&self.profile, outgoing, event)).await;
+        let answer = sent.map_err(|_| WebhookError::TimedOut(DELIVERY_TIMEOUT))?.map_err(WebhookError::Http)?;
         answer.body.discard().await;
         match answer.status {
             status if status.is_success() => Ok(()),
@@ -92,7 +95,7 @@ impl Webhooks {
         if !url.username().is_empty() || url.password().is_some() || url.fragment().is_some() {
             return Err(WebhookError::Url);
         }
-        if !origin.https && !self.shared.wire.lists(&origin) {
+        if !origin.https && !self.shared.http.lists(&origin) {
             return Err(WebhookError::Plain);
         }
         Ok((url, origin))
@@ -111,8 +114,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_what_the_document_says() {
-        // printf '1795373910.{"a":1}' | openssl dgst -sha256 -hmac hush
+    fn a_signature_matches_the_documented_hmac() {
+        // The expected value comes from `printf '1795373910.{"a":1}' | openssl dgst -sha256 -hmac hush`.
         let signed = signature(&Secret::from("hush".to_owned()), 1_795_373_910, br#"{"a":1}"#);
         assert_eq!(signed, "t=1795373910,v1=b47b5cd952132576cf8cd7f4ba418ef88c5db310ee46952f2dec0590b20f5dee");
     }

@@ -1,6 +1,6 @@
-//! F3 and 17: after the faults have ended, every want ends in bytes or in a failure, within a bound.
+//! Fill property F3 and invariant 17: once the faults have ended, every pull succeeds or fails within a bounded time.
 
-use crate::world::{PROGRESS, World};
+use crate::world::{PROGRESS_TIMEOUT, World};
 
 pub fn check(world: &World) -> Result<(), String> {
     let Some(healed_at) = world.healed_at else { return Ok(()) };
@@ -8,7 +8,7 @@ pub fn check(world: &World) -> Result<(), String> {
         let Some((ended_at, end)) = pull.end() else {
             return Err(format!("F3: a pull of {} from {} never ends", pull.digest, pull.node));
         };
-        let bound = pull.began_at.max(healed_at) + PROGRESS;
+        let bound = pull.began_at.max(healed_at) + PROGRESS_TIMEOUT;
         if ended_at > bound {
             return Err(format!("F3: a pull of {} from {} ended late: {end:?}", pull.digest, pull.node));
         }

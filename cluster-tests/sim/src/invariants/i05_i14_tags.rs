@@ -1,8 +1,8 @@
-//! 5 and 14: a frozen tag stays where it is, and an import moves a tag only from the version that it read before it asked
-//! upstream, whoever froze, deleted or imported meanwhile.
+//! Invariants 5 and 14: an immutable tag never moves. An import moves a tag only if the tag still has the version that
+//! the import read before it asked the upstream.
 
 use crate::world::World;
 
 pub fn check(world: &World) -> Result<(), String> {
-    world.around.order.judge().violation().map_or(Ok(()), Err)
+    world.env.raft.tag_checker().violation().map_or(Ok(()), Err)
 }

@@ -1,20 +1,20 @@
-//! 7: what a replication rule promised is there and stays: from the moment on in which an image counts as complete in a region,
-//! as many nodes there have each of its blobs as a region has copies. A node that is away comes back with what it had.
+//! Invariant 7: from the moment an image is reported as replicated to a region, that region has the required number of
+//! copies of each of its blobs. A node that is down counts as having its copy, because it returns with its disk.
 
 use flotilla_state::ReplicationState;
 use flotilla_transfer::COPIES;
 
 use crate::{push, world::World};
 
-/// A blob that a disk has damaged counts only once `is_repaired`.
+/// Checks every replicated image. Blobs that a disk fault has damaged are skipped unless `is_repaired`.
 pub async fn check(world: &World, is_repaired: bool) -> Result<(), String> {
     if world.images.is_empty() {
         return Ok(());
     }
-    // Before the disks are looked at.
+    // Take the view before reading the disks, so that the disks are at least as recent as the view.
     let Some(view) = world.newest_view() else { return Ok(()) };
     for image in &world.images {
-        for region in world.around.layout.regions {
+        for region in world.env.layout.regions {
             let record = view.tables().replication(&push::repository(), &image.digest, region);
             let record = record.map_err(|error| error.to_string())?;
             if record.is_none_or(|record| record.state != ReplicationState::Complete) {
@@ -23,7 +23,7 @@ pub async fn check(world: &World, is_repaired: bool) -> Result<(), String> {
             for blob in image.blobs.iter().filter(|blob| is_repaired || !world.damaged.contains(blob)) {
                 let mut copies = 0;
                 for node in world.nodes_in(region) {
-                    copies += usize::from(world.process(node).is_none() || world.holds(node, blob).await);
+                    copies += usize::from(world.process(node).is_none() || world.has_complete_blob(node, blob).await);
                 }
                 if copies < COPIES {
                     return Err(format!(

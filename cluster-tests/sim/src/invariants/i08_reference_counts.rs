@@ -1,11 +1,11 @@
-//! 8: the counts that collection rests on equal a recount.
+//! Invariant 8: the reference counts that garbage collection relies on match a recount.
 
 use flotilla_oci::Name;
 
 use crate::{links, world::World};
 
 pub fn check(world: &World) -> Result<(), String> {
-    for node in world.living() {
+    for node in world.running_nodes() {
         let Some(process) = &node.process else { continue };
         let view = process.replica.view.load();
         let tables = view.tables();

@@ -1,9 +1,9 @@
-//! 13: what was acknowledged before the question is never answered with "not there".
+//! Invariant 13: a lookup never reports a link as absent if the link was acknowledged before the lookup began.
 
 use crate::world::World;
 
 pub fn check(world: &World) -> Result<(), String> {
-    match world.lookups.iter().find(|lookup| lookup.is_there == Some(true) && lookup.found == Some(false)) {
+    match world.lookups.iter().find(|lookup| lookup.expected == Some(true) && lookup.found == Some(false)) {
         Some(lookup) => Err(format!("13: denied though acknowledged before: {lookup:?}")),
         None => Ok(()),
     }

@@ -1,5 +1,5 @@
-//! 16: what was deleted is not brought back: a link by a fill that began before, a node by itself, content by a node that
-//! returns and still has it.
+//! Invariant 16: deletions are final. An earlier fill must not restore a link, a removed node must not add itself
+//! again, and a returning node must not spread deleted content.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -11,12 +11,12 @@ pub fn check(world: &World) -> Result<(), String> {
 }
 
 pub fn at_the_end(world: &World) -> Result<(), String> {
-    for process in world.living().filter_map(|node| node.process.as_ref()) {
+    for process in world.running_nodes().filter_map(|node| node.process.as_ref()) {
         let view = process.replica.view.load();
         for name in links::repositories() {
             for (digest, _) in &world.blobs {
                 let link = view.tables().link(&name, digest).map_err(|error| error.to_string())?;
-                if world.oracle.knows(&name, digest).is_there == Some(false) && link.is_some() {
+                if world.oracle.expected_link(&name, digest).is_there == Some(false) && link.is_some() {
                     return Err(format!("16: {} links {digest} to {name} again", process.replica.node));
                 }
             }
@@ -26,12 +26,12 @@ pub fn at_the_end(world: &World) -> Result<(), String> {
 }
 
 pub fn after_deletion(world: &World, away: NodeId) -> Result<(), String> {
-    for process in world.living().filter_map(|node| node.process.as_ref()) {
+    for process in world.running_nodes().filter_map(|node| node.process.as_ref()) {
         let (view, node) = (process.replica.view.load(), process.replica.node);
         if view.cluster.get(away).is_none_or(|away| !away.record.state.is_gone()) {
             return Err(format!("16: {away} was removed, and is back for {node}"));
         }
-        // Whoever asks for the tag now makes its repository anew.
+        // The tag's repository is not checked, because any validation of the tag creates it again.
         for name in links::repositories().chain([push::repository()]) {
             if view.tables().repository(&name).map_err(|error| error.to_string())?.is_some() {
                 return Err(format!("16: {name} was deleted, and is back on {node}"));
@@ -41,11 +41,11 @@ pub fn after_deletion(world: &World, away: NodeId) -> Result<(), String> {
     Ok(())
 }
 
-/// Nobody has any of these, but for one node.
-pub async fn on_disks(world: &World, digests: &[Digest], but: Option<NodeId>) -> Result<(), String> {
-    for node in world.living().map(|node| node.id).filter(|node| Some(*node) != but) {
+/// Checks that no running node other than `except` stores any of `digests`.
+pub async fn on_disks(world: &World, digests: &[Digest], except: Option<NodeId>) -> Result<(), String> {
+    for node in world.running_nodes().map(|node| node.id).filter(|node| Some(*node) != except) {
         for digest in digests {
-            if world.holds(node, digest).await {
+            if world.has_complete_blob(node, digest).await {
                 return Err(format!("16: {digest} was deleted, and {node} has it"));
             }
         }

@@ -5,25 +5,25 @@ use cluster_tests::{Flotilla, Image, Upstream, aws::Aws};
 
 use crate::{
     Effort, load,
-    servers::in_front_of,
+    servers::start_with_upstream,
     table::{Bound, Table},
-    weigh::{Asked, in_turn},
+    weigh::{Workload, measure_workloads},
 };
 
 pub const REPOSITORY: &str = "docker-hub/library/app";
-/// Of an image there.
+/// The path of a manifest in [`REPOSITORY`].
 pub const MANIFEST: &str = "/v2/docker-hub/library/app/manifests/v1";
 
-/// What is compared with: whom nobody has to recognise.
-const NOBODY: &str = "no credentials";
+/// The label of the baseline: a caller that needs no authentication.
+const ANONYMOUS: &str = "no credentials";
 
-/// Sign-in may cost a tenth.
-const LEAST: f64 = 0.9;
-const MOST: f64 = 1.1;
+/// Authentication may lower the request rate, or raise the CPU cost, by at most 10%.
+const MIN_RATE_RATIO: f64 = 0.9;
+const MAX_COST_RATIO: f64 = 1.1;
 
-/// HEAD of a held manifest by its tag, by callers who say in different ways who they are, in turn.
+/// Measures HEAD requests for a cached manifest by tag, with each authentication method.
 pub fn heads(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let (_hub, flotilla) = holding(flotilla);
+    let (_hub, flotilla) = server_with_cached_manifest(flotilla);
     let callers = callers(&flotilla);
     for (name, authorization) in &callers {
         let client = flotilla.client();
@@ -35,13 +35,13 @@ pub fn heads(flotilla: &Path, effort: Effort, table: &mut Table) {
         .iter()
         .map(|(name, authorization)| {
             let request = load::request("HEAD", address, MANIFEST, authorization.as_deref());
-            Asked { name, server: &flotilla, request }
+            Workload { name, server: &flotilla, request }
         })
         .collect();
-    let (mut rate, mut cost) = in_turn("manifest HEAD by tag", &all, effort);
-    for (name, _) in callers.iter().filter(|(name, _)| *name != NOBODY) {
-        rate.hold(name, NOBODY, Bound::Least(LEAST));
-        cost.hold(name, NOBODY, Bound::Most(MOST));
+    let (mut rate, mut cost) = measure_workloads("manifest HEAD by tag", &all, effort);
+    for (name, _) in callers.iter().filter(|(name, _)| *name != ANONYMOUS) {
+        rate.check_relative(name, ANONYMOUS, Bound::MinRatio(MIN_RATE_RATIO));
+        cost.check_relative(name, ANONYMOUS, Bound::MaxRatio(MAX_COST_RATIO));
     }
     table.add(rate);
     table.add(cost);
@@ -51,16 +51,16 @@ pub fn heads(flotilla: &Path, effort: Effort, table: &mut Table) {
     );
 }
 
-/// A server that holds [`MANIFEST`], with its upstream.
-pub fn holding(program: &Path) -> (Upstream, Flotilla) {
+/// Starts an upstream and a server that has cached [`MANIFEST`].
+pub fn server_with_cached_manifest(program: &Path) -> (Upstream, Flotilla) {
     let hub = Upstream::start();
     hub.put("library/app", "v1", &Image::oci(1, &[1000]));
-    let flotilla = in_front_of(program, &hub.url());
+    let flotilla = start_with_upstream(program, &hub.url());
     assert_eq!(flotilla.client().get(MANIFEST).status, 200, "it is held from here on");
     (hub, flotilla)
 }
 
-/// Value of `Authorization` by how a caller signs in.
+/// Returns the label and the `Authorization` header of each authentication method.
 fn callers(flotilla: &Flotilla) -> Vec<(&'static str, Option<String>)> {
     let root = Aws::root(flotilla);
     let key = basic(&root.access_key_id, &root.secret);
@@ -69,14 +69,14 @@ fn callers(flotilla: &Flotilla) -> Vec<(&'static str, Option<String>)> {
     let token = flotilla.client().with("Authorization", &key).get(&realm).json();
     let bearer = format!("Bearer {}", token["token"].as_str().expect("a token"));
     vec![
-        (NOBODY, None),
+        (ANONYMOUS, None),
         ("Basic, access key", Some(key)),
         ("Basic, login token", Some(login)),
         ("Bearer token", Some(bearer)),
     ]
 }
 
-/// Value of `Authorization`.
+/// Returns the `Authorization` header value for Basic authentication.
 pub fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
 }

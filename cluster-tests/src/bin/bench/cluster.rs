@@ -1,4 +1,5 @@
-//! `bench cluster`: what several nodes cost against one. All of them, their clients and the upstream share the machine.
+//! `bench cluster`: measures the overhead of several nodes compared with one. The nodes, the clients and the upstream
+//! all run on this machine.
 
 pub mod filling;
 pub mod growth;
@@ -13,10 +14,10 @@ use serde_json::json;
 
 use crate::Case;
 
-/// The host that the rule `docker-hub` stands for.
+/// The upstream host of the `docker-hub` rule.
 const DOCKER_HUB: &str = "registry-1.docker.io";
 const REPOSITORY: &str = "docker-hub/library/app";
-/// One machine stands for thousands.
+/// Disables the rate limit for anonymous clients, because all the load comes from one address.
 const UNLIMITED: &str = "[limits.anonymous]\nmisses_per_minute = \"unlimited\"";
 
 pub const CASES: &[(&str, Case)] = &[
@@ -27,18 +28,18 @@ pub const CASES: &[(&str, Case)] = &[
     ("memory", reads::memory),
 ];
 
-/// Three nodes in front of a hub that holds `image`.
-fn three(flotilla: &Path, image: &Image) -> (Upstream, Cluster) {
-    several(flotilla, image, 3)
+/// Starts a three-node cluster whose upstream has `image`.
+fn start_three_nodes(flotilla: &Path, image: &Image) -> (Upstream, Cluster) {
+    start_nodes(flotilla, image, 3)
 }
 
-/// As [`three`], of as many nodes as are wanted.
-pub fn several(flotilla: &Path, image: &Image, nodes: usize) -> (Upstream, Cluster) {
-    in_front_of_hub(Builder::new(flotilla, nodes), image)
+/// Starts a cluster of `nodes` nodes whose upstream has `image`.
+pub fn start_nodes(flotilla: &Path, image: &Image, nodes: usize) -> (Upstream, Cluster) {
+    start_with_hub(Builder::new(flotilla, nodes), image)
 }
 
-/// The cluster of `builder`, in front of a hub that holds `image`.
-pub fn in_front_of_hub(builder: Builder, image: &Image) -> (Upstream, Cluster) {
+/// Starts an upstream that has `image`, and the cluster of `builder` with a cache rule for that upstream.
+pub fn start_with_hub(builder: Builder, image: &Image) -> (Upstream, Cluster) {
     let hub = Upstream::start();
     hub.put("library/app", "v1", image);
     let cluster = builder.upstream(DOCKER_HUB, &hub).config(UNLIMITED).start();

@@ -1,4 +1,4 @@
-//! `bench control`: what the AWS API takes, and what the policies of a caller add to his pulls.
+//! `bench control`: measures the throughput of the AWS API, and the overhead that a caller's policies add to pulls.
 
 mod calls;
 mod policies;

@@ -1,4 +1,5 @@
-//! A cold pull of an image of many small layers from a distant upstream, against the same pull without a cache.
+//! Measures a cold pull of an image with many small layers from a distant upstream, compared with the same pull without
+//! a cache.
 
 use std::{
     path::Path,
@@ -16,15 +17,16 @@ use serde_json::json;
 
 use crate::{
     Effort, load,
-    machine::settle,
+    machine::sync_disks,
     table::{Bound, Row, Table, median},
 };
 
 const LAYERS: [u64; 40] = [200_000; 40];
-/// Docker's default.
-const AT_ONCE: usize = 3;
+/// The number of parallel layer downloads, which is Docker's default.
+const PARALLEL_DOWNLOADS: usize = 3;
 const ROUND_TRIP: Duration = Duration::from_millis(50);
-/// A built-in host, and one that has to prove each blob by sending it.
+/// The rule prefix and host of two upstreams: a trusted built-in host, and an added host that must prove each blob by
+/// sending it.
 const HOSTS: [(&str, &str); 2] = [("built-in", "registry-1.docker.io"), ("added", "registry.example")];
 
 pub fn cold_image(flotilla: &Path, effort: Effort, table: &mut Table) {
@@ -42,26 +44,26 @@ pub fn cold_image(flotilla: &Path, effort: Effort, table: &mut Table) {
                 seed += 1_000;
                 let (image, name) = (Image::oci(seed, &LAYERS), format!("bench/image-{seed}"));
                 upstream.put(&name, "v1", &image);
-                settle();
+                sync_disks();
                 direct.push(pull(Client::new(&upstream.url()), &name, &image));
                 cached.push(pull(cluster.client(round % nodes), &format!("{prefix}/{name}"), &image));
             }
             let mut row = Row::new(format!("cold image of 40 layers, {nodes} node(s), {prefix} host"), "s");
             row.figure("direct", median(&direct), 3, String::new());
             row.figure("flotilla", median(&cached), 3, String::new());
-            row.hold("flotilla", "direct", Bound::Most(0.6));
+            row.check_relative("flotilla", "direct", Bound::MaxRatio(0.6));
             table.add(row);
         }
     }
 }
 
-/// Pulls the manifest and then the blobs, a few at a time. Returns the seconds that it took.
+/// Pulls the manifest and then the blobs, a few at a time. Returns the elapsed seconds.
 fn pull(client: Client, repository: &str, image: &Image) -> f64 {
     let client = client.with("Accept", ACCEPT_ALL);
     let (began, next) = (Instant::now(), AtomicUsize::new(0));
     assert_eq!(client.get(&format!("/v2/{repository}/manifests/v1")).status, 200);
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..PARALLEL_DOWNLOADS {
             scope.spawn(|| {
                 let mut buffer = load::buffer();
                 while let Some(blob) = image.blobs.get(next.fetch_add(1, Ordering::Relaxed)) {

@@ -7,26 +7,26 @@ use std::{
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Large enough that system calls do not count, small enough to stay in the processor's cache.
+/// The size of the read buffer: large enough to make system calls negligible, and small enough for the CPU cache.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// For a server that does not answer at all.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to wait for a server that does not respond.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One download: how long until the first byte of the body, and until the last.
+/// The timing of one download: the time to the first body byte, and to the last.
 #[derive(Clone, Copy, Debug)]
 pub struct Download {
     pub first_byte: Duration,
     pub took: Duration,
 }
 
-/// GETs `path` on a connection of its own, and drops the bytes.
+/// Downloads `path` on a new connection and discards the bytes.
 ///
 /// # Errors
-/// When what comes is not a whole answer with status 200.
+/// Fails unless a complete response with status 200 arrives.
 pub fn download(address: SocketAddr, path: &str, buffer: &mut [u8]) -> io::Result<Download> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let start = Instant::now();
     stream.write_all(request("GET", address, path, None).as_bytes())?;
     let mut filled = 0;
@@ -54,7 +54,7 @@ pub fn download(address: SocketAddr, path: &str, buffer: &mut [u8]) -> io::Resul
     Ok(Download { first_byte: first_byte.unwrap_or(took), took })
 }
 
-/// `clients` downloads at once; the time from the first start to the last end.
+/// Runs `clients` downloads in parallel, and returns the time until the last one ends.
 pub fn downloads(address: SocketAddr, path: &str, clients: usize) -> Duration {
     let barrier = Barrier::new(clients + 1);
     std::thread::scope(|scope| {
@@ -80,19 +80,19 @@ pub fn buffer() -> Vec<u8> {
     vec![0; BUFFER_BYTES]
 }
 
-/// What a loop of small requests saw.
+/// The throughput and tail latency of a series of small requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Rate {
     pub per_second: f64,
     pub p99: Duration,
 }
 
-/// Requests one after the other on each of `connections`, for `duration`, from one thread.
+/// Sends requests back to back on each of `connections` connections for `duration`, all from one thread.
 pub fn requests(address: SocketAddr, method: &'static str, path: &str, connections: usize, duration: Duration) -> Rate {
     repeat(address, &request(method, address, path, None), connections, duration)
 }
 
-/// As [`requests`], of a request that is given as it goes over the wire.
+/// Like [`requests`], but takes the raw HTTP request.
 pub fn repeat(address: SocketAddr, request: &str, connections: usize, duration: Duration) -> Rate {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let mut latencies = runtime.block_on(async {
@@ -101,7 +101,7 @@ pub fn repeat(address: SocketAddr, request: &str, connections: usize, duration: 
             .collect();
         let mut latencies = Vec::new();
         for task in tasks {
-            let task = tokio::time::timeout(duration + PATIENCE, task).await.expect("a server that answers");
+            let task = tokio::time::timeout(duration + TIMEOUT, task).await.expect("a server that answers");
             latencies.extend(task.expect("a connection does not panic").expect("whole answers"));
         }
         latencies
@@ -111,7 +111,7 @@ pub fn repeat(address: SocketAddr, request: &str, connections: usize, duration: 
     Rate { per_second: latencies.len() as f64 / duration.as_secs_f64(), p99: Duration::from_nanos(p99) }
 }
 
-/// Nanoseconds per request.
+/// Repeats `request` on one connection until `until`. Returns the latency of each request in nanoseconds.
 async fn connection(address: SocketAddr, request: String, until: Instant) -> io::Result<Vec<u64>> {
     let no_body = request.starts_with("HEAD ");
     let mut stream = tokio::net::TcpStream::connect(address).await?;
@@ -140,21 +140,21 @@ async fn connection(address: SocketAddr, request: String, until: Instant) -> io:
     }
 }
 
-/// `authorization` is the value of that header.
+/// Formats a raw HTTP request. `authorization` is the value of the `Authorization` header.
 pub fn request(method: &str, address: SocketAddr, path: &str, authorization: Option<&str>) -> String {
     let accept = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, */*";
     let authorization = authorization.map(|value| format!("Authorization: {value}\r\n")).unwrap_or_default();
     format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nAccept: {accept}\r\n{authorization}\r\n")
 }
 
-/// What of the head matters here.
+/// The lengths of a response's head and body.
 struct Head {
     len_bytes: usize,
     body_bytes: u64,
 }
 
 impl Head {
-    /// `None` while it is not whole.
+    /// Parses a response head. Returns `None` if it is still incomplete.
     fn parse(bytes: &[u8]) -> io::Result<Option<Self>> {
         let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else { return Ok(None) };
         let text = std::str::from_utf8(&bytes[..end]).map_err(io::Error::other)?;

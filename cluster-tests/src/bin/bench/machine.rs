@@ -1,7 +1,7 @@
 use std::{fs, process::Command};
 
-/// What was measured on, in a line.
-pub fn shape() -> String {
+/// Returns a one-line description of this machine.
+pub fn describe() -> String {
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("\t: unknown");
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -13,12 +13,12 @@ pub fn shape() -> String {
     format!("{cores} cores ({model}), {} GiB, Linux {}, loopback", kib.unwrap_or(0).div_ceil(1 << 20), kernel.trim())
 }
 
-/// Has everything written that others left: it must not be written back while something is measured.
-pub fn settle() {
+/// Flushes dirty pages to disk, so that their writeback does not disturb the next measurement.
+pub fn sync_disks() {
     let _ = Command::new("sync").status();
 }
 
-/// Processor seconds that the process and its children have used so far.
+/// Returns the CPU seconds that the process and its running children have used so far.
 pub fn cpu_seconds(pid: u32) -> f64 {
     // USER_HZ is 100 on every Linux that Rust runs on.
     const TICKS_PER_SECOND: f64 = 100.0;
@@ -37,7 +37,7 @@ struct Stat {
 
 fn stat(pid: u32) -> Option<Stat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in brackets may contain anything; what follows it are numbers (proc(5)).
+    // Split after the command name, which is in parentheses and may contain any character. See proc(5).
     let fields: Vec<_> = text.rsplit_once(") ")?.1.split(' ').collect();
     let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
     Some(Stat { pid, parent: u32::try_from(number(1)?).ok()?, ticks: number(11)? + number(12)? })

@@ -1,15 +1,18 @@
-//! `cargo run --release -p cluster-tests --bin bench -- pull`: how fast pulls are, as ratios to Debian's docker-registry and
-//! nginx on the same machine, in one run. `-- access`: what sign-in adds to a request. `-- cluster`: what several nodes cost
-//! against one. `-- growth`: what a large state costs. `-- control`: signed calls, policies, templates. `-- push`: what clients
-//! send, and lists of much. `-- regions`: what a slow link between two regions is used for, and the loss of one.
+//! The benchmark. Run it with `cargo run --release -p cluster-tests --bin bench -- GROUP`, where `GROUP` is one of:
+//! - `pull`: pull speed, relative to Debian's docker-registry and nginx on the same machine.
+//! - `access`: the overhead of authentication.
+//! - `cluster`: the overhead of several nodes compared with one.
+//! - `growth`: the cost of a large state.
+//! - `control`: signed API calls, policies and templates.
+//! - `push`: pushes, long listings, and startup with many blobs.
+//! - `regions`: the use of a slow link between two regions, and the loss of a region.
 //!
-//! `--quick` shows that it works. Cases can be asked for by their names, as in `-- push images start`; without arguments it
-//! lists them. Each says what it found as soon as it has it.
+//! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
+//! arguments the program lists them. Each result is printed as soon as it is measured.
 //!
-//! What is compared is measured in turn, round by round, so that a machine that changes its mind changes it for all; each
-//! figure is the median of its rounds. The load comes from this process, which shares the machine's cores with what it
-//! measures: it reads into a fixed buffer and looks at nothing it does not need. Every server is asked first for the
-//! right bytes, by digest.
+//! Compared servers take turns in each round, so that changes in the machine's speed affect all of them. Each figure is
+//! the median of its rounds. This process generates the load and shares the CPU with the servers, so it reads into a
+//! fixed buffer and parses as little as possible. Each server's content is verified once before the measurement.
 
 #![expect(clippy::print_stdout, reason = "the table is the product")]
 
@@ -34,7 +37,7 @@ use std::{
 
 use table::Table;
 
-/// What is measured together, with the binary to measure.
+/// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
 const ALL: [(&str, &[(&str, Case)]); 7] = [
@@ -47,21 +50,21 @@ const ALL: [(&str, &[(&str, Case)]); 7] = [
     ("regions", regions::CASES),
 ];
 
-/// How much is measured.
+/// The sizes and durations of the measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
     pub rounds: usize,
     pub blob_bytes: u64,
     pub manifest_seconds: u64,
-    /// How many there are when a read is measured.
+    /// The tag counts at which manifest reads are measured.
     pub tags: &'static [usize],
-    /// Small ones that are pushed.
+    /// The number of small images to push.
     pub images: usize,
-    /// Tags of a repository, and repositories, that are listed.
+    /// The number of tags or repositories in the listing cases.
     pub listed: usize,
-    /// Blobs that a node holds when it starts.
-    pub held: usize,
-    /// Of a load that goes on.
+    /// The number of stored blobs in the startup case.
+    pub stored_blobs: usize,
+    /// The duration of the sustained load.
     pub steady_seconds: u64,
 }
 
@@ -73,10 +76,10 @@ impl Effort {
         tags: &[1_000, 100_000, 1_000_000],
         images: 1_000,
         listed: 100_000,
-        held: 1_000_000,
+        stored_blobs: 1_000_000,
         steady_seconds: 600,
     };
-    /// To see that the benchmark works, not how fast anything is.
+    /// Small sizes that only check that the benchmark works.
     const QUICK: Self = Self {
         rounds: 2,
         blob_bytes: 256 << 20,
@@ -84,7 +87,7 @@ impl Effort {
         tags: &[1_000, 10_000],
         images: 100,
         listed: 5_000,
-        held: 10_000,
+        stored_blobs: 10_000,
         steady_seconds: 60,
     };
 }
@@ -96,10 +99,10 @@ fn main() -> ExitCode {
         [option] if option == "--quick" => Some(Effort::QUICK),
         _ => None,
     };
-    let (Some(effort), Some(cases)) = (effort, chosen(&names)) else {
+    let (Some(effort), Some(cases)) = (effort, select_cases(&names)) else {
         println!("usage: bench WHAT [CASE…] [--quick]");
-        for (what, cases) in ALL {
-            println!("  {what}: {}", cases.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
+        for (group, cases) in ALL {
+            println!("  {group}: {}", cases.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
         }
         return ExitCode::from(64);
     };
@@ -107,7 +110,7 @@ fn main() -> ExitCode {
         println!("flotilla does not build");
         return ExitCode::FAILURE;
     };
-    println!("{}\n", machine::shape());
+    println!("{}\n", machine::describe());
     if cfg!(debug_assertions) {
         println!("a debug build: only whether it works can be seen\n");
     }
@@ -119,10 +122,11 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// All cases of the first name, or those that are named behind it; `None` when there is no such one.
-fn chosen(names: &[String]) -> Option<Vec<Case>> {
-    let (what, names) = names.split_first()?;
-    let (_, cases) = ALL.into_iter().find(|(known, _)| known == what)?;
+/// Returns the selected cases. The first name is a group, and any further names select cases from it. Returns `None` if
+/// a name is unknown.
+fn select_cases(names: &[String]) -> Option<Vec<Case>> {
+    let (group, names) = names.split_first()?;
+    let (_, cases) = ALL.into_iter().find(|(known, _)| known == group)?;
     if names.is_empty() {
         return Some(cases.iter().map(|(_, case)| *case).collect());
     }
@@ -140,7 +144,8 @@ fn pull(flotilla: &Path, effort: Effort, table: &mut Table) {
     cold::pulls(&servers, effort, flotilla, table);
 }
 
-/// Builds the binary that users run, as this program was built, and says where it is: `cargo run` builds only this one.
+/// Builds the `flotilla` binary with the same profile as this program, and returns its path. `cargo run` builds only
+/// the benchmark itself.
 fn build() -> Option<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let profile = if cfg!(debug_assertions) { "dev" } else { "release" };

@@ -1,4 +1,5 @@
-//! `bench push`: what clients send, beside docker-registry, and what a node does that holds much.
+//! `bench push`: measures pushes compared with docker-registry, and listing and startup times on a node with much
+//! content.
 
 mod blobs;
 mod images;
@@ -7,16 +8,16 @@ mod sender;
 mod server;
 mod start;
 
-pub use sender::Sender;
+pub use sender::Pusher;
 
 use crate::Case;
 
 pub const REPOSITORY: &str = "own/bench";
 
 pub const CASES: &[(&str, Case)] = &[
-    ("blob", blobs::of_one),
-    ("blobs", blobs::of_eight),
-    ("images", images::sent),
+    ("blob", blobs::one_client),
+    ("blobs", blobs::eight_clients),
+    ("images", images::small_images),
     ("tags", lists::tags),
     ("repositories", lists::repositories),
     ("start", start::with_blobs),

@@ -12,18 +12,18 @@ use cluster_tests::{
 };
 use tempfile::TempDir;
 
-/// What is measured, each holding the same image.
+/// The servers to compare. All of them store the same image.
 pub struct Servers {
     pub image: Image,
     flotilla: Flotilla,
-    /// The binary that `FLOTILLA_RELEASED` names, if any.
+    /// A server running the binary that `FLOTILLA_RELEASED` names, if that is set.
     release: Option<Flotilla>,
-    /// Also the upstream of every cold pull.
+    /// docker-registry, if installed. It is also the upstream for cold pulls.
     registry: Option<Registry>,
     nginx: Option<(Nginx, TempDir)>,
 }
 
-/// One of them.
+/// The address, process id and request paths of one server to measure.
 pub struct Target {
     pub name: &'static str,
     pub address: SocketAddr,
@@ -38,26 +38,28 @@ pub const REGISTRY: &str = "docker-registry";
 pub const NGINX: &str = "nginx";
 
 impl Servers {
-    /// Starts what is installed, and asks each for the right bytes.
+    /// Starts every installed server, and checks that each serves the right bytes.
     pub fn start(flotilla: &Path, blob_bytes: u64) -> Self {
         let image = Image::oci(1, &[blob_bytes]);
         let registry = Registry::find().map(|tool| Registry::start(&tool));
         if let Some(registry) = &registry {
             registry.push("bench/image", "v1", &image);
         }
-        // Without docker-registry the scripted upstream fills the cache; it is not measured then.
+        // If docker-registry is not installed, the scripted upstream fills the cache instead. That upstream is never
+        // measured.
         let scripted = cluster_tests::Upstream::start();
         scripted.put("bench/image", "v1", &image);
         let upstream = registry.as_ref().map_or_else(|| scripted.url(), Registry::url);
-        let flotilla = in_front_of(flotilla, &upstream);
-        let release = std::env::var_os("FLOTILLA_RELEASED").map(|program| in_front_of(program.as_ref(), &upstream));
-        let nginx = Nginx::find().map(|tool| files(&tool, &image));
+        let flotilla = start_with_upstream(flotilla, &upstream);
+        let release =
+            std::env::var_os("FLOTILLA_RELEASED").map(|program| start_with_upstream(program.as_ref(), &upstream));
+        let nginx = Nginx::find().map(|tool| start_nginx(&tool, &image));
         let servers = Self { image, flotilla, release, registry, nginx };
         for target in servers.targets() {
             let client = Client::new(&format!("http://{}", target.address));
             client.get(&target.manifest_path);
             let fetched = client.fetch(&target.blob_path, &[]);
-            let right = fetched.is(&servers.image.layers()[0]);
+            let right = fetched.matches(&servers.image.layers()[0]);
             assert!(right, "{} does not serve the right bytes: {fetched:?}", target.name);
         }
         servers
@@ -84,13 +86,13 @@ impl Servers {
     }
 }
 
-/// A fresh server whose Docker Hub is `upstream`.
-pub fn in_front_of(program: &Path, upstream: &str) -> Flotilla {
+/// Starts a new server that uses `upstream` as Docker Hub.
+pub fn start_with_upstream(program: &Path, upstream: &str) -> Flotilla {
     Builder::new(program).upstream_url("registry-1.docker.io", upstream).start()
 }
 
-/// nginx over the same paths: the blob and the manifest as files.
-fn files(tool: &Tool, image: &Image) -> (Nginx, TempDir) {
+/// Starts nginx, serving the image's blob and manifest as static files at their registry paths.
+fn start_nginx(tool: &Tool, image: &Image) -> (Nginx, TempDir) {
     let root = TempDir::new().expect("a temporary folder");
     let at = |path: &str| {
         let file = root.path().join(path);

@@ -1,21 +1,21 @@
 use std::fmt;
 
-/// What a ratio, or a difference, must be.
+/// A target for one figure relative to another.
 #[derive(Clone, Copy, Debug)]
 pub enum Bound {
-    /// First divided by second.
-    Least(f64),
-    Most(f64),
-    /// First minus second, in the row's unit.
-    MostPlus(f64),
+    /// The minimum ratio of the first figure to the second.
+    MinRatio(f64),
+    MaxRatio(f64),
+    /// The maximum amount by which the first figure may exceed the second, in the row's unit.
+    MaxExcess(f64),
 }
 
-/// A case: the median of each server, and what it is held against.
+/// The results of one case: a figure for each server, and whether the targets were met.
 pub struct Row {
     case: String,
     unit: &'static str,
     figures: Vec<(String, f64, String)>,
-    verdicts: Vec<String>,
+    checks: Vec<String>,
 }
 
 #[derive(Default)]
@@ -24,8 +24,10 @@ pub struct Table {
     notes: Vec<String>,
 }
 
+/// Returns the median of `values`.
+///
 /// # Panics
-/// When there are no values: a case that was not measured has no figure.
+/// If `values` is empty.
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -35,48 +37,49 @@ pub fn median(values: &[f64]) -> f64 {
 
 impl Row {
     pub const fn new(case: String, unit: &'static str) -> Self {
-        Self { case, unit, figures: Vec::new(), verdicts: Vec::new() }
+        Self { case, unit, figures: Vec::new(), checks: Vec::new() }
     }
 
-    pub fn figure(&mut self, server: &str, value: f64, decimals: usize, beside: String) {
-        let beside = if beside.is_empty() { beside } else { format!(" ({beside})") };
-        self.figures.push((server.to_owned(), value, format!("{server} {value:.decimals$}{beside}")));
+    pub fn figure(&mut self, server: &str, value: f64, decimals: usize, remark: String) {
+        let remark = if remark.is_empty() { remark } else { format!(" ({remark})") };
+        self.figures.push((server.to_owned(), value, format!("{server} {value:.decimals$}{remark}")));
     }
 
-    /// Says whether `server` is where it should be with respect to `other`; nothing when one was not measured.
-    pub fn hold(&mut self, server: &str, other: &str, bound: Bound) {
+    /// Records whether the figure of `server` meets `bound` relative to that of `other`. Does nothing if either was not
+    /// measured.
+    pub fn check_relative(&mut self, server: &str, other: &str, bound: Bound) {
         let Some((own, others)) = self.pair(server, other) else { return };
         let ratio = own / others;
-        let (met, said) = match bound {
-            Bound::Least(bound) => (ratio >= bound, format!("{ratio:.2} × {other} (≥ {bound})")),
-            Bound::Most(bound) => (ratio <= bound, format!("{ratio:.2} × {other} (≤ {bound})")),
-            Bound::MostPlus(bound) => {
+        let (met, text) = match bound {
+            Bound::MinRatio(bound) => (ratio >= bound, format!("{ratio:.2} × {other} (≥ {bound})")),
+            Bound::MaxRatio(bound) => (ratio <= bound, format!("{ratio:.2} × {other} (≤ {bound})")),
+            Bound::MaxExcess(bound) => {
                 (own - others <= bound, format!("{other} {:+.1} {} (≤ +{bound})", own - others, self.unit))
             }
         };
-        self.verdicts.push(format!("{} {said}", if met { "pass" } else { "**miss**" }));
+        self.checks.push(format!("{} {text}", if met { "pass" } else { "**miss**" }));
     }
 
-    /// Says whether `server` is at most `most`, in the row's unit.
-    pub fn limit(&mut self, server: &str, most: f64) {
+    /// Records whether the figure of `server` is at most `max`, in the row's unit.
+    pub fn check_at_most(&mut self, server: &str, max: f64) {
         if let Some((_, value, _)) = self.figures.iter().find(|(known, ..)| known == server) {
-            let met = if *value <= most { "pass" } else { "**miss**" };
-            self.verdicts.push(format!("{met} {value:.2} {} (≤ {most})", self.unit));
+            let met = if *value <= max { "pass" } else { "**miss**" };
+            self.checks.push(format!("{met} {value:.2} {} (≤ {max})", self.unit));
         }
     }
 
-    /// Says whether `server` is at least `least`, in the row's unit.
-    pub fn reach(&mut self, server: &str, least: f64) {
+    /// Records whether the figure of `server` is at least `min`, in the row's unit.
+    pub fn check_at_least(&mut self, server: &str, min: f64) {
         if let Some((_, value, _)) = self.figures.iter().find(|(known, ..)| known == server) {
-            let met = if *value >= least { "pass" } else { "**miss**" };
-            self.verdicts.push(format!("{met} {value:.0} {} (≥ {least})", self.unit));
+            let met = if *value >= min { "pass" } else { "**miss**" };
+            self.checks.push(format!("{met} {value:.0} {} (≥ {min})", self.unit));
         }
     }
 
-    /// Says the ratio of two others, for comparison.
+    /// Records the ratio of two figures for information, without a target.
     pub fn compare(&mut self, server: &str, other: &str) {
         if let Some((own, others)) = self.pair(server, other) {
-            self.verdicts.push(format!("for comparison {server} {:.2} × {other}", own / others));
+            self.checks.push(format!("for comparison {server} {:.2} × {other}", own / others));
         }
     }
 
@@ -87,13 +90,13 @@ impl Row {
 }
 
 impl Table {
-    /// Shows the row at once, too: a whole table takes many minutes.
+    /// Adds a row and also prints it immediately, because the full table takes many minutes.
     pub fn add(&mut self, row: Row) {
         println!("{row}");
         self.rows.push(row);
     }
 
-    /// Once, however many cases say it.
+    /// Adds a footnote, unless the table already has it.
     pub fn note(&mut self, note: String) {
         if !self.notes.contains(&note) {
             self.notes.push(note);
@@ -104,7 +107,7 @@ impl Table {
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let figures: Vec<_> = self.figures.iter().map(|(_, _, text)| text.as_str()).collect();
-        write!(f, "| {} | {} | {} | {} |", self.case, self.unit, figures.join(" · "), self.verdicts.join(" · "))
+        write!(f, "| {} | {} | {} | {} |", self.case, self.unit, figures.join(" · "), self.checks.join(" · "))
     }
 }
 
@@ -121,30 +124,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_are_of_the_middle() {
+    fn median_handles_odd_and_even_lengths() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), 2.5);
     }
 
     #[test]
-    fn verdicts_say_pass_and_miss() {
+    fn checks_report_pass_or_miss() {
         let mut row = Row::new("case".into(), "s");
         for (name, value) in [("a", 2.0), ("b", 1.0)] {
             row.figure(name, value, 1, String::new());
         }
-        row.hold("a", "b", Bound::Least(1.5));
-        row.hold("a", "b", Bound::Most(1.5));
-        row.hold("a", "b", Bound::MostPlus(5.0));
-        row.hold("a", "absent", Bound::Most(1.0));
-        assert_eq!(row.verdicts.len(), 3);
-        row.limit("a", 1.0);
-        assert!(row.verdicts[3].starts_with("**miss** 2.00 s"));
-        row.reach("a", 2.0);
-        assert_eq!(row.verdicts[4], "pass 2 s (≥ 2)");
+        row.check_relative("a", "b", Bound::MinRatio(1.5));
+        row.check_relative("a", "b", Bound::MaxRatio(1.5));
+        row.check_relative("a", "b", Bound::MaxExcess(5.0));
+        row.check_relative("a", "absent", Bound::MaxRatio(1.0));
+        assert_eq!(row.checks.len(), 3);
+        row.check_at_most("a", 1.0);
+        assert!(row.checks[3].starts_with("**miss** 2.00 s"));
+        row.check_at_least("a", 2.0);
+        assert_eq!(row.checks[4], "pass 2 s (≥ 2)");
         assert!(
-            row.verdicts[0].starts_with("pass 2.00")
-                && row.verdicts[1].starts_with("**miss**")
-                && row.verdicts[2].starts_with("pass")
+            row.checks[0].starts_with("pass 2.00")
+                && row.checks[1].starts_with("**miss**")
+                && row.checks[2].starts_with("pass")
         );
     }
 }

@@ -7,10 +7,10 @@ use crate::{
     table::{Bound, Row, Table, median},
 };
 
-/// Connections of the manifest load.
+/// The number of connections that request manifests.
 const CONNECTIONS: usize = 64;
 
-/// The blob, held, by `clients` at once.
+/// Measures `clients` parallel downloads of a cached blob.
 pub fn blobs(servers: &Servers, effort: Effort, clients: usize, table: &mut Table) {
     let gib = (effort.blob_bytes * clients as u64) as f64 / f64::from(1 << 30);
     let (mut speeds, mut costs) = (BTreeMap::<_, Vec<f64>>::new(), BTreeMap::<_, Vec<f64>>::new());
@@ -26,13 +26,13 @@ pub fn blobs(servers: &Servers, effort: Effort, clients: usize, table: &mut Tabl
     for (name, speeds) in &speeds {
         row.figure(name, median(speeds), 2, format!("{:.2} CPU s/GiB", median(&costs[name])));
     }
-    row.hold(FLOTILLA, REGISTRY, Bound::Least(1.3));
-    row.hold(FLOTILLA, NGINX, Bound::Least(0.9));
-    row.hold(FLOTILLA, RELEASE, Bound::Least(0.9));
+    row.check_relative(FLOTILLA, REGISTRY, Bound::MinRatio(1.3));
+    row.check_relative(FLOTILLA, NGINX, Bound::MinRatio(0.9));
+    row.check_relative(FLOTILLA, RELEASE, Bound::MinRatio(0.9));
     table.add(row);
 }
 
-/// The manifest by its tag.
+/// Measures the request rate for a cached manifest by tag.
 pub fn manifests(servers: &Servers, effort: Effort, method: &'static str, table: &mut Table) {
     let (mut rates, mut tails) = (BTreeMap::<_, Vec<f64>>::new(), BTreeMap::<_, Vec<f64>>::new());
     for _ in 0..effort.rounds {
@@ -47,7 +47,7 @@ pub fn manifests(servers: &Servers, effort: Effort, method: &'static str, table:
     for (name, rates) in &rates {
         row.figure(name, median(rates), 0, format!("p99 {:.1} ms", median(&tails[name])));
     }
-    row.hold(FLOTILLA, REGISTRY, Bound::Least(10.0));
-    row.hold(FLOTILLA, NGINX, Bound::Least(0.3));
+    row.check_relative(FLOTILLA, REGISTRY, Bound::MinRatio(10.0));
+    row.check_relative(FLOTILLA, NGINX, Bound::MinRatio(0.3));
     table.add(row);
 }

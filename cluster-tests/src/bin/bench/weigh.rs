@@ -1,4 +1,4 @@
-//! Small requests of several kinds, in turn: how many a second, and what each costs the server.
+//! Compares several kinds of small requests by their rate and by the server's CPU time per request.
 
 use std::time::Duration;
 
@@ -12,30 +12,30 @@ use crate::{
 
 pub const CONNECTIONS: usize = 64;
 
-/// What is asked, again and again, and of whom.
-pub struct Asked<'a> {
+/// A request to repeat, and the server to send it to.
+pub struct Workload<'a> {
     pub name: &'a str,
     pub server: &'a Flotilla,
-    /// As it goes over the wire.
+    /// The raw HTTP request.
     pub request: String,
 }
 
-/// Two rows with a figure for each of `all`: requests a second, and the server's processor time for one.
-pub fn in_turn(what: &str, all: &[Asked<'_>], effort: Effort) -> (Row, Row) {
+/// Measures each workload in every round. Returns two rows: requests per second, and the server's CPU time per request.
+pub fn measure_workloads(what: &str, all: &[Workload<'_>], effort: Effort) -> (Row, Row) {
     let duration = Duration::from_secs(effort.manifest_seconds);
     let mut measured = vec![(Vec::new(), Vec::new()); all.len()];
     for _ in 0..effort.rounds {
-        for (Asked { server, request, .. }, (rates, costs)) in all.iter().zip(&mut measured) {
+        for (Workload { server, request, .. }, (rates, costs)) in all.iter().zip(&mut measured) {
             let before = cpu_seconds(server.pid());
             let rate = load::repeat(server.client().address(), request, CONNECTIONS, duration).per_second;
             costs.push((cpu_seconds(server.pid()) - before) / (rate * duration.as_secs_f64()) * 1e6);
             rates.push(rate);
         }
     }
-    let title = |what_of_it| format!("{what}, {CONNECTIONS} connections: {what_of_it}");
+    let title = |metric| format!("{what}, {CONNECTIONS} connections: {metric}");
     let mut rate = Row::new(title("rate"), "requests/s");
     let mut cost = Row::new(title("processor time of the server"), "µs/request");
-    for (Asked { name, .. }, (rates, costs)) in all.iter().zip(&measured) {
+    for (Workload { name, .. }, (rates, costs)) in all.iter().zip(&measured) {
         rate.figure(name, median(rates), 0, String::new());
         cost.figure(name, median(costs), 2, String::new());
     }

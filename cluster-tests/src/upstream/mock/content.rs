@@ -18,11 +18,11 @@ pub(super) const SIGNED_PATH: &str = "/downloads/";
 const SIGNATURE: &str = "signature=a%2Fb%3D&expires=600";
 /// The path that [`Tags::LinkIsInternal`] puts before `/v2/`.
 pub(super) const INTERNAL_PATH: &str = "/repository/docker-proxy";
-/// Manifest GETs that Docker Hub allows an anonymous client in six hours.
+/// The number of manifest GETs that Docker Hub allows an anonymous client in six hours.
 const RATE_LIMIT: u64 = 100;
 
 impl Site {
-    /// Answers `/v2/` followed by `rest`.
+    /// Answers a registry API request. `rest` is the path after `/v2/`.
     pub(super) fn serve(&self, role: Role, head: &Head, rest: &str) -> Answer {
         if rest.is_empty() {
             return self.refuse(head, None).unwrap_or_else(|| Answer::json(200, &json!({})));
@@ -87,12 +87,12 @@ impl Site {
     /// Answers the URL that a blob request was redirected to.
     pub(super) fn signed_blob(&self, role: Role, head: &Head, digest: &str) -> Answer {
         if role == Role::Storage && head.header("authorization").is_some() {
-            return Answer::new(400, Content::held("<Error><Code>InvalidArgument</Code></Error>"));
+            return Answer::new(400, Content::from_bytes("<Error><Code>InvalidArgument</Code></Error>"));
         }
         let refuses_method = head.method == "HEAD" && self.profile.blob_head == BlobHead::SignedForGet;
         let content = lock(&self.signed).get(digest).cloned();
         let Some(content) = content.filter(|_| head.query == SIGNATURE && !refuses_method) else {
-            return Answer::new(403, Content::held("<Error><Code>AccessDenied</Code></Error>"));
+            return Answer::new(403, Content::from_bytes("<Error><Code>AccessDenied</Code></Error>"));
         };
         let mut answer = answer::blob(head, content, true);
         answer.headers.retain(|(name, _)| *name != "Docker-Content-Digest");
@@ -123,7 +123,7 @@ impl Site {
         let has_more = tags.len() > page_size;
         tags.truncate(page_size);
         let content_type = if style == Tags::Ecr { "text/plain; charset=utf-8" } else { "application/json" };
-        let body = Content::held(json!({"name": repository, "tags": tags}).to_string());
+        let body = Content::from_bytes(json!({"name": repository, "tags": tags}).to_string());
         let answer = Answer::new(200, body).with("Content-Type", content_type);
         let Some(last) = tags.last().filter(|_| has_more) else { return answer };
         let path = match style {
@@ -150,12 +150,12 @@ impl Site {
     pub(super) fn referrers_index(&self, repository: &str, subject: &str) -> Content {
         let manifests = lock(&self.referrers).get(&(repository.to_owned(), subject.to_owned())).cloned();
         let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests.unwrap_or_default()});
-        Content::held(index.to_string())
+        Content::from_bytes(index.to_string())
     }
 }
 
-/// A redirect with the small web page that HTTP libraries put into one.
+/// Returns a redirect with a small HTML body, like those that HTTP libraries generate.
 pub(super) fn redirect(status: u16, location: &str) -> Answer {
-    let page = Content::held("<a href=\"#\">Redirect</a>");
+    let page = Content::from_bytes("<a href=\"#\">Redirect</a>");
     Answer::new(status, page).with("Content-Type", "text/html; charset=utf-8").with("Location", location)
 }

@@ -22,7 +22,7 @@ pub(super) const ACCESS_KEY_ID: &str = "AKIAOFTHEMOCK0000000";
 pub(super) struct Issued(HashMap<String, Grant>);
 
 struct Grant {
-    /// Pairs of repository and action.
+    /// The pairs of repository and action that the token allows.
     allowed: Vec<(String, String)>,
     is_expired: bool,
 }
@@ -34,7 +34,7 @@ impl Issued {
 }
 
 impl Site {
-    /// User and password; no two profiles have the same.
+    /// Returns the user and password that this mock accepts. The password differs for each profile.
     pub(super) fn login(&self) -> (&'static str, String) {
         let user = if matches!(self.profile.sign_in, SignIn::Ecr) { "AWS" } else { "robot" };
         (user, format!("password-of-{}", self.profile.name))
@@ -130,7 +130,8 @@ impl Site {
         Answer::json(200, &reply)
     }
 
-    /// Refuses the request unless it may read `repository`, or with `None` ask `/v2/`.
+    /// Returns an error response unless the request may read `repository`. `None` stands for the `/v2/` endpoint
+    /// itself.
     pub(super) fn refuse(&self, head: &Head, repository: Option<&str>) -> Option<Answer> {
         let presented = head.header("authorization");
         let basic =

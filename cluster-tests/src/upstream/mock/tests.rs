@@ -13,13 +13,15 @@ fn mock_of(name: &str) -> Mock {
     Mock::start(PROFILES.iter().find(|profile| profile.name == name).unwrap())
 }
 
-/// A mock that no real client can pull from would prove nothing about the cache.
+/// Validates the mocks with a real client. A mock that real clients cannot pull from would prove nothing about the
+/// cache.
 #[test]
 fn skopeo_pulls_from_the_mocks() {
     let Some(skopeo) = required(find("skopeo"), "skopeo") else { return };
     let folder = TempDir::new().unwrap();
     let image = Image::oci(1, &[5000]);
-    // skopeo does not take its token along in a redirect; the next test has docker pull there.
+    // Skip the profile that redirects everything, because skopeo drops its token on a redirect. The next test covers it
+    // with docker.
     for profile in PROFILES.iter().filter(|profile| profile.forward != Forward::All) {
         let mock = Mock::start(profile);
         let (user, password) = mock.site.login();
@@ -55,7 +57,7 @@ fn docker_pulls_from_the_mock_that_redirects_to_another_sign_in() {
 #[test]
 fn the_kubernetes_mock_redirects_a_blob_that_does_not_exist() {
     let mock = mock_of("k8s");
-    let path = format!("/v2/pause/blobs/{}", Content::held("absent").digest());
+    let path = format!("/v2/pause/blobs/{}", Content::from_bytes("absent").digest());
     let answer = Client::new(&mock.site.url(Role::Registry)).head(&path);
     assert_eq!(answer.status, 307);
     let backend = mock.site.url(Role::Backend);

@@ -1,6 +1,6 @@
-//! Attacks from end to end, with a real secret and an upstream that wants it: by callers without credentials, by a robot
-//! that may pull something else, by an upstream's author, and by whoever writes headers and tokens. `docs/security.md`
-//! lists them.
+//! End-to-end attack tests against a node with a real secret and an upstream that requires it. The attackers are
+//! anonymous callers, a robot with access to other repositories, the author of an upstream image, and clients that
+//! forge headers or tokens. `docs/security.md` lists the attacks.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use cluster_tests::{
@@ -13,10 +13,10 @@ use cluster_tests::{
 use serde_json::{Value, json};
 
 use crate::{
-    access::{robots::Robot, secrets::nowhere, upstream_credentials::signed_in},
+    access::{robots::Robot, secrets::assert_secret_not_leaked, upstream_credentials::signed_in},
     support::{
         common::{APP, DOCKER_HUB, blob_path, client, create_rule, manifest_path, pull, with_image},
-        private_upstream::{PASSWORD, SECRET, Sealed, basic_auth},
+        private_upstream::{PASSWORD, PrivateUpstream, SECRET, basic_auth},
     },
 };
 
@@ -26,117 +26,121 @@ fn repositories(answer: &Response) -> Value {
 }
 
 #[test]
-fn a_rule_with_a_credential_is_shut_to_nobody_and_nobody_is_asked_for_him() {
+fn a_rule_with_a_credential_denies_anonymous_callers_without_contacting_the_upstream() {
     let login = Some(("robot".to_owned(), PASSWORD.to_owned()));
     for auth in [basic_auth(), Auth::Bearer { login, expires_in_seconds: 300, expired_status: 401 }] {
-        let sealed = Sealed::start(4500, auth);
+        let fixture = PrivateUpstream::start(4500, auth);
         let unsigned = |body: &Value| {
             let target = "AmazonEC2ContainerRegistry_V20150921.BatchGetImage";
             let headers = [("Content-Type", "application/x-amz-json-1.1"), ("X-Amz-Target", target)];
-            sealed.flotilla.client().request("POST", "/", &headers, body.to_string().as_bytes())
+            fixture.flotilla.client().request("POST", "/", &headers, body.to_string().as_bytes())
         };
-        let ids = [json!({"imageTag": "latest"}), json!({"imageDigest": sealed.image.digest()})];
-        let shut = || {
-            for asker in [sealed.nobody(), sealed.anonymous_token()] {
-                sealed.shut_to(&asker, &sealed.mirror(), 401);
-                assert_eq!(repositories(&asker.get("/v2/_catalog")), json!([]));
+        let ids = [json!({"imageTag": "latest"}), json!({"imageDigest": fixture.image.digest()})];
+        let assert_private = || {
+            for requester in [fixture.anonymous_client(), fixture.anonymous_token_client()] {
+                fixture.assert_denied(&requester, &fixture.mirror(), 401);
+                assert_eq!(repositories(&requester.get("/v2/_catalog")), json!([]));
             }
             let refused = unsigned(&json!({"repositoryName": APP, "imageIds": ids}));
             assert!(matches!(refused.status, 400 | 403) && !refused.text().contains("imageManifest"), "{refused:?}");
         };
-        shut();
-        assert_eq!(sealed.aws.ecr("DescribeRepositories", &json!({}))["repositories"], json!([]), "nothing was made");
-        sealed.hold();
-        shut();
-        // It is the credential that shuts it: the rule may open it.
-        sealed
+        assert_private();
+        assert_eq!(fixture.aws.ecr("DescribeRepositories", &json!({}))["repositories"], json!([]), "nothing was made");
+        fixture.cache_image();
+        assert_private();
+        // Access was denied only because the rule has a credential. The rule can explicitly allow anonymous pulls.
+        fixture
             .aws
             .flotilla("PutCacheRuleOptions", &json!({"ecrRepositoryPrefix": "docker-hub", "anonymousAllowed": true}));
-        pull(&sealed.nobody(), APP, "latest", &sealed.image);
-        nowhere(&sealed.flotilla, PASSWORD);
+        pull(&fixture.anonymous_client(), APP, "latest", &fixture.image);
+        assert_secret_not_leaked(&fixture.flotilla, PASSWORD);
     }
 }
 
 #[test]
-fn nobody_joins_a_fill_that_somebody_has_begun() {
-    let sealed = Sealed::of(Image::oci(4501, &[8 << 20]), basic_auth());
+fn anonymous_callers_cannot_join_a_running_private_fill() {
+    let fixture = PrivateUpstream::with_image(Image::oci(4501, &[8 << 20]), basic_auth());
     let quay = Upstream::start();
-    quay.put("mallory/app", "v1", &Image::naming(4502, &sealed.image.layers()[0]));
-    let layer = sealed.image.layers()[0].clone();
-    // Never silent for so long that the node asks again.
+    quay.put("mallory/app", "v1", &Image::with_foreign_layer(4502, &fixture.image.layers()[0]));
+    let layer = fixture.image.layers()[0].clone();
+    // Trickle the layer instead of stalling it, so that the node does not time out and send a new request.
     let step = Fault::Trickle { step_bytes: 4096, every: std::time::Duration::from_millis(20) };
-    sealed.hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, step);
-    let mut fill = signed_in(&sealed.flotilla).connect().unwrap();
-    let basic = BASE64_STANDARD.encode(format!("{}:{}", sealed.aws.access_key_id, sealed.aws.secret));
+    fixture.hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, step);
+    let mut fill = signed_in(&fixture.flotilla).connect().unwrap();
+    let basic = BASE64_STANDARD.encode(format!("{}:{}", fixture.aws.access_key_id, fixture.aws.secret));
     let authorization = [("Authorization", &*format!("Basic {basic}"))];
     assert_eq!(fill.send("GET", &blob_path(APP, &layer), &authorization, b"").unwrap().status, 200);
     assert!(fill.read_body(&mut [0; 1000]).unwrap() > 0, "the fill runs");
-    sealed.shut_to(&sealed.nobody(), &sealed.mirror(), 401);
-    sealed.shut_to(&sealed.anonymous_token(), &sealed.mirror(), 401);
+    fixture.assert_denied(&fixture.anonymous_client(), &fixture.mirror(), 401);
+    fixture.assert_denied(&fixture.anonymous_token_client(), &fixture.mirror(), 401);
 }
 
 #[test]
-fn what_came_with_a_credential_stays_shut_whatever_becomes_of_its_rule() {
-    let mut sealed = Sealed::start(4503, basic_auth());
-    sealed.hold();
-    // The end of a node waits for the last link.
-    assert!(sealed.flotilla.terminate().success());
-    sealed.flotilla.start_again();
-    sealed.aws = Aws::root(&sealed.flotilla);
-    let nobody = sealed.nobody();
-    // Open upstream by now: only what is held here is still to be kept from anybody.
-    sealed.hub.set_auth(Auth::None);
-    let shut = |what: &str| {
-        for (_, method, path, _) in sealed.ways(&nobody, &nobody).into_iter().filter(|way| way.2.contains(APP)) {
-            let answer = nobody.request(method, &path, &[], b"");
+fn content_fetched_with_a_credential_stays_private_when_its_rule_changes() {
+    let mut fixture = PrivateUpstream::start(4503, basic_auth());
+    fixture.cache_image();
+    // Restart the node, because a clean shutdown waits until all links are recorded.
+    assert!(fixture.flotilla.terminate().success());
+    fixture.flotilla.start_again();
+    fixture.aws = Aws::root(&fixture.flotilla);
+    let anonymous_client = fixture.anonymous_client();
+    // Make the upstream public. From here on, only the content that was cached with the credential must stay private.
+    fixture.hub.set_auth(Auth::None);
+    let assert_private = |what: &str| {
+        for (_, method, path, _) in
+            fixture.probes(&anonymous_client, &anonymous_client).into_iter().filter(|way| way.2.contains(APP))
+        {
+            let answer = anonymous_client.request(method, &path, &[], b"");
             assert_eq!(answer.status, 401, "{what}: {method} {path}");
         }
-        let listed = repositories(&nobody.get("/v2/_catalog"));
+        let listed = repositories(&anonymous_client.get("/v2/_catalog"));
         assert!(!listed.as_array().unwrap().contains(&json!(APP)), "{what}: {listed}");
-        pull(&signed_in(&sealed.flotilla), APP, "latest", &sealed.image);
+        pull(&signed_in(&fixture.flotilla), APP, "latest", &fixture.image);
     };
-    sealed.drop_rule();
-    shut("the rule is gone");
-    sealed.put_rule(None);
-    shut("another rule without a credential");
-    create_rule(&sealed.aws, "docker-hub/library", DOCKER_HUB);
-    shut("a longer rule");
-    // Another repository of that rule is open, and so is this one when nothing is left of what came before.
-    sealed.drop_rule();
-    sealed.aws.ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "docker-hub/library"}));
-    sealed.put_rule(None);
-    sealed.hub.put("library/open", "latest", &sealed.image);
-    pull(&nobody, "docker-hub/library/open", "latest", &sealed.image);
-    shut("its neighbour is open");
-    sealed.aws.ecr("DeleteRepository", &json!({"repositoryName": APP, "force": true}));
-    pull(&nobody, APP, "latest", &sealed.image);
+    fixture.drop_rule();
+    assert_private("the rule is gone");
+    fixture.put_rule(None);
+    assert_private("another rule without a credential");
+    create_rule(&fixture.aws, "docker-hub/library", DOCKER_HUB);
+    assert_private("a longer rule");
+    // Other repositories of the new rule are public. This one becomes public only after it has been deleted with its
+    // private content.
+    fixture.drop_rule();
+    fixture.aws.ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "docker-hub/library"}));
+    fixture.put_rule(None);
+    fixture.hub.put("library/open", "latest", &fixture.image);
+    pull(&anonymous_client, "docker-hub/library/open", "latest", &fixture.image);
+    assert_private("its neighbour is open");
+    fixture.aws.ecr("DeleteRepository", &json!({"repositoryName": APP, "force": true}));
+    pull(&anonymous_client, APP, "latest", &fixture.image);
 }
 
 #[test]
-fn a_robot_reaches_nothing_but_what_it_is_given() {
-    let sealed = Sealed::start(4504, basic_auth());
-    let robot = Robot::create(&sealed.flotilla, "ci", &["--repositories", "open/*", "docker-hub/library/ap"]);
+fn a_robot_cannot_access_other_repositories_rules_or_secrets() {
+    let fixture = PrivateUpstream::start(4504, basic_auth());
+    let robot = Robot::create(&fixture.flotilla, "ci", &["--repositories", "open/*", "docker-hub/library/ap"]);
     let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("{}:{}", robot.id, robot.secret)));
-    let its = sealed.nobody().with("Authorization", &basic);
-    let mirror = sealed.mirror().with("Authorization", &basic);
-    let aws = Aws { access_key_id: robot.id, secret: robot.secret, ..sealed.aws.clone() };
-    for held in [false, true] {
-        if held {
-            sealed.hold();
+    let as_robot = fixture.anonymous_client().with("Authorization", &basic);
+    let mirror = fixture.mirror().with("Authorization", &basic);
+    let aws = Aws { access_key_id: robot.id, secret: robot.secret, ..fixture.aws.clone() };
+    for is_cached in [false, true] {
+        if is_cached {
+            fixture.cache_image();
         }
-        sealed.shut_to(&its, &mirror, 403);
-        // A token for it says what it is for, not what its holder may.
-        let token = its.get(&format!("/v2/token?scope=repository:{APP}:pull&scope=registry:catalog:*")).json();
-        let bearer = sealed.nobody().with("Authorization", &format!("Bearer {}", token["token"].as_str().unwrap()));
+        fixture.assert_denied(&as_robot, &mirror, 403);
+        // A token's scope only limits the token. It does not grant permissions that the robot lacks.
+        let token = as_robot.get(&format!("/v2/token?scope=repository:{APP}:pull&scope=registry:catalog:*")).json();
+        let bearer =
+            fixture.anonymous_client().with("Authorization", &format!("Bearer {}", token["token"].as_str().unwrap()));
         assert_eq!(bearer.get(&manifest_path(APP, "latest")).status, 403);
-        for asker in [&its, &bearer] {
-            assert_eq!(repositories(&asker.get("/v2/_catalog")), json!([]));
-            // Not even what comes after it.
-            assert_eq!(repositories(&asker.get("/v2/_catalog?n=1&last=a")), json!([]));
+        for requester in [&as_robot, &bearer] {
+            assert_eq!(repositories(&requester.get("/v2/_catalog")), json!([]));
+            // Pagination does not reveal the repository either.
+            assert_eq!(repositories(&requester.get("/v2/_catalog?n=1&last=a")), json!([]));
         }
         let arn = format!("arn:aws:ecr:us-east-1:000000000000:repository/{APP}");
-        let by_digest = json!([{"imageDigest": sealed.image.digest()}]);
-        let layers = json!([sealed.image.layers()[0].digest()]);
+        let by_digest = json!([{"imageDigest": fixture.image.digest()}]);
+        let layers = json!([fixture.image.layers()[0].digest()]);
         for (operation, input) in [
             ("BatchGetImage", json!({"repositoryName": APP, "imageIds": by_digest})),
             ("BatchGetImage", json!({"repositoryName": APP, "imageIds": [{"imageTag": "latest"}]})),
@@ -167,7 +171,7 @@ fn a_robot_reaches_nothing_but_what_it_is_given() {
             ("ListRobots", json!({})),
             ("CreateAccessKey", json!({"robotName": "ci"})),
             ("CreateAccessKey", json!({})),
-            ("DeleteAccessKey", json!({"accessKeyId": sealed.aws.access_key_id})),
+            ("DeleteAccessKey", json!({"accessKeyId": fixture.aws.access_key_id})),
         ] {
             let refused = aws.try_flotilla(operation, &input).unwrap_err();
             assert_eq!(refused.code(), "AccessDeniedException", "{operation}");
@@ -199,13 +203,13 @@ fn a_robot_reaches_nothing_but_what_it_is_given() {
                 other => panic!("{operation}: {other:?}"),
             }
         }
-        assert!(sealed.hub.requests().is_empty(), "{:?}", sealed.hub.requests());
+        assert!(fixture.hub.requests().is_empty(), "{:?}", fixture.hub.requests());
     }
 }
 
 #[test]
-fn a_blob_that_is_a_web_page_is_shown_as_none() {
-    let page = Content::held("<!doctype html><script>fetch('/v2/_catalog')</script>");
+fn an_html_blob_cannot_be_rendered_by_a_browser() {
+    let page = Content::from_bytes("<!doctype html><script>fetch('/v2/_catalog')</script>");
     let image = Image::of_layers(4505, vec![page.clone()]);
     let (_hub, flotilla) = with_image(&image);
     let browser = flotilla
@@ -228,7 +232,7 @@ fn a_blob_that_is_a_web_page_is_shown_as_none() {
             assert_eq!(answer.header("x-frame-options"), Some("DENY"));
         }
     }
-    // Errors are no pages either, whatever was asked for.
+    // Error responses are never HTML either, even if the path contains markup.
     for path in ["/v2/%3Cscript%3E/manifests/x", "/v2/a/manifests/%3Cscript%3E", "/%3Cscript%3E"] {
         let answer = browser.get(path);
         assert!(answer.status >= 400);
@@ -238,7 +242,7 @@ fn a_blob_that_is_a_web_page_is_shown_as_none() {
 }
 
 #[test]
-fn a_manifest_that_is_two_things_is_none() {
+fn a_manifest_with_an_ambiguous_or_invalid_type_is_rejected() {
     let (hub, flotilla) = with_image(&Image::oci(4506, &[10]));
     let layer = Image::oci(4507, &[10]);
     let descriptor = |media_type: &str, content: &Content| json!({"mediaType": media_type, "digest": content.digest(), "size": content.len()});
@@ -266,7 +270,7 @@ fn a_manifest_that_is_two_things_is_none() {
     ];
     for (tag, media_type, manifest) in &cases {
         let mut image = Image::oci(4508, &[10]);
-        (image.media_type, image.manifest) = (media_type, Content::held(manifest.to_string()));
+        (image.media_type, image.manifest) = (media_type, Content::from_bytes(manifest.to_string()));
         hub.put("library/app", tag, &image);
         for reference in [tag, image.digest()] {
             let answer = client(&flotilla).get(&manifest_path(APP, reference));
@@ -280,11 +284,11 @@ fn a_manifest_that_is_two_things_is_none() {
 }
 
 #[test]
-fn forged_headers_lead_nowhere() {
-    let sealed = Sealed::start(4509, basic_auth());
+fn forged_headers_are_neither_trusted_nor_forwarded() {
+    let fixture = PrivateUpstream::start(4509, basic_auth());
     let path = manifest_path(APP, "latest");
-    let forged = sealed
-        .nobody()
+    let forged = fixture
+        .anonymous_client()
         .with("X-Forwarded-For", "127.0.0.1")
         .with("X-Forwarded-Host", "evil.example")
         .with("X-Forwarded-Proto", "https")
@@ -294,17 +298,17 @@ fn forged_headers_lead_nowhere() {
     let refused = forged.get(&path);
     let challenge = refused.header("www-authenticate").unwrap_or_default();
     assert_eq!(refused.status, 401);
-    assert!(challenge.contains(sealed.flotilla.endpoint()) && !challenge.contains("evil"), "{challenge}");
+    assert!(challenge.contains(fixture.flotilla.endpoint()) && !challenge.contains("evil"), "{challenge}");
 
-    let cluster = sealed.aws.flotilla("GetStatus", &json!({}))["clusterId"].as_str().unwrap().to_owned();
-    let root = signed_in(&sealed.flotilla);
+    let cluster = fixture.aws.flotilla("GetStatus", &json!({}))["clusterId"].as_str().unwrap().to_owned();
+    let root = signed_in(&fixture.flotilla);
     for hops in [cluster.clone(), format!("a, {cluster}"), ["x"; 9].join(",")] {
         assert_eq!(root.request("GET", &path, &[("flotilla-hop", &hops)], b"").status, 508, "{hops}");
     }
-    assert!(sealed.hub.requests().is_empty());
+    assert!(fixture.hub.requests().is_empty());
     let odd = "a b, \"quoted\", <x>, other";
     assert_eq!(root.request("GET", &path, &[("flotilla-hop", odd)], b"").status, 200);
-    for request in sealed.hub.requests() {
+    for request in fixture.hub.requests() {
         assert_eq!(request.header("flotilla-hop"), Some(&*format!("other, {cluster}")), "{request:?}");
         for name in ["x-forwarded-for", "forwarded", "x-original-url", "cookie"] {
             assert_eq!(request.header(name), None);
@@ -313,7 +317,7 @@ fn forged_headers_lead_nowhere() {
 }
 
 #[test]
-fn a_token_is_none_of_another_kind_operation_principal_or_cluster() {
+fn a_token_is_bound_to_its_kind_operation_principal_and_cluster() {
     let (_hub, flotilla) = with_image(&Image::oci(4510, &[10]));
     let (_other_hub, other) = with_image(&Image::oci(4510, &[10]));
     let aws = Aws::root(&flotilla);
@@ -352,10 +356,10 @@ fn a_token_is_none_of_another_kind_operation_principal_or_cluster() {
     }
 
     let robot = Robot::create(&flotilla, "ci", &[]);
-    let its = Aws { access_key_id: robot.id, secret: robot.secret, ..aws.clone() };
+    let as_robot = Aws { access_key_id: robot.id, secret: robot.secret, ..aws.clone() };
     for (what, caller, operation, token) in [
         ("of another operation", &aws, "DescribePullThroughCacheRules", page.as_str()),
-        ("of another principal", &its, "DescribeRepositories", &page),
+        ("of another principal", &as_robot, "DescribeRepositories", &page),
         ("of another cluster", &Aws::root(&other), "DescribeRepositories", &page),
         ("a login", &aws, "DescribeRepositories", &login),
     ] {
@@ -367,7 +371,7 @@ fn a_token_is_none_of_another_kind_operation_principal_or_cluster() {
 }
 
 #[test]
-fn no_error_repeats_a_secret() {
+fn errors_never_echo_a_secret() {
     const DIGITS: u64 = 7_261_948_350_172;
     let (_hub, flotilla) = with_image(&Image::oci(4511, &[10]));
     let aws = Aws::root(&flotilla);
@@ -395,21 +399,24 @@ fn no_error_repeats_a_secret() {
             let id_value = if operation == "CreateSecret" { "ecr-pullthroughcache/new" } else { SECRET };
             match aws.try_secrets(operation, &json!({id: id_value, member: value})) {
                 Err(AwsError::Refused { code, message, .. }) => {
-                    let told = format!("{code}: {message}");
-                    assert!(!told.contains(PASSWORD) && !told.contains(&DIGITS.to_string()), "{operation}: {told}");
+                    let error_text = format!("{code}: {message}");
+                    assert!(
+                        !error_text.contains(PASSWORD) && !error_text.contains(&DIGITS.to_string()),
+                        "{operation}: {error_text}"
+                    );
                 }
                 other => panic!("{operation} {member}: {other:?}"),
             }
         }
     }
-    // Where credentials do not belong, and some send them.
-    let nobody = client(&flotilla);
-    nobody.get(&format!("/v2/token?service=x&account=a&username=a&password={PASSWORD}"));
+    // Some clients send passwords in queries and forms. These must not be logged or stored either.
+    let anonymous_client = client(&flotilla);
+    anonymous_client.get(&format!("/v2/token?service=x&account=a&username=a&password={PASSWORD}"));
     let form = format!("grant_type=password&username=somebody&password={PASSWORD}");
     let headers = [("Content-Type", "application/x-www-form-urlencoded")];
-    assert_eq!(nobody.request("POST", "/v2/token", &headers, form.as_bytes()).status, 401);
+    assert_eq!(anonymous_client.request("POST", "/v2/token", &headers, form.as_bytes()).status, 401);
     let basic = BASE64_STANDARD.encode(format!("AKIAAAAAAAAAAAAAAAAA:{PASSWORD}"));
-    assert_eq!(nobody.with("Authorization", &format!("Basic {basic}")).get("/v2/").status, 401);
-    nowhere(&flotilla, PASSWORD);
+    assert_eq!(anonymous_client.with("Authorization", &format!("Basic {basic}")).get("/v2/").status, 401);
+    assert_secret_not_leaked(&flotilla, PASSWORD);
     assert!(!flotilla.log().join("\n").contains(&DIGITS.to_string()));
 }

@@ -1,4 +1,4 @@
-//! Robots, which may only pull, and keys that can be taken away.
+//! Tests robots (pull-only principals) and the revocation of their access keys.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use cluster_tests::{
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::common::{APP, DOCKER_HUB, client, create_rule, manifest_path, pull, with_image};
 
-/// As `flotilla key create` makes it.
+/// The access key of a robot, created with `flotilla key create`.
 pub(crate) struct Robot {
     pub(crate) id: String,
     pub(crate) secret: String,
@@ -20,10 +20,10 @@ pub(crate) struct Robot {
 impl Robot {
     pub(crate) fn create(flotilla: &Flotilla, name: &str, more: &[&str]) -> Self {
         let line = [&["key", "create", "--pull-only", "--name", name, "--json"], more].concat();
-        Self::of(&serde_json::from_str(&flotilla.run(&line)).unwrap())
+        Self::from_json(&serde_json::from_str(&flotilla.run(&line)).unwrap())
     }
 
-    fn of(made: &Value) -> Self {
+    fn from_json(made: &Value) -> Self {
         let text = |name: &str| made["accessKey"][name].as_str().unwrap().to_owned();
         Self { id: text("accessKeyId"), secret: text("secretAccessKey") }
     }
@@ -44,22 +44,22 @@ fn bearer(client: &Client, flotilla: &Flotilla, repository: &str) -> Client {
 }
 
 #[test]
-fn a_robot_pulls_what_it_may_and_changes_nothing() {
+fn a_robot_pulls_only_permitted_repositories_and_cannot_change_anything() {
     let image = Image::oci(86, &[1000]);
     let (hub, flotilla) = with_image(&image);
     hub.put("library/secret", "v1", &Image::oci(87, &[10]));
     let ci = Robot::create(&flotilla, "ci", &["--repositories", "docker-hub/library/app", "own/*"]);
-    let its = ci.client(&flotilla);
-    pull(&its, APP, "latest", &image);
-    pull(&bearer(&its, &flotilla, APP), APP, "latest", &image);
+    let robot_client = ci.client(&flotilla);
+    pull(&robot_client, APP, "latest", &image);
+    pull(&bearer(&robot_client, &flotilla, APP), APP, "latest", &image);
     let foreign = manifest_path("docker-hub/library/secret", "v1");
-    let refused = its.get(&foreign);
+    let refused = robot_client.get(&foreign);
     assert_eq!((refused.status, refused.error_code().as_str()), (403, "DENIED"));
     assert_eq!(hub.requests().iter().filter(|request| request.path.contains("secret")).count(), 0, "nobody was asked");
     let detail = &refused.json()["errors"][0]["detail"];
     assert!(detail["requestId"].is_string(), "who signed in can ask about it: {detail}");
     assert_eq!(client(&flotilla).get(&foreign).status, 200, "it is open to others");
-    let push = its.request("POST", &format!("/v2/{APP}/blobs/uploads/"), &[], b"");
+    let push = robot_client.request("POST", &format!("/v2/{APP}/blobs/uploads/"), &[], b"");
     assert_eq!((push.status, push.error_code().as_str()), (403, "DENIED"));
 
     let aws = ci.aws(&flotilla);
@@ -82,15 +82,15 @@ fn a_robot_pulls_what_it_may_and_changes_nothing() {
     let listed = aws.ecr("DescribeRepositories", &json!({}));
     let names = listed["repositories"].as_array().unwrap().iter().map(|found| found["repositoryName"].clone());
     assert_eq!(names.collect::<Vec<_>>(), [json!(APP)]);
-    pull(&its, APP, "latest", &image);
+    pull(&robot_client, APP, "latest", &image);
 }
 
 #[test]
-fn a_key_that_is_taken_away_takes_its_tokens_along_and_stays_away_after_a_restart() {
+fn revoking_a_key_invalidates_its_tokens_and_survives_a_restart() {
     let image = Image::oci(88, &[1000]);
     let (_hub, mut flotilla) = with_image(&image);
     let ci = Robot::create(&flotilla, "ci", &["--expires", "90d"]);
-    let rotated = Robot::of(&serde_json::from_str(&flotilla.run(&["key", "rotate", &ci.id, "--json"])).unwrap());
+    let rotated = Robot::from_json(&serde_json::from_str(&flotilla.run(&["key", "rotate", &ci.id, "--json"])).unwrap());
     let path = manifest_path(APP, "latest");
     let token = bearer(&ci.client(&flotilla), &flotilla, APP);
     for client in [&ci.client(&flotilla), &token, &rotated.client(&flotilla)] {
@@ -115,10 +115,10 @@ fn a_key_that_is_taken_away_takes_its_tokens_along_and_stays_away_after_a_restar
     }
     let root = Aws::root(&flotilla).access_key_id;
     let output = flotilla.command(&["key", "disable", &root]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("last one of root"), "{said}");
+    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr_text.contains("last one of root"), "{stderr_text}");
 
-    // Shown once, and kept nowhere as it was shown.
+    // A secret key is shown only once. It must not appear in plain text in the log or in any file.
     let log = flotilla.log().join("\n");
     for secret in [&ci.secret, &rotated.secret] {
         assert!(!log.contains(secret.as_str()));
@@ -145,8 +145,8 @@ fn the_aws_command_line_signs_a_robot_in() {
     };
     let password = run(&mut aws(&["ecr", "get-login-password"]));
     let basic = BASE64_STANDARD.encode(format!("AWS:{}", password.trim()));
-    let its = client(&flotilla).with("Authorization", &format!("Basic {basic}"));
-    pull(&its, APP, "latest", &image);
+    let robot_client = client(&flotilla).with("Authorization", &format!("Basic {basic}"));
+    pull(&robot_client, APP, "latest", &image);
     let identity: Value = serde_json::from_str(&run(&mut aws(&["sts", "get-caller-identity"]))).unwrap();
     assert_eq!(identity["Arn"], "arn:aws:iam::000000000000:user/ci");
     assert!(

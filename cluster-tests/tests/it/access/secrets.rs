@@ -1,10 +1,10 @@
-//! Secrets Manager as infrastructure tools use it: made with and without a value, versions and stages, deletion with a
-//! window, and what is refused.
+//! Tests the Secrets Manager API as infrastructure tools use it: creation with and without a value, versions and
+//! stages, deletion with a recovery window, and invalid requests.
 
 use cluster_tests::{Flotilla, Upstream, aws::Aws, process::files_below};
 use serde_json::{Value, json};
 
-use crate::support::common::{DOCKER_HUB, before};
+use crate::support::common::{DOCKER_HUB, server_with_hub};
 
 const NAME: &str = "ecr-pullthroughcache/hub";
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
@@ -12,7 +12,7 @@ const OTHER_TOKEN: &str = "11111111-2222-3333-4444-666666666666";
 
 fn start() -> (Upstream, Flotilla, Aws) {
     let hub = Upstream::start();
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let aws = Aws::root(&flotilla);
     (hub, flotilla, aws)
 }
@@ -26,7 +26,7 @@ fn current(aws: &Aws, id: &str) -> Value {
 }
 
 #[test]
-fn a_secret_without_a_value_gets_one_and_another() {
+fn a_secret_created_without_a_value_can_be_set_and_updated() {
     let (_hub, _flotilla, aws) = start();
     let made = json!({
         "Name": NAME, "Description": "of the hub", "KmsKeyId": "alias/x", "ClientRequestToken": TOKEN,
@@ -115,7 +115,7 @@ fn stages_move_and_old_versions_are_listed() {
 }
 
 #[test]
-fn a_deletion_waits_and_can_be_taken_back() {
+fn a_scheduled_deletion_can_be_cancelled_or_forced() {
     let (_hub, _flotilla, aws) = start();
     let arn = create(&aws, NAME);
     let deleted = aws.secrets("DeleteSecret", &json!({"SecretId": arn, "RecoveryWindowInDays": 7}));
@@ -179,7 +179,7 @@ fn secrets_are_listed_in_pages_and_by_filters() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_with_the_codes_of_aws() {
+fn invalid_requests_get_aws_error_codes() {
     let (_hub, flotilla, aws) = start();
     for (operation, input, code) in [
         ("CreateSecret", json!({}), "InvalidParameterException"),
@@ -200,7 +200,7 @@ fn what_is_wrong_is_refused_with_the_codes_of_aws() {
     let number = aws.try_secrets("CreateSecret", &json!({"Name": NAME, "SecretString": 987_654_321})).unwrap_err();
     assert!(!number.to_string().contains("987"), "{number}");
     assert!(flotilla.log().iter().all(|line| !line.contains("987654321")));
-    // The signature is for this service, and anonymous callers have none.
+    // Requests must be signed for Secrets Manager: a signature for another service, or no signature, is rejected.
     let wrong = aws.try_call("ecr", "secretsmanager.ListSecrets", &json!({})).unwrap_err();
     assert_eq!(wrong.code(), "InvalidSignatureException");
     let target = [("X-Amz-Target", "secretsmanager.ListSecrets"), ("Content-Type", "application/x-amz-json-1.1")];
@@ -208,7 +208,7 @@ fn what_is_wrong_is_refused_with_the_codes_of_aws() {
 }
 
 #[test]
-fn a_rule_names_a_secret_that_is_there_and_belongs_to_its_upstream() {
+fn a_rule_needs_an_existing_secret_that_no_other_upstream_uses() {
     let (_hub, _flotilla, aws) = start();
     let arn = create(&aws, NAME);
     let rule = |prefix: &str, host: &str, arn: &str| json!({"ecrRepositoryPrefix": prefix, "upstreamRegistryUrl": host, "credentialArn": arn});
@@ -217,15 +217,15 @@ fn a_rule_names_a_secret_that_is_there_and_belongs_to_its_upstream() {
     assert_eq!(aws.ecr_refusal(create, &rule("hub", DOCKER_HUB, &absent)), "SecretNotFoundException");
     let made = aws.ecr(create, &rule("hub", DOCKER_HUB, &arn));
     assert_eq!(made["credentialArn"], json!(arn), "without a value yet");
-    // The region is a label, and the letters at the end may be missing.
+    // The ARN's region is ignored, and its random suffix may be omitted.
     let short = arn.replace("us-east-1", "eu-west-1");
     aws.ecr(create, &rule("hub2", DOCKER_HUB, &short[..short.len() - 7]));
     assert_eq!(aws.ecr_refusal(create, &rule("other", "quay.io", &arn)), "UnableToAccessSecretException");
     let validate = |prefix: &str| aws.ecr("ValidatePullThroughCacheRule", &json!({"ecrRepositoryPrefix": prefix}));
-    let verdict = validate("hub");
-    let failure = verdict["failure"].as_str().unwrap();
+    let validation = validate("hub");
+    let failure = validation["failure"].as_str().unwrap();
     assert!(
-        verdict["isValid"] == false && failure.starts_with("secret: ") && failure.contains("no value"),
+        validation["isValid"] == false && failure.starts_with("secret: ") && failure.contains("no value"),
         "{failure}"
     );
     aws.secrets("PutSecretValue", &json!({"SecretId": arn, "SecretString": "hunter2 is no JSON"}));
@@ -239,11 +239,12 @@ fn a_rule_names_a_secret_that_is_there_and_belongs_to_its_upstream() {
     assert_eq!(aws.ecr_refusal("UpdatePullThroughCacheRule", &update), "SecretNotFoundException");
 }
 
-/// The text, and how it looks where bytes are written for people or wires.
-pub(crate) fn spellings(secret: &str) -> Vec<Vec<u8>> {
+/// Returns the byte patterns to search for: the secret as plain text, as hex and as Base64.
+pub(crate) fn encodings(secret: &str) -> Vec<Vec<u8>> {
     use base64::{Engine, prelude::BASE64_STANDARD};
     let mut all = vec![secret.as_bytes().to_vec(), hex::encode(secret).into_bytes()];
-    // Of Base64, what is the same wherever the text stands in what was encoded.
+    // The Base64 encoding depends on the secret's offset modulo 3. Try each offset, and drop the first and last groups,
+    // which depend on the surrounding bytes.
     for skip in 0..3 {
         let encoded = BASE64_STANDARD.encode([&vec![b'x'; skip], secret.as_bytes()].concat());
         let inner = &encoded[4..encoded.len() - 4];
@@ -252,16 +253,16 @@ pub(crate) fn spellings(secret: &str) -> Vec<Vec<u8>> {
     all
 }
 
-/// Neither the log, nor metrics, nor any file of the data folder holds the text.
+/// Asserts that the secret appears in no encoding in the log, the metrics or any file of the data folder.
 #[track_caller]
-pub(crate) fn nowhere(flotilla: &Flotilla, secret: &str) {
+pub(crate) fn assert_secret_not_leaked(flotilla: &Flotilla, secret: &str) {
     let metrics = flotilla.client().get("/metrics").body;
     let log = flotilla.log().join("\n").into_bytes();
     let files = files_below(flotilla.folder());
     assert!(files.len() > 3, "the data folder was looked at");
     let files = files.iter().map(|file| (file.display().to_string(), std::fs::read(file).unwrap_or_default()));
     for (place, bytes) in files.chain([("the metrics".to_owned(), metrics), ("the log".to_owned(), log)]) {
-        for text in spellings(secret) {
+        for text in encodings(secret) {
             assert!(!bytes.windows(text.len()).any(|window| window == text), "the secret is in {place}");
         }
     }

@@ -1,4 +1,5 @@
-//! Sign-in as `docker login`, docker and podman use it: anonymous pull is on (`dev`), and still a wrong password is wrong.
+//! Tests authentication as docker and podman perform it. The node runs in `dev` mode, which allows anonymous pulls, but
+//! a wrong password must still be rejected.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use cluster_tests::{Client, Flotilla, Image, aws::Aws};
@@ -10,7 +11,7 @@ fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
 }
 
-/// The password of `docker login`, as `aws ecr get-login-password` prints it.
+/// Returns the password for `docker login`, as `aws ecr get-login-password` would print it.
 fn password(flotilla: &Flotilla) -> String {
     let token = Aws::root(flotilla).ecr("GetAuthorizationToken", &json!({}));
     let data = &token["authorizationData"][0];
@@ -19,12 +20,12 @@ fn password(flotilla: &Flotilla) -> String {
     String::from_utf8(token).unwrap().strip_prefix("AWS:").unwrap().to_owned()
 }
 
-fn with(flotilla: &Flotilla, authorization: &str) -> Client {
+fn client_with_authorization(flotilla: &Flotilla, authorization: &str) -> Client {
     client(flotilla).with("Authorization", authorization)
 }
 
 #[test]
-fn anonymous_pulls_and_a_challenge_that_leads_to_a_token() {
+fn anonymous_callers_can_pull_directly_or_with_a_token_from_the_challenge() {
     let image = Image::oci(80, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     pull(&client(&flotilla), APP, "latest", &image);
@@ -36,7 +37,7 @@ fn anonymous_pulls_and_a_challenge_that_leads_to_a_token() {
     let scope = format!("/v2/token?service=flotilla&scope=repository:{APP}:pull");
     let token = client(&flotilla).get(&scope).json();
     assert!(token["expires_in"].as_u64().is_some_and(|seconds| seconds >= 60), "{token}");
-    let bearer = with(&flotilla, &format!("Bearer {}", token["token"].as_str().unwrap()));
+    let bearer = client_with_authorization(&flotilla, &format!("Bearer {}", token["token"].as_str().unwrap()));
     assert_eq!(bearer.get("/v2/").status, 200);
     pull(&bearer, APP, "latest", &image);
 }
@@ -46,21 +47,21 @@ fn the_right_password_signs_in_by_basic_and_by_token() {
     let image = Image::oci(81, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     let basic = basic("AWS", &password(&flotilla));
-    let client = with(&flotilla, &basic);
+    let client = client_with_authorization(&flotilla, &basic);
     assert_eq!(client.get("/v2/").status, 200);
     pull(&client, APP, "latest", &image);
     let token = client.get(&format!("/v2/token?service=flotilla&scope=repository:{APP}:pull,push")).json();
-    let bearer = with(&flotilla, &format!("Bearer {}", token["token"].as_str().unwrap()));
+    let bearer = client_with_authorization(&flotilla, &format!("Bearer {}", token["token"].as_str().unwrap()));
     pull(&bearer, APP, "latest", &image);
 }
 
 #[test]
-fn a_token_is_good_for_its_scope_and_leads_to_the_right_one() {
+fn a_token_with_the_wrong_scope_gets_a_challenge_for_the_right_scope() {
     let image = Image::oci(85, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     for first in ["", "&scope=repository:docker-hub/library/other:pull"] {
         let token = client(&flotilla).get(&format!("/v2/token?service=flotilla{first}")).json();
-        let bearer = with(&flotilla, &format!("Bearer {}", token["token"].as_str().unwrap()));
+        let bearer = client_with_authorization(&flotilla, &format!("Bearer {}", token["token"].as_str().unwrap()));
         assert_eq!(bearer.get("/v2/").status, 200);
         let refused = bearer.get(&manifest_path(APP, "latest"));
         assert_eq!((refused.status, refused.error_code().as_str()), (401, "UNAUTHORIZED"));
@@ -89,12 +90,12 @@ fn a_wrong_password_is_refused_everywhere_though_anonymous_may_pull() {
         basic("no colon", "")[..12].to_owned(),
         "Bearer".to_owned(),
         "Bearer nonsense".to_owned(),
-        // A token of one kind is none of another.
+        // A login password is not valid as a bearer token.
         format!("Bearer {right}"),
         "Digest username=\"AWS\"".to_owned(),
     ];
     for authorization in &wrong {
-        let client = with(&flotilla, authorization);
+        let client = client_with_authorization(&flotilla, authorization);
         for path in ["/v2/".to_owned(), manifest_path(APP, "latest"), "/v2/token?service=flotilla".to_owned()] {
             let answer = client.get(&path);
             assert_eq!((answer.status, answer.error_code().as_str()), (401, "UNAUTHORIZED"), "{authorization} {path}");
@@ -106,7 +107,7 @@ fn a_wrong_password_is_refused_everywhere_though_anonymous_may_pull() {
 }
 
 #[test]
-fn a_host_that_is_not_ours_is_refused_on_loopback() {
+fn an_unknown_host_header_is_refused_on_loopback() {
     let (_hub, flotilla) = with_image(&Image::oci(83, &[1000]));
     let rebound = client(&flotilla).with("Host", "attacker.example");
     let answer = rebound.get("/v2/");
@@ -123,7 +124,7 @@ fn a_host_that_is_not_ours_is_refused_on_loopback() {
 }
 
 #[test]
-fn keys_of_the_root_principal_are_its_own_business() {
+fn root_credentials_are_private_and_never_logged() {
     use std::os::unix::fs::PermissionsExt;
     let (_hub, flotilla) = with_image(&Image::oci(84, &[1000]));
     let mode = std::fs::metadata(flotilla.credentials()).unwrap().permissions().mode();

@@ -1,20 +1,20 @@
-//! The AWS slice as its callers see it, beyond what single scenarios use: paging, idempotence, what a pull leaves behind.
+//! Tests general behaviour of the AWS API: pagination, repeated calls, deletion, and how pulled images are described.
 
 use cluster_tests::{Image, aws::Aws};
 use serde_json::json;
 
 use crate::support::{
-    cluster::recorded,
+    cluster::wait_until_recorded,
     common::{APP, client, manifest_path, pull, with_image},
 };
 
 #[test]
-fn what_was_pulled_is_described() {
+fn pulled_images_are_listed_and_described() {
     let child = Image::oci(100, &[5000]);
     let image = Image::index(vec![child.clone(), Image::oci_for("arm64", 101, &[5000])]);
     let (_hub, flotilla) = with_image(&image);
     pull(&client(&flotilla), APP, "latest", &image);
-    recorded(&[client(&flotilla)]);
+    wait_until_recorded(&[client(&flotilla)]);
     let aws = Aws::root(&flotilla);
     let listed = aws.ecr("ListImages", &json!({"repositoryName": APP, "filter": {"tagStatus": "TAGGED"}}));
     assert_eq!(listed["imageIds"], json!([{"imageDigest": image.digest(), "imageTag": "latest"}]));
@@ -31,7 +31,7 @@ fn what_was_pulled_is_described() {
 }
 
 #[test]
-fn a_deleted_image_is_gone_and_comes_back_by_a_pull() {
+fn a_deleted_image_is_imported_again_by_the_next_pull() {
     let image = Image::oci(102, &[5000]);
     let (hub, flotilla) = with_image(&image);
     let (aws, client) = (Aws::root(&flotilla), client(&flotilla));
@@ -51,7 +51,7 @@ fn a_deleted_image_is_gone_and_comes_back_by_a_pull() {
 }
 
 #[test]
-fn lists_come_in_pages_that_survive_deletions() {
+fn pagination_survives_deletions() {
     let (_hub, flotilla) = with_image(&Image::oci(103, &[1]));
     let aws = Aws::root(&flotilla);
     let names: Vec<_> = (0..7).map(|i| format!("paged/r{i}")).collect();
@@ -69,7 +69,7 @@ fn lists_come_in_pages_that_survive_deletions() {
         assert!(found.len() <= 3);
         seen.extend(found.iter().map(|one| one["repositoryName"].as_str().unwrap().to_owned()));
         if seen.len() == 3 {
-            // The row that the token stands on.
+            // Delete the repository that the pagination token points at.
             aws.ecr("DeleteRepository", &json!({"repositoryName": seen[2]}));
         }
         match page.get("nextToken").and_then(|token| token.as_str()) {
@@ -82,7 +82,7 @@ fn lists_come_in_pages_that_survive_deletions() {
 }
 
 #[test]
-fn creating_twice_is_refused_and_a_default_rule_gives_way() {
+fn creating_twice_is_refused_but_a_default_rule_can_be_replaced() {
     let (_hub, flotilla) = with_image(&Image::oci(104, &[1]));
     let aws = Aws::root(&flotilla);
     let repository = json!({"repositoryName": "mine"});
@@ -94,7 +94,7 @@ fn creating_twice_is_refused_and_a_default_rule_gives_way() {
 }
 
 #[test]
-fn dev_begins_with_the_rules_that_it_promises() {
+fn dev_starts_with_the_default_rules() {
     let (_hub, flotilla) = with_image(&Image::oci(105, &[1]));
     let rules = Aws::root(&flotilla).ecr("DescribePullThroughCacheRules", &json!({}));
     let rules = rules["pullThroughCacheRules"].as_array().unwrap();
@@ -104,7 +104,7 @@ fn dev_begins_with_the_rules_that_it_promises() {
 }
 
 #[test]
-fn a_large_repository_is_deleted_whole() {
+fn a_large_repository_is_deleted_completely() {
     let image = Image::index(vec![Image::oci(106, &[1]), Image::oci_for("arm64", 107, &[1])]);
     let (hub, flotilla) = with_image(&image);
     let client = client(&flotilla);

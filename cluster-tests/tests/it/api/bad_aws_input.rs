@@ -1,4 +1,4 @@
-//! Malformed calls at the AWS door: the code that the caller's SDK knows, and nothing changed.
+//! Tests malformed AWS API calls. Each must return an error code that AWS SDKs recognise, and must change nothing.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -63,7 +63,7 @@ fn signatures_that_are_missing_wrong_or_old_are_refused() {
             "{broken}: {answer}"
         );
     }
-    // A header that must be signed and is not.
+    // `X-Amz-Target` must be covered by the signature, but here it is added after signing.
     let mut unsigned_target = aws.sign("ecr", &[JSON], b"{}", now());
     unsigned_target.push(("X-Amz-Target".into(), TARGET.into()));
     let answer = code(&send(&flotilla, &unsigned_target, b"{}"));
@@ -71,7 +71,7 @@ fn signatures_that_are_missing_wrong_or_old_are_refused() {
 }
 
 #[test]
-fn bodies_that_are_not_what_the_operation_wants_are_refused() {
+fn malformed_bodies_and_unknown_operations_are_refused() {
     let (_hub, flotilla) = with_image(&Image::oci(421, &[1]));
     let aws = Aws::root(&flotilla);
     let call = |operation: &str, body: &[u8]| {
@@ -86,7 +86,7 @@ fn bodies_that_are_not_what_the_operation_wants_are_refused() {
     assert_eq!(call("NoSuchOperation", b"{}"), "UnknownOperationException");
     let no_target = aws.post("ecr", &[JSON], b"{}").unwrap();
     assert_eq!(code(&no_target), "UnknownOperationException");
-    // Members that nobody knows are ignored.
+    // Unknown JSON members are ignored.
     let unknown = aws.ecr("DescribeRepositories", &json!({"noSuchMember": [1, {"a": null}], "nextToken": null}));
     assert_eq!(unknown["repositories"], json!([]));
 }
@@ -183,7 +183,7 @@ fn state(aws: &Aws) -> Vec<Value> {
 }
 
 #[test]
-fn sts_speaks_query_and_xml() {
+fn sts_uses_the_query_protocol_with_xml_responses() {
     let (_hub, flotilla) = with_image(&Image::oci(423, &[1]));
     let aws = Aws::root(&flotilla);
     let form = [("Content-Type", "application/x-www-form-urlencoded; charset=utf-8")];
@@ -202,9 +202,10 @@ fn sts_speaks_query_and_xml() {
 }
 
 #[test]
-fn a_body_beyond_every_limit_is_refused_without_being_kept() {
+fn an_oversized_body_is_refused_before_it_is_read() {
     let (_hub, flotilla) = with_image(&Image::oci(424, &[1]));
-    // Announced only: a server that reads it first would wait for it.
+    // The request announces a huge body but never sends it. A server that read the body before checking its size would
+    // hang.
     let head = format!(
         "POST / HTTP/1.1\r\nHost: {}\r\nX-Amz-Target: {TARGET}\r\nContent-Length: 999999999999\r\n\r\n",
         flotilla.host()

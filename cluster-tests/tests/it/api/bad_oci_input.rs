@@ -1,10 +1,11 @@
-//! Malformed requests at the registry's door: a precise error of the protocol, no question to upstream, nothing changed.
+//! Tests malformed OCI API requests. Each must return the specific protocol error, without contacting the upstream or
+//! changing anything.
 
 use cluster_tests::{Image, aws::Aws, http::Head};
 use serde_json::json;
 
 use crate::{
-    node::serve::Site,
+    node::serve::ServeFixture,
     support::common::{APP, blob_path, client, manifest_path, pull, with_image},
 };
 
@@ -68,7 +69,7 @@ fn malformed_names_references_and_pages_have_precise_errors() {
 }
 
 #[test]
-fn methods_that_are_not_served_say_so() {
+fn unsupported_or_forbidden_methods_are_rejected() {
     let image = Image::oci(401, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     let client = client(&flotilla);
@@ -91,14 +92,14 @@ fn methods_that_are_not_served_say_so() {
     pull(&client, APP, "latest", &image);
 }
 
-/// Sends bytes that are no request of HTTP, or a hostile one.
+/// Sends raw bytes, such as a malformed HTTP request, and returns the response head if there is one.
 fn raw(flotilla: &cluster_tests::Flotilla, bytes: &[u8]) -> Option<Head> {
-    let client = flotilla.client().patient(std::time::Duration::from_secs(10));
+    let client = flotilla.client().with_timeout(std::time::Duration::from_secs(10));
     client.connect().unwrap().send_raw("GET", bytes).ok()
 }
 
 #[test]
-fn what_is_not_http_ends_with_an_error_and_the_server_lives() {
+fn malformed_http_is_rejected_and_the_server_keeps_running() {
     let image = Image::oci(402, &[1000]);
     let (hub, flotilla) = with_image(&image);
     let host = flotilla.host().to_owned();
@@ -165,15 +166,15 @@ fn odd_range_headers_never_break_a_download() {
 }
 
 #[test]
-fn a_client_that_sends_its_head_slowly_is_let_go() {
+fn a_client_that_sends_its_headers_slowly_is_disconnected() {
     use std::io::{Read, Write};
-    let site = Site::new("header_read_timeout_seconds = 1");
+    let site = ServeFixture::new("header_read_timeout_seconds = 1");
     let flotilla = site.builder().arg("--init").start();
     let mut slow = std::net::TcpStream::connect(flotilla.client().address()).unwrap();
     slow.write_all(b"GET /v2/ HT").unwrap();
     slow.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
     let mut answer = Vec::new();
-    // Ends by the server's time-out, with an answer or without one.
+    // The read ends when the server's header timeout closes the connection, with or without a response.
     slow.read_to_end(&mut answer).unwrap();
     assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 4"), "{:?}", String::from_utf8_lossy(&answer));
 }

@@ -1,4 +1,4 @@
-//! `flotilla` as a client of its own API: text for people, `--json` for programs, exit codes for scripts.
+//! Tests the `flotilla` command line against a running node: its text output, `--json` output and exit codes.
 
 use std::process::{Command, Stdio};
 
@@ -6,7 +6,7 @@ use cluster_tests::{Flotilla, Image, clients::run, wait_for, wait_for_some};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use crate::support::common::{APP, SOON, client, pull, with_image};
+use crate::support::common::{APP, WAIT_TIMEOUT, client, pull, with_image};
 
 fn json(flotilla: &Flotilla, arguments: &[&str]) -> Value {
     let text = flotilla.run(&[arguments, &["--json"]].concat());
@@ -60,7 +60,7 @@ fn templates_repositories_and_images_are_shown_and_removed() {
 }
 
 #[test]
-fn a_shell_gets_what_it_needs() {
+fn env_prints_the_aws_variables_for_a_shell() {
     let (_hub, flotilla) = with_image(&Image::oci(542, &[1]));
     let folder = flotilla.folder().display().to_string();
     let exports = flotilla.run(&["env", "--data", &folder]);
@@ -78,7 +78,7 @@ fn a_shell_gets_what_it_needs() {
 }
 
 #[test]
-fn status_tells_a_person_and_a_program() {
+fn status_prints_text_or_json_and_reports_an_unreachable_node() {
     let (_hub, mut flotilla) = with_image(&Image::oci(543, &[1]));
     let status = json(&flotilla, &["status"]);
     assert!(status.is_object() && !flotilla.run(&["status"]).is_empty());
@@ -89,7 +89,7 @@ fn status_tells_a_person_and_a_program() {
 }
 
 #[test]
-fn versions_and_wrong_commands_are_said_plainly() {
+fn the_version_is_printed_and_an_unknown_command_exits_with_2() {
     let version = run(Command::new(crate::FLOTILLA).arg("--version"));
     assert_eq!(version, format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));
     let wrong = Command::new(crate::FLOTILLA).arg("no-such-command").output().unwrap();
@@ -98,8 +98,8 @@ fn versions_and_wrong_commands_are_said_plainly() {
 }
 
 #[test]
-fn a_drill_that_is_told_to_stop_leaves_nothing_behind() {
-    // Whoever connects waits for an answer.
+fn a_drill_removes_its_scratch_folder_on_sigterm() {
+    // This listener never responds, so the drill blocks on its first request.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
     let scratch = tempfile::tempdir().unwrap();
@@ -111,9 +111,9 @@ fn a_drill_that_is_told_to_stop_leaves_nothing_behind() {
         .spawn()
         .unwrap();
     let is_empty = || std::fs::read_dir(scratch.path()).unwrap().next().is_none();
-    wait_for("the drill's folder", SOON, || !is_empty());
+    wait_for("the drill's folder", WAIT_TIMEOUT, || !is_empty());
     rustix::process::kill_process(Pid::from_child(&drill), Signal::TERM).unwrap();
-    let status = wait_for_some("the drill's end", SOON, || drill.try_wait().unwrap());
+    let status = wait_for_some("the drill's end", WAIT_TIMEOUT, || drill.try_wait().unwrap());
     assert_eq!(status.code(), Some(1), "it ends by itself");
     assert!(is_empty());
 }

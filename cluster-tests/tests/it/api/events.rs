@@ -1,4 +1,4 @@
-//! What two real nodes tell of themselves: events to a webhook, to files and to a terminal, and who did what.
+//! Tests event delivery to a webhook, to files and to `events tail`, and the audit log, on a cluster of two nodes.
 
 use std::{
     fs,
@@ -12,29 +12,29 @@ use cluster_tests::{Image, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{in_front_of, started},
-    common::{APP, SOON, manifest_path},
+    cluster::{cluster_with_hub, start_with_image},
+    common::{APP, WAIT_TIMEOUT, manifest_path},
 };
 
-/// Takes every event that is signed with its secret.
-struct Receiver {
+/// A webhook server that records every event with a valid signature.
+struct WebhookReceiver {
     address: SocketAddr,
     events: Arc<Mutex<Vec<Value>>>,
 }
 
 const SECRET: &str = "a secret of some length";
 
-impl Receiver {
+impl WebhookReceiver {
     fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let events: Arc<Mutex<Vec<Value>>> = Arc::default();
-        let taken = events.clone();
-        // Ends with the process: it holds nothing but a port.
+        let received = events.clone();
+        // The thread is never joined. It holds only a port and ends with the test process.
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let taken = taken.clone();
-                std::thread::spawn(move || serve(stream, &taken));
+                let received = received.clone();
+                std::thread::spawn(move || serve(stream, &received));
             }
         });
         Self { address, events }
@@ -45,7 +45,7 @@ impl Receiver {
     }
 }
 
-fn serve(stream: TcpStream, taken: &Mutex<Vec<Value>>) -> Option<()> {
+fn serve(stream: TcpStream, received: &Mutex<Vec<Value>>) -> Option<()> {
     let mut writer = stream.try_clone().ok()?;
     let mut reader = BufReader::new(stream);
     loop {
@@ -71,18 +71,18 @@ fn serve(stream: TcpStream, taken: &Mutex<Vec<Value>>) -> Option<()> {
         let is_ours = hmac::verify(&key, &signed, &hex::decode(code).ok()?).is_ok();
         let status = if is_ours { "204 No Content" } else { "401 Unauthorized" };
         if is_ours {
-            taken.lock().unwrap().push(serde_json::from_slice(&body).ok()?);
+            received.lock().unwrap().push(serde_json::from_slice(&body).ok()?);
         }
         write!(writer, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").ok()?;
     }
 }
 
 #[test]
-fn what_happens_is_told_to_all_who_asked_and_who_did_it_is_known_everywhere() {
+fn events_reach_every_target_and_the_audit_log_covers_all_nodes() {
     let image = Image::oci(550, &[1000]);
-    let receiver = Receiver::start();
+    let receiver = WebhookReceiver::start();
     let config = format!("[upstream]\nallow_hosts = [\"{}\"]\n[events]\nfile = \"told.jsonl\"\n", receiver.address);
-    let (_hub, cluster) = started(&image, |hub| in_front_of(hub, 2).config(&config));
+    let (_hub, cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 2).config(&config));
     let secret = cluster.node(0).folder().join("hook-secret");
     fs::write(&secret, SECRET).unwrap();
     let second = |line: &[&str]| {
@@ -96,28 +96,30 @@ fn what_happens_is_told_to_all_who_asked_and_who_did_it_is_known_everywhere() {
     assert!(second(&["events", "rule", "test", "ops"]).contains("took the event"));
 
     let latest = json!({"repositoryName": APP, "imageIds": [{"imageTag": "latest"}]});
-    // On a busy machine an image may pass by first.
-    wait_for("the image to be kept", SOON, || {
+    // Retry, because on a busy machine a pull may pass the image through without recording it.
+    wait_for("the image to be kept", WAIT_TIMEOUT, || {
         cluster.client(0).get(&manifest_path(APP, "latest")).status == 200
             && cluster.aws(1).try_ecr("DescribeImages", &latest).is_ok()
     });
     cluster.aws(1).ecr("BatchDeleteImage", &latest);
-    wait_for("the webhook to have three events", SOON, || receiver.details().len() >= 3);
+    wait_for("the webhook to have three events", WAIT_TIMEOUT, || receiver.details().len() >= 3);
     let details = receiver.details();
     assert_eq!(details[0]["rule-name"], "ops");
     assert_eq!((&details[1]["sync-status"], &details[1]["image-tag"]), (&json!("SUCCESS"), &json!("latest")));
     assert_eq!(details[2]["action-type"], "DELETE");
 
     let id = |event: &Value| event["id"].as_str().unwrap().to_owned();
-    let told: Vec<String> = receiver.events.lock().unwrap()[1..3].iter().map(id).collect();
+    let event_ids: Vec<String> = receiver.events.lock().unwrap()[1..3].iter().map(id).collect();
     let ids = |text: &str| text.lines().map(|line| id(&serde_json::from_str(line).unwrap())).collect::<Vec<_>>();
     for node in 0..2 {
         let file = cluster.node(node).folder().join("told.jsonl");
-        wait_for("the file to have both events", SOON, || ids(&fs::read_to_string(&file).unwrap_or_default()) == told);
+        wait_for("the file to have both events", WAIT_TIMEOUT, || {
+            ids(&fs::read_to_string(&file).unwrap_or_default()) == event_ids
+        });
     }
-    assert_eq!(ids(&second(&["events", "tail", "--json"])), told);
+    assert_eq!(ids(&second(&["events", "tail", "--json"])), event_ids);
 
-    let audit = wait_for_some("the other node's lines", SOON, || {
+    let audit = wait_for_some("the other node's lines", WAIT_TIMEOUT, || {
         Some(cluster.node(0).run(&["audit", "--since", "1h", "--resource", APP])).filter(|audit| audit.contains(" n2 "))
     });
     let lines: Vec<_> = audit.lines().skip(1).collect();

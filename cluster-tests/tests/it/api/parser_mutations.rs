@@ -1,5 +1,5 @@
-//! Every parser of bytes that strangers send, over its corpus, and over mutations of it that a seed decides: a short run of
-//! what `cluster-tests/fuzz` does for as long as one likes.
+//! Runs every parser of untrusted input over its fuzz corpus and over seeded mutations of that corpus. This is a short,
+//! deterministic version of the fuzzing in `cluster-tests/fuzz`.
 
 use std::{fs, panic::catch_unwind, path::Path};
 
@@ -8,12 +8,12 @@ use cluster_tests::Rng;
 #[path = "../../../fuzz/src/lib.rs"]
 mod targets;
 
-/// Of each corpus.
+/// Number of mutated inputs per corpus.
 const MUTATIONS: u64 = 3000;
 const FIRST_SEED: u64 = 0x0001_5eed;
 
-/// What parsers stumble over.
-const WORDS: [&[u8]; 16] = [
+/// Byte strings that often trigger parser bugs.
+const TRICKY_TOKENS: [&[u8]; 16] = [
     b"18446744073709551615",
     b"18446744073709551616",
     b"-1",
@@ -35,15 +35,15 @@ const WORDS: [&[u8]; 16] = [
 type Corpus = Vec<(String, Vec<u8>)>;
 
 #[test]
-fn parsers_keep_their_word_over_the_corpus_and_what_seeds_make_of_it() {
+fn parsers_uphold_their_properties_on_the_corpus_and_its_mutations() {
     for (name, target) in targets::ALL {
         let corpus = corpus(name);
         for (file, input) in &corpus {
-            let is_read = run(target, input, &format!("{name}: {file}"));
+            let is_parsed = run(target, input, &format!("{name}: {file}"));
             match file.split('-').next() {
-                Some("good") => assert!(is_read, "{name}: {file} is refused"),
-                Some("bad") => assert!(!is_read, "{name}: {file} is taken"),
-                // Found by a fuzzer, and not named.
+                Some("good") => assert!(is_parsed, "{name}: {file} is refused"),
+                Some("bad") => assert!(!is_parsed, "{name}: {file} is taken"),
+                // Inputs that a fuzzer found have no prefix and no expected result. They only must not panic.
                 _ => {}
             }
         }
@@ -52,7 +52,7 @@ fn parsers_keep_their_word_over_the_corpus_and_what_seeds_make_of_it() {
             let input = mutated(&corpus, &mut Rng::new(*seed));
             run(target, &input, &format!("{name}: seed {seed}"))
         });
-        // Only what is read is looked at any further.
+        // A target checks its properties only on inputs that parse, so at least one mutation must parse.
         assert!(read.count() > 0, "{name}: no mutation is read");
     }
 }
@@ -66,7 +66,7 @@ fn corpus(name: &str) -> Corpus {
             (file.file_name().to_string_lossy().into_owned(), fs::read(file.path()).unwrap())
         })
         .collect();
-    // A seed must find the same inputs everywhere.
+    // Sort the files, so that a seed produces the same inputs on every machine.
     corpus.sort();
     corpus
 }
@@ -75,19 +75,19 @@ fn run(target: targets::Target, input: &[u8], origin: &str) -> bool {
     catch_unwind(|| target(input)).unwrap_or_else(|_| panic!("{origin}: \"{}\"", input.escape_ascii()))
 }
 
-/// Replaces up to four pieces, any of which may be empty.
+/// Picks a corpus entry and replaces one to four random ranges of it. A range or its replacement may be empty.
 fn mutated(corpus: &Corpus, rng: &mut Rng) -> Vec<u8> {
     let any = |rng: &mut Rng| &corpus[rng.below(corpus.len() as u64) as usize].1;
-    let piece = |rng: &mut Rng, of: &[u8], most: u64| {
+    let piece = |rng: &mut Rng, of: &[u8], max_len: u64| {
         let start = rng.below(of.len() as u64 + 1) as usize;
-        start..(start + rng.below(most) as usize).min(of.len())
+        start..(start + rng.below(max_len) as usize).min(of.len())
     };
     let mut input = any(rng).clone();
     for _ in 0..=rng.below(4) {
         let by = match rng.below(4) {
             0 => vec![rng.draw() as u8],
             1 => Vec::new(),
-            2 => WORDS[rng.below(WORDS.len() as u64) as usize].to_vec(),
+            2 => TRICKY_TOKENS[rng.below(TRICKY_TOKENS.len() as u64) as usize].to_vec(),
             _ => {
                 let other = any(rng);
                 other[piece(rng, other, 64)].to_vec()

@@ -1,4 +1,4 @@
-//! What a user has already: a CDK app, and manifests.
+//! Tests `flotilla apply` with the output of a CDK app and with CloudFormation templates.
 
 use std::{
     env, fs,
@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use crate::support::common::{client, pull, with_image};
 
-/// Below what the test runner gives a test, on a machine that does something else, too.
-const NPM_SECONDS: &str = "240";
+/// Timeout for each npm or CDK command. It is well below the test runner's limit, which leaves room for a busy machine.
+const NPM_TIMEOUT_SECONDS: &str = "240";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -37,7 +37,7 @@ fn synthesised() -> Option<PathBuf> {
     }
     let run_in_folder = |arguments: &[&str]| {
         let mut command = Command::new("timeout");
-        command.arg(NPM_SECONDS).args(arguments).current_dir(&folder);
+        command.arg(NPM_TIMEOUT_SECONDS).args(arguments).current_dir(&folder);
         run(command.env("CI", "true").env("CDK_DISABLE_CLI_TELEMETRY", "true"))
     };
     if !is_installed {
@@ -51,7 +51,7 @@ fn synthesised() -> Option<PathBuf> {
 
 /// The example app declares three `CfnPullThroughCacheRule`s; the test pulls through one of them.
 #[test]
-fn what_cdk_synth_writes_is_applied_and_pulled_through() {
+fn cdk_synth_output_is_applied_and_its_rules_serve_pulls() {
     let Some(folder) = synthesised() else { return };
     let image = Image::oci(720, &[100_000]);
     let (_hub, flotilla) = with_image(&image);
@@ -80,7 +80,7 @@ fn what_cdk_synth_writes_is_applied_and_pulled_through() {
     assert!(!flotilla.run(&["rule", "list"]).contains("kubernetes"));
 }
 
-/// What there is one of in a registry.
+/// A template with the registry-wide settings, each of which exists once per registry.
 const SETTINGS: &str = "
 Resources:
   Replication:
@@ -107,9 +107,9 @@ Resources:
         Statement: [{Effect: Deny, Principal: '*', Action: 'ecr:BatchDeleteImage', Resource: '*'}]
 ";
 
-/// All the kinds that are served, against a node instead of what a test took one for.
+/// Applies every supported resource type to a real node. The unit tests only use a mock.
 #[test]
-fn a_template_of_every_kind_is_idempotent() {
+fn applying_every_resource_type_is_idempotent() {
     let (_hub, flotilla) = with_image(&Image::oci(721, &[1]));
     let examples = ["cache", "access"].map(|name| root().join(format!("deploy/examples/cloudformation/{name}.yaml")));
     let [cache, access] = examples.each_ref().map(|template| template.to_str().unwrap());
@@ -120,7 +120,8 @@ fn a_template_of_every_kind_is_idempotent() {
     let has = |text: &str, all: &[&str]| assert!(all.iter().all(|part| text.contains(part)), "{text}");
     has(&apply(), &["\n5 created", "\n10 created", "\n2 created, 2 changed"]);
     has(&apply(), &["\n5 as they are", "\n10 as they are", "\n4 as they are"]);
-    // In an order that the node takes: nobody goes who still has a policy.
+    // Pruning must delete resources in dependency order, because a user or role cannot be deleted while it has a
+    // policy.
     let empty = flotilla.folder().join("access.yaml");
     fs::write(&empty, "Resources: {}\n").unwrap();
     has(&flotilla.run(&["apply", "-f", empty.to_str().unwrap(), "--prune"]), &["\n10 deleted"]);

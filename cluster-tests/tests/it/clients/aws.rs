@@ -1,4 +1,4 @@
-//! The unmodified `aws` command line and boto3.
+//! Tests the AWS API with the unmodified `aws` command line and boto3.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::support::common::{APP, client, pull, with_image};
 
 #[test]
-fn the_aws_command_line_does_the_main_job() {
+fn the_aws_command_line_manages_a_pull_through_cache() {
     let Some(python) = required(Python::find(), "the aws command line") else { return };
     let image = Image::oci(500, &[5000]);
     let (_hub, flotilla) = with_image(&image);
@@ -61,7 +61,7 @@ fn the_aws_command_line_does_the_main_job() {
 }
 
 #[test]
-fn boto3_pages_retries_and_raises_what_it_should() {
+fn boto3_paginates_and_raises_the_right_exceptions() {
     let Some(python) = required(Python::find(), "boto3") else { return };
     let image = Image::oci(501, &[5000]);
     let (_hub, flotilla) = with_image(&image);
@@ -102,8 +102,9 @@ assert token['expiresAt'] > datetime.datetime.now(datetime.timezone.utc)
     run(&mut python.script(&flotilla, script));
 }
 
-/// Of both models at once: the command line brings an older one than boto3.
-const MODELS: &str = r"
+/// A script that prints the ECR operations of each installed service model, one model per line. The `aws` command line
+/// ships an older model than boto3.
+const LIST_OPERATIONS_SCRIPT: &str = r"
 import glob, gzip, json, os, site
 for folder in site.getsitepackages():
     for path in glob.glob(folder + '/**/data/ecr/2015-09-21/service-2.json*', recursive=True):
@@ -112,7 +113,7 @@ for folder in site.getsitepackages():
 ";
 
 #[test]
-fn clients_do_every_operation_and_boto3_what_terraform_does() {
+fn both_clients_run_every_operation_and_boto3_replays_terraform_calls() {
     let Some(python) = required(Python::find(), "the aws command line and boto3") else { return };
     let (_hub, flotilla) = with_image(&Image::oci(504, &[5000]));
     for client in ["boto3", "aws"] {
@@ -125,7 +126,7 @@ fn clients_do_every_operation_and_boto3_what_terraform_does() {
 fn every_operation_of_the_clients_models_is_served() {
     let Some(python) = required(Python::find(), "boto3") else { return };
     let (_hub, flotilla) = with_image(&Image::oci(502, &[5000]));
-    let models = run(&mut python.script(&flotilla, MODELS));
+    let models = run(&mut python.script(&flotilla, LIST_OPERATIONS_SCRIPT));
     assert_eq!(models.lines().count(), 2, "{models}");
     let operations: BTreeSet<&str> = models.split_whitespace().collect();
     assert!(operations.len() >= 62, "{operations:?}");
@@ -140,7 +141,7 @@ fn every_operation_of_the_clients_models_is_served() {
 }
 
 #[test]
-fn clients_wait_for_previews_and_for_nothing_that_never_comes() {
+fn waiters_finish_for_lifecycle_previews_and_fail_for_unsupported_scans() {
     let Some(python) = required(Python::find(), "the aws command line and boto3") else { return };
     let image = Image::oci(503, &[5000]);
     let (_hub, flotilla) = with_image(&image);
@@ -180,11 +181,11 @@ archived = ecr.update_image_storage_class(repositoryName=repository, imageId=ima
 assert archived['imageStatus'] == 'ARCHIVED' and ecr.list_images(repositoryName=repository)['imageIds'] == []
 ";
     run(&mut python.script(&flotilla, script));
-    // The older model of the command line, which prints what it is sent.
+    // Also check the `aws` command line, which parses responses with an older service model.
     let json =
         |arguments: &[&str]| -> Value { serde_json::from_str(&run(&mut python.aws(&flotilla, arguments))).unwrap() };
-    let wish = r#"{"rules":[{"destinations":[{"region":"eu-west-1","registryId":"000000000000"}]}]}"#;
-    json(&["ecr", "put-replication-configuration", "--replication-configuration", wish]);
+    let replication_config = r#"{"rules":[{"destinations":[{"region":"eu-west-1","registryId":"000000000000"}]}]}"#;
+    json(&["ecr", "put-replication-configuration", "--replication-configuration", replication_config]);
     let registry = json(&["ecr", "describe-registry"]);
     assert_eq!(registry["replicationConfiguration"]["rules"][0]["destinations"][0]["region"], "eu-west-1");
     let preview = json(&["ecr", "get-lifecycle-policy-preview", "--repository-name", APP]);

@@ -1,5 +1,5 @@
-//! The engines that people pull with, against Debian's docker-registry as the upstream: what they hold afterwards is what
-//! upstream holds, and upstream is then no longer needed.
+//! Tests pulls with real container engines, using Debian's docker-registry as the upstream. Each engine must end up
+//! with the same images that the upstream has.
 
 use std::process::Command;
 
@@ -14,18 +14,18 @@ use tempfile::TempDir;
 
 use crate::support::common::{DOCKER_HUB, MIB};
 
-/// Of a layer that takes a client a while.
+/// Size of a layer that takes a client noticeable time to download.
 const LARGE_BYTES: u64 = 300 * MIB;
 
-struct Hub {
+struct RegistryFixture {
     registry: Registry,
     flotilla: Flotilla,
     images: Vec<(&'static str, Image)>,
 }
 
-impl Hub {
-    /// A registry with an image of every shape that the engines understand, and a server before it. `large_bytes`: of the
-    /// largest layer.
+impl RegistryFixture {
+    /// Starts a registry with an image of every format that the engines support, and a node in front of it.
+    /// `large_bytes` is the size of the largest layer.
     fn start(large_bytes: u64) -> Option<Self> {
         let tool = required(Registry::find(), "docker-registry")?;
         let pair = |seed| vec![Image::oci(seed, &[9000]), Image::oci_for("arm64", seed + 1, &[9000])];
@@ -56,51 +56,52 @@ impl Hub {
 }
 
 #[test]
-fn docker_pulls_every_shape_and_signs_in() {
+fn docker_pulls_every_image_format_and_signs_in() {
     let Some(docker) = required(Docker::start(), "docker with its dockerd, as root") else { return };
-    let Some(hub) = Hub::start(LARGE_BYTES) else { return };
-    for (name, image) in &hub.images {
-        docker.run(&["pull", "--quiet", &hub.reference(name)]);
-        let digests = docker.run(&["image", "inspect", "--format", "{{json .RepoDigests}}", &hub.reference(name)]);
+    let Some(fixture) = RegistryFixture::start(LARGE_BYTES) else { return };
+    for (name, image) in &fixture.images {
+        docker.run(&["pull", "--quiet", &fixture.reference(name)]);
+        let digests = docker.run(&["image", "inspect", "--format", "{{json .RepoDigests}}", &fixture.reference(name)]);
         assert!(digests.contains(image.digest()), "{name}: {digests}");
     }
     if let Some(busybox) = required(find("busybox"), "busybox") {
         let files =
             [("bin/", 0o755, bytes::Bytes::new()), ("bin/busybox", 0o755, std::fs::read(busybox.0).unwrap().into())];
         let runnable = Image::of_layers(518, vec![Content::files(&files)]);
-        hub.registry.push("shapes/runnable", "v1", &runnable);
-        let said = docker.run(&[
+        fixture.registry.push("shapes/runnable", "v1", &runnable);
+        let printed = docker.run(&[
             "run",
             "--rm",
             "--network",
             "none",
-            &hub.reference("runnable"),
+            &fixture.reference("runnable"),
             "/bin/busybox",
             "echo",
             "it runs",
         ]);
-        assert_eq!(said.trim(), "it runs");
+        assert_eq!(printed.trim(), "it runs");
     }
-    let host = hub.flotilla.host();
-    let by_digest = format!("{host}/docker-hub/shapes/single@{}", hub.images[0].1.digest());
+    let host = fixture.flotilla.host();
+    let by_digest = format!("{host}/docker-hub/shapes/single@{}", fixture.images[0].1.digest());
     docker.run(&["pull", "--quiet", &by_digest]);
     let wrong = docker.command(&["login", "--username", "AWS", "--password", "wrong", host]).output().unwrap();
     assert!(!wrong.status.success(), "docker login took a wrong password");
-    docker.run(&["login", "--username", "AWS", "--password", &hub.password(), host]);
-    docker.run(&["rmi", "--force", &hub.reference("index")]);
-    docker.run(&["pull", "--quiet", &hub.reference("index")]);
+    docker.run(&["login", "--username", "AWS", "--password", &fixture.password(), host]);
+    docker.run(&["rmi", "--force", &fixture.reference("index")]);
+    docker.run(&["pull", "--quiet", &fixture.reference("index")]);
     let described =
-        Aws::root(&hub.flotilla).ecr("DescribeImages", &json!({"repositoryName": "docker-hub/shapes/index"}));
+        Aws::root(&fixture.flotilla).ecr("DescribeImages", &json!({"repositoryName": "docker-hub/shapes/index"}));
     let details = described["imageDetails"].as_array().unwrap();
-    let index = details.iter().find(|detail| detail["imageDigest"] == hub.images[2].1.digest()).unwrap();
+    let index = details.iter().find(|detail| detail["imageDigest"] == fixture.images[2].1.digest()).unwrap();
     assert_eq!(index["imageTags"], json!(["v1"]));
 }
 
 #[test]
-fn podman_pulls_every_shape() {
+fn podman_pulls_every_image_format() {
     let Some(podman) = required(find("podman"), "podman") else { return };
-    // It downloads with skopeo's library, and then keeps a copy for each layer.
-    let Some(hub) = Hub::start(30 * MIB) else { return };
+    // Use a smaller layer: podman copies the data for each layer, and the skopeo test already covers their shared
+    // download library.
+    let Some(fixture) = RegistryFixture::start(30 * MIB) else { return };
     let folder = TempDir::new().unwrap();
     let at = |name: &str| folder.path().join(name).display().to_string();
     std::fs::write(at("policy.json"), r#"{"default": [{"type": "insecureAcceptAnything"}]}"#).unwrap();
@@ -122,23 +123,31 @@ fn podman_pulls_every_shape() {
         command.env("CONTAINERS_CONF", at("containers.conf")).env("REGISTRY_AUTH_FILE", at("auth.json"));
         run(command.args(arguments))
     };
-    for (name, image) in &hub.images {
-        let reference = hub.reference(name);
+    for (name, image) in &fixture.images {
+        let reference = fixture.reference(name);
         run(&["pull", "--quiet", "--tls-verify=false", "--signature-policy", &at("policy.json"), &reference]);
         let digest = run(&["image", "inspect", "--format", "{{json .RepoDigests}}", &reference]);
         assert!(digest.contains(image.digest()), "{name}: {digest}");
     }
-    run(&["login", "--tls-verify=false", "--username", "AWS", "--password", &hub.password(), hub.flotilla.host()]);
+    run(&[
+        "login",
+        "--tls-verify=false",
+        "--username",
+        "AWS",
+        "--password",
+        &fixture.password(),
+        fixture.flotilla.host(),
+    ]);
 }
 
 #[test]
-fn skopeo_copies_every_shape_byte_for_byte() {
+fn skopeo_copies_every_image_format_byte_for_byte() {
     let Some(skopeo) = required(find("skopeo"), "skopeo") else { return };
-    let Some(hub) = Hub::start(LARGE_BYTES) else { return };
+    let Some(fixture) = RegistryFixture::start(LARGE_BYTES) else { return };
     let folder = TempDir::new().unwrap();
-    for (name, image) in &hub.images {
+    for (name, image) in &fixture.images {
         let into = folder.path().join(name);
-        let (from, to) = (format!("docker://{}", hub.reference(name)), format!("dir:{}", into.display()));
+        let (from, to) = (format!("docker://{}", fixture.reference(name)), format!("dir:{}", into.display()));
         run(Command::new(&skopeo.0).args([
             "copy",
             "--all",
@@ -153,13 +162,13 @@ fn skopeo_copies_every_shape_byte_for_byte() {
             assert_eq!(std::fs::metadata(file).unwrap().len(), layer.len(), "{name}");
         }
     }
-    let artifact = format!("docker://{}", hub.reference("artifact"));
+    let artifact = format!("docker://{}", fixture.reference("artifact"));
     run(Command::new(&skopeo.0).args(["inspect", "--raw", "--tls-verify=false", &artifact]));
-    let tags = format!("docker://{}/docker-hub/shapes/single", hub.flotilla.host());
+    let tags = format!("docker://{}/docker-hub/shapes/single", fixture.flotilla.host());
     let tags = run(Command::new(&skopeo.0).args(["list-tags", "--tls-verify=false", &tags]));
     assert!(tags.contains("v1"), "{tags}");
-    let credentials = format!("AWS:{}", hub.password());
-    let signed_in = hub.reference("single");
+    let credentials = format!("AWS:{}", fixture.password());
+    let signed_in = fixture.reference("single");
     run(Command::new(&skopeo.0).args([
         "inspect",
         "--tls-verify=false",
@@ -175,16 +184,17 @@ fn skopeo_copies_every_shape_byte_for_byte() {
 }
 
 #[test]
-fn containerd_pulls_every_shape_and_signs_in() {
+fn containerd_pulls_every_image_format_and_signs_in() {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
-    let Some(hub) = Hub::start(LARGE_BYTES) else { return };
-    for (name, image) in &hub.images {
-        containerd.run(&["images", "pull", "--plain-http", "--snapshotter", "native", &hub.reference(name)]);
+    let Some(fixture) = RegistryFixture::start(LARGE_BYTES) else { return };
+    for (name, image) in &fixture.images {
+        containerd.run(&["images", "pull", "--plain-http", "--snapshotter", "native", &fixture.reference(name)]);
         let listed = containerd.run(&["images", "list"]);
-        let line = listed.lines().find(|line| line.starts_with(&hub.reference(name))).unwrap_or_default().to_owned();
+        let line =
+            listed.lines().find(|line| line.starts_with(&fixture.reference(name))).unwrap_or_default().to_owned();
         assert!(line.contains(image.digest()), "{name}: {listed}");
     }
-    let user = format!("AWS:{}", hub.password());
+    let user = format!("AWS:{}", fixture.password());
     containerd.run(&[
         "images",
         "pull",
@@ -193,6 +203,6 @@ fn containerd_pulls_every_shape_and_signs_in() {
         "native",
         "--user",
         &user,
-        &hub.reference("single"),
+        &fixture.reference("single"),
     ]);
 }

@@ -1,14 +1,14 @@
-//! Users, roles and sessions by boto3, and the way back in for who locked himself out.
+//! Tests IAM users, roles and sessions with boto3, and how an operator who lost root's keys regains access.
 
 use cluster_tests::{
     Upstream,
     clients::{Python, required, run},
 };
 
-use crate::support::common::before;
+use crate::support::common::server_with_hub;
 
-/// The calls that Terraform's AWS provider makes for `aws_iam_role`, `aws_iam_policy`, `aws_iam_user` and
-/// `aws_iam_access_key`: create, read twice, update, destroy. Then keys of a role, as scripts take them.
+/// A script with the calls that Terraform's AWS provider makes for `aws_iam_role`, `aws_iam_policy`, `aws_iam_user` and
+/// `aws_iam_access_key`: create, read twice, update and destroy. It also assumes the role to get temporary keys.
 const TERRAFORM: &str = r#"
 import boto3, json, datetime
 iam, sts = boto3.client("iam"), boto3.client("sts")
@@ -86,19 +86,19 @@ print("done")
 fn boto3_makes_the_calls_of_terraform_for_users_and_roles() {
     let Some(python) = required(Python::find(), "boto3") else { return };
     let hub = Upstream::start();
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     assert_eq!(run(&mut python.script(&flotilla, TERRAFORM)).trim(), "done");
 }
 
 #[test]
-fn who_may_open_the_nodes_folder_needs_no_keys() {
+fn admin_commands_need_only_access_to_the_data_folder() {
     let hub = Upstream::start();
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let folder = flotilla.folder().join("n1");
     let folder = folder.to_str().unwrap();
     let admin = |line: &[&str]| {
         let mut command = flotilla.command(&[&["admin", "--data", folder], line].concat());
-        // As after a loss of the file with root's keys.
+        // Simulate the loss of the file with root's keys.
         command.env("AWS_SHARED_CREDENTIALS_FILE", "/nowhere").env("AWS_ACCESS_KEY_ID", "").env("HOME", "/nowhere");
         run(&mut command)
     };

@@ -1,5 +1,5 @@
-//! Plain image names with the engines that people have, set up by `flotilla mirror` and nothing else: what they hold is
-//! what the upstream holds, it came through the node, and when the node is gone they go on or stop as they were told.
+//! Tests that real container engines, configured only by `flotilla mirror`, pull unprefixed image names through the
+//! node. When the node is down, they must fall back or fail, as configured.
 
 use std::{fs, path::Path, process::Command};
 
@@ -9,30 +9,30 @@ use cluster_tests::{
 };
 use tempfile::TempDir;
 
-use crate::support::common::{before, typed_flotilla};
+use crate::support::common::{flotilla_wrapper_script, server_with_hub};
 
-struct Fleet {
+struct MirrorFixture {
     hub: Upstream,
     flotilla: Flotilla,
     image: Image,
 }
 
-impl Fleet {
+impl MirrorFixture {
     fn start() -> Self {
         let hub = Upstream::start();
         let image = Image::index(vec![Image::oci(720, &[70_000, 100]), Image::oci_for("arm64", 721, &[9000])]);
         hub.put("library/bb", "latest", &image);
-        let flotilla = before(&hub).arg("--mirror-port").arg("0").start();
+        let flotilla = server_with_hub(&hub).arg("--mirror-port").arg("0").start();
         Self { hub, flotilla, image }
     }
 
-    /// Where it stands in for Docker Hub.
+    /// Returns the URL of the node's Docker Hub mirror listener.
     fn mirror(&self) -> String {
         let line = self.flotilla.log().into_iter().find_map(|line| Some(line.strip_prefix("mirror ")?.to_owned()));
         line.expect("a mirror listener")
     }
 
-    /// `flotilla mirror ENGINE … --write FOLDER`, as an operator types it.
+    /// Runs `flotilla mirror ENGINE … --write FOLDER` and returns its output.
     fn write(&self, engine: &str, folder: &Path, endpoints: &[&str], more: &[&str]) -> String {
         let folder = folder.display().to_string();
         let endpoints = endpoints.iter().flat_map(|endpoint| ["--endpoint", endpoint]);
@@ -40,36 +40,36 @@ impl Fleet {
         self.flotilla.run(&[&arguments, more].concat())
     }
 
-    fn asked(&self) -> usize {
+    fn upstream_manifest_requests(&self) -> usize {
         self.hub.requests().iter().filter(|request| request.path.contains("/manifests/")).count()
     }
 }
 
-/// An address that nobody answers at: a node that is down.
-fn dead() -> String {
+/// Returns the URL of an unused port, to simulate a node that is down.
+fn unreachable_endpoint() -> String {
     format!("http://127.0.0.1:{}", free_port())
 }
 
 #[test]
 fn docker_pulls_plain_names_through_its_registry_mirrors() {
-    let fleet = Fleet::start();
-    let (down, mirror) = (dead(), fleet.mirror());
-    let docker = Docker::prepared(|folder| {
-        let said = fleet.write("docker", folder, &[&down, &mirror], &[]);
-        assert!(said.starts_with("replaced "), "{said}");
+    let fixture = MirrorFixture::start();
+    let (down, mirror) = (unreachable_endpoint(), fixture.mirror());
+    let docker = Docker::start_with(|folder| {
+        let printed = fixture.write("docker", folder, &[&down, &mirror], &[]);
+        assert!(printed.starts_with("replaced "), "{printed}");
     });
     let Some(docker) = required(docker, "docker with its dockerd, as root") else { return };
     docker.run(&["pull", "--quiet", "bb"]);
     let digests = docker.run(&["image", "inspect", "--format", "{{json .RepoDigests}}", "bb"]);
-    assert!(digests.contains(&format!("bb@{}", fleet.image.digest())), "{digests}");
-    assert!(fleet.asked() > 0);
-    fleet.hub.forget_requests();
+    assert!(digests.contains(&format!("bb@{}", fixture.image.digest())), "{digests}");
+    assert!(fixture.upstream_manifest_requests() > 0);
+    fixture.hub.forget_requests();
     docker.run(&["rmi", "--force", "bb"]);
     docker.run(&["pull", "--quiet", "docker.io/library/bb:latest"]);
-    assert_eq!(fleet.asked(), 0, "held by the node");
-    let repositories = fleet.flotilla.run(&["repository", "list"]);
+    assert_eq!(fixture.upstream_manifest_requests(), 0, "held by the node");
+    let repositories = fixture.flotilla.run(&["repository", "list"]);
     assert!(repositories.contains("docker-hub/library/bb"), "{repositories}");
-    fleet.write("docker", docker.folder(), &[&mirror], &["--remove"]);
+    fixture.write("docker", docker.folder(), &[&mirror], &["--remove"]);
     let restored = fs::read_to_string(docker.folder().join("daemon.json")).unwrap();
     assert!(!restored.contains("registry-mirrors") && restored.contains("storage-driver"), "{restored}");
 }
@@ -79,78 +79,78 @@ fn ctr<'a>(hosts: &'a str, image: &'a str) -> [&'a str; 7] {
 }
 
 #[test]
-fn containerd_pulls_plain_names_and_goes_on_without_the_node() {
+fn containerd_pulls_plain_names_and_falls_back_when_the_node_is_down() {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
-    let mut fleet = Fleet::start();
+    let mut fixture = MirrorFixture::start();
     let folder = TempDir::new().unwrap();
     let hosts = folder.path().display().to_string();
-    let endpoint = fleet.flotilla.endpoint().to_owned();
-    fleet.write("containerd", folder.path(), &[&dead(), &endpoint], &[]);
+    let endpoint = fixture.flotilla.endpoint().to_owned();
+    fixture.write("containerd", folder.path(), &[&unreachable_endpoint(), &endpoint], &[]);
     let bb = "docker.io/library/bb:latest";
     containerd.run(&ctr(&hosts, bb));
     let listed = containerd.run(&["images", "list"]);
-    assert!(listed.lines().any(|line| line.starts_with(bb) && line.contains(fleet.image.digest())), "{listed}");
-    let repositories = fleet.flotilla.run(&["repository", "list"]);
+    assert!(listed.lines().any(|line| line.starts_with(bb) && line.contains(fixture.image.digest())), "{listed}");
+    let repositories = fixture.flotilla.run(&["repository", "list"]);
     assert!(repositories.contains("docker-hub/library/bb"), "{repositories}");
     assert!(
-        fleet.hub.requests().iter().all(|request| !request.query.contains("ns=")),
+        fixture.hub.requests().iter().all(|request| !request.query.contains("ns=")),
         "the node asked, not containerd"
     );
-    // A registry that no rule mirrors: a quick no, and containerd goes to the registry itself.
+    // If no rule mirrors a registry, the node rejects the request and containerd falls back to the registry itself.
     let elsewhere = Upstream::start();
-    elsewhere.put("org/app", "latest", &fleet.image);
+    elsewhere.put("org/app", "latest", &fixture.image);
     let foreign = format!("{}/org/app:latest", elsewhere.host());
     containerd.run(&ctr(&hosts, &foreign));
     assert!(!elsewhere.requests().is_empty());
 
-    // ECR's way: the rule's prefix in the path of the host.
+    // The configuration recommended for ECR also works: it puts the rule's prefix in the host's URL path.
     let third = Image::oci(726, &[1000]);
-    fleet.hub.put("library/third", "latest", &third);
+    fixture.hub.put("library/third", "latest", &third);
     let prefixed = folder.path().join("prefixed");
     fs::create_dir_all(prefixed.join("docker.io")).unwrap();
     let text = format!(
         "server = \"{}\"\n[host.\"{endpoint}/v2/docker-hub\"]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = true\n",
-        dead()
+        unreachable_endpoint()
     );
     fs::write(prefixed.join("docker.io/hosts.toml"), text).unwrap();
     containerd.run(&ctr(&prefixed.display().to_string(), "docker.io/library/third:latest"));
 
-    // The node goes; the next in the list is Docker Hub itself, here the scripted one.
+    // When the node is down, containerd falls back to the next endpoint, which is the mock Docker Hub.
     let second = Image::oci(722, &[1000]);
-    fleet.hub.put("library/second", "latest", &second);
-    fleet.write("containerd", folder.path(), &[&endpoint, &fleet.hub.url()], &["--registry", "docker.io"]);
-    fleet.flotilla.kill();
-    fleet.hub.forget_requests();
+    fixture.hub.put("library/second", "latest", &second);
+    fixture.write("containerd", folder.path(), &[&endpoint, &fixture.hub.url()], &["--registry", "docker.io"]);
+    fixture.flotilla.kill();
+    fixture.hub.forget_requests();
     containerd.run(&ctr(&hosts, "docker.io/library/second:latest"));
     assert!(
-        fleet.hub.requests().iter().any(|request| request.query.contains("ns=docker.io")),
+        fixture.hub.requests().iter().any(|request| request.query.contains("ns=docker.io")),
         "containerd asked itself"
     );
 }
 
 #[test]
-fn containerd_told_to_fail_closed_asks_nobody_else() {
+fn containerd_does_not_fall_back_with_fail_closed() {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
-    let mut fleet = Fleet::start();
+    let mut fixture = MirrorFixture::start();
     let folder = TempDir::new().unwrap();
     let hosts = folder.path().display().to_string();
-    let endpoint = fleet.flotilla.endpoint().to_owned();
+    let endpoint = fixture.flotilla.endpoint().to_owned();
     let login = folder.path().join("login");
-    fs::write(&login, format!("AWS:{}", fleet.flotilla.run(&["login-password"]).trim())).unwrap();
+    fs::write(&login, format!("AWS:{}", fixture.flotilla.run(&["login-password"]).trim())).unwrap();
     let certs = folder.path().join("certs.d");
     let more = ["--fail-closed", "--authorization-file", &login.display().to_string()];
-    fleet.write("containerd", &certs, &[&dead(), &endpoint], &more);
+    fixture.write("containerd", &certs, &[&unreachable_endpoint(), &endpoint], &more);
     let hosts = format!("{hosts}/certs.d");
     containerd.run(&ctr(&hosts, "docker.io/library/bb:latest"));
-    let said = fleet.flotilla.run(&["repository", "list"]);
-    assert!(said.contains("docker-hub/library/bb"), "{said}");
-    // A registry that would answer, if it were asked.
+    let printed = fixture.flotilla.run(&["repository", "list"]);
+    assert!(printed.contains("docker-hub/library/bb"), "{printed}");
+    // This registry has the image, so a pull would succeed if containerd fell back to it.
     let elsewhere = Upstream::start();
-    elsewhere.put("org/app", "latest", &fleet.image);
+    elsewhere.put("org/app", "latest", &fixture.image);
     let foreign = format!("{}/org/app:latest", elsewhere.host());
     let refused = containerd.command(&ctr(&hosts, &foreign)).output().unwrap();
     assert!(!refused.status.success());
-    fleet.flotilla.kill();
+    fixture.flotilla.kill();
     let refused = containerd.command(&ctr(&hosts, "docker.io/library/bb:other")).output().unwrap();
     assert!(!refused.status.success());
     assert_eq!(elsewhere.requests().len(), 0);
@@ -159,7 +159,7 @@ fn containerd_told_to_fail_closed_asks_nobody_else() {
 #[test]
 fn podman_pulls_plain_names_through_the_rules_that_mirror() {
     let Some(podman) = required(find("podman"), "podman") else { return };
-    let mut fleet = Fleet::start();
+    let mut fixture = MirrorFixture::start();
     let folder = TempDir::new().unwrap();
     let at = |name: &str| folder.path().join(name).display().to_string();
     fs::write(at("policy.json"), r#"{"default": [{"type": "insecureAcceptAnything"}]}"#).unwrap();
@@ -176,54 +176,54 @@ fn podman_pulls_plain_names_through_the_rules_that_mirror() {
         command.env("CONTAINERS_REGISTRIES_CONF", at("90-flotilla-mirror.conf"));
         command
     };
-    let endpoint = fleet.flotilla.endpoint().to_owned();
-    // Which rule stands in for whom the node itself says.
-    fleet.write("podman", folder.path(), &[&endpoint], &[]);
+    let endpoint = fixture.flotilla.endpoint().to_owned();
+    // Without `--registry`, the command asks the node which rule mirrors which registry.
+    fixture.write("podman", folder.path(), &[&endpoint], &[]);
     run(&mut pull("docker.io/library/bb:latest"));
-    let repositories = fleet.flotilla.run(&["repository", "list"]);
+    let repositories = fixture.flotilla.run(&["repository", "list"]);
     assert!(repositories.contains("docker-hub/library/bb"), "{repositories}");
-    // Without a node to ask, and with one that is down before it.
+    // With `--registry`, the command does not need to ask a node. The first endpoint is down.
     let given = ["--registry", "docker.io=docker-hub", "--fail-closed"];
-    fleet.write("podman", folder.path(), &[&dead(), &endpoint], &given);
-    fleet.hub.put("library/second", "latest", &Image::oci(723, &[1000]));
+    fixture.write("podman", folder.path(), &[&unreachable_endpoint(), &endpoint], &given);
+    fixture.hub.put("library/second", "latest", &Image::oci(723, &[1000]));
     run(&mut pull("docker.io/library/second:latest"));
-    assert!(fleet.flotilla.run(&["repository", "list"]).contains("docker-hub/library/second"));
-    fleet.flotilla.kill();
+    assert!(fixture.flotilla.run(&["repository", "list"]).contains("docker-hub/library/second"));
+    fixture.flotilla.kill();
     assert!(!pull("docker.io/library/bb:latest").output().unwrap().status.success(), "nobody else is asked");
 }
 
 #[test]
-fn the_check_says_what_is_missing_and_what_arrives() {
-    let fleet = Fleet::start();
+fn mirror_check_reports_configuration_problems_and_successful_pulls() {
+    let fixture = MirrorFixture::start();
     let folder = TempDir::new().unwrap();
     let (config, certs) = (folder.path().join("config.toml"), folder.path().join("certs.d"));
     let check = |more: &[&str]| {
         let config = config.display().to_string();
         let line = [&["mirror", "check", "--containerd-config", &config, "--image", "bb"], more].concat();
-        let output = fleet.flotilla.command(&line).output().unwrap();
+        let output = fixture.flotilla.command(&line).output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
     fs::write(&config, "version = 2\n").unwrap();
-    let (code, said) = check(&[]);
+    let (code, printed) = check(&[]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("FAILED") && said.contains("config_path"), "{said}");
+    assert!(printed.contains("FAILED") && printed.contains("config_path"), "{printed}");
     let plugin = "plugins.\"io.containerd.grpc.v1.cri\".registry";
     fs::write(&config, format!("version = 2\n[{plugin}]\nconfig_path = \"{}\"\n", certs.display())).unwrap();
-    let (code, said) = check(&[]);
-    assert!(code == Some(1) && said.contains("_default/hosts.toml"), "{said}");
-    let endpoint = fleet.flotilla.endpoint().to_owned();
-    fleet.write("containerd", &certs, &[&endpoint], &[]);
-    let (code, said) = check(&[]);
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains(fleet.image.digest()) && said.contains("request "), "{said}");
-    let (code, said) = check(&["--endpoint", &dead()]);
-    assert!(code == Some(1) && said.contains("is not among containerd's hosts"), "{said}");
-    fleet.flotilla.run(&["rule", "set", "docker-hub", "--mirror=false"]);
-    let (code, said) = check(&[]);
-    assert!(code == Some(1) && said.contains("no cache rule of this registry mirrors"), "{said}");
+    let (code, printed) = check(&[]);
+    assert!(code == Some(1) && printed.contains("_default/hosts.toml"), "{printed}");
+    let endpoint = fixture.flotilla.endpoint().to_owned();
+    fixture.write("containerd", &certs, &[&endpoint], &[]);
+    let (code, printed) = check(&[]);
+    assert_eq!(code, Some(0), "{printed}");
+    assert!(printed.contains(fixture.image.digest()) && printed.contains("request "), "{printed}");
+    let (code, printed) = check(&["--endpoint", &unreachable_endpoint()]);
+    assert!(code == Some(1) && printed.contains("is not among containerd's hosts"), "{printed}");
+    fixture.flotilla.run(&["rule", "set", "docker-hub", "--mirror=false"]);
+    let (code, printed) = check(&[]);
+    assert!(code == Some(1) && printed.contains("no cache rule of this registry mirrors"), "{printed}");
 }
 
-/// The shell block after the mark `<!-- ci: NAME -->` of docs/clients.md.
+/// Returns the shell block that follows the marker `<!-- ci: NAME -->` in `docs/clients.md`.
 fn block(name: &str) -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/clients.md");
     let text = fs::read_to_string(&file).unwrap();
@@ -233,9 +233,9 @@ fn block(name: &str) -> String {
     text[start..start + len].to_owned()
 }
 
-/// Typed as it is written, with an /etc of its own in a mount namespace.
+/// Runs the shell blocks of `docs/clients.md` verbatim, in a mount namespace with a private copy of `/etc`.
 #[test]
-fn the_blocks_of_the_guide_work_as_they_are_written() {
+fn the_shell_blocks_of_the_client_guide_work_verbatim() {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
     let Some(podman) = required(find("podman"), "podman") else { return };
     let Some(unshare) = required(find("unshare"), "unshare") else { return };
@@ -262,8 +262,9 @@ fn the_blocks_of_the_guide_work_as_they_are_written() {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
     };
     fs::write(at("auth.json"), "{}").unwrap();
-    // A newcomer's world: Docker Hub (the scripted one), a running containerd, podman with a store of its own.
-    program("flotilla", typed_flotilla(&hub.url()));
+    // Wrapper scripts provide what the guide assumes: Docker Hub (a mock), a running containerd, and podman with its
+    // own store.
+    program("flotilla", flotilla_wrapper_script(&hub.url()));
     let ctr = containerd.command(&["images", "pull", "--snapshotter", "native"]);
     let ctr: Vec<_> =
         [ctr.get_program()].into_iter().chain(ctr.get_args()).map(std::ffi::OsStr::to_string_lossy).collect();
@@ -291,7 +292,7 @@ fn the_blocks_of_the_guide_work_as_they_are_written() {
     for name in ["AWS_PROFILE", "AWS_ENDPOINT_URL", "FLOTILLA_ENDPOINT", "CONTAINERS_REGISTRIES_CONF"] {
         command.env_remove(name);
     }
-    let said = run(&mut command);
+    let printed = run(&mut command);
     for word in [
         "http://127.0.0.1:5002",
         "registry-mirrors",
@@ -301,11 +302,14 @@ fn the_blocks_of_the_guide_work_as_they_are_written() {
         "Login Succeeded",
         "authorization = \"Basic ",
     ] {
-        assert!(said.contains(word), "{word}: {said}");
+        assert!(printed.contains(word), "{word}: {printed}");
     }
-    let left =
-        said.lines().skip_while(|line| !line.starts_with("removed ")).filter(|line| line.starts_with("/etc")).count();
-    assert_eq!(left, 0, "nothing is left behind: {said}");
+    let left = printed
+        .lines()
+        .skip_while(|line| !line.starts_with("removed "))
+        .filter(|line| line.starts_with("/etc"))
+        .count();
+    assert_eq!(left, 0, "nothing is left behind: {printed}");
     let listed = containerd.run(&["images", "list"]);
     assert!(listed.contains("docker.io/library/nginx:latest"), "{listed}");
 }

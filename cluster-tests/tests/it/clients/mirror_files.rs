@@ -1,5 +1,5 @@
-//! Every shape of file that `flotilla mirror` writes, read by the real engine. Node and registry are both scripted
-//! upstreams, which record the requests that reach them.
+//! Tests that real engines obey every variant of the configuration files that `flotilla mirror` writes. Both the node
+//! and the registry are mocks that record the requests they receive.
 
 use std::{fs, path::Path, process::Command};
 
@@ -38,7 +38,8 @@ impl Hosts {
         Self { node, registry }
     }
 
-    /// Returns the flags for the node alone, and for the node before and after one that is down.
+    /// Returns three sets of `--endpoint` flags: the node after an unreachable endpoint, the node before one, and the
+    /// node alone.
     fn endpoints(&self) -> [String; 3] {
         let node = format!("--endpoint {}", self.node.url());
         let down = format!("--endpoint http://127.0.0.1:{}", free_port());
@@ -54,7 +55,8 @@ impl Hosts {
         assert!(self.registry.requests().is_empty(), "{flags}: the registry was asked before the node");
         let other = pull(&format!("{}/team/app:other", self.registry.host())).output().unwrap();
         let log = String::from_utf8_lossy(&other.stderr);
-        // A file for one registry makes containerd fall back over TLS, which the scripted upstream does not speak.
+        // With a file for a single registry, containerd falls back over TLS, which the mock does not support. Count
+        // that attempt as a fallback.
         let tried_tls = log.contains(&format!("https://{}/v2/team/app", self.registry.host()));
         assert_eq!(other.status.success() || tried_tls, !is_closed, "{flags}: {log}");
         assert!(!is_closed || self.registry.requests().is_empty(), "{flags}: the registry was asked");
@@ -63,7 +65,7 @@ impl Hosts {
 
 /// `ctr` resolves hosts by itself, with containerd's own code, so this needs neither a daemon nor root.
 #[test]
-fn containerd_obeys_every_shape_of_hosts_file() {
+fn containerd_obeys_every_variant_of_the_hosts_file() {
     let Some(ctr) = required(find("ctr"), "ctr") else { return };
     let hosts = Hosts::start();
     let secrets = TempDir::new().unwrap();
@@ -98,7 +100,7 @@ fn containerd_obeys_every_shape_of_hosts_file() {
 
 /// skopeo reads `registries.conf` with the same library as podman, buildah and CRI-O, and needs no image store.
 #[test]
-fn skopeo_obeys_every_shape_of_registries_file() {
+fn skopeo_obeys_every_variant_of_the_registries_file() {
     let Some(skopeo) = required(find("skopeo"), "skopeo") else { return };
     let hosts = Hosts::start();
     let registry = hosts.registry.host();
@@ -122,12 +124,12 @@ fn skopeo_obeys_every_shape_of_registries_file() {
     }
 }
 
-/// This is the reason for the warning about plain HTTP in `flotilla mirror docker` and in `docs/clients.md`.
+/// This behaviour is the reason why `flotilla mirror docker` and `docs/clients.md` warn about plain HTTP.
 #[test]
 fn docker_sends_its_docker_hub_login_to_a_mirror() {
     let node = Upstream::with_auth(Auth::Basic { user: "hub-user".into(), password: "hub-password".into() });
     node.put("library/app", "latest", &Image::oci(731, &[100]));
-    let docker = Docker::prepared(|folder| mirror("docker", &format!("--endpoint {}", node.url()), folder));
+    let docker = Docker::start_with(|folder| mirror("docker", &format!("--endpoint {}", node.url()), folder));
     let Some(docker) = required(docker, "docker with its dockerd, as root") else { return };
     let login = "hub-user:hub-password";
     let config = serde_json::json!({"auths": {"https://index.docker.io/v1/": {"auth": BASE64_STANDARD.encode(login)}}});

@@ -1,4 +1,4 @@
-//! What the README tells a newcomer to type, typed literally.
+//! Runs the README's shell examples verbatim.
 
 use std::{fs, net::TcpListener, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
@@ -9,9 +9,9 @@ use cluster_tests::{
 };
 use tempfile::TempDir;
 
-use crate::support::common::{DOCKER_HUB, MIB, typed_flotilla};
+use crate::support::common::{DOCKER_HUB, MIB, flotilla_wrapper_script};
 
-/// The shell block after the mark `<!-- ci: NAME -->`.
+/// Returns the README's shell block that follows the marker `<!-- ci: NAME -->`.
 fn block(name: &str) -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
     let text = fs::read_to_string(&file).unwrap();
@@ -21,14 +21,14 @@ fn block(name: &str) -> String {
     text[start..start + len].to_owned()
 }
 
-/// What the block says, with three things around it that a newcomer has from the world: Docker Hub (here Debian's
-/// registry, by a `flotilla` that adds one `--upstream` to `dev`), a running dockerd, and the tools in `PATH`.
+/// Runs the README's quick start with the three things that it assumes: Docker Hub, a running dockerd, and the tools in
+/// `PATH`. Debian's registry replaces Docker Hub, through a `flotilla` wrapper that adds `--upstream` to `dev`.
 #[test]
-fn the_main_job_works_as_it_is_written() {
+fn the_quick_start_works_verbatim() {
     let Some(docker) = required(Docker::start(), "docker with its dockerd, as root") else { return };
     let Some(python) = required(Python::find(), "the aws command line") else { return };
     let Some(tool) = required(Registry::find(), "docker-registry") else { return };
-    // The block names the port.
+    // The README's commands hard-code port 5000.
     let free = TcpListener::bind(("127.0.0.1", 5000)).ok();
     if required(free, "the free port 5000").is_none() {
         return;
@@ -42,10 +42,10 @@ fn the_main_job_works_as_it_is_written() {
     fs::create_dir_all(&programs).unwrap();
     fs::create_dir_all(&work).unwrap();
     let wrapper = programs.join("flotilla");
-    fs::write(&wrapper, format!("#!/bin/sh\n{}\n", typed_flotilla(&registry.url()))).unwrap();
+    fs::write(&wrapper, format!("#!/bin/sh\n{}\n", flotilla_wrapper_script(&registry.url()))).unwrap();
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
 
-    // Ended however the block ends, so that the port is free again.
+    // The trap stops the background node even if a command fails, which frees the port.
     let script = format!("set -euo pipefail\ntrap 'kill $(jobs -p) && wait' EXIT\n{}\n", block("main-job"));
     let path = std::env::join_paths(
         [programs, python.programs()].into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())),
@@ -65,9 +65,9 @@ fn the_main_job_works_as_it_is_written() {
     ] {
         command.env_remove(name);
     }
-    let said = run(&mut command);
-    assert!(said.contains("Login Succeeded"), "{said}");
-    assert!(said.contains(image.digest()), "{said}");
+    let printed = run(&mut command);
+    assert!(printed.contains("Login Succeeded"), "{printed}");
+    assert!(printed.contains(image.digest()), "{printed}");
     let digests = docker.run(&[
         "image",
         "inspect",
@@ -78,10 +78,10 @@ fn the_main_job_works_as_it_is_written() {
     assert!(digests.contains(image.digest()), "{digests}");
 }
 
-/// Runs the production block on `deploy/flotilla.toml`, with its folders, host names and ports moved to the test's own.
-/// The real `ctr` then pulls with the file that the block wrote.
+/// Runs the README's production example with `deploy/flotilla.toml`, after substituting the test's own folders, host
+/// names and ports. The real `ctr` then pulls with the hosts file that the example wrote.
 #[test]
-fn the_production_block_works_as_it_is_written() {
+fn the_production_example_works_verbatim() {
     let Some(ctr) = required(find("ctr"), "ctr") else { return };
     let login = Some(("me".to_owned(), "hub-secret".to_owned()));
     let hub = Upstream::with_auth(Auth::Bearer { login, expires_in_seconds: 300, expired_status: 401 });
@@ -114,10 +114,11 @@ fn the_production_block_works_as_it_is_written() {
     let (serve, rest) = block.split_once('\n').unwrap();
     let is_ready = || fs::read_to_string(at("bash.log")).unwrap().contains("ready https://");
     let _node = Daemon::start(&mut shell(&format!("exec {serve}")), home.path(), is_ready);
-    let said = run(&mut shell(rest));
-    assert!(said.contains(&format!("is served, {}", image.digest())), "{said}");
+    let printed = run(&mut shell(rest));
+    assert!(printed.contains(&format!("is served, {}", image.digest())), "{printed}");
 
-    // Failing closed moves the certificate and the login to another part of the file, and a relative path must work too.
+    // Also test `--fail-closed`, which puts the certificate and the login in another section of the hosts file, and use
+    // relative paths.
     let closed = "flotilla mirror containerd --endpoint https://cache.internal:5000 --fail-closed --write closed";
     let closed = format!("{} --ca etc/flotilla/ca.pem --authorization-file etc/flotilla/nodes.key", moved(closed));
     run(&mut shell(&closed));
@@ -128,9 +129,9 @@ fn the_production_block_works_as_it_is_written() {
     }
 }
 
-/// The commands that the README shows exist.
+/// Checks that the test script that the README mentions exists and is executable.
 #[test]
-fn the_test_command_of_the_readme_is_there() {
+fn the_test_script_in_the_readme_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let text = fs::read_to_string(root.join("README.md")).unwrap();
     assert!(text.contains("./cluster-tests/run"));

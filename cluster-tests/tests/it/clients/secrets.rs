@@ -1,4 +1,4 @@
-//! Secrets by the unmodified `aws` command line, boto3 and the node's own command line.
+//! Tests managing secrets with the unmodified `aws` command line, boto3 and the `flotilla` command line.
 
 use std::{io::Write, process::Stdio};
 
@@ -10,12 +10,12 @@ use cluster_tests::{
 use serde_json::Value;
 
 use crate::{
-    access::{secrets::nowhere, upstream_credentials::signed_in},
-    support::common::{APP, DOCKER_HUB, before, pull},
+    access::{secrets::assert_secret_not_leaked, upstream_credentials::signed_in},
+    support::common::{APP, DOCKER_HUB, pull, server_with_hub},
 };
 
 #[test]
-fn the_aws_command_line_keeps_a_credential() {
+fn the_aws_command_line_stores_an_upstream_credential() {
     let Some(python) = required(Python::find(), "the aws command line") else { return };
     let image = Image::oci(510, &[5000]);
     let auth = Auth::Bearer {
@@ -25,7 +25,7 @@ fn the_aws_command_line_keeps_a_credential() {
     };
     let hub = Upstream::with_auth(auth);
     hub.put("library/app", "latest", &image);
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let aws = |line: &[&str]| -> Value {
         let out = run(&mut python.aws(&flotilla, line));
         serde_json::from_str(&out).unwrap_or_default()
@@ -44,8 +44,8 @@ fn the_aws_command_line_keeps_a_credential() {
         "--credential-arn",
         arn,
     ]);
-    let verdict = aws(&["ecr", "validate-pull-through-cache-rule", "--ecr-repository-prefix", "docker-hub"]);
-    assert_eq!(verdict["isValid"], true, "{verdict}");
+    let validation = aws(&["ecr", "validate-pull-through-cache-rule", "--ecr-repository-prefix", "docker-hub"]);
+    assert_eq!(validation["isValid"], true, "{validation}");
     pull(&signed_in(&flotilla), APP, "latest", &image);
     let listed = aws(&["secretsmanager", "list-secrets", "--filters", "Key=name,Values=ecr-pullthroughcache"]);
     assert_eq!(listed["SecretList"][0]["ARN"], arn);
@@ -107,17 +107,17 @@ print("done")
 fn boto3_makes_the_calls_of_terraform() {
     let Some(python) = required(Python::find(), "boto3") else { return };
     let hub = Upstream::start();
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     assert_eq!(run(&mut python.script(&flotilla, TERRAFORM)).trim(), "done");
 }
 
 #[test]
-fn the_own_command_line_keeps_a_credential_and_never_shows_it() {
+fn the_flotilla_command_line_stores_a_credential_and_never_shows_it() {
     const PASSWORD: &str = "a-password-on-standard-input";
     let image = Image::oci(511, &[5000]);
     let hub = Upstream::with_auth(Auth::Basic { user: "robot".into(), password: PASSWORD.into() });
     hub.put("library/app", "latest", &image);
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let put = |password: &str| {
         let arguments = ["secret", "put", "hub", "--username", "robot", "--password-stdin"];
         let mut child = flotilla
@@ -148,7 +148,7 @@ fn the_own_command_line_keeps_a_credential_and_never_shows_it() {
     ] {
         assert!(!shown.contains(PASSWORD), "{shown}");
     }
-    nowhere(&flotilla, PASSWORD);
+    assert_secret_not_leaked(&flotilla, PASSWORD);
     flotilla.run(&["secret", "remove", "hub"]);
     assert!(flotilla.run(&["status"]).contains("scheduled for deletion"));
     flotilla.run(&["secret", "remove", "hub", "--now"]);

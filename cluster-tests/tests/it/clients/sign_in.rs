@@ -1,5 +1,5 @@
-//! Sign-in as the engines do it: without a login where that is enough, with a wrong one, with a robot's key where nobody
-//! is anonymous; and a push, which is refused by name.
+//! Tests authentication with real container engines: anonymous pulls, a wrong password, a robot's key, and a push that
+//! the pull-only robot is denied.
 
 use std::process::Command;
 
@@ -12,23 +12,23 @@ use tempfile::TempDir;
 
 use crate::{
     access::robots::Robot,
-    node::serve::Site,
+    node::serve::ServeFixture,
     support::common::{APP, DOCKER_HUB, create_rule},
 };
 
-/// What a refused push says, in the words of the registry or by its status.
-const NO_PUSH: [&str; 2] = ["is not allowed here", "403"];
+/// An engine reports a denied push with one of these texts: the registry's message or the status code.
+const PUSH_DENIED_TEXTS: [&str; 2] = ["is not allowed here", "403"];
 
-struct Scene {
+struct SignInFixture {
     flotilla: Flotilla,
     robot: Robot,
-    /// Its folder goes after the server.
-    _site: Site,
+    /// Declared last, so that the data folder is deleted after the server has stopped.
+    _site: ServeFixture,
 }
 
-impl Scene {
+impl SignInFixture {
     fn new(anonymous: bool) -> Self {
-        let site = Site::new(&format!("[access.anonymous]\npull = {anonymous}"));
+        let site = ServeFixture::new(&format!("[access.anonymous]\npull = {anonymous}"));
         let flotilla = site.builder().arg("--init").start();
         create_rule(&Aws::root(&flotilla), "docker-hub", DOCKER_HUB);
         let robot = Robot::create(&flotilla, "engine", &[]);
@@ -43,54 +43,55 @@ impl Scene {
         format!("{}/{APP}:latest", self.host())
     }
 
-    /// What is not there yet: of what is, engines push nothing.
+    /// Returns a reference in a repository that does not exist yet. Engines skip uploading content that the repository
+    /// already has.
     fn new_image(&self) -> String {
         format!("{}/own/pushed:v1", self.host())
     }
 
-    /// `USER:PASSWORD`
+    /// Returns the robot's credentials as `USER:PASSWORD`.
     fn login(&self) -> String {
         format!("{}:{}", self.robot.id, self.robot.secret)
     }
 }
 
-/// What it said when it failed.
+/// Runs a command that must fail, and returns its combined output.
 #[track_caller]
-fn refused(command: &mut Command) -> String {
+fn expect_failure(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(!output.status.success(), "{command:?} succeeded: {said}");
-    said
+    let printed = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(!output.status.success(), "{command:?} succeeded: {printed}");
+    printed
 }
 
 #[track_caller]
-fn push_refused(command: &mut Command) {
-    let said = refused(command);
-    assert!(NO_PUSH.iter().any(|text| said.contains(text)), "{said}");
+fn assert_push_denied(command: &mut Command) {
+    let printed = expect_failure(command);
+    assert!(PUSH_DENIED_TEXTS.iter().any(|text| printed.contains(text)), "{printed}");
 }
 
 #[test]
 fn docker_signs_in() {
     let Some(docker) = required(Docker::start(), "docker with its dockerd, as root") else { return };
     for anonymous in [true, false] {
-        let scene = Scene::new(anonymous);
-        let image = scene.image();
+        let fixture = SignInFixture::new(anonymous);
+        let image = fixture.image();
         let login = |password: &str| {
-            docker.command(&["login", "--username", &scene.robot.id, "--password", password, scene.host()])
+            docker.command(&["login", "--username", &fixture.robot.id, "--password", password, fixture.host()])
         };
         if anonymous {
             docker.run(&["pull", "--quiet", &image]);
         } else {
-            let said = refused(&mut docker.command(&["pull", "--quiet", &image]));
-            assert!(said.contains("no basic auth credentials") || said.contains("unauthorized"), "{said}");
+            let printed = expect_failure(&mut docker.command(&["pull", "--quiet", &image]));
+            assert!(printed.contains("no basic auth credentials") || printed.contains("unauthorized"), "{printed}");
         }
-        let said = refused(&mut login("wrong"));
-        assert!(said.contains("401 Unauthorized") || said.contains("wrong user name or password"), "{said}");
-        run(&mut login(&scene.robot.secret));
+        let printed = expect_failure(&mut login("wrong"));
+        assert!(printed.contains("401 Unauthorized") || printed.contains("wrong user name or password"), "{printed}");
+        run(&mut login(&fixture.robot.secret));
         docker.run(&["pull", "--quiet", &image]);
-        docker.run(&["tag", &image, &scene.new_image()]);
-        push_refused(&mut docker.command(&["push", &scene.new_image()]));
-        docker.run(&["logout", scene.host()]);
+        docker.run(&["tag", &image, &fixture.new_image()]);
+        assert_push_denied(&mut docker.command(&["push", &fixture.new_image()]));
+        docker.run(&["logout", fixture.host()]);
         docker.run(&["rmi", "--force", &image]);
     }
 }
@@ -132,26 +133,26 @@ impl Podman {
 fn podman_signs_in() {
     let Some(podman) = required(Podman::find(), "podman") else { return };
     for anonymous in [true, false] {
-        let scene = Scene::new(anonymous);
+        let fixture = SignInFixture::new(anonymous);
         let login = |password: &str| {
-            let user = ["--username", &scene.robot.id, "--password", password, scene.host()];
+            let user = ["--username", &fixture.robot.id, "--password", password, fixture.host()];
             podman.command(&[&["login", "--tls-verify=false"], &user[..]].concat())
         };
         if anonymous {
-            run(&mut podman.pull(&scene.image()));
+            run(&mut podman.pull(&fixture.image()));
         } else {
-            refused(&mut podman.pull(&scene.image()));
+            expect_failure(&mut podman.pull(&fixture.image()));
         }
-        refused(&mut login("wrong"));
-        run(&mut login(&scene.robot.secret));
-        run(&mut podman.pull(&scene.image()));
-        push_refused(&mut podman.command(&[
+        expect_failure(&mut login("wrong"));
+        run(&mut login(&fixture.robot.secret));
+        run(&mut podman.pull(&fixture.image()));
+        assert_push_denied(&mut podman.command(&[
             "push",
             "--tls-verify=false",
-            &scene.image(),
-            &format!("docker://{}", scene.new_image()),
+            &fixture.image(),
+            &format!("docker://{}", fixture.new_image()),
         ]));
-        run(&mut podman.command(&["rmi", "--force", &scene.image()]));
+        run(&mut podman.command(&["rmi", "--force", &fixture.image()]));
     }
 }
 
@@ -166,8 +167,8 @@ fn skopeo_signs_in() {
         command
     };
     for anonymous in [true, false] {
-        let scene = Scene::new(anonymous);
-        let image = format!("docker://{}", scene.image());
+        let fixture = SignInFixture::new(anonymous);
+        let image = format!("docker://{}", fixture.image());
         let kept = format!("dir:{}", folder.path().join(format!("image-{anonymous}")).display());
         let copy = |creds: &[&str]| {
             skopeo(&[&["copy", "--src-tls-verify=false"], creds, &[image.as_str(), kept.as_str()]].concat())
@@ -175,21 +176,21 @@ fn skopeo_signs_in() {
         if anonymous {
             run(&mut copy(&[]));
         } else {
-            refused(&mut copy(&[]));
+            expect_failure(&mut copy(&[]));
         }
-        refused(&mut copy(&["--src-creds", &format!("{}:wrong", scene.robot.id)]));
-        run(&mut copy(&["--src-creds", &scene.login()]));
-        let tags = format!("docker://{}/{APP}", scene.host());
-        run(&mut skopeo(&["list-tags", "--tls-verify=false", "--creds", &scene.login(), &tags]));
+        expect_failure(&mut copy(&["--src-creds", &format!("{}:wrong", fixture.robot.id)]));
+        run(&mut copy(&["--src-creds", &fixture.login()]));
+        let tags = format!("docker://{}/{APP}", fixture.host());
+        run(&mut skopeo(&["list-tags", "--tls-verify=false", "--creds", &fixture.login(), &tags]));
         let push = [
             "copy",
             "--dest-tls-verify=false",
             "--dest-creds",
-            &scene.login(),
+            &fixture.login(),
             &kept,
-            &format!("docker://{}", scene.new_image()),
+            &format!("docker://{}", fixture.new_image()),
         ];
-        push_refused(&mut skopeo(&push));
+        assert_push_denied(&mut skopeo(&push));
     }
 }
 
@@ -197,8 +198,8 @@ fn skopeo_signs_in() {
 fn containerd_signs_in() {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
     for anonymous in [true, false] {
-        let scene = Scene::new(anonymous);
-        let image = scene.image();
+        let fixture = SignInFixture::new(anonymous);
+        let image = fixture.image();
         let pull = |user: &[&str]| {
             let plain = ["images", "pull", "--plain-http", "--snapshotter", "native"];
             containerd.command(&[&plain[..], user, &[image.as_str()]].concat())
@@ -206,11 +207,11 @@ fn containerd_signs_in() {
         if anonymous {
             run(&mut pull(&[]));
         } else {
-            refused(&mut pull(&[]));
-            refused(&mut pull(&["--user", &format!("{}:wrong", scene.robot.id)]));
+            expect_failure(&mut pull(&[]));
+            expect_failure(&mut pull(&["--user", &format!("{}:wrong", fixture.robot.id)]));
         }
-        run(&mut pull(&["--user", &scene.login()]));
-        let user = ["--user", &scene.login(), &scene.new_image(), &image];
-        push_refused(&mut containerd.command(&[&["images", "push", "--plain-http"], &user[..]].concat()));
+        run(&mut pull(&["--user", &fixture.login()]));
+        let user = ["--user", &fixture.login(), &fixture.new_image(), &image];
+        assert_push_denied(&mut containerd.command(&[&["images", "push", "--plain-http"], &user[..]].concat()));
     }
 }

@@ -1,5 +1,5 @@
-//! The whole life of a Terraform configuration, with OpenTofu and the real AWS provider. Together they take most of a
-//! gigabyte, so the test runs only on request; `docs/development.md` says how.
+//! Applies, updates and destroys a Terraform configuration with OpenTofu and the real AWS provider. These tools take
+//! almost a gigabyte, so the test runs only on request; see `docs/development.md`.
 
 use std::{env, fs, path::PathBuf, process::Command};
 
@@ -7,19 +7,19 @@ use cluster_tests::{Upstream, aws::Aws, clients::run};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::support::common::before;
+use crate::support::common::server_with_hub;
 
 #[test]
 #[ignore = "needs OpenTofu and the AWS provider in FLOTILLA_TOFU"]
 fn opentofu_applies_updates_and_destroys_a_cache() {
     let tools = PathBuf::from(env::var_os("FLOTILLA_TOFU").expect("FLOTILLA_TOFU names a folder with bin and plugins"));
     let hub = Upstream::start();
-    let flotilla = before(&hub).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let folder = TempDir::new().unwrap();
     fs::write(folder.path().join("main.tf"), include_str!("terraform.tf")).unwrap();
     let tofu = |arguments: &[&str]| {
         let mut command = Command::new(tools.join("bin/tofu"));
-        // The provider must find no keys and no endpoint but the node's.
+        // Clear the environment, so that the provider finds only the node's keys and endpoint.
         command.env_clear().env("HOME", folder.path()).env("AWS_EC2_METADATA_DISABLED", "true");
         command.env("AWS_SHARED_CREDENTIALS_FILE", flotilla.credentials());
         command.env("AWS_ENDPOINT_URL", flotilla.endpoint()).env("TF_VAR_endpoint", flotilla.endpoint());
@@ -31,7 +31,7 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
         aws.post("iam", &form, format!("Version=2010-05-08&Action={call}").as_bytes()).unwrap()
     };
 
-    // With this flag providers come from the folder, and no provider registry is asked.
+    // With `-plugin-dir`, providers are loaded from the local folder instead of a provider registry.
     tofu(&["init", &format!("-plugin-dir={}", tools.join("plugins").display())]);
     for version in ["-var=v2=false", "-var=v2=true"] {
         tofu(&["apply", "-auto-approve", version]);
@@ -40,7 +40,8 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
     }
     assert!(iam("GetRole&RoleName=ecr-pull-through-cache").text().contains("<Description>two</Description>"));
 
-    // Only force_destroy and force_detach_policies remove what was added outside of Terraform.
+    // Add a key and policies outside of Terraform. Destroying then succeeds only if `force_destroy` and
+    // `force_detach_policies` work.
     let policy = "PolicyArn=arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryPowerUser";
     for call in [
         "CreateAccessKey&UserName=tf-ci".to_owned(),

@@ -1,4 +1,5 @@
-//! A host that the operator added proves a blob by sending it, and does that once for the whole cluster.
+//! Tests upstream hosts that the operator added. Such a host is not trusted, so it must prove that it has a blob by
+//! sending it. It does so once for the whole cluster.
 
 use cluster_tests::{
     Cluster, Content, Image, Upstream,
@@ -8,46 +9,50 @@ use cluster_tests::{
 };
 
 use crate::support::{
-    cluster::{all_recorded, excused, in_front_of, sent_once},
-    common::{APP, DOCKER_HUB, MIB, SOON, blob_path, create_rule, manifest_path, not_whole, pull, whole},
+    cluster::{allowed_refetches, assert_sent_once, cluster_with_hub, wait_until_all_recorded},
+    common::{
+        APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, assert_incomplete, blob_path, create_rule, manifest_path,
+        pull,
+    },
 };
 
 const ADDED: &str = "registry.example";
 
 fn cluster_of(hub: &Upstream, added: &Upstream) -> Cluster {
     let config = format!("[rules]\nallowed_upstreams = [\"{ADDED}\"]\n[upstream]\nhead_timeout_seconds = 120");
-    let cluster = in_front_of(hub, 3).upstream(ADDED, added).config(&config).start();
+    let cluster = cluster_with_hub(hub, 3).upstream(ADDED, added).config(&config).start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
     create_rule(&cluster.aws(0), "added", ADDED);
     cluster
 }
 
-/// Nine clients on three nodes ask for the blob. The upstream answers when two nodes have found the third one fetching it.
-fn crowd(cluster: &Cluster, upstream: &Upstream, repository: &str, blob: &Content) {
+/// Fetches the blob with nine clients on three nodes. The upstream holds back its response until two nodes are waiting
+/// for the third node's fetch.
+fn fetch_from_all_nodes(cluster: &Cluster, upstream: &Upstream, repository: &str, blob: &Content) {
     let refused = |node: usize| cluster.node(node).metrics().sum("flotilla_lease_claims_total", &["result=\"held\""]);
     let before = [0, 1, 2].map(refused);
     upstream.fault(On::blob(blob.digest()).by("GET"), Times::Always, Fault::HoldHead);
     std::thread::scope(|scope| {
         for number in 0..9 {
             let client = cluster.client(number % 3);
-            scope.spawn(move || whole(&client.fetch(&blob_path(repository, blob), &[]), blob));
+            scope.spawn(move || assert_complete(&client.fetch(&blob_path(repository, blob), &[]), blob));
         }
-        wait_for("two nodes to wait for the third", SOON, || {
+        wait_for("two nodes to wait for the third", WAIT_TIMEOUT, || {
             (0..3).filter(|node| refused(*node) > before[*node]).count() >= 2
         });
         upstream.heal();
     });
-    all_recorded(cluster);
+    wait_until_all_recorded(cluster);
 }
 
-/// Asks for a blob and returns when the head of a 200 response has come.
+/// Requests a blob and returns the connection as soon as the headers of a 200 response arrive.
 fn begin(cluster: &Cluster, node: usize, repository: &str, blob: &Content) -> Connection {
     let mut connection = cluster.client(node).connect().unwrap();
     assert_eq!(connection.send("GET", &blob_path(repository, blob), &[], b"").unwrap().status, 200);
     connection
 }
 
-/// Reads all bodies at once. Returns for each whether it was the blob.
+/// Reads all response bodies concurrently. Returns for each whether it matched the blob.
 fn finish(connections: Vec<Connection>, blob: &Content) -> Vec<bool> {
     let read = |mut connection: Connection| {
         let (mut body, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
@@ -72,22 +77,22 @@ fn an_added_host_sends_each_blob_once() {
     hub.put("library/app", "latest", &shared);
     let cluster = cluster_of(&hub, &added);
 
-    crowd(&cluster, &added, "added/team/app", &cold.layers()[0]);
-    sent_once(&added, &cluster, &cold.layers()[0]);
+    fetch_from_all_nodes(&cluster, &added, "added/team/app", &cold.layers()[0]);
+    assert_sent_once(&added, &cluster, &cold.layers()[0]);
 
-    // Another repository of the same host needs only the host's word.
+    // For another repository on the same host, the host only has to confirm the blob, without sending it again.
     (0..3).for_each(|node| pull(&cluster.client(node), "added/team/tool", "v1", &cold));
-    sent_once(&added, &cluster, &cold.layers()[0]);
+    assert_sent_once(&added, &cluster, &cold.layers()[0]);
 
-    // A layer that every node has from Docker Hub still has to be sent, but only once.
+    // The added host must send a layer even if every node already has it from Docker Hub, but only once.
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &shared));
-    all_recorded(&cluster);
-    crowd(&cluster, &added, "added/team/base", &shared.layers()[0]);
-    sent_once(&added, &cluster, &shared.layers()[0]);
+    wait_until_all_recorded(&cluster);
+    fetch_from_all_nodes(&cluster, &added, "added/team/base", &shared.layers()[0]);
+    assert_sent_once(&added, &cluster, &shared.layers()[0]);
 }
 
 #[test]
-fn an_added_host_gets_no_blob_that_it_cannot_send() {
+fn a_cached_blob_is_not_served_for_an_added_host_that_cannot_send_it() {
     let (hub, added) = (Upstream::start(), Upstream::start());
     let (image, own) = (Image::oci(6110, &[MIB]), Image::oci(6111, &[1000]));
     let layer = &image.layers()[0];
@@ -96,20 +101,20 @@ fn an_added_host_gets_no_blob_that_it_cannot_send() {
     added.put("team/own", "v1", &own);
     added.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytes);
     let cluster = cluster_of(&hub, &added);
-    let nobody_gets = |repository: &str, blob: &Content| {
+    let assert_not_served = |repository: &str, blob: &Content| {
         std::thread::scope(|scope| {
             for client in (0..3).map(|node| cluster.client(node)) {
-                scope.spawn(move || not_whole(&client.fetch(&blob_path(repository, blob), &[]), blob));
+                scope.spawn(move || assert_incomplete(&client.fetch(&blob_path(repository, blob), &[]), blob));
             }
         });
     };
     pull(&cluster.client(0), APP, "latest", &image);
-    nobody_gets("added/team/app", layer);
+    assert_not_served("added/team/app", layer);
 
-    // The host has delivered this one, but denies that the other repository has it.
+    // The host has sent this layer for `team/own`, but denies that `team/app` has it.
     pull(&cluster.client(0), "added/team/own", "v1", &own);
-    all_recorded(&cluster);
-    nobody_gets("added/team/app", &own.layers()[0]);
+    wait_until_all_recorded(&cluster);
+    assert_not_served("added/team/app", &own.layers()[0]);
 }
 
 #[test]
@@ -129,25 +134,26 @@ fn repositories_that_share_a_new_layer_follow_one_download() {
     added.heal();
     assert_eq!(finish(connections, layer), [true; 9]);
     let downloads = added.requests().into_iter().filter(|request| request.sent_bytes > 1000).count();
-    assert!(downloads <= 1 + excused(&cluster), "{:?}", added.requests());
+    assert!(downloads <= 1 + allowed_refetches(&cluster), "{:?}", added.requests());
     assert_eq!(cluster.sum("flotilla_pulls_total", &["result=\"passthrough\""]), 0.0, "all followed the fill");
 }
 
-/// Returns a cluster that has the layer of `image` from Docker Hub on every node, and an added host that offers it too.
-fn stored_from_the_hub(image: &Image) -> (Upstream, Cluster) {
+/// Returns an added host that offers `image`, and a cluster in which every node has already cached that image from
+/// Docker Hub.
+fn cluster_with_image_from_docker_hub(image: &Image) -> (Upstream, Cluster) {
     let (hub, added) = (Upstream::start(), Upstream::start());
     hub.put("library/app", "latest", image);
     added.put("team/app", "v1", image);
     let cluster = cluster_of(&hub, &added);
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", image));
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     (added, cluster)
 }
 
 #[test]
-fn clients_get_their_heads_while_the_host_proves_a_stored_layer() {
+fn clients_get_response_headers_while_the_host_proves_a_stored_layer() {
     let image = Image::oci(6130, &[2 * MIB]);
-    let (layer, (added, cluster)) = (&image.layers()[0], stored_from_the_hub(&image));
+    let (layer, (added, cluster)) = (&image.layers()[0], cluster_with_image_from_docker_hub(&image));
     added.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::HoldBody);
     let connections = std::thread::scope(|scope| {
         let cluster = &cluster;
@@ -157,13 +163,13 @@ fn clients_get_their_heads_while_the_host_proves_a_stored_layer() {
     });
     added.heal();
     assert_eq!(finish(connections, layer), [true; 9]);
-    sent_once(&added, &cluster, layer);
+    assert_sent_once(&added, &cluster, layer);
 }
 
 #[test]
 fn a_waiting_client_gets_no_stored_layer_after_a_false_proof() {
     let image = Image::oci(6140, &[2 * MIB]);
-    let (layer, (added, cluster)) = (&image.layers()[0], stored_from_the_hub(&image));
+    let (layer, (added, cluster)) = (&image.layers()[0], cluster_with_image_from_docker_hub(&image));
     added.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytesLater);
     let connections = [0, 1].map(|node| begin(&cluster, node, "added/team/app", layer));
     added.heal();
@@ -179,13 +185,13 @@ fn the_owners_share_the_downloads_of_an_image() {
     added.fault(On::blobs(), Times::Always, Fault::HoldHead);
     let cluster = cluster_of(&hub, &added);
     assert_eq!(cluster.client(0).get(&manifest_path("added/team/app", "v1")).status, 200);
-    // One node of three has five places for prefetches.
-    wait_for("more downloads than one node may make", SOON, || {
+    // A single node runs at most five prefetches at a time, so a sixth download shows that several nodes take part.
+    wait_for("more downloads than one node may make", WAIT_TIMEOUT, || {
         image.blobs.iter().filter(|blob| added.blob_gets(blob.digest()) > 0).count() > 5
     });
     added.heal();
     pull(&cluster.client(0), "added/team/app", "v1", &image);
-    image.blobs.iter().for_each(|blob| sent_once(&added, &cluster, blob));
+    image.blobs.iter().for_each(|blob| assert_sent_once(&added, &cluster, blob));
 }
 
 #[test]
@@ -199,10 +205,10 @@ fn another_repository_takes_over_the_fill_of_a_node_that_died() {
     let _first = begin(&cluster, 2, "added/team/a", layer);
     let mut connections = vec![begin(&cluster, 1, "added/team/b", layer)];
     cluster.kill(2);
-    // The lease of the dead node runs out at some point, and a new client gets its head before and after that.
+    // The dead node's lease expires at some point. New clients must get response headers both before and after that.
     let granted = || cluster.node(1).metrics().sum("flotilla_lease_claims_total", &["result=\"granted\""]);
     let before = granted().unwrap_or(0.0);
-    wait_for("the lease to pass to this node", SOON, || {
+    wait_for("the lease to pass to this node", WAIT_TIMEOUT, || {
         drop(begin(&cluster, 1, "added/team/b", layer));
         granted().unwrap_or(0.0) > before
     });

@@ -1,4 +1,4 @@
-//! Who must not get in, and who must not come back as he was.
+//! Tests cluster admission: which nodes are refused, and which must rejoin under a new id.
 
 use std::{fs, net::UdpSocket, path::Path, process::Command, time::Duration};
 
@@ -6,52 +6,52 @@ use cluster_tests::{Image, Upstream, clients::run, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
-    cluster::{all_recorded, in_front_of, with_image},
-    common::{APP, DOCKER_HUB, SOON, create_rule, pull},
+    cluster::{cluster_with_hub, wait_until_all_recorded, with_image},
+    common::{APP, DOCKER_HUB, WAIT_TIMEOUT, create_rule, pull},
 };
 
 #[test]
-fn tokens_are_for_one_node_and_end() {
+fn used_expired_mismatched_and_revoked_join_tokens_are_refused() {
     let image = Image::oci(640, &[1000]);
     let (_hub, mut cluster) = with_image(&image, 2);
     let token = cluster.token(&json!({}));
     let (_, newcomer) = cluster.newcomer(&token);
     let third = newcomer.try_start().unwrap_or_else(|why| panic!("{why}"));
     cluster.adopt(third);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 
-    let refusals = |cluster: &mut cluster_tests::Cluster, token: &str| {
+    let expect_refused = |cluster: &mut cluster_tests::Cluster, token: &str| {
         let (_, newcomer) = cluster.newcomer(token);
         match newcomer.try_start() {
             Ok(_) => panic!("a node got in"),
             Err(why) => why,
         }
     };
-    let used = refusals(&mut cluster, &token);
+    let used = expect_refused(&mut cluster, &token);
     assert!(used.to_lowercase().contains("token"), "{used}");
 
     let short = cluster.token(&json!({"expiresInSeconds": 1}));
-    // A second has passed when the cluster says so.
-    wait_for("the token to expire", SOON, || {
+    // Expiry depends on the cluster's clock, so poll until the cluster lists the token as expired.
+    wait_for("the token to expire", WAIT_TIMEOUT, || {
         let listed = cluster.aws(1).flotilla("ListJoinTokens", &json!({}));
         let tokens = listed["joinTokens"].as_array().cloned().unwrap_or_default();
         tokens.iter().any(|token| token["usesLeft"] == 1 && token["expired"] == true)
     });
-    let expired = refusals(&mut cluster, &short);
+    let expired = expect_refused(&mut cluster, &short);
     assert!(expired.to_lowercase().contains("token"), "{expired}");
 
     let named = cluster.token(&json!({"nodeName": "somebody-else"}));
-    refusals(&mut cluster, &named);
+    expect_refused(&mut cluster, &named);
     let elsewhere = cluster.token(&json!({"network": "192.0.2.0/24"}));
-    refusals(&mut cluster, &elsewhere);
+    expect_refused(&mut cluster, &elsewhere);
     let made_up = format!("{}{}", &token[..token.len() - 4], "AAAA");
-    refusals(&mut cluster, &made_up);
+    expect_refused(&mut cluster, &made_up);
 
     let revoked = cluster.aws(0).flotilla("CreateJoinToken", &json!({}));
     cluster.aws(1).flotilla("RevokeJoinToken", &json!({"tokenId": revoked["joinToken"]["tokenId"]}));
-    refusals(&mut cluster, revoked["token"].as_str().expect("a token"));
+    expect_refused(&mut cluster, revoked["token"].as_str().expect("a token"));
 
-    // Nobody was let in, and nothing of it is in a log.
+    // None of these nodes was admitted, and the tokens do not appear in any log.
     let nodes = cluster.nodes_seen_by(0).expect("an answer");
     assert_eq!(nodes.len(), 3, "{nodes:?}");
     for node in 0..3 {
@@ -60,7 +60,7 @@ fn tokens_are_for_one_node_and_end() {
     }
 }
 
-/// An operator sees who asks before anything is given away.
+/// With a token that requires approval, the node is not admitted until an operator approves its request.
 #[test]
 fn a_node_that_needs_approval_waits_for_it() {
     let image = Image::oci(641, &[1000]);
@@ -69,7 +69,7 @@ fn a_node_that_needs_approval_waits_for_it() {
     let (_, newcomer) = cluster.newcomer(&token);
     let second = std::thread::scope(|scope| {
         let starting = scope.spawn(|| newcomer.start());
-        let request = wait_for_some("a request", SOON, || {
+        let request = wait_for_some("a request", WAIT_TIMEOUT, || {
             let listed = cluster.aws(0).flotilla("ListJoinRequests", &json!({}));
             listed["joinRequests"].as_array().and_then(|requests| requests.first().cloned())
         });
@@ -79,12 +79,12 @@ fn a_node_that_needs_approval_waits_for_it() {
         starting.join().expect("the node starts")
     });
     cluster.adopt(second);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     pull(&cluster.client(1), APP, "latest", &image);
 }
 
 #[test]
-fn garbage_on_the_peer_port_harms_nobody() {
+fn garbage_on_the_peer_port_is_harmless() {
     let image = Image::oci(642, &[1000]);
     let (_hub, cluster) = with_image(&image, 3);
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
@@ -92,13 +92,13 @@ fn garbage_on_the_peer_port_harms_nobody() {
     for round in 0..3000 {
         let len = 1 + rng.below(1400) as usize;
         let mut datagram: Vec<u8> = (0..len).map(|_| rng.draw() as u8).collect();
-        // Every other one looks like the first packet of a connection.
+        // Make every second datagram look like a QUIC long-header packet, which starts a connection.
         if round % 2 == 0 {
             datagram[0] |= 0xc0;
         }
         let _ = socket.send_to(&datagram, cluster.peer_address(round % 3));
     }
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
     for node in 0..3 {
         let log = cluster.node(node).log();
@@ -108,29 +108,30 @@ fn garbage_on_the_peer_port_harms_nobody() {
     }
 }
 
-/// Its part of the log is of before what it had acknowledged: it comes back under a new id, with its name and blobs.
+/// A node restored from an old copy of its disk lacks log entries that it had acknowledged. It must rejoin under a new
+/// id, keeping its name and blobs.
 #[test]
-fn yesterdays_disk_is_refused_under_todays_id() {
+fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
     let image = Image::oci(643, &[100_000]);
     let (mut hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(2), APP, "latest", &image);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     let old = node_id(&cluster, "n3");
     assert!(cluster.node_mut(2).terminate().success());
     let (today, yesterday) = (cluster.node(2).folder().to_owned(), tempfile::tempdir().expect("a folder"));
     copy(&today, &yesterday.path().join("data"));
     cluster.restart(2);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     for number in 0..30 {
         cluster.aws(number % 3).ecr("CreateRepository", &json!({"repositoryName": format!("own/r{number}")}));
     }
-    // What a node acknowledged is remembered by the others within a ping or two.
-    wait_for("the third node to have applied all", SOON, || {
+    // The other nodes learn what a node has acknowledged within a ping or two.
+    wait_for("the third node to have applied all", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         seen.iter().any(|node| node["nodeName"] == "n3" && node["appliedLag"] == 0)
     });
-    // Nobody tells when an acknowledgement is old enough to be held against its node: it counts with the second one that
-    // comes more than ten seconds after the one before.
+    // Rollback detection uses an acknowledgement only after two later ones, each more than ten seconds after the
+    // previous. The node does not expose this state, so the test has to sleep.
     for late in ["own/late", "own/later"] {
         std::thread::sleep(Duration::from_millis(10_500));
         cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": late}));
@@ -140,12 +141,12 @@ fn yesterdays_disk_is_refused_under_todays_id() {
     copy(&yesterday.path().join("data"), &today);
     hub.off();
     cluster.restart(2);
-    wait_for("it to come back under another id", SOON, || {
+    wait_for("it to come back under another id", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         let is_new = |node: &serde_json::Value| node["nodeName"] == "n3" && node["nodeId"] != old.as_str();
         seen.iter().any(|node| is_new(node) && node["state"] == "ACTIVE")
     });
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     for number in 0..30 {
         let input = json!({"repositoryNames": [format!("own/r{number}")]});
         assert_eq!(
@@ -156,60 +157,61 @@ fn yesterdays_disk_is_refused_under_todays_id() {
     pull(&cluster.client(2), APP, "latest", &image);
 }
 
-/// The others went on without it: it comes back as another one, by itself, with its name and blobs.
+/// A node that the cluster has declared lost rejoins automatically under a new id, keeping its name and blobs.
 #[test]
-fn a_node_that_was_cut_off_for_too_long_comes_back_by_itself() {
+fn a_node_declared_lost_rejoins_automatically() {
     let image = Image::oci(645, &[100_000]);
     let mut hub = Upstream::start();
     hub.put("library/app", "latest", &image);
-    let mut cluster = in_front_of(&hub, 3).config("[raft]\nlost_after_seconds = 10").start();
+    let mut cluster = cluster_with_hub(&hub, 3).config("[raft]\nlost_after_seconds = 10").start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
     pull(&cluster.client(2), APP, "latest", &image);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     let old = node_id(&cluster, "n3");
     assert!(cluster.node_mut(2).terminate().success());
-    // Who stops cleanly is expected back for a while.
+    // A clean stop puts the node into maintenance. End the maintenance, so that the node can be declared lost.
     cluster.aws(0).flotilla("SetMaintenance", &json!({"node": "n3"}));
-    wait_for("the node to count as lost", SOON, || {
+    wait_for("the node to count as lost", WAIT_TIMEOUT, || {
         let listed = cluster.aws(0).flotilla("ListNodes", &json!({"includeGone": true}));
         let nodes = listed["nodes"].as_array().cloned().unwrap_or_default();
         nodes.iter().any(|node| node["nodeId"] == old.as_str() && node["state"] == "LOST")
     });
     hub.off();
     cluster.restart(2);
-    wait_for("it to come back under another id", SOON, || {
+    wait_for("it to come back under another id", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         let is_new = |node: &serde_json::Value| node["nodeName"] == "n3" && node["nodeId"] != old.as_str();
         seen.iter().any(|node| is_new(node) && node["state"] == "ACTIVE")
     });
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     pull(&cluster.client(2), APP, "latest", &image);
 }
 
-/// It believes no certificate that it meets, and they do not know that it was away.
+/// The returning node does not trust the other nodes' new certificates, and they have not declared it lost. It must
+/// still become a working member again.
 #[test]
-fn a_node_that_was_away_while_the_authority_changed_is_one_of_them_again() {
+fn a_node_that_missed_a_certificate_authority_rotation_rejoins() {
     let image = Image::oci(646, &[1000]);
     let (_hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(2), APP, "latest", &image);
     cluster.kill(2);
     cluster.aws(0).flotilla("RotateAuthority", &json!({}));
-    wait_for("the others to have new papers", SOON, || {
+    wait_for("the others to have new papers", WAIT_TIMEOUT, || {
         let rotated = cluster.aws(0).flotilla("RotateAuthority", &json!({}));
         rotated["nodesToRenew"] == json!(["n3"])
     });
     cluster.restart(2);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     pull(&cluster.client(2), APP, "latest", &image);
 }
 
-/// What was removed is refused, says so, and serves nobody's metadata as if it were of the cluster.
+/// When a removed node starts again, the other nodes refuse its connections and do not list it as a member.
 #[test]
 fn a_removed_node_is_refused() {
     let image = Image::oci(644, &[1000]);
     let (_hub, mut cluster) = with_image(&image, 4);
     cluster.kill(3);
-    wait_for("the node to be missed", SOON, || {
+    wait_for("the node to be missed", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         seen.iter().any(|node| node["nodeName"] == "n4" && node["suspect"] == true)
     });
@@ -221,7 +223,7 @@ fn a_removed_node_is_refused() {
     let before = refused(&cluster);
     let place = cluster.node(3).folder().to_owned();
     let mut child = cluster.spawn_again(3);
-    wait_for("somebody to refuse it", SOON, || refused(&cluster) > before);
+    wait_for("somebody to refuse it", WAIT_TIMEOUT, || refused(&cluster) > before);
     let _ = child.kill();
     let _ = child.wait();
     assert!(place.is_dir(), "its folder is left to the operator");

@@ -1,44 +1,47 @@
-//! Any node: what is changed through one is obeyed by the next request to another, and what one gave is good on all.
+//! Tests that nodes are interchangeable: a change made through one node applies to the next request on any other, and
+//! tokens issued by one node are valid on all.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use cluster_tests::{Client, Image, aws::Aws, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{all_recorded, changed, with_image},
-    common::{APP, DOCKER_HUB, MIB, SOON, blob_path, create_rule, manifest_path, pull},
+    cluster::{change_and_wait, wait_until_all_recorded, with_image},
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, blob_path, create_rule, manifest_path, pull},
 };
 
-/// Each change is made through one node, and looked at through the others as soon as the call has returned.
+/// Makes each change through one node, and checks it through another as soon as the call returns.
 #[test]
-fn what_is_changed_on_one_node_is_obeyed_through_another() {
+fn a_change_through_one_node_applies_immediately_on_another() {
     let image = Image::oci(600, &[1000]);
     let (_hub, cluster) = with_image(&image, 3);
     for round in 0..9 {
         let (one, other) = (round % 3, (round + 1) % 3);
         let prefix = format!("rule-{round}");
-        changed(&cluster, one, |one| create_rule(one, &prefix, DOCKER_HUB));
+        change_and_wait(&cluster, one, |one| create_rule(one, &prefix, DOCKER_HUB));
         let repository = format!("{prefix}/library/app");
         pull(&cluster.client(other), &repository, "latest", &image);
-        all_recorded(&cluster);
+        wait_until_all_recorded(&cluster);
 
         let frozen = json!({"repositoryName": repository, "imageTagMutability": "IMMUTABLE"});
-        changed(&cluster, one, |one| one.ecr("PutImageTagMutability", &frozen));
+        change_and_wait(&cluster, one, |one| one.ecr("PutImageTagMutability", &frozen));
         let described = cluster.aws(other).ecr("DescribeRepositories", &json!({"repositoryNames": [repository]}));
         assert_eq!(described["repositories"][0]["imageTagMutability"], "IMMUTABLE", "round {round}");
 
-        changed(&cluster, one, |one| one.ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": prefix})));
+        change_and_wait(&cluster, one, |one| {
+            one.ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": prefix}))
+        });
         let deleted = json!({"repositoryName": repository, "imageIds": [{"imageTag": "latest"}]});
-        changed(&cluster, one, |one| one.ecr("BatchDeleteImage", &deleted));
+        change_and_wait(&cluster, one, |one| one.ecr("BatchDeleteImage", &deleted));
         let path = manifest_path(&repository, "latest");
-        // 503: nobody leads, and who is not sure does not say that it is gone.
-        let gone = wait_for_some("an answer", SOON, || {
+        // Retry on 503: without a leader, a node cannot confirm that the tag is gone.
+        let gone = wait_for_some("an answer", WAIT_TIMEOUT, || {
             Some(cluster.client(other).get(&path)).filter(|answer| answer.status != 503)
         });
         assert_eq!(gone.status, 404, "round {round}: {}", gone.text());
 
         let its_name = json!({"robotName": format!("robot-{round}")});
-        let made = changed(&cluster, one, |one| one.flotilla("CreateRobot", &its_name));
+        let made = change_and_wait(&cluster, one, |one| one.flotilla("CreateRobot", &its_name));
         let text = |name: &str| made["accessKey"][name].as_str().expect("a key").to_owned();
         let basic = BASE64_STANDARD.encode(format!("{}:{}", text("accessKeyId"), text("secretAccessKey")));
         let robot = cluster.client(other).with("Authorization", &format!("Basic {basic}"));
@@ -46,18 +49,19 @@ fn what_is_changed_on_one_node_is_obeyed_through_another() {
         let statement = json!({"Effect": "Deny", "Principal": "*", "Action": "ecr:BatchGetImage"});
         let text = json!({"Version": "2012-10-17", "Statement": statement}).to_string();
         let policy = json!({"repositoryName": APP, "policyText": text});
-        changed(&cluster, one, |one| one.ecr("SetRepositoryPolicy", &policy));
+        change_and_wait(&cluster, one, |one| one.ecr("SetRepositoryPolicy", &policy));
         assert_eq!(robot.get(&manifest_path(APP, "latest")).status, 403, "round {round}");
-        changed(&cluster, one, |one| one.ecr("DeleteRepositoryPolicy", &json!({"repositoryName": APP})));
+        change_and_wait(&cluster, one, |one| one.ecr("DeleteRepositoryPolicy", &json!({"repositoryName": APP})));
         assert_eq!(robot.get(&manifest_path(APP, "latest")).status, 200, "round {round}");
-        changed(&cluster, one, |one| one.flotilla("DeleteRobot", &its_name));
+        change_and_wait(&cluster, one, |one| one.flotilla("DeleteRobot", &its_name));
         assert_eq!(robot.get(&manifest_path(APP, "latest")).status, 401, "round {round}");
     }
 }
 
-/// A miss asks the leader before it is one, and what comes with the answer may be the rule that covers the name.
+/// Before it reports a name as unknown, a node catches up with the leader. The entries that it receives may include a
+/// rule for that name.
 #[test]
-fn a_rule_that_a_node_missed_counts_from_its_first_request_on() {
+fn a_rule_created_while_a_node_was_down_applies_to_its_first_request() {
     let image = Image::oci(602, &[1000]);
     let (_hub, mut cluster) = with_image(&image, 3);
     for round in 0..3 {
@@ -66,21 +70,22 @@ fn a_rule_that_a_node_missed_counts_from_its_first_request_on() {
         create_rule(&cluster.aws(0), &prefix, DOCKER_HUB);
         cluster.restart(2);
         let (client, path) = (cluster.client(2), manifest_path(&format!("{prefix}/library/app"), "latest"));
-        // Until it has heard from the leader it says that it does not know, and never that there is nothing.
-        let answer = wait_for_some("an answer", SOON, || Some(client.get(&path)).filter(|answer| answer.status != 503));
+        // Until the node has heard from the leader, it answers 503 and never 404.
+        let answer =
+            wait_for_some("an answer", WAIT_TIMEOUT, || Some(client.get(&path)).filter(|answer| answer.status != 503));
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
 }
 
 #[test]
-fn what_one_node_gave_is_good_on_all() {
+fn tokens_sessions_urls_and_secrets_from_one_node_work_on_all() {
     let image = Image::oci(601, &[1000]);
     let (hub, cluster) = with_image(&image, 3);
     for name in ["a", "b", "c", "d"] {
         hub.put(&format!("pages/{name}"), "v1", &image);
         pull(&cluster.client(1), &format!("docker-hub/pages/{name}"), "v1", &image);
     }
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
 
     let password = cluster.node(0).run(&["login-password"]);
     let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("AWS:{}", password.trim())));
@@ -111,7 +116,7 @@ fn what_one_node_gave_is_good_on_all() {
         assert_eq!(answer.status, 200, "the session of n1 at n{}: {}", index + 1, answer.text());
     }
 
-    // A signed URL is good for who may nothing, and at every node.
+    // A signed URL works on every node, even for a caller without any permissions.
     let name = "docker-hub/pages/a";
     let root = format!(
         "arn:aws:iam::{}:root",
@@ -119,19 +124,21 @@ fn what_one_node_gave_is_good_on_all() {
     );
     let statement = json!({"Effect": "Deny", "NotPrincipal": {"AWS": root}, "Action": "ecr:GetDownloadUrlForLayer"});
     let policy = json!({"Version": "2012-10-17", "Statement": statement}).to_string();
-    changed(&cluster, 0, |one| one.ecr("SetRepositoryPolicy", &json!({"repositoryName": name, "policyText": policy})));
+    change_and_wait(&cluster, 0, |one| {
+        one.ecr("SetRepositoryPolicy", &json!({"repositoryName": name, "policyText": policy}))
+    });
     let layer = &image.layers()[0];
     let input = json!({"repositoryName": name, "layerDigest": layer.digest()});
     let url = cluster.aws(0).ecr("GetDownloadUrlForLayer", &input)["downloadUrl"].as_str().expect("a URL").to_owned();
     let signed = &url[url.find("/v2/").expect("a path")..];
     for index in 0..3 {
-        let nobody = cluster.client(index);
-        assert_eq!(nobody.get(&blob_path(name, layer)).status, 401, "n{}", index + 1);
-        let got = nobody.get(signed);
+        let anonymous = cluster.client(index);
+        assert_eq!(anonymous.get(&blob_path(name, layer)).status, 401, "n{}", index + 1);
+        let got = anonymous.get(signed);
         assert!(got.status == 200 && got.body == layer.bytes(), "n{}: {}", index + 1, got.status);
     }
 
-    let names = paged(|token, round| {
+    let names = collect_repository_names(|token, round| {
         let mut input = json!({"maxResults": 1});
         if let Some(token) = token {
             input["nextToken"] = token;
@@ -149,9 +156,9 @@ fn what_one_node_gave_is_good_on_all() {
     }
 }
 
-/// The secret of an upstream that is made through one node opens the upstream for another.
+/// A secret created through one node lets another node authenticate to the upstream.
 #[test]
-fn a_credential_made_on_one_node_signs_another_in_upstream() {
+fn a_credential_created_on_one_node_is_used_by_another() {
     let image = Image::oci(602, &[1000]);
     let (hub, cluster) = with_image(&image, 3);
     hub.set_auth(cluster_tests::upstream::Auth::Basic { user: "u".into(), password: "t".into() });
@@ -167,7 +174,7 @@ fn a_credential_made_on_one_node_signs_another_in_upstream() {
     pull(&root, "private/library/app", "latest", &image);
 }
 
-fn paged(mut page: impl FnMut(Option<Value>, usize) -> Value) -> Vec<String> {
+fn collect_repository_names(mut page: impl FnMut(Option<Value>, usize) -> Value) -> Vec<String> {
     let (mut names, mut token) = (Vec::new(), None);
     for round in 0.. {
         let answer = page(token.take(), round);
@@ -181,20 +188,21 @@ fn paged(mut page: impl FnMut(Option<Value>, usize) -> Value) -> Vec<String> {
     names
 }
 
-/// Before a rollout: each node has the image afterwards, and nobody upstream is needed.
+/// `cache warm --all-nodes` prepares a rollout: afterwards every node serves the image without the upstream.
 #[test]
 fn an_image_is_warmed_onto_every_node() {
     let image = Image::oci(603, &[2 * MIB, 1000]);
     let (mut hub, cluster) = with_image(&image, 3);
     cluster.node(0).run(&["cache", "warm", &format!("{APP}:latest"), "--all-nodes"]);
-    let stats = wait_for_some("all nodes to be heard", SOON, || {
+    let stats = wait_for_some("all nodes to be heard", WAIT_TIMEOUT, || {
         let stats: Value = serde_json::from_str(&cluster.node(0).run(&["cache", "stats", "--json"])).unwrap();
         stats["nodes"].as_array().unwrap().iter().all(|node| node["failure"].is_null()).then_some(stats)
     });
-    let held = |node: &Value| ["replicas", "edgeCopies"].map(|kind| node[kind]["blobs"].as_u64().unwrap());
-    let held: Vec<u64> = stats["nodes"].as_array().unwrap().iter().map(|node| held(node).iter().sum()).collect();
-    assert_eq!(held, [3, 3, 3], "config and layers: {stats:#}");
-    all_recorded(&cluster);
+    let blob_counts = |node: &Value| ["replicas", "edgeCopies"].map(|kind| node[kind]["blobs"].as_u64().unwrap());
+    let blob_counts: Vec<u64> =
+        stats["nodes"].as_array().unwrap().iter().map(|node| blob_counts(node).iter().sum()).collect();
+    assert_eq!(blob_counts, [3, 3, 3], "config and layers: {stats:#}");
+    wait_until_all_recorded(&cluster);
     hub.off();
     for node in 0..3 {
         pull(&cluster.client(node), APP, "latest", &image);
@@ -208,16 +216,16 @@ fn referrers_that_one_node_listed_are_served_by_all_in_an_outage_and_after_a_res
     let (mut hub, mut cluster) = with_image(&image, 3);
     hub.put("library/app", &image.digest().replace(':', "-"), &Image::index(vec![signature.clone()]));
     pull(&cluster.client(0), APP, "latest", &image);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     let path = format!("/v2/{APP}/referrers/{}", image.digest());
     let lists_signature = |node: Client| node.get(&path).text().contains(signature.digest());
     assert!(lists_signature(cluster.client(0)));
 
     hub.off();
     for node in 1..3 {
-        wait_for("another node to list the signature", SOON, || lists_signature(cluster.client(node)));
+        wait_for("another node to list the signature", WAIT_TIMEOUT, || lists_signature(cluster.client(node)));
     }
     cluster.kill(0);
     cluster.restart(0);
-    wait_for("the restarted node to list the signature", SOON, || lists_signature(cluster.client(0)));
+    wait_for("the restarted node to list the signature", WAIT_TIMEOUT, || lists_signature(cluster.client(0)));
 }

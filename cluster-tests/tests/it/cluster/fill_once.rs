@@ -1,4 +1,5 @@
-//! Upstream sends each byte once, whoever asks where; and what is held is served when the upstream is gone.
+//! Tests that a cluster fetches each blob and tag only once, whichever nodes the clients use, and that it serves cached
+//! content when the upstream is down.
 
 use std::time::Duration;
 
@@ -9,8 +10,10 @@ use cluster_tests::{
 };
 
 use crate::support::{
-    cluster::{all_recorded, excused, in_front_of, sent_once, started, with_image},
-    common::{APP, DOCKER_HUB, MIB, SOON, blob_path, create_rule, manifest_path, pull, whole},
+    cluster::{
+        allowed_refetches, assert_sent_once, cluster_with_hub, start_with_image, wait_until_all_recorded, with_image,
+    },
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, create_rule, manifest_path, pull},
 };
 
 fn sixty_clients_over_all_nodes(nodes: usize, image: &Image) -> (Upstream, Cluster) {
@@ -24,10 +27,10 @@ fn sixty_clients_over_all_nodes(nodes: usize, image: &Image) -> (Upstream, Clust
             })
             .collect();
         for fetch in fetches {
-            whole(&fetch.join().expect("a client"), layer);
+            assert_complete(&fetch.join().expect("a client"), layer);
         }
     });
-    sent_once(&hub, &cluster, layer);
+    assert_sent_once(&hub, &cluster, layer);
     (hub, cluster)
 }
 
@@ -35,9 +38,9 @@ fn sixty_clients_over_all_nodes(nodes: usize, image: &Image) -> (Upstream, Clust
 fn sixty_clients_on_three_nodes_cost_one_upstream_get() {
     let image = Image::oci(610, &[256 * MIB]);
     let (mut hub, cluster) = sixty_clients_over_all_nodes(3, &image);
-    // The rest of the image comes through the first node, and all of it then from each without an upstream.
+    // Pull the rest of the image through the first node. Every node must then serve all of it without the upstream.
     pull(&cluster.client(0), APP, "latest", &image);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     hub.off();
     for index in 0..3 {
         pull(&cluster.client(index), APP, "latest", &image);
@@ -49,16 +52,16 @@ fn sixty_clients_on_five_nodes_cost_one_upstream_get() {
     sixty_clients_over_all_nodes(5, &Image::oci(611, &[256 * MIB]));
 }
 
-/// The main story: a rule through the first node, a pull through the second, the same through the third with the upstream
-/// gone and the first node killed.
+/// Creates a rule through the first node and pulls through the second. The third node must then serve the image with
+/// the upstream down and the first node killed.
 #[test]
-fn what_the_second_pulled_the_third_serves_without_the_first() {
+fn an_image_pulled_through_one_node_is_served_after_the_upstream_and_another_node_fail() {
     let image = Image::index(vec![Image::oci(612, &[8 * MIB, 70_000]), Image::oci_for("arm64", 613, &[5 * MIB])]);
     let (mut hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(1), APP, "latest", &image);
-    let asked = hub.requests().iter().filter(|request| request.method == "GET").count();
-    assert!(asked <= 12, "each manifest and blob once: {:?}", hub.requests());
-    all_recorded(&cluster);
+    let request_count = hub.requests().iter().filter(|request| request.method == "GET").count();
+    assert!(request_count <= 12, "each manifest and blob once: {:?}", hub.requests());
+    wait_until_all_recorded(&cluster);
     hub.off();
     pull(&cluster.client(2), APP, "latest", &image);
     cluster.kill(0);
@@ -80,26 +83,27 @@ fn a_tag_is_imported_once() {
         pulls.into_iter().for_each(|pull| pull.join().expect("a client"));
     });
     let manifests = hub.count("GET", "/manifests/latest") + hub.count("GET", image.digest());
-    assert!((1..=1 + excused(&cluster)).contains(&manifests), "{:?}", hub.requests());
-    image.blobs.iter().for_each(|blob| sent_once(&hub, &cluster, blob));
+    assert!((1..=1 + allowed_refetches(&cluster)).contains(&manifests), "{:?}", hub.requests());
+    image.blobs.iter().for_each(|blob| assert_sent_once(&hub, &cluster, blob));
 }
 
-/// What one node was told about a tag that has not moved is nowhere in the log for a minute: the others have to ask it. Here
-/// clients wait for the check, and upstream answers it when all three nodes are in it: no clock decides who meets whom.
+/// When a revalidation finds a tag unchanged, the result does not reach the Raft log for up to a minute, so other nodes
+/// must get it from the node that checked. To avoid depending on timing, clients wait for the revalidation, and the
+/// upstream responds only once all three nodes are involved.
 #[test]
 fn a_tag_that_is_due_is_validated_once_by_all_nodes() {
     let image = Image::oci(615, &[1000]);
     let hub = Upstream::start();
     hub.put("library/app", "latest", &image);
-    let patient =
+    let long_timeouts =
         "[pull]\nrevalidate_after_seconds = 0\nrevalidate_wait_seconds = 60\n[upstream]\nhead_timeout_seconds = 60";
-    let cluster = in_front_of(&hub, 3).config(patient).start();
+    let cluster = cluster_with_hub(&hub, 3).config(long_timeouts).start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
     pull(&cluster.client(0), APP, "latest", &image);
     hub.fault(On::manifests(), Times::Always, Fault::HoldHead);
     hub.forget_requests();
-    // How often a node was told that another one has the lease.
-    let told = |node: usize| {
+    // Counts how often a node found the lease held by another node.
+    let lease_conflicts = |node: usize| {
         cluster.node(node).metrics().sum("flotilla_lease_claims_total", &["result=\"held\""]).unwrap_or(0.0)
     };
     std::thread::scope(|scope| {
@@ -111,37 +115,39 @@ fn a_tag_that_is_due_is_validated_once_by_all_nodes() {
             });
         };
         ask(0);
-        wait_for("one node to ask upstream", SOON, || hub.count("HEAD", "/manifests/latest") > 0);
-        let others = [1, 2].map(|node| (node, told(node)));
+        wait_for("one node to ask upstream", WAIT_TIMEOUT, || hub.count("HEAD", "/manifests/latest") > 0);
+        let others = [1, 2].map(|node| (node, lease_conflicts(node)));
         others.iter().for_each(|(node, _)| ask(*node));
-        wait_for("the other two to hear of it", SOON, || others.iter().all(|(node, before)| told(*node) > *before));
+        wait_for("the other two to hear of it", WAIT_TIMEOUT, || {
+            others.iter().all(|(node, before)| lease_conflicts(*node) > *before)
+        });
         hub.heal();
     });
-    let asked = hub.count("HEAD", "/manifests/latest");
-    assert!((1..=1 + excused(&cluster)).contains(&asked), "{:?}", hub.requests());
+    let request_count = hub.count("HEAD", "/manifests/latest");
+    assert!((1..=1 + allowed_refetches(&cluster)).contains(&request_count), "{:?}", hub.requests());
 }
 
-/// They come when the check is over and its lease is free.
+/// Here the other nodes get their requests only after the revalidation has finished and released its lease.
 #[test]
 fn a_tag_that_one_node_has_validated_is_fresh_on_the_others() {
     let image = Image::oci(617, &[1000]);
     let config = "[pull]\nrevalidate_after_seconds = 10\nrevalidate_wait_seconds = 60";
-    let (hub, cluster) = started(&image, |hub| in_front_of(hub, 3).config(config));
+    let (hub, cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 3).config(config));
     pull(&cluster.client(0), APP, "latest", &image);
     hub.forget_requests();
     let checks_after_asking = |node| {
         assert_eq!(cluster.client(node).get(&manifest_path(APP, "latest")).status, 200);
         hub.count("HEAD", "/manifests/latest")
     };
-    wait_for("the tag to fall due", SOON, || checks_after_asking(0) > 0);
+    wait_for("the tag to fall due", WAIT_TIMEOUT, || checks_after_asking(0) > 0);
     for node in [1, 2] {
-        assert!(checks_after_asking(node) <= 1 + excused(&cluster), "{:?}", hub.requests());
+        assert!(checks_after_asking(node) <= 1 + allowed_refetches(&cluster), "{:?}", hub.requests());
     }
 }
 
-/// A limit is of an account, and all nodes have the same.
+/// An upstream's rate limit applies to an account, and all nodes use the same account.
 #[test]
-fn what_an_upstream_told_one_node_to_wait_for_all_wait_for() {
+fn an_upstream_rate_limit_seen_by_one_node_is_respected_by_another() {
     let image = Image::oci(616, &[1000]);
     let (hub, cluster) = with_image(&image, 3);
     pull(&cluster.client(0), APP, "latest", &image);
@@ -151,9 +157,9 @@ fn what_an_upstream_told_one_node_to_wait_for_all_wait_for() {
     assert_eq!(tag(0, 0).status, 429);
     hub.heal();
     let mut number = 0;
-    wait_for("the second node to hear of it", SOON, || {
+    wait_for("the second node to hear of it", WAIT_TIMEOUT, || {
         number += 1;
-        // One that has not been asked for yet: what is held is served.
+        // Each attempt uses a new tag, because a cached tag would be served despite the limit.
         hub.forget_requests();
         let answer = tag(1, number);
         std::thread::sleep(Duration::from_millis(500));

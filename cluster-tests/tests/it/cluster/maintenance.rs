@@ -1,31 +1,32 @@
-//! The life of nodes under load: rolling restarts, drains, removals, replacements. No pull fails.
+//! Tests node maintenance: rolling restarts, drains, removals and replacements. No pull may fail during any of them.
 
 use cluster_tests::{Cluster, Content, Image, wait_for};
 use serde_json::json;
 
 use crate::support::{
-    cluster::{all_recorded, holders, sent_once, some_images, under_load, with_image},
-    common::{APP, SOON, pull},
+    cluster::{add_untagged_images, assert_sent_once, holders, under_load, wait_until_all_recorded, with_image},
+    common::{APP, WAIT_TIMEOUT, pull},
 };
 
 #[test]
 fn a_rolling_restart_fails_no_pull() {
     let (hub, mut cluster) = with_image(&Image::oci(650, &[1000]), 3);
-    let images = some_images(&hub);
+    let images = add_untagged_images(&hub);
     let pulls = under_load(&mut cluster, &images, |cluster| {
-        // What a node that stops has begun the next one may have to begin anew, and what others have they may be too busy to say.
-        wait_for("each blob to have come to each node", SOON, || {
+        // Wait until every node has every blob. Otherwise an interrupted fill, or a peer that is too busy to answer,
+        // could cause a legitimate second download.
+        wait_for("each blob to have come to each node", WAIT_TIMEOUT, || {
             let is_there = |blob: &Content| holders(cluster, blob).len() == 3;
             images.iter().flat_map(|image| &image.blobs).all(is_there)
                 && cluster.sum("flotilla_fills_in_flight", &[]) == 0.0
         });
-        all_recorded(cluster);
-        images.iter().flat_map(|image| &image.blobs).for_each(|blob| sent_once(&hub, cluster, blob));
+        wait_until_all_recorded(cluster);
+        images.iter().flat_map(|image| &image.blobs).for_each(|blob| assert_sent_once(&hub, cluster, blob));
         hub.forget_requests();
         for node in [1, 2, 0] {
             assert!(cluster.node_mut(node).terminate().success(), "n{}", node + 1);
             cluster.restart(node);
-            cluster.wait_until_whole();
+            cluster.wait_until_healthy();
         }
     });
     assert!(pulls > 0);
@@ -37,34 +38,34 @@ fn a_rolling_restart_fails_no_pull() {
 #[test]
 fn a_node_is_drained_removed_and_replaced_under_its_name() {
     let (mut hub, mut cluster) = with_image(&Image::oci(651, &[1000]), 3);
-    let images = some_images(&hub);
+    let images = add_untagged_images(&hub);
     images.iter().for_each(|image| pull(&cluster.client(2), APP, image.digest(), image));
     let token = cluster.token(&json!({}));
     let (_, newcomer) = cluster.newcomer(&token);
     let pulls = under_load(&mut cluster, &images, |cluster| {
         let fourth = newcomer.start();
         cluster.adopt(fourth);
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         cluster.aws(0).flotilla("DrainNode", &json!({"node": "n3"}));
-        wait_for("the node to vote no more", SOON, || {
+        wait_for("the node to vote no more", WAIT_TIMEOUT, || {
             let seen = cluster.nodes_seen_by(0).unwrap_or_default();
             let drained = |node: &serde_json::Value| {
                 node["nodeName"] == "n3" && node["role"] != "VOTER" && node["role"] != "LEADER"
             };
             seen.iter().any(drained)
         });
-        // What it alone has is not waited for here: the upstream has it too.
+        // Do not wait for the drain to hand over the node's blobs, because the upstream has them too.
         assert!(cluster.node_mut(2).terminate().success());
         cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n3"}));
     });
     assert!(pulls > 0);
-    wait_for("all to know that it is gone", SOON, || {
+    wait_for("all to know that it is gone", WAIT_TIMEOUT, || {
         (0..2).all(|node| cluster.nodes_seen_by(node).is_ok_and(|seen| seen.len() == 3))
     });
     let renamed = cluster.token(&json!({"nodeName": "n3"}));
     let newcomer = cluster.replacement(2, &renamed);
     let third = newcomer.start();
-    wait_for("the replacement to be active", SOON, || {
+    wait_for("the replacement to be active", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         seen.iter().filter(|node| node["state"] == "ACTIVE" && node["suspect"] != true).count() == 4
     });
@@ -74,16 +75,16 @@ fn a_node_is_drained_removed_and_replaced_under_its_name() {
     images.iter().for_each(|image| pull(&client, APP, image.digest(), image));
 }
 
-/// The others fetch what they own now from whoever has it, and the drain ends when they have.
+/// The other nodes copy the blobs that they now own from their peers. The drain finishes only once they have them.
 #[test]
-fn what_a_drained_node_held_is_with_the_others_and_upstream_was_not_asked_for_it() {
+fn a_drain_moves_blobs_to_other_nodes_without_using_the_upstream() {
     let (mut hub, mut cluster) = with_image(&Image::oci(653, &[1000]), 3);
-    let images = some_images(&hub);
+    let images = add_untagged_images(&hub);
     images.iter().for_each(|image| pull(&cluster.client(2), APP, image.digest(), image));
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     hub.forget_requests();
     cluster.aws(0).flotilla("DrainNode", &json!({"node": "n3"}));
-    wait_for("the node to be drained", SOON, || {
+    wait_for("the node to be drained", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         seen.iter().any(|node| node["nodeName"] == "n3" && node["drained"] == true)
     });
@@ -98,14 +99,14 @@ fn what_a_drained_node_held_is_with_the_others_and_upstream_was_not_asked_for_it
     }
 }
 
-/// Maintenance is not leaving: the node keeps its vote and its place.
+/// A node in maintenance stays an active member and keeps its vote.
 #[test]
-fn maintenance_skips_a_node_and_ends() {
+fn a_node_in_maintenance_keeps_its_vote_and_maintenance_can_be_ended() {
     let image = Image::oci(652, &[1000]);
     let (_hub, cluster) = with_image(&image, 3);
     cluster.aws(1).flotilla("SetMaintenance", &json!({"node": "n3", "forSeconds": 600}));
     for node in 0..3 {
-        wait_for("all to know of it, and the node to keep its vote", SOON, || {
+        wait_for("all to know of it, and the node to keep its vote", WAIT_TIMEOUT, || {
             let seen = cluster.nodes_seen_by(node).unwrap_or_default();
             seen.iter().any(|third| {
                 third["nodeName"] == "n3"
@@ -117,26 +118,26 @@ fn maintenance_skips_a_node_and_ends() {
     }
     pull(&cluster.client(0), APP, "latest", &image);
     cluster.aws(2).flotilla("SetMaintenance", &json!({"node": "n3"}));
-    wait_for("it to be over", SOON, || {
+    wait_for("it to be over", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         !seen.is_empty() && seen.iter().all(|node| node["maintenanceUntil"].is_null())
     });
 }
 
-/// Nobody takes it for lost while it restarts.
+/// Maintenance keeps the cluster from declaring the node lost while it restarts.
 #[test]
 fn a_clean_stop_is_maintenance_until_the_node_is_back() {
     let (_hub, mut cluster) = with_image(&Image::oci(654, &[1000]), 3);
-    // Nothing while there is no answer, as when the node that stops has led.
+    // Returns `None` if the query fails, for example because the stopped node was the leader.
     let is_away = |cluster: &Cluster| {
         let seen = cluster.nodes_seen_by(0).ok()?;
         Some(seen.iter().any(|node| node["nodeName"] == "n3" && node["maintenanceUntil"].is_number()))
     };
     assert!(cluster.node_mut(2).terminate().success());
-    wait_for("the others to know that it comes back", SOON, || is_away(&cluster) == Some(true));
+    wait_for("the others to know that it comes back", WAIT_TIMEOUT, || is_away(&cluster) == Some(true));
     cluster.restart(2);
-    wait_for("it to be back", SOON, || is_away(&cluster) == Some(false));
-    // The last ones have nobody to tell, and end all the same.
+    wait_for("it to be back", WAIT_TIMEOUT, || is_away(&cluster) == Some(false));
+    // The last nodes to stop have no majority to record their maintenance, but must still exit cleanly.
     for node in 0..3 {
         assert!(cluster.node_mut(node).terminate().success(), "n{}", node + 1);
     }

@@ -1,4 +1,5 @@
-//! One node is lost in the middle of it, killed, frozen or cut off: the clients of the others notice nothing.
+//! Tests that clients of the remaining nodes are unaffected when one node is killed, frozen or partitioned during a
+//! pull.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -13,11 +14,14 @@ use cluster_tests::{
 use serde_json::json;
 
 use crate::support::{
-    cluster::{all_recorded, in_front_of, persistent, recorded, sent_once, shaped_with_image, watched, with_image},
-    common::{APP, DOCKER_HUB, MIB, SOON, blob_path, create_rule, pull, whole},
+    cluster::{
+        assert_sent_once, cluster_with_hub, download_with_progress, download_with_retries, shaped_with_image,
+        wait_until_all_recorded, wait_until_recorded, with_image,
+    },
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, create_rule, pull},
 };
 
-/// How a node goes.
+/// The ways in which a test can make a node fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Killed,
@@ -28,7 +32,7 @@ enum Loss {
 const LOSSES: [Loss; 3] = [Loss::Killed, Loss::Frozen, Loss::CutOff];
 
 impl Loss {
-    fn strike(self, cluster: &mut Cluster, node: usize) {
+    fn inject(self, cluster: &mut Cluster, node: usize) {
         match self {
             Self::Killed => cluster.kill(node),
             Self::Frozen => cluster.freeze(node),
@@ -36,24 +40,24 @@ impl Loss {
         }
     }
 
-    fn mend(self, cluster: &mut Cluster, node: usize) {
+    fn recover(self, cluster: &mut Cluster, node: usize) {
         match self {
             Self::Killed => cluster.restart(node),
             Self::Frozen => cluster.thaw(node),
             Self::CutOff => cluster.shaper().heal(),
         }
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
     }
 }
 
-/// All clients but those of the lost node, each at a node of its own first.
+/// Returns a failover list of clients for each node except `without`. Each list starts at a different node.
 fn clients(cluster: &Cluster, without: Option<usize>) -> Vec<Vec<Client>> {
     let nodes: Vec<usize> = (0..cluster.len()).filter(|node| Some(*node) != without).collect();
     let turned = |by: usize| (0..nodes.len()).map(|i| cluster.client(nodes[(by + i) % nodes.len()])).collect();
     (0..nodes.len()).map(turned).collect()
 }
 
-/// A blob that the upstream sends at some 25 MB/s.
+/// Adds a blob that the upstream sends at about 25 MB/s.
 fn slow_blob(hub: &Upstream, seed: u64, len: u64) -> Content {
     let blob = Content::seeded(seed, len);
     hub.put_blob("library/app", &blob);
@@ -67,7 +71,7 @@ fn from_upstream(cluster: &Cluster, node: usize) -> f64 {
 }
 
 #[test]
-fn the_node_that_fills_is_lost() {
+fn pulls_succeed_when_the_filling_node_is_lost() {
     let image = Image::oci(620, &[1000]);
     let (hub, mut cluster) = shaped_with_image(&image, 3, 620);
     for (seed, loss) in (6200..).zip(LOSSES) {
@@ -76,79 +80,84 @@ fn the_node_that_fills_is_lost() {
         let started: Vec<Vec<Client>> = clients(&cluster, None);
         std::thread::scope(|scope| {
             let blob = &blob;
-            let pulls: Vec<_> =
-                started.iter().map(|clients| scope.spawn(|| persistent(clients, APP, blob, SOON))).collect();
-            let filling = wait_for_some("a node to fill", SOON, || {
+            let pulls: Vec<_> = started
+                .iter()
+                .map(|clients| scope.spawn(|| download_with_retries(clients, APP, blob, WAIT_TIMEOUT)))
+                .collect();
+            let filling = wait_for_some("a node to fill", WAIT_TIMEOUT, || {
                 (0..3).find(|node| from_upstream(&cluster, *node) - before[*node] > 16e6)
             });
-            loss.strike(&mut cluster, filling);
+            loss.inject(&mut cluster, filling);
             for (node, pull) in pulls.into_iter().enumerate() {
                 let done = pull.join().expect("a client");
                 assert!(done.is_ok(), "{loss:?} of n{}: the client of n{}: {done:?}", filling + 1, node + 1);
             }
-            loss.mend(&mut cluster, filling);
+            loss.recover(&mut cluster, filling);
         });
         let sent = hub.blob_bytes_sent(blob.digest());
-        // One that is cut off with a client of its own cannot know what the others do: it goes on without a lease.
+        // A partitioned node that still has a client cannot coordinate with the others. It continues without a lease,
+        // so the blob may be downloaded twice.
         let again = if loss == Loss::CutOff { blob.len() } else { 0 };
         assert!(sent < blob.len() + again + 32 * MIB, "{loss:?}: upstream sent {sent} B for {} B", blob.len());
     }
 }
 
 #[test]
-fn a_node_that_neither_fills_nor_is_asked_is_lost_before_a_fill() {
+fn pulls_succeed_when_another_node_is_lost_before_the_fill() {
     let image = Image::oci(621, &[1000]);
     let (hub, mut cluster) = shaped_with_image(&image, 3, 621);
     for (seed, loss) in (6210..).zip(LOSSES) {
         let blob = Content::seeded(seed, 8 * MIB);
         hub.put_blob("library/app", &blob);
-        loss.strike(&mut cluster, 2);
+        loss.inject(&mut cluster, 2);
         for node in [0, 1] {
-            // Longer without a byte is what a client calls an outage.
-            let client = cluster.client(node).patient(Duration::from_secs(30));
-            whole(&client.fetch(&blob_path(APP, &blob), &[]), &blob);
+            // A client would treat more than 30 s without a byte as an outage.
+            let client = cluster.client(node).with_timeout(Duration::from_secs(30));
+            assert_complete(&client.fetch(&blob_path(APP, &blob), &[]), &blob);
         }
-        loss.mend(&mut cluster, 2);
-        sent_once(&hub, &cluster, &blob);
+        loss.recover(&mut cluster, 2);
+        assert_sent_once(&hub, &cluster, &blob);
     }
 }
 
-/// Held content is served all the time by those that are left, and somebody leads soon.
+/// The remaining nodes serve cached content throughout, and elect a new leader.
 #[test]
-fn the_leader_is_lost() {
+fn pulls_continue_and_writes_resume_when_the_leader_is_lost() {
     let image = Image::oci(622, &[MIB]);
     let (mut hub, mut cluster) = shaped_with_image(&image, 3, 622);
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     hub.off();
     for loss in LOSSES {
         let leader = cluster.leader(0);
-        let left: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
-        loss.strike(&mut cluster, leader);
+        let survivors: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
+        loss.inject(&mut cluster, leader);
         let name = format!("own/{loss:?}").to_lowercase();
-        let mut aws = cluster.aws(left[0]);
-        aws.client = aws.client.patient(Duration::from_secs(6));
-        wait_for("a write to be accepted", SOON, || {
-            left.iter().for_each(|node| pull(&cluster.client(*node), APP, "latest", &image));
+        let mut aws = cluster.aws(survivors[0]);
+        aws.client = aws.client.with_timeout(Duration::from_secs(6));
+        wait_for("a write to be accepted", WAIT_TIMEOUT, || {
+            survivors.iter().for_each(|node| pull(&cluster.client(*node), APP, "latest", &image));
             match aws.try_ecr("CreateRepository", &json!({"repositoryName": name})) {
                 Ok(_) => true,
-                // An answer that was lost: it was made all the same.
+                // An earlier attempt succeeded, but its response was lost.
                 Err(error) => error.code() == "RepositoryAlreadyExistsException",
             }
         });
-        // How soon is for the benchmark: here others use the machine, too.
-        let shown = cluster.aws(left[1]).ecr("DescribeRepositories", &json!({"repositoryNames": [name]}));
+        // This test does not check how fast the failover is, because it shares the machine. The benchmark measures
+        // that.
+        let shown = cluster.aws(survivors[1]).ecr("DescribeRepositories", &json!({"repositoryNames": [name]}));
         assert_eq!(shown["repositories"][0]["repositoryName"], name.as_str());
-        loss.mend(&mut cluster, leader);
-        // What was acknowledged while it was away is there on the one that was away.
+        loss.recover(&mut cluster, leader);
+        // The former leader must see the write that was acknowledged during its absence.
         let late = cluster.aws(leader).ecr("DescribeRepositories", &json!({"repositoryNames": [name]}));
         assert_eq!(late["repositories"][0]["repositoryName"], name.as_str());
     }
 }
 
-/// A node without the blob reads it from one that has it, which is lost in the middle; the other one goes on.
+/// A node reads a blob from one of two replicas, and that replica fails mid-transfer. The read must continue from the
+/// other replica.
 #[test]
-fn a_replica_is_lost_while_another_node_reads_from_it() {
+fn a_read_fails_over_when_its_source_replica_is_lost() {
     let image = Image::oci(623, &[1000]);
     let (hub, mut cluster) = shaped_with_image(&image, 3, 623);
     let mut losses = LOSSES.into_iter();
@@ -159,9 +168,9 @@ fn a_replica_is_lost_while_another_node_reads_from_it() {
         hub.put_blob("library/app", &blob);
         let before: Vec<f64> = (0..3).map(|node| stored(&cluster, node)).collect();
         let has = |cluster: &Cluster, node: usize| stored(cluster, node) - before[node] >= blob.len() as f64;
-        whole(&cluster.client(seed as usize % 2).fetch(&blob_path(APP, &blob), &[]), &blob);
-        // What grows counts as stored.
-        wait_for("two copies", SOON, || {
+        assert_complete(&cluster.client(seed as usize % 2).fetch(&blob_path(APP, &blob), &[]), &blob);
+        // The storage metric includes partial blobs, so also wait for all fills to finish.
+        wait_for("two copies", WAIT_TIMEOUT, || {
             let growing = cluster.sum("flotilla_fills_in_flight", &[]);
             growing == 0.0 && (0..3).filter(|node| has(&cluster, *node)).count() >= 2
         });
@@ -178,17 +187,17 @@ fn a_replica_is_lost_while_another_node_reads_from_it() {
         let client = cluster.client(reader);
         let fetched = std::thread::scope(|scope| {
             let fetch = scope.spawn(|| client.fetch(&blob_path(APP, &blob), &[]));
-            let source = wait_for_some("a node to send", SOON, || {
+            let source = wait_for_some("a node to send", WAIT_TIMEOUT, || {
                 let sends = |(at, other): &(usize, &usize)| sent(&cluster, **other) - at_first[*at] > 8 * MIB;
                 others.iter().enumerate().find(sends).map(|(_, other)| *other)
             });
-            how.strike(&mut cluster, source);
+            how.inject(&mut cluster, source);
             let fetched = fetch.join().expect("a client");
-            how.mend(&mut cluster, source);
+            how.recover(&mut cluster, source);
             fetched
         });
-        whole(&fetched, &blob);
-        sent_once(&hub, &cluster, &blob);
+        assert_complete(&fetched, &blob);
+        assert_sent_once(&hub, &cluster, &blob);
         cluster.shaper().set_all(cluster_tests::shaper::Link::PERFECT);
         loss = losses.next();
     }
@@ -199,18 +208,18 @@ fn stored(cluster: &Cluster, node: usize) -> f64 {
     cluster.node(node).metrics().sum("flotilla_storage_bytes", &[]).unwrap_or(0.0)
 }
 
-/// The client goes on at the next node from where the first one left it.
+/// The client resumes the download on the next node, from the offset that it had reached.
 #[test]
-fn the_node_that_the_client_talks_to_is_killed() {
+fn a_client_resumes_on_another_node_when_its_node_is_killed() {
     let hub = Upstream::start();
-    let mut cluster = in_front_of(&hub, 3).start();
+    let mut cluster = cluster_with_hub(&hub, 3).start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
     let blob = slow_blob(&hub, 6270, 64 * MIB);
     let order: Vec<Client> = [1, 2, 0].map(|node| cluster.client(node)).into();
     let got = AtomicU64::new(0);
     let answers = std::thread::scope(|scope| {
-        let pull = scope.spawn(|| watched(&order, APP, &blob, SOON, &got));
-        wait_for("the client to have a part", SOON, || got.load(Ordering::Relaxed) > MIB);
+        let pull = scope.spawn(|| download_with_progress(&order, APP, &blob, WAIT_TIMEOUT, &got));
+        wait_for("the client to have a part", WAIT_TIMEOUT, || got.load(Ordering::Relaxed) > MIB);
         cluster.kill(1);
         pull.join().expect("a client").expect("the whole blob")
     });
@@ -218,38 +227,39 @@ fn the_node_that_the_client_talks_to_is_killed() {
     assert!(hub.blob_bytes_sent(blob.digest()) < blob.len() + 32 * MIB);
 }
 
-/// Its link waits for a leader; the third node hears of it and needs no upstream.
+/// The blob's link cannot be recorded until a new leader is elected. After that, the third node serves the blob without
+/// the upstream.
 #[test]
-fn what_was_pulled_while_the_leader_stood_still_is_served_by_the_others() {
+fn a_blob_pulled_while_the_leader_is_frozen_is_served_by_the_other_nodes() {
     let image = Image::oci(628, &[MIB]);
     let (mut hub, cluster) = with_image(&image, 3);
     let leader = cluster.leader(0);
-    let left: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
-    assert_eq!(cluster.client(left[0]).get(&format!("/v2/{APP}/manifests/latest")).status, 200);
+    let survivors: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
+    assert_eq!(cluster.client(survivors[0]).get(&format!("/v2/{APP}/manifests/latest")).status, 200);
     cluster.freeze(leader);
     let layer = &image.layers()[0];
-    whole(&cluster.client(left[0]).fetch(&blob_path(APP, layer), &[]), layer);
-    recorded(&left.iter().map(|node| cluster.client(*node)).collect::<Vec<_>>());
+    assert_complete(&cluster.client(survivors[0]).fetch(&blob_path(APP, layer), &[]), layer);
+    wait_until_recorded(&survivors.iter().map(|node| cluster.client(*node)).collect::<Vec<_>>());
     hub.off();
-    whole(&cluster.client(left[1]).fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&cluster.client(survivors[1]).fetch(&blob_path(APP, layer), &[]), layer);
     cluster.thaw(leader);
 }
 
-/// Who waits for its answer does not wait until the connection to it times out.
+/// A node that is waiting for the importing node must notice its death without waiting for the connection to time out.
 #[test]
-fn the_node_that_imports_is_killed() {
+fn another_node_takes_over_when_the_importing_node_is_killed() {
     let image = Image::oci(629, &[1000]);
     let (hub, mut cluster) = with_image(&image, 3);
     hub.fault(On::manifests(), Times::Always, Fault::HoldHead);
     let path = format!("/v2/{APP}/manifests/latest");
     let clients = [0, 1].map(|node| cluster.client(node));
     std::thread::scope(|scope| {
-        // Its node dies with it.
+        // This request fails when its node is killed, so its result is ignored.
         scope.spawn(|| clients[0].try_request("GET", &path, &[], b""));
-        wait_for("the first node to import", SOON, || !hub.requests().is_empty());
+        wait_for("the first node to import", WAIT_TIMEOUT, || !hub.requests().is_empty());
         let second = scope.spawn(|| clients[1].get(&path));
         let held = || cluster.node(1).metrics().sum("flotilla_lease_claims_total", &["result=\"held\""]);
-        wait_for("the second node to wait for it", SOON, || held().is_some_and(|held| held > 0.0));
+        wait_for("the second node to wait for it", WAIT_TIMEOUT, || held().is_some_and(|held| held > 0.0));
         let killed = Instant::now();
         cluster.kill(0);
         hub.heal();

@@ -1,5 +1,5 @@
-//! Pushes through several nodes: any of them takes any step, all of them tell the same, and what one has acknowledged
-//! outlives it.
+//! Tests pushes to a cluster: any node can handle any step, all nodes agree on the result, and an acknowledged step
+//! survives the death of the node that handled it.
 
 use std::{
     collections::BTreeSet,
@@ -12,28 +12,29 @@ use cluster_tests::{Client, Cluster, Image, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
-    cluster::{persistent, served},
-    common::{MIB, SOON, manifest_path, pull},
+    cluster::{assert_served, download_with_retries},
+    common::{MIB, WAIT_TIMEOUT, manifest_path, pull},
     push,
     push::{append, begin, finish, manifest},
 };
 
 const APP: &str = "own/app";
 const MOVING: &str = "own/moving";
-const FROZEN: &str = "own/frozen";
+const IMMUTABLE: &str = "own/frozen";
 
-/// One cluster for all of it: to start one takes longer than each of these.
+/// Runs three scenarios on one cluster, because starting a cluster takes longer than any of them.
 #[test]
-fn any_node_takes_any_step_and_all_tell_the_same() {
+fn any_node_handles_any_push_step_and_all_nodes_agree() {
     let cluster = push::cluster();
     let nodes = push::nodes(&cluster);
-    an_image_comes_through_all_nodes(&nodes);
-    two_move_a_tag_in_one_order(&nodes);
-    one_of_ten_gets_a_frozen_tag(&cluster, &nodes);
+    push_steps_work_across_nodes(&nodes);
+    concurrent_tag_updates_are_seen_in_one_order(&nodes);
+    only_one_concurrent_push_wins_an_immutable_tag(&cluster, &nodes);
 }
 
-/// The workflows of the distribution spec: push, pull, content discovery, content management.
-fn an_image_comes_through_all_nodes(nodes: &[Client; 3]) {
+/// Exercises the workflows of the OCI distribution spec (push, pull, content discovery and content management), with
+/// the steps spread over all nodes.
+fn push_steps_work_across_nodes(nodes: &[Client; 3]) {
     let [one, two, three] = nodes;
     let image = Image::oci(700, &[3 * MIB]);
     let layer = &image.layers()[0];
@@ -45,14 +46,14 @@ fn an_image_comes_through_all_nodes(nodes: &[Client; 3]) {
     finish(three, &upload, layer, 2 * MIB);
     push::blob(two, APP, &image.blobs[0]);
     assert_eq!(manifest(two, APP, "v1", &image).status, 201);
-    nodes.iter().for_each(|node| pull_soon(node, APP, &image));
+    nodes.iter().for_each(|node| wait_and_pull(node, APP, &image));
 
     let signature = Image::referrer(701, &image);
     push::blob(three, APP, &signature.blobs[0]);
     let signed = manifest(one, APP, signature.digest(), &signature);
     assert_eq!((signed.status, signed.header("oci-subject")), (201, Some(image.digest())), "{}", signed.text());
-    // A list is what the node knows. It knows it by now, unless it took longer than a change waits for anybody.
-    wait_for("the third node to list the tag and the referrer", SOON, || {
+    // Lists come from the node's local state. Poll, because a change waits only a limited time for a slow node.
+    wait_for("the third node to list the tag and the referrer", WAIT_TIMEOUT, || {
         let tags = three.get(&format!("/v2/{APP}/tags/list")).json();
         let referrers = three.get(&format!("/v2/{APP}/referrers/{}", image.digest())).json();
         tags["tags"] == json!(["v1"]) && referrers["manifests"][0]["digest"] == signature.digest()
@@ -61,13 +62,13 @@ fn an_image_comes_through_all_nodes(nodes: &[Client; 3]) {
     let deleted = three.request("DELETE", &manifest_path(APP, image.digest()), &[], b"");
     assert_eq!(deleted.status, 202, "{}", deleted.text());
     for node in nodes {
-        wait_for("the image to be gone", SOON, || node.get(&manifest_path(APP, "v1")).status == 404);
+        wait_for("the image to be gone", WAIT_TIMEOUT, || node.get(&manifest_path(APP, "v1")).status == 404);
     }
 }
 
-/// Whoever looks at whatever node sees the tag move in the order of the log. Every image is pushed once: one that comes
-/// back is a step back.
-fn two_move_a_tag_in_one_order(nodes: &[Client; 3]) {
+/// Two clients push to the same tag concurrently, and every node must show the tag's values in the same order. Each
+/// image is pushed once, so an image that reappears means that the tag moved backwards.
+fn concurrent_tag_updates_are_seen_in_one_order(nodes: &[Client; 3]) {
     let images: Vec<Image> = (710..730).map(Image::artifact).collect();
     push::blob(&nodes[0], MOVING, &images[0].blobs[0]);
     let halves = images.split_at(images.len() / 2);
@@ -83,7 +84,7 @@ fn two_move_a_tag_in_one_order(nodes: &[Client; 3]) {
             })
         });
         let pushed = pushing.map(thread::ScopedJoinHandle::join);
-        // Also when a push failed, or the others would watch for ever.
+        // Stop the watchers before checking the results, or a failed push would leave them running forever.
         is_over.store(true, Ordering::Relaxed);
         pushed.into_iter().for_each(|pushed| pushed.expect("a push"));
         watching.into_iter().map(|watched| watched.join().expect("a node that answers")).collect()
@@ -98,13 +99,14 @@ fn two_move_a_tag_in_one_order(nodes: &[Client; 3]) {
     assert_eq!(turned, None, "seen in both orders: {orders:#?}");
 
     let last = [halves.0, halves.1].map(|half| half.last().map(Image::digest));
-    wait_for("all nodes to show one of the last two", SOON, || {
+    wait_for("all nodes to show one of the last two", WAIT_TIMEOUT, || {
         let shown = nodes.each_ref().map(latest);
         shown.iter().all(|digest| *digest == shown[0]) && last.contains(&shown[0].as_deref())
     });
 }
 
-/// What a node shows, each image once for as long as it stays.
+/// Polls the tag on `node` until `is_over` is set. Returns the digests seen, in order and without consecutive
+/// duplicates.
 fn watch(node: &Client, is_over: &AtomicBool) -> Vec<String> {
     let mut order: Vec<String> = Vec::new();
     while !is_over.load(Ordering::Relaxed) {
@@ -113,7 +115,7 @@ fn watch(node: &Client, is_over: &AtomicBool) -> Vec<String> {
         {
             order.push(digest);
         }
-        // The pushes need the machine, too.
+        // Leave some CPU time for the pushes.
         thread::sleep(Duration::from_millis(2));
     }
     order
@@ -123,15 +125,15 @@ fn latest(node: &Client) -> Option<String> {
     node.head(&manifest_path(MOVING, "latest")).header("docker-content-digest").map(str::to_owned)
 }
 
-fn one_of_ten_gets_a_frozen_tag(cluster: &Cluster, nodes: &[Client; 3]) {
-    let frozen = json!({"repositoryName": FROZEN, "imageTagMutability": "IMMUTABLE"});
+fn only_one_concurrent_push_wins_an_immutable_tag(cluster: &Cluster, nodes: &[Client; 3]) {
+    let frozen = json!({"repositoryName": IMMUTABLE, "imageTagMutability": "IMMUTABLE"});
     cluster.aws(0).ecr("CreateRepository", &frozen);
     let images: Vec<Image> = (730..740).map(Image::artifact).collect();
-    push::blob(&nodes[0], FROZEN, &images[0].blobs[0]);
+    push::blob(&nodes[0], IMMUTABLE, &images[0].blobs[0]);
     let answers = thread::scope(|scope| {
         let pushing = images.iter().zip(nodes.iter().cycle());
-        let pushing = pushing.map(|(image, node)| scope.spawn(move || manifest(node, FROZEN, "v1", image)));
-        // All have begun before the first is waited for.
+        let pushing = pushing.map(|(image, node)| scope.spawn(move || manifest(node, IMMUTABLE, "v1", image)));
+        // Collect the handles, so that all pushes start before the first is joined.
         let pushing: Vec<_> = pushing.collect();
         pushing.into_iter().map(|pushed| pushed.join().expect("an answer")).collect::<Vec<_>>()
     });
@@ -140,18 +142,20 @@ fn one_of_ten_gets_a_frozen_tag(cluster: &Cluster, nodes: &[Client; 3]) {
     for (_, answer) in lost {
         assert_eq!((answer.status, answer.error_code().as_str()), (400, "TAG_INVALID"), "{}", answer.text());
     }
-    nodes.iter().for_each(|node| pull_soon(node, FROZEN, won[0].0));
+    nodes.iter().for_each(|node| wait_and_pull(node, IMMUTABLE, won[0].0));
 }
 
-/// As tag `v1`. A push waits a second for the other nodes; one that is later answers 503 while it cannot ask the leader.
-fn pull_soon(node: &Client, repository: &str, image: &Image) {
-    wait_for("the image", SOON, || node.get(&manifest_path(repository, "v1")).status == 200);
+/// Waits until `node` serves tag `v1`, then pulls it. A push waits only one second for the other nodes, and a lagging
+/// node answers 503 while it cannot reach the leader.
+fn wait_and_pull(node: &Client, repository: &str, image: &Image) {
+    wait_for("the image", WAIT_TIMEOUT, || node.get(&manifest_path(repository, "v1")).status == 200);
     pull(node, repository, "v1", image);
 }
 
-/// One push, and after each of its steps the node dies that has just said that it is done (invariant 3).
+/// After each step of a push, kills the node that has just acknowledged the step. Nothing acknowledged may be lost
+/// (invariant 3).
 #[test]
-fn a_push_goes_on_where_a_node_was_killed() {
+fn a_push_survives_a_node_being_killed_after_each_step() {
     let mut cluster = push::cluster();
     let image = Image::oci(740, &[2 * MIB]);
     let (config, layer) = (&image.blobs[0], &image.blobs[1]);
@@ -163,15 +167,16 @@ fn a_push_goes_on_where_a_node_was_killed() {
     let away = two.get(&upload);
     assert_eq!(away.status, 503, "its node comes back, and so does the upload: {}", away.text());
     revive(&mut cluster, 0);
-    let stands = wait_for_some("the upload to go on", SOON, || Some(two.get(&upload)).filter(|it| it.status == 204));
-    assert_eq!(stands.header("range"), Some("0-1048575"), "what was acknowledged, and no more was sent");
+    let upload_status =
+        wait_for_some("the upload to go on", WAIT_TIMEOUT, || Some(two.get(&upload)).filter(|it| it.status == 204));
+    assert_eq!(upload_status.header("range"), Some("0-1048575"), "what was acknowledged, and no more was sent");
     finish(&two, &upload, layer, MIB);
 
     push::blob(&two, APP, config);
     cluster.kill(1);
     for node in [&one, &three] {
         for blob in &image.blobs {
-            persistent(std::slice::from_ref(node), APP, blob, SOON).expect("an acknowledged blob");
+            download_with_retries(std::slice::from_ref(node), APP, blob, WAIT_TIMEOUT).expect("an acknowledged blob");
         }
         assert_ne!(node.get(&manifest_path(APP, "v1")).status, 200, "an image without a manifest");
     }
@@ -179,14 +184,14 @@ fn a_push_goes_on_where_a_node_was_killed() {
 
     assert_eq!(manifest(&three, APP, "v1", &image).status, 201);
     cluster.kill(2);
-    [&one, &two].into_iter().for_each(|node| served(node, APP, "v1", &image));
+    [&one, &two].into_iter().for_each(|node| assert_served(node, APP, "v1", &image));
     revive(&mut cluster, 2);
-    served(&three, APP, "v1", &image);
+    assert_served(&three, APP, "v1", &image);
 }
 
 #[track_caller]
 fn revive(cluster: &mut Cluster, node: usize) {
     cluster.restart(node);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     cluster.leader(node);
 }

@@ -1,4 +1,5 @@
-//! Without a majority: what is held is served, misses pass through, writes are refused and say when to come again.
+//! Tests a cluster without a majority: cached content is served, misses are passed through, and writes are refused with
+//! 503.
 
 use std::time::Duration;
 
@@ -6,8 +7,8 @@ use cluster_tests::{Image, aws::AwsError, wait_for};
 use serde_json::json;
 
 use crate::support::{
-    cluster::{all_recorded, recorded, with_image},
-    common::{APP, SOON, manifest_path, pull},
+    cluster::{wait_until_all_recorded, wait_until_recorded, with_image},
+    common::{APP, WAIT_TIMEOUT, manifest_path, pull},
 };
 
 #[test]
@@ -17,7 +18,7 @@ fn one_node_of_three_serves_and_refuses_to_write() {
     hub.put("library/other", "latest", &other);
     pull(&cluster.client(1), APP, "latest", &image);
     pull(&cluster.client(0), APP, "latest", &image);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     cluster.kill(1);
     cluster.kill(2);
 
@@ -27,8 +28,9 @@ fn one_node_of_three_serves_and_refuses_to_write() {
         Err(AwsError::Refused { status, .. }) => assert_eq!(status, 503),
         other => panic!("a write without a majority: {other:?}"),
     }
-    // What is not held passes through, and is then here like all else, but for the lists.
-    let first = cluster.client(0).patient(Duration::from_secs(60));
+    // An uncached image is passed through. The node can then serve it without the upstream, but does not list its
+    // repository yet.
+    let first = cluster.client(0).with_timeout(Duration::from_secs(60));
     pull(&first, "docker-hub/library/other", "latest", &other);
     hub.off();
     pull(&first, "docker-hub/library/other", "latest", &other);
@@ -37,37 +39,37 @@ fn one_node_of_three_serves_and_refuses_to_write() {
         cluster.aws(0).ecr("DescribeRepositories", &json!({}))["repositories"].as_array().map(Vec::len),
         Some(1)
     );
-    wait_for("the node to tell its clients that it is isolated", SOON, || {
+    wait_for("the node to tell its clients that it is isolated", WAIT_TIMEOUT, || {
         first.get(&manifest_path(APP, "latest")).header("x-flotilla-isolated") == Some("true")
     });
     assert_eq!(cluster.node(0).metrics().sum("flotilla_raft_has_leader", &[]), Some(0.0));
 
     cluster.restart(1);
-    wait_for("writes to be accepted again", SOON, || {
+    wait_for("writes to be accepted again", WAIT_TIMEOUT, || {
         cluster.aws(0).try_ecr("CreateRepository", &json!({"repositoryName": "own/two"})).is_ok()
     });
-    // It is recorded by now, and nobody needs the upstream for it.
-    recorded(&[cluster.client(0)]);
+    // With the majority restored, the image is recorded, and other nodes can serve it without the upstream.
+    wait_until_recorded(&[cluster.client(0)]);
     let back = cluster.client(1);
-    wait_for("the node that came back to have heard of it", SOON, || {
+    wait_for("the node that came back to have heard of it", WAIT_TIMEOUT, || {
         back.get("/v2/docker-hub/library/other/manifests/latest").status == 200
     });
     pull(&back, "docker-hub/library/other", "latest", &other);
     cluster.restart(2);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 }
 
-/// A whole restart, with nobody upstream: what is held is served as soon as the nodes are up.
+/// After a restart of the whole cluster with the upstream down, every node serves the cached image.
 #[test]
-fn all_nodes_are_killed_and_come_back() {
+fn cached_images_are_served_after_all_nodes_are_killed_and_restarted() {
     let image = Image::oci(632, &[MIB_AND_A_BIT, 1000]);
     let (mut hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(1), APP, "latest", &image);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     hub.off();
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.restart(node));
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
 }
 

@@ -1,5 +1,5 @@
-//! A rolling upgrade from one level of the replicated state to the next: no pull fails, nodes of both programs work together,
-//! and their states are the same all the time.
+//! Tests rolling upgrades that raise the level (format version) of the replicated state. No pull may fail, old and new
+//! binaries must work together, and their states must stay identical.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,56 +7,59 @@ use cluster_tests::{Cluster, Image, Upstream, cluster::Builder, wait_for, wait_f
 use serde_json::{Value, json};
 
 use crate::{
-    FLOTILLA, FLOTILLA_OF_BEFORE,
+    FLOTILLA, FLOTILLA_PREVIOUS,
     durability::released,
     support::{
-        cluster::{changed, recorded, some_images, started, under_load, with_image},
-        common::{APP, DOCKER_HUB, SOON, StopOnDrop, create_rule, pull},
+        cluster::{
+            add_untagged_images, change_and_wait, start_with_image, under_load, wait_until_recorded, with_image,
+        },
+        common::{APP, DOCKER_HUB, StopOnDrop, WAIT_TIMEOUT, create_rule, pull},
         damage::wait_for_copies,
         push,
     },
 };
 
-/// What the two programs speak.
-const BEFORE: u64 = 5;
-const NOW: u64 = 7;
+/// The highest levels that the old binary and the current binary support.
+const OLD_LEVEL: u64 = 5;
+const NEW_LEVEL: u64 = 7;
 
-/// Three nodes of the program of before.
-fn of_before(image: &Image, upgrade_after_seconds: u64) -> (Upstream, Cluster) {
+/// Starts three nodes that run the old binary.
+fn start_old_cluster(image: &Image, upgrade_after_seconds: u64) -> (Upstream, Cluster) {
     let raft = format!("[raft]\nupgrade_after_seconds = {upgrade_after_seconds}");
-    started(image, |hub| Builder::new(FLOTILLA_OF_BEFORE, 3).upstream(DOCKER_HUB, hub).config(&raft))
+    start_with_image(image, |hub| Builder::new(FLOTILLA_PREVIOUS, 3).upstream(DOCKER_HUB, hub).config(&raft))
 }
 
 fn status(cluster: &Cluster, node: usize) -> Value {
     cluster.aws(node).flotilla("GetStatus", &json!({}))
 }
 
-/// Gives the node another program, as an operator does it.
-fn replace(cluster: &mut Cluster, node: usize, program: &str) {
+/// Stops the node and replaces its binary. The caller restarts it.
+fn replace_binary(cluster: &mut Cluster, node: usize, program: &str) {
     assert!(cluster.node_mut(node).terminate().success(), "n{}", node + 1);
     cluster.node_mut(node).replace_program(program);
 }
 
-/// One node after the other, the leader as the first or as the last; looks at all of them after each.
+/// Upgrades the nodes one at a time, with the leader first or last. While versions are mixed, checks after each step
+/// that changes work, the level is unchanged and all states match.
 fn upgrade(cluster: &mut Cluster, hub: &Upstream, leader_first: bool) {
     let mut old: Vec<usize> = (0..cluster.len()).collect();
     while !old.is_empty() {
         let leader = cluster.leader(0);
         let at = old.iter().position(|node| (*node == leader) == leader_first).unwrap_or(0);
         let node = old.remove(at);
-        replace(cluster, node, FLOTILLA);
+        replace_binary(cluster, node, FLOTILLA);
         cluster.restart(node);
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         if !old.is_empty() {
-            changes_everywhere(cluster, hub, old.len() as u64);
-            (0..cluster.len()).for_each(|node| assert_eq!(status(cluster, node)["cluster"]["level"], BEFORE));
-            same_state(cluster);
+            make_changes_through_every_node(cluster, hub, old.len() as u64);
+            (0..cluster.len()).for_each(|node| assert_eq!(status(cluster, node)["cluster"]["level"], OLD_LEVEL));
+            assert_same_state(cluster);
         }
     }
 }
 
-/// A rule, a first pull, a deleted tag and a pull of what upstream has by then, through every node.
-fn changes_everywhere(cluster: &Cluster, hub: &Upstream, round: u64) {
+/// Through every node: creates a rule, pulls a tag, deletes it, and pulls it again after it has moved upstream.
+fn make_changes_through_every_node(cluster: &Cluster, hub: &Upstream, round: u64) {
     for node in 0..cluster.len() {
         let next = (node + 1) % cluster.len();
         let seed = 68_000 + 100 * round + 10 * node as u64;
@@ -66,110 +69,110 @@ fn changes_everywhere(cluster: &Cluster, hub: &Upstream, round: u64) {
         for (image, through) in [(Image::oci(seed, &[1000]), node), (Image::oci(seed + 1, &[1000]), next)] {
             hub.put(&name, "v1", &image);
             pull(&cluster.client(through), &repository, "v1", &image);
-            recorded(&[cluster.client(through)]);
+            wait_until_recorded(&[cluster.client(through)]);
             let ids = json!({"repositoryName": repository, "imageIds": [{"imageTag": "v1"}]});
-            let deleted = changed(cluster, node, |aws| aws.ecr("BatchDeleteImage", &ids));
+            let deleted = change_and_wait(cluster, node, |aws| aws.ecr("BatchDeleteImage", &ids));
             assert_eq!(deleted["imageIds"][0]["imageTag"], "v1", "{deleted}");
         }
     }
 }
 
-/// Waits until all nodes are at one entry, and holds what they came to against each other.
+/// Waits until all nodes have applied the same log index, then asserts that their state hashes are equal.
 #[track_caller]
-fn same_state(cluster: &Cluster) {
-    let hashes = wait_for_some("all nodes to be at one entry", SOON, || {
-        let told = (0..cluster.len()).map(|node| status(cluster, node)["raft"]["stateHash"].take());
-        let told: Vec<Value> = told.collect();
-        let index = told[0]["index"].as_u64()?;
-        told.iter().all(|hash| hash["index"] == index).then_some(told)
+fn assert_same_state(cluster: &Cluster) {
+    let hashes = wait_for_some("all nodes to be at one entry", WAIT_TIMEOUT, || {
+        let reported = (0..cluster.len()).map(|node| status(cluster, node)["raft"]["stateHash"].take());
+        let reported: Vec<Value> = reported.collect();
+        let index = reported[0]["index"].as_u64()?;
+        reported.iter().all(|hash| hash["index"] == index).then_some(reported)
     });
     assert!(hashes.iter().all(|hash| hash["hash"].is_string() && *hash == hashes[0]), "{hashes:?}");
 }
 
 #[track_caller]
-fn wait_until_raised(cluster: &Cluster) {
+fn wait_for_new_level(cluster: &Cluster) {
     for node in 0..cluster.len() {
-        wait_for(&format!("{} to be at the new level", cluster.name(node)), SOON, || {
-            status(cluster, node)["cluster"]["level"] == NOW
+        wait_for(&format!("{} to be at the new level", cluster.name(node)), WAIT_TIMEOUT, || {
+            status(cluster, node)["cluster"]["level"] == NEW_LEVEL
         });
     }
 }
 
 #[test]
 fn the_leader_is_upgraded_last_and_the_level_rises_by_itself() {
-    let (hub, mut cluster) = of_before(&Image::oci(680, &[1000]), 2);
-    let images = some_images(&hub);
+    let (hub, mut cluster) = start_old_cluster(&Image::oci(680, &[1000]), 2);
+    let images = add_untagged_images(&hub);
     let pulls = under_load(&mut cluster, &images, |cluster| {
         upgrade(cluster, &hub, false);
-        wait_until_raised(cluster);
-        changes_everywhere(cluster, &hub, 0);
-        same_state(cluster);
+        wait_for_new_level(cluster);
+        make_changes_through_every_node(cluster, &hub, 0);
+        assert_same_state(cluster);
     });
     assert!(pulls > 0);
 }
 
-/// And a node that was away when the level rose stops at that entry when it comes back with the program of before.
+/// Also checks that a node that comes back with the old binary halts at the log entry that raised the level.
 #[test]
 fn the_leader_is_upgraded_first_and_the_level_is_raised_by_hand() {
-    let (hub, mut cluster) = of_before(&Image::oci(681, &[1000]), 600);
-    let images = some_images(&hub);
+    let (hub, mut cluster) = start_old_cluster(&Image::oci(681, &[1000]), 600);
+    let images = add_untagged_images(&hub);
     let pulls = under_load(&mut cluster, &images, |cluster| {
         upgrade(cluster, &hub, true);
-        (0..3).for_each(|node| assert_eq!(status(cluster, node)["cluster"]["level"], BEFORE));
-        replace(cluster, 2, FLOTILLA_OF_BEFORE);
+        (0..3).for_each(|node| assert_eq!(status(cluster, node)["cluster"]["level"], OLD_LEVEL));
+        replace_binary(cluster, 2, FLOTILLA_PREVIOUS);
         cluster.node(0).run(&["upgrade", "finalize"]);
         cluster.restart(2);
         let client = cluster.client(2);
-        wait_for("the old program to stop at the new level", SOON, || {
+        wait_for("the old program to stop at the new level", WAIT_TIMEOUT, || {
             let answer = client.get("/readyz?verbose");
             answer.status == 503 && answer.text().contains("upgrade it")
         });
-        replace(cluster, 2, FLOTILLA);
+        replace_binary(cluster, 2, FLOTILLA);
         cluster.restart(2);
-        cluster.wait_until_whole();
-        wait_until_raised(cluster);
-        changes_everywhere(cluster, &hub, 0);
-        same_state(cluster);
+        cluster.wait_until_healthy();
+        wait_for_new_level(cluster);
+        make_changes_through_every_node(cluster, &hub, 0);
+        assert_same_state(cluster);
     });
     assert!(pulls > 0);
 }
 
 #[test]
-fn a_program_of_before_does_not_open_a_state_of_a_higher_level() {
+fn an_old_binary_refuses_to_open_a_state_of_a_higher_level() {
     let image = Image::oci(682, &[1000]);
     let (hub, mut cluster) = with_image(&image, 3);
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
-    replace(&mut cluster, 2, FLOTILLA_OF_BEFORE);
+    replace_binary(&mut cluster, 2, FLOTILLA_PREVIOUS);
     let refused = cluster.node_mut(2).try_start_again().expect_err("it must not start");
-    let why = format!("written at cluster version {NOW}, this program speaks {BEFORE}: start a newer one");
+    let why = format!("written at cluster version {NEW_LEVEL}, this program speaks {OLD_LEVEL}: start a newer one");
     assert!(refused.contains(&why), "{refused}");
     let other = Image::oci(683, &[1000]);
     hub.put("library/other", "latest", &other);
     (0..2).for_each(|node| pull(&cluster.client(node), "docker-hub/library/other", "latest", &other));
     cluster.node_mut(2).replace_program(FLOTILLA);
     cluster.restart(2);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     pull(&cluster.client(2), "docker-hub/library/other", "latest", &other);
-    same_state(&cluster);
+    assert_same_state(&cluster);
 }
 
-/// With one rollback, under pulls and pushes.
+/// Upgrades from the released binary while clients pull and push. One node is rolled back once along the way.
 #[test]
 #[ignore = "needs the binary of the release; cluster-tests/upgrade-from-release runs it"]
 #[expect(clippy::print_stdout, reason = "whoever runs the script sees how much load there was")]
 fn the_real_release_is_upgraded_under_load() {
     let release = released::program();
-    let (hub, mut cluster) = started(&Image::oci(684, &[1000]), |hub| {
+    let (hub, mut cluster) = start_with_image(&Image::oci(684, &[1000]), |hub| {
         Builder::new(&release, 3).upstream(DOCKER_HUB, hub).config("[raft]\nupgrade_after_seconds = 2")
     });
     cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": "own/app"}));
-    let (images, nodes, is_over) = (some_images(&hub), push::nodes(&cluster), AtomicBool::new(false));
+    let (images, nodes, is_over) = (add_untagged_images(&hub), push::nodes(&cluster), AtomicBool::new(false));
     let (pulls, pushed) = std::thread::scope(|scope| {
         let pushing = scope.spawn(|| {
             let mut nodes = nodes.iter().cycle();
             let pushes = (69_000..).take_while(|_| !is_over.load(Ordering::Relaxed)).map(|seed| {
                 let (tag, image) = (format!("t{seed}"), Image::oci(seed, &[100_000]));
-                wait_for("a node to take the push", SOON, || {
+                wait_for("a node to take the push", WAIT_TIMEOUT, || {
                     push::try_image(nodes.next().unwrap(), "own/app", &tag, &image)
                 });
                 (tag, image)
@@ -179,18 +182,18 @@ fn the_real_release_is_upgraded_under_load() {
         let stop = StopOnDrop(&is_over);
         let pulls = under_load(&mut cluster, &images, |cluster| {
             for program in [FLOTILLA, &release] {
-                replace(cluster, 1, program);
+                replace_binary(cluster, 1, program);
                 cluster.restart(1);
-                cluster.wait_until_whole();
+                cluster.wait_until_healthy();
             }
             upgrade(cluster, &hub, false);
-            wait_until_raised(cluster);
-            changes_everywhere(cluster, &hub, 0);
+            wait_for_new_level(cluster);
+            make_changes_through_every_node(cluster, &hub, 0);
         });
         drop(stop);
         (pulls, pushing.join().expect("every push is taken"))
     });
-    same_state(&cluster);
+    assert_same_state(&cluster);
     cluster.node(0).run(&["scrub", "--wait"]);
     for (tag, image) in &pushed {
         image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));

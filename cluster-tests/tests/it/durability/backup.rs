@@ -1,4 +1,5 @@
-//! A cluster out of its backup: taken while images are pushed, restored as another one, which serves every image.
+//! Tests backup and restore. A backup is taken while images are being pushed, then restored as a new cluster that must
+//! serve every image pushed before the backup began.
 
 use std::{
     fs,
@@ -19,25 +20,25 @@ use cluster_tests::{
 use serde_json::{Value, json};
 
 use crate::support::{
-    common::{APP, DOCKER_HUB, MIB, SOON, pull, with_image},
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, pull, with_image},
     push::image as push_image,
 };
 
 const OWN: &str = "own/app";
 const LOAD: &str = "own/load";
-/// Bounds the load when the backup fails.
-const LOAD_MOST: usize = 1_000;
+/// Maximum number of background pushes, in case the backup never finishes.
+const MAX_LOAD_PUSHES: usize = 1_000;
 
 fn with_login(client: &Client, user: &str, password: &str) -> Client {
     let basic = BASE64_STANDARD.encode(format!("{user}:{password}"));
     client.clone().with("Accept", ACCEPT_ALL).with("Authorization", &format!("Basic {basic}"))
 }
 
-fn load(n: usize) -> Image {
+fn load_image(n: usize) -> Image {
     Image::artifact(830 + n as u64)
 }
 
-/// Its standard output, when it succeeds.
+/// Runs a command that must succeed, and returns its standard output.
 #[track_caller]
 fn run(command: &mut Command) -> String {
     let output = command.output().expect("the binary runs");
@@ -50,7 +51,7 @@ fn json_of(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// What the node to be is told: a hub for its rules, and a port for others, so that it needs papers of its own.
+/// Writes the restored node's configuration. It includes a peer port, so that the node needs its own node credentials.
 fn configure(file: &Path, data: &Path, hub: &Upstream) {
     let text = format!(
         "[node]\ndata_dir = \"{}\"\n{ANY_DISK}[peer]\nlisten = [\"127.0.0.1:0\"]\n[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n\
@@ -62,7 +63,7 @@ fn configure(file: &Path, data: &Path, hub: &Upstream) {
 }
 
 #[test]
-fn a_backup_under_load_becomes_a_cluster_that_serves_every_image() {
+fn a_backup_taken_under_load_restores_every_image() {
     let (cached, own) = (Image::oci(820, &[MIB]), Image::oci(821, &[3 * MIB, 1000]));
     let (hub, mut flotilla) = with_image(&cached);
     let aws = Aws::root(&flotilla);
@@ -82,23 +83,23 @@ fn a_backup_under_load_becomes_a_cluster_that_serves_every_image() {
     let (pushed, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
     let (before, output) = thread::scope(|scope| {
         scope.spawn(|| {
-            for n in (0..LOAD_MOST).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                push_image(&root, LOAD, &format!("t{n}"), &load(n));
+            for n in (0..MAX_LOAD_PUSHES).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                push_image(&root, LOAD, &format!("t{n}"), &load_image(n));
                 pushed.fetch_add(1, Ordering::Relaxed);
             }
         });
-        wait_for("the first images", SOON, || pushed.load(Ordering::Relaxed) >= 3);
+        wait_for("the first images", WAIT_TIMEOUT, || pushed.load(Ordering::Relaxed) >= 3);
         let before = pushed.load(Ordering::Relaxed);
         let output = flotilla.command(&arguments).output();
         is_over.store(true, Ordering::Relaxed);
         (before, output.expect("the binary runs"))
     });
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}\n{}", String::from_utf8_lossy(&output.stderr));
-    let taken = json_of(&said);
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{printed}\n{}", String::from_utf8_lossy(&output.stderr));
+    let taken = json_of(&printed);
     assert!(taken["blobs"].as_u64() >= Some(3) && taken["hasKeys"] == true, "{taken}");
     run(flotilla.command(&["backup", "verify", &backup]).arg("--json"));
-    // Of the node that runs, by its API.
+    // Run a restore drill against the running node, through its API.
     let drill = json_of(&flotilla.run(&["dr", "drill", "--scratch", &path(""), "--json"]));
     assert!(drill["images"]["whole"].as_u64() > Some(before as u64), "{drill}");
     assert_eq!((&drill["images"]["incomplete"], &drill["images"]["ofUpstream"]), (&json!(0), &json!(1)), "{drill}");
@@ -115,14 +116,14 @@ fn a_backup_under_load_becomes_a_cluster_that_serves_every_image() {
     assert!(!again.status.success(), "a folder that is not empty was taken");
     let config = folder.path().join("flotilla.toml");
     configure(&config, Path::new(&data), &hub);
-    let heir = Builder::new(crate::FLOTILLA).data(Path::new(&data)).serve(&config).start();
-    let root = with_login(&heir.client(), &aws.access_key_id, &aws.secret);
+    let restored = Builder::new(crate::FLOTILLA).data(Path::new(&data)).serve(&config).start();
+    let root = with_login(&restored.client(), &aws.access_key_id, &aws.secret);
     pull(&root, OWN, "v1", &own);
     pull(&root, APP, "latest", &cached);
     for n in 0..before {
-        pull(&root, LOAD, &format!("t{n}"), &load(n));
+        pull(&root, LOAD, &format!("t{n}"), &load_image(n));
     }
-    push_image(&root, OWN, "v2", &load(LOAD_MOST));
-    let stranger = with_login(&heir.client(), "AWS", password.trim());
-    assert_eq!(stranger.get("/v2/").status, 401, "a token of the old cluster");
+    push_image(&root, OWN, "v2", &load_image(MAX_LOAD_PUSHES));
+    let old_token_client = with_login(&restored.client(), "AWS", password.trim());
+    assert_eq!(old_token_client.get("/v2/").status, 401, "a token of the old cluster");
 }

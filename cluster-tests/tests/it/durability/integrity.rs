@@ -1,4 +1,4 @@
-//! Disks damage blobs. No client gets wrong bytes, the copies are repaired, and operators are told.
+//! Tests with damaged blob files: clients never get wrong bytes, the copies are repaired, and operators are notified.
 
 #![expect(clippy::print_stdout, reason = "a failed test shows its seed, and what its clients saw")]
 
@@ -16,10 +16,12 @@ use cluster_tests::{Client, Cluster, Content, Image, Rng, Upstream, wait_for, wa
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{all_recorded, in_front_of},
+    cluster::{cluster_with_hub, wait_until_all_recorded},
     common,
-    common::{DOCKER_HUB, MIB, SOON, StopOnDrop, blob_path, create_rule, not_whole, pull, whole},
-    damage::{Damage, intact_copies, is_intact, sealed, taking_pushes, wait_for_copies},
+    common::{
+        DOCKER_HUB, MIB, StopOnDrop, WAIT_TIMEOUT, assert_complete, assert_incomplete, blob_path, create_rule, pull,
+    },
+    damage::{Damage, blob_file, intact_copies, is_intact, start_accepting_pushes, wait_for_copies},
     push,
 };
 
@@ -36,28 +38,27 @@ fn five_nodes_under_load_send_no_wrong_byte_and_repair_every_copy() {
     println!("SEED={seed}");
     let hub = Upstream::start();
     let often = "[repair]\nevery_seconds = 3\nscrub_every_seconds = 3";
-    let cluster = taking_pushes(in_front_of(&hub, 5).config(often));
+    let cluster = start_accepting_pushes(cluster_with_hub(&hub, 5).config(often));
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
     let nodes: Vec<Client> = (0..5).map(|node| push::root(&cluster, node)).collect();
     let cached = Image::oci(seed, &[2 * MIB + 17, 70_000, 900]);
     hub.put("library/app", "latest", &cached);
     pull(&nodes[0], common::APP, "latest", &cached);
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     let pullable: Pullable = Mutex::new(cached.blobs.iter().map(|blob| (common::APP, blob.clone())).collect());
 
-    let (is_over, pulls) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (stop, pulls) = (AtomicBool::new(false), AtomicUsize::new(0));
     thread::scope(|scope| {
-        let (nodes, pullable, is_over, pulls) = (&nodes, &pullable, &is_over, &pulls);
-        let pushing = scope.spawn(move || push_images(nodes, Rng::new(seed + 1), pullable, pulls, is_over));
-        let pulling =
-            [2, 3].map(|n| scope.spawn(move || pull_blobs(nodes, Rng::new(seed + n), pullable, pulls, is_over)));
-        let _stop = StopOnDrop(is_over);
+        let (nodes, pullable, stop, pulls) = (&nodes, &pullable, &stop, &pulls);
+        let pushing = scope.spawn(move || push_images(nodes, Rng::new(seed + 1), pullable, pulls, stop));
+        let pulling = [2, 3].map(|n| scope.spawn(move || pull_blobs(nodes, Rng::new(seed + n), pullable, pulls, stop)));
+        let _stop = StopOnDrop(stop);
         let mut rng = Rng::new(seed);
         for _ in 0..FAULTS {
-            wait_for("a blob with two good copies", SOON, || damage_one_copy(&cluster, &mut rng, pullable));
+            wait_for("a blob with two good copies", WAIT_TIMEOUT, || damage_one_copy(&cluster, &mut rng, pullable));
             let enough = pulls.load(Ordering::Relaxed) + 10;
             let has_failed = || pushing.is_finished() || pulling.iter().any(|client| client.is_finished());
-            wait_for("further pulls", SOON, || pulls.load(Ordering::Relaxed) >= enough || has_failed());
+            wait_for("further pulls", WAIT_TIMEOUT, || pulls.load(Ordering::Relaxed) >= enough || has_failed());
             assert!(!has_failed(), "a client says above what it got");
         }
     });
@@ -65,8 +66,8 @@ fn five_nodes_under_load_send_no_wrong_byte_and_repair_every_copy() {
     let blobs = pullable.into_inner().unwrap();
     for (repository, blob) in &blobs {
         wait_for_copies(&cluster, blob, if *repository == APP { 3 } else { 2 });
-        wait_for(&format!("the last damaged copy of {} to go", blob.digest()), SOON, || {
-            (0..5).all(|node| is_intact(&sealed(&cluster, node, blob), blob) != Some(false))
+        wait_for(&format!("the last damaged copy of {} to go", blob.digest()), WAIT_TIMEOUT, || {
+            (0..5).all(|node| is_intact(&blob_file(&cluster, node, blob), blob) != Some(false))
         });
     }
     let [damaged, repaired] =
@@ -75,7 +76,7 @@ fn five_nodes_under_load_send_no_wrong_byte_and_repair_every_copy() {
     assert!(repaired > 0.0);
     assert_eq!(cluster.sum("flotilla_blobs_unrecoverable", &[]), 0.0);
     for (number, (repository, blob)) in blobs.iter().enumerate() {
-        whole(&nodes[number % 5].fetch(&blob_path(repository, blob), &[]), blob);
+        assert_complete(&nodes[number % 5].fetch(&blob_path(repository, blob), &[]), blob);
     }
 }
 
@@ -84,23 +85,23 @@ fn pick<T: Clone>(rng: &mut Rng, all: &[T]) -> T {
 }
 
 /// Pushes an image after every 30 pulls, so that the number of blobs does not depend on the machine.
-fn push_images(nodes: &[Client], mut rng: Rng, pullable: &Pullable, pulls: &AtomicUsize, is_over: &AtomicBool) {
+fn push_images(nodes: &[Client], mut rng: Rng, pullable: &Pullable, pulls: &AtomicUsize, stop: &AtomicBool) {
     for number in 0.. {
         let image = Image::oci(rng.draw() >> 8, &[1 + rng.below(3 * MIB / 2)]);
         push::image(&pick(&mut rng, nodes), APP, &format!("t{number}"), &image);
         pullable.lock().unwrap().extend(image.blobs.iter().map(|blob| (APP, blob.clone())));
-        wait_for("further pulls", SOON, || {
-            pulls.load(Ordering::Relaxed) > 30 * number || is_over.load(Ordering::Relaxed)
+        wait_for("further pulls", WAIT_TIMEOUT, || {
+            pulls.load(Ordering::Relaxed) > 30 * number || stop.load(Ordering::Relaxed)
         });
-        if is_over.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) {
             return;
         }
     }
 }
 
-/// Pulls whole blobs and ranges. A response may fail or break off, but no byte of it may be wrong.
-fn pull_blobs(nodes: &[Client], mut rng: Rng, pullable: &Pullable, pulls: &AtomicUsize, is_over: &AtomicBool) {
-    while !is_over.load(Ordering::Relaxed) {
+/// Pulls complete blobs and ranges in a loop. A response may fail or break off, but none of its bytes may be wrong.
+fn pull_blobs(nodes: &[Client], mut rng: Rng, pullable: &Pullable, pulls: &AtomicUsize, stop: &AtomicBool) {
+    while !stop.load(Ordering::Relaxed) {
         let (repository, blob) = pick(&mut rng, &pullable.lock().unwrap());
         let start = if rng.chance(0.3) { rng.below(blob.len()) } else { 0 };
         let range = format!("bytes={start}-");
@@ -120,16 +121,17 @@ fn pull_blobs(nodes: &[Client], mut rng: Rng, pullable: &Pullable, pulls: &Atomi
     }
 }
 
-/// Returns `false` if the blob that was drawn has no copy to spare.
+/// Damages one copy of a random blob. Returns `false` if that fails or the blob has fewer than two good copies.
 fn damage_one_copy(cluster: &Cluster, rng: &mut Rng, pullable: &Pullable) -> bool {
     let (_, blob) = pick(rng, &pullable.lock().unwrap());
     let copies = intact_copies(cluster, &blob);
     let at = rng.below(blob.len());
     let damage = pick(rng, &[Damage::Flip(at), Damage::Truncate(at), Damage::Delete]);
-    copies.len() > 1 && damage.apply(&sealed(cluster, pick(rng, &copies), &blob)).is_ok()
+    copies.len() > 1 && damage.apply(&blob_file(cluster, pick(rng, &copies), &blob)).is_ok()
 }
 
-/// The repair round and the scrub keep their default periods, so they play no part.
+/// Periodic repair and scrubbing keep their long default intervals here, so only the failed read can trigger the
+/// repair.
 #[test]
 fn a_response_continues_from_a_good_copy_and_the_damaged_one_is_repaired() {
     let cluster = push::cluster();
@@ -141,32 +143,32 @@ fn a_response_continues_from_a_good_copy_and_the_damaged_one_is_repaired() {
     {
         for start in [0, MIB - 3] {
             wait_for_copies(&cluster, layer, 3);
-            // The node has just read these bytes and found them good.
-            whole(&nodes[1].fetch(&path, &[]), layer);
-            damage.apply(&sealed(&cluster, 1, layer)).unwrap();
+            // Read the blob first, so that the damage hits bytes that the node has already verified.
+            assert_complete(&nodes[1].fetch(&path, &[]), layer);
+            damage.apply(&blob_file(&cluster, 1, layer)).unwrap();
             let answer = nodes[1].request("GET", &path, &[("Range", &format!("bytes={start}-"))], b"");
             assert!(answer.body == layer.range(start, layer.len()), "{damage:?} from {start}: {}", answer.status);
-            whole(&nodes[1].fetch(&path, &[]), layer);
+            assert_complete(&nodes[1].fetch(&path, &[]), layer);
         }
     }
 
-    // The node's peers have damaged copies too, each in another piece.
+    // Also damage a peer's copy, in a different piece.
     wait_for_copies(&cluster, layer, 3);
-    nodes.iter().for_each(|node| whole(&node.fetch(&path, &[]), layer));
+    nodes.iter().for_each(|node| assert_complete(&node.fetch(&path, &[]), layer));
     for (node, at) in [(1, 5), (0, MIB + 5)] {
-        Damage::Flip(at).apply(&sealed(&cluster, node, layer)).unwrap();
+        Damage::Flip(at).apply(&blob_file(&cluster, node, layer)).unwrap();
     }
-    whole(&nodes[1].fetch(&path, &[]), layer);
+    assert_complete(&nodes[1].fetch(&path, &[]), layer);
 }
 
-/// Returns the exit code, and what the command printed.
+/// Runs a `flotilla` command against node 0. Returns its exit code and its combined output.
 fn run(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
     let output = cluster.node(0).command(arguments).output().expect("the binary runs");
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
 fn wait_for_event(cluster: &Cluster, blob: &Content, action: &str) -> Value {
-    wait_for_some(&format!("the event {action}"), SOON, || {
+    wait_for_some(&format!("the event {action}"), WAIT_TIMEOUT, || {
         let listed = cluster.aws(0).flotilla("ListEvents", &json!({}));
         let events = listed["events"].as_array()?.iter().map(|event| &event["event"]);
         let details =
@@ -179,7 +181,7 @@ fn wait_for_event(cluster: &Cluster, blob: &Content, action: &str) -> Value {
 }
 
 #[test]
-fn a_scrub_reports_damage_with_its_images_and_a_push_brings_back_a_lost_blob() {
+fn a_scrub_reports_the_affected_images_and_a_push_restores_a_lost_blob() {
     let cluster = push::cluster();
     let node = push::root(&cluster, 0);
     let (kept, lost) = (Image::oci(1801, &[MIB, 5000, 6000]), Image::oci(1802, &[MIB]));
@@ -188,10 +190,10 @@ fn a_scrub_reports_damage_with_its_images_and_a_push_brings_back_a_lost_blob() {
     kept.blobs.iter().chain(&lost.blobs).for_each(|blob| wait_for_copies(&cluster, blob, 3));
 
     for (node, damage) in [Damage::Flip(77), Damage::Truncate(10), Damage::Delete].into_iter().enumerate() {
-        damage.apply(&sealed(&cluster, node, &kept.layers()[node])).unwrap();
+        damage.apply(&blob_file(&cluster, node, &kept.layers()[node])).unwrap();
     }
-    let (code, said) = run(&cluster, &["scrub", "--wait", "--json"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = run(&cluster, &["scrub", "--wait", "--json"]);
+    assert_eq!(code, Some(0), "{output}");
     for (node, layer) in kept.layers().iter().enumerate() {
         assert_eq!(intact_copies(&cluster, layer), [0, 1, 2]);
         let event = wait_for_event(&cluster, layer, "REPAIRED");
@@ -208,31 +210,34 @@ fn a_scrub_reports_damage_with_its_images_and_a_push_brings_back_a_lost_blob() {
     assert!(recovery["regions"][0]["verifiedAt"].is_number(), "{recovery}");
 
     let layer = &lost.layers()[0];
-    (0..3).for_each(|node| Damage::Flip(9).apply(&sealed(&cluster, node, layer)).unwrap());
-    a_backup_saves_all_but(&cluster, layer, &kept);
-    not_whole(&node.fetch(&blob_path(APP, layer), &[]), layer);
-    let (code, said) = run(&cluster, &["scrub", "--wait"]);
-    assert!(code == Some(1) && said.contains("UNRECOVERABLE") && said.contains("team/app:lost"), "{code:?} {said}");
+    (0..3).for_each(|node| Damage::Flip(9).apply(&blob_file(&cluster, node, layer)).unwrap());
+    assert_backup_saves_all_but(&cluster, layer, &kept);
+    assert_incomplete(&node.fetch(&blob_path(APP, layer), &[]), layer);
+    let (code, output) = run(&cluster, &["scrub", "--wait"]);
+    assert!(
+        code == Some(1) && output.contains("UNRECOVERABLE") && output.contains("team/app:lost"),
+        "{code:?} {output}"
+    );
     wait_for_event(&cluster, layer, "UNRECOVERABLE");
     assert!(cluster.sum("flotilla_blobs_unrecoverable", &[]) > 0.0);
 
-    // Clients upload a layer only if they are told that it is absent.
+    // HEAD must answer 404 for the lost layer, because clients upload only the layers that are reported as absent.
     assert_eq!(node.head(&blob_path(APP, layer)).status, 404);
     push::blob(&node, APP, layer);
     wait_for_copies(&cluster, layer, 3);
-    wait_for("no blob to be unrecoverable", SOON, || cluster.sum("flotilla_blobs_unrecoverable", &[]) == 0.0);
+    wait_for("no blob to be unrecoverable", WAIT_TIMEOUT, || cluster.sum("flotilla_blobs_unrecoverable", &[]) == 0.0);
     pull(&push::root(&cluster, 2), APP, "lost", &lost);
 }
 
-fn a_backup_saves_all_but(cluster: &Cluster, unreadable: &Content, rest: &Image) {
-    // The node that is asked has a damaged copy of this one too, but others have good ones.
-    Damage::Flip(MIB / 2).apply(&sealed(cluster, 0, &rest.layers()[0])).unwrap();
+fn assert_backup_saves_all_but(cluster: &Cluster, unreadable: &Content, rest: &Image) {
+    // Also damage the backup node's copy of a blob that other nodes still have intact.
+    Damage::Flip(MIB / 2).apply(&blob_file(cluster, 0, &rest.layers()[0])).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let (backup, passphrase) = (folder.path().join("backup"), folder.path().join("passphrase"));
     fs::write(&passphrase, "correct horse battery staple\n").unwrap();
     let [to, passphrase, data] = [&*backup, &*passphrase, cluster.node(0).folder()].map(|path| path.to_str().unwrap());
-    let (code, said) = run(cluster, &["backup", "--to", to, "--passphrase-file", passphrase, "--data", data]);
-    assert!(code == Some(1) && said.contains(unreadable.digest()), "{code:?} {said}");
+    let (code, output) = run(cluster, &["backup", "--to", to, "--passphrase-file", passphrase, "--data", data]);
+    assert!(code == Some(1) && output.contains(unreadable.digest()), "{code:?} {output}");
     let files = cluster_tests::process::files_below(&backup);
     let is_saved = |blob: &Content| files.iter().any(|file| is_intact(file, blob) == Some(true));
     assert!(rest.blobs.iter().all(is_saved), "{files:?}");

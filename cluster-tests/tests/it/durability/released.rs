@@ -1,5 +1,6 @@
-//! Opens what the release `31b2020` wrote: the data folders of a node that was stopped and of one that was killed, and a backup.
-//! The archive never changes. [`write_the_archive`] shows what is in it, and makes one for a later release.
+//! Checks that the current binary opens data written by the release `31b2020`: the data folders of a stopped node and
+//! of a killed node, and a backup. The checked-in archive never changes. [`write_the_archive`] shows its contents, and
+//! can create an archive for a later release.
 
 use std::{
     fs,
@@ -18,7 +19,7 @@ use serde_json::json;
 use crate::{
     FLOTILLA,
     support::{
-        cluster::recorded,
+        cluster::wait_until_recorded,
         common,
         common::{DOCKER_HUB, MIB, create_rule, manifest_path, pull},
         push,
@@ -33,15 +34,16 @@ fn archive() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/released/31b2020.tar.gz")
 }
 
-/// Returns the binary of the release, which `cluster-tests/upgrade-from-release` builds.
+/// Returns the path of the released binary, which `cluster-tests/upgrade-from-release` builds.
 pub fn program() -> String {
     std::env::var("FLOTILLA_RELEASED").expect("FLOTILLA_RELEASED names the binary of the release")
 }
 
-/// The layer has several pieces and compresses well. The manifest is so large that sled keeps it in a file of its own.
+/// Returns the pushed image. Its layer spans several pieces and compresses well. Its manifest is so large that sled
+/// stores it in a separate file.
 fn pushed() -> Image {
     let layer: Vec<u8> = (0..2 * MIB + 100).map(|at| (at / 4_099) as u8).collect();
-    Image::of_layers(1850, vec![Content::held(layer)]).padded(100_000)
+    Image::of_layers(1850, vec![Content::from_bytes(layer)]).padded(100_000)
 }
 
 fn blocked() -> Image {
@@ -82,7 +84,7 @@ fn write_the_archive() {
     let client = push::signed_in(node.client().with("Accept", ACCEPT_ALL), &aws);
     create_rule(&aws, "docker-hub", DOCKER_HUB);
     pull(&client, common::APP, "latest", &cached());
-    recorded(&[node.client()]);
+    wait_until_recorded(&[node.client()]);
     aws.ecr("CreateRepository", &json!({"repositoryName": APP, "imageTagMutability": "IMMUTABLE"}));
     aws.ecr("PutLifecyclePolicy", &json!({"repositoryName": APP, "lifecyclePolicyText": POLICY}));
     aws.secrets(
@@ -106,7 +108,7 @@ fn write_the_archive() {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a failed test shows which folder it opened")]
-fn the_data_folders_and_the_backup_of_the_release_open_whole() {
+fn data_folders_and_backup_of_the_release_open_with_all_content() {
     let (folder, mut hub) = (tempfile::tempdir().unwrap(), Upstream::start());
     hub.off();
     let path = |name: &str| folder.path().join(name);
@@ -120,18 +122,18 @@ fn the_data_folders_and_the_backup_of_the_release_open_whole() {
     for name in ["stopped", "killed", "restored"] {
         println!("opening {name}");
         let mut node = serve(FLOTILLA, &path(name), &hub).start();
-        has_everything(&node);
+        assert_has_archived_content(&node);
         node.run(&["upgrade", "finalize"]);
         node.run(&["scrub", "--wait"]);
         assert_eq!(node.metrics().sum("flotilla_blobs_damaged_total", &[]), Some(0.0));
         assert!(node.terminate().success());
         node.start_again();
-        has_everything(&node);
+        assert_has_archived_content(&node);
     }
 }
 
 #[track_caller]
-fn has_everything(node: &Flotilla) {
+fn assert_has_archived_content(node: &Flotilla) {
     let aws = Aws::root(node);
     let client = push::signed_in(node.client().with("Accept", ACCEPT_ALL), &aws);
     pull(&client, APP, "v1", &pushed());

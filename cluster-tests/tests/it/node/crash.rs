@@ -1,4 +1,4 @@
-//! `kill -9` at any moment: what was acknowledged is there, what was not whole is not passed off as whole.
+//! Tests recovery from `kill -9`: acknowledged writes survive, and a partial blob is never served as complete.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -13,15 +13,17 @@ use cluster_tests::{
 };
 use serde_json::json;
 
-use crate::support::common::{APP, MIB, SOON, before, blob_path, client, pull, whole, with_image};
+use crate::support::common::{
+    APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, pull, server_with_hub, with_image,
+};
 
 #[test]
-fn killed_during_a_fill_it_serves_the_right_bytes_after_a_restart() {
+fn a_node_killed_during_a_fill_serves_the_right_bytes_after_a_restart() {
     let image = Image::oci(220, &[64 * MIB]);
     let (hub, mut flotilla) = with_image(&image);
     let layer = &image.layers()[0];
     let path = blob_path(APP, layer);
-    // What a round receives is not fetched again in the next one: each has its part of the blob, and no round all of it.
+    // Each round resumes the download and receives 9 MiB more, so the 64 MiB blob is still incomplete at every kill.
     for _ in 0..4 {
         hub.forget_requests();
         let part = Fault::Stall { after_bytes: 9 * MIB };
@@ -29,25 +31,25 @@ fn killed_during_a_fill_it_serves_the_right_bytes_after_a_restart() {
         let client = client(&flotilla);
         std::thread::scope(|scope| {
             let pull = scope.spawn(|| client.fetch(&path, &[]));
-            wait_for("the fill to be under way", SOON, || hub.blob_bytes_sent(layer.digest()) > 8 * MIB);
+            wait_for("the fill to be under way", WAIT_TIMEOUT, || hub.blob_bytes_sent(layer.digest()) > 8 * MIB);
             flotilla.kill();
             assert!(!pull.join().unwrap().complete);
         });
         hub.heal();
         flotilla.start_again();
     }
-    whole(&client(&flotilla).fetch(&path, &[]), layer);
+    assert_complete(&client(&flotilla).fetch(&path, &[]), layer);
     pull(&client(&flotilla), APP, "latest", &image);
 }
 
-/// What was sealed is not fetched again. That the repository has it may have to be proven again (a HEAD): the link follows
-/// the last byte, and the kill may come between.
+/// Complete blobs are not downloaded again. The node may still send a HEAD request to prove the link, because the kill
+/// can come between a blob's last byte and the recording of its link.
 #[test]
-fn killed_right_after_a_pull_it_still_holds_the_bytes() {
+fn a_node_killed_right_after_a_pull_keeps_the_blobs() {
     let image = Image::oci(221, &[2 * MIB, 1000]);
     let (hub, mut flotilla) = with_image(&image);
     pull(&client(&flotilla), APP, "latest", &image);
-    wait_for("the fills to end", SOON, || flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0));
+    wait_for("the fills to end", WAIT_TIMEOUT, || flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0));
     flotilla.kill();
     hub.forget_requests();
     flotilla.start_again();
@@ -57,7 +59,7 @@ fn killed_right_after_a_pull_it_still_holds_the_bytes() {
     }
 }
 
-/// Of two servers: while one waits for its disk, the other one starts.
+/// Runs two servers in parallel to save time: one can start up while the other waits for its disk.
 #[test]
 fn two_hundred_kills_under_writes_lose_nothing_acknowledged() {
     std::thread::scope(|scope| {
@@ -66,17 +68,17 @@ fn two_hundred_kills_under_writes_lose_nothing_acknowledged() {
     });
 }
 
-/// Each round is as short as a start and a few writes. The kill comes while three writers write, after a number of writes
-/// that moves with the round.
+/// Kills and restarts a server 100 times while three threads create repositories. The number of writes before the kill
+/// varies from round to round.
 fn a_hundred_kills_under_writes() {
     const ROUNDS: u64 = 100;
-    // Where each start waits long for the disk there are fewer: the test runner ends what takes ten minutes.
-    const MOST: Duration = Duration::from_secs(400);
+    // On a slow disk, run fewer rounds, because the test runner kills a test after ten minutes.
+    const MAX_DURATION: Duration = Duration::from_secs(400);
     let (begun, mut rounds) = (Instant::now(), 0);
     let hub = Upstream::start();
-    let mut flotilla = before(&hub).arg("--no-default-rules").start();
+    let mut flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let mut acknowledged: Vec<String> = Vec::new();
-    for round in (0..ROUNDS).take_while(|_| begun.elapsed() < MOST) {
+    for round in (0..ROUNDS).take_while(|_| begun.elapsed() < MAX_DURATION) {
         rounds = round + 1;
         let aws = Aws::root(&flotilla);
         let count = AtomicU64::new(0);
@@ -94,7 +96,7 @@ fn a_hundred_kills_under_writes() {
                                     count.fetch_add(1, Ordering::Relaxed);
                                 }
                                 Err(AwsError::NoAnswer(_)) => break,
-                                // The disk was busy for longer than a change waits: nobody was told that it is there.
+                                // The write timed out on a busy disk. It was not acknowledged, so it may be lost.
                                 Err(AwsError::Refused { status: 503, .. }) => {}
                                 Err(refused) => panic!("{name}: {refused}"),
                             }
@@ -103,22 +105,27 @@ fn a_hundred_kills_under_writes() {
                     })
                 })
                 .collect();
-            wait_for("some writes", SOON, || count.load(Ordering::Relaxed) >= round % 8);
+            wait_for("some writes", WAIT_TIMEOUT, || count.load(Ordering::Relaxed) >= round % 8);
             flotilla.kill();
             writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect::<Vec<_>>()
         });
         flotilla.start_again();
-        // At once, in this round, so that a loss is found where it happened.
-        let held = repositories(&Aws::root(&flotilla), &written);
-        assert_eq!(held, written.len(), "round {round}: of {} acknowledged writes {held} are there", written.len());
+        // Check after every round, so that a failure identifies the round that lost a write.
+        let surviving = count_repositories(&Aws::root(&flotilla), &written);
+        assert_eq!(
+            surviving,
+            written.len(),
+            "round {round}: of {} acknowledged writes {surviving} are there",
+            written.len()
+        );
         acknowledged.extend(written);
     }
     assert!(acknowledged.len() as u64 >= rounds * 3, "too few writes to say anything: {}", acknowledged.len());
-    assert_eq!(repositories(&Aws::root(&flotilla), &acknowledged), acknowledged.len());
+    assert_eq!(count_repositories(&Aws::root(&flotilla), &acknowledged), acknowledged.len());
 }
 
-/// How many of `names` exist. Panics when one does not.
-fn repositories(aws: &Aws, names: &[String]) -> usize {
+/// Returns how many of the repositories in `names` exist. Panics if any is missing.
+fn count_repositories(aws: &Aws, names: &[String]) -> usize {
     let found = |names: &[String]| aws.ecr("DescribeRepositories", &json!({"repositoryNames": names}));
     names.chunks(100).map(|names| found(names)["repositories"].as_array().unwrap().len()).sum()
 }

@@ -1,4 +1,4 @@
-//! A full disk: clients are still served, the partial goes, and a metric says so.
+//! Tests a full disk: clients are still served, the partial file is deleted, and a metric reports the pass-through.
 
 use std::{path::Path, process::Command, time::Duration};
 
@@ -9,9 +9,9 @@ use cluster_tests::{
     wait_for,
 };
 
-use crate::support::common::{APP, MIB, SOON, before, blob_path, client, pull, whole};
+use crate::support::common::{APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, pull, server_with_hub};
 
-/// A file system of its own, for root.
+/// A temporary tmpfs mount. Mounting it requires root.
 pub(crate) struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
@@ -32,8 +32,8 @@ impl Tmpfs {
         self.0.path()
     }
 
-    /// Leaves this much room over what is used. Nobody may write more than that meanwhile: the kernel refuses to make it
-    /// smaller than its content.
+    /// Shrinks the file system so that only `spare_bytes` stay free. No process may write more than that during the
+    /// call, because the kernel refuses to shrink a tmpfs below its content.
     pub(crate) fn shrink_to_leave(&self, spare_bytes: u64) {
         let used = run(Command::new("df").args(["--output=used", "-B1"]).arg(self.path()));
         let used: u64 = used.lines().nth(1).unwrap().trim().parse().unwrap();
@@ -54,33 +54,33 @@ fn a_disk_that_fills_up_during_a_fill_does_not_fail_the_client() {
     let hub = Upstream::start();
     hub.put("library/app", "latest", &image);
     let (layer, small) = (&image.layers()[0], &image.layers()[1]);
-    // Five seconds, of which four are left when the disk becomes full.
+    // The download takes five seconds, and the disk becomes full after about one.
     let step = Fault::Trickle { step_bytes: MIB, every: Duration::from_millis(20) };
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, step);
-    let flotilla = before(&hub).data(&disk.path().join("data")).start();
+    let flotilla = server_with_hub(&hub).data(&disk.path().join("data")).start();
     let client = client(&flotilla);
     std::thread::scope(|scope| {
         let fetches: Vec<_> = (0..3).map(|_| scope.spawn(|| client.fetch(&blob_path(APP, layer), &[]))).collect();
-        wait_for("the fill to be under way", SOON, || hub.blob_bytes_sent(layer.digest()) > 40 * MIB);
+        wait_for("the fill to be under way", WAIT_TIMEOUT, || hub.blob_bytes_sent(layer.digest()) > 40 * MIB);
         flotilla.freeze();
         hub.heal();
         disk.shrink_to_leave(4 * MIB);
         flotilla.thaw();
         for fetch in fetches {
-            whole(&fetch.join().unwrap(), layer);
+            assert_complete(&fetch.join().unwrap(), layer);
         }
     });
     let passed = flotilla.metrics().sum("flotilla_passthrough_total", &[]);
     assert!(passed.is_some_and(|blobs| blobs > 0.0), "no metric says so: {passed:?}");
-    wait_for("the partial to go", SOON, || {
+    wait_for("the partial to go", WAIT_TIMEOUT, || {
         let files = cluster_tests::process::files_below(flotilla.folder());
         files.iter().all(|file| file.metadata().map_or(0, |meta| meta.len()) < 32 * MIB)
     });
     let warnings = || flotilla.log().iter().filter(|line| line.contains("no room for blobs")).count();
-    wait_for("a warning that says so", SOON, || warnings() > 0);
-    // The node lives on.
-    whole(&client.fetch(&blob_path(APP, layer), &[]), layer);
-    whole(&client.fetch(&blob_path(APP, small), &[]), small);
+    wait_for("a warning that says so", WAIT_TIMEOUT, || warnings() > 0);
+    // The node keeps serving with a full disk.
+    assert_complete(&client.fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&client.fetch(&blob_path(APP, small), &[]), small);
     assert!(warnings() <= 3, "one in a while, not one for each pull: {}", warnings());
     assert_eq!(client.get("/readyz").status, 200);
 }
@@ -91,7 +91,7 @@ fn a_disk_that_is_smaller_than_the_reserve_passes_blobs_through() {
     let image = Image::oci(361, &[300 * MIB]);
     let hub = Upstream::start();
     hub.put("library/app", "latest", &image);
-    let flotilla = before(&hub).data(&disk.path().join("data")).start();
+    let flotilla = server_with_hub(&hub).data(&disk.path().join("data")).start();
     let client = client(&flotilla);
     pull(&client, APP, "latest", &image);
     pull(&client, APP, "latest", &image);

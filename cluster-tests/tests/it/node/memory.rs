@@ -1,4 +1,5 @@
-//! Memory grows with streams up to a bound, never with the size of what they carry (design, invariant 12).
+//! Tests that memory use is bounded: it may grow with the number of streams, but never with the size of the blobs
+//! (invariant 12).
 #![expect(clippy::print_stdout, reason = "a figure that passed is worth knowing, too")]
 
 use std::{
@@ -14,18 +15,18 @@ use cluster_tests::{
 };
 
 use crate::{
-    node::serve::Site,
-    support::common::{APP, DOCKER_HUB, MIB, before, blob_path, client, create_rule, whole},
+    node::serve::ServeFixture,
+    support::common::{APP, DOCKER_HUB, MIB, assert_complete, blob_path, client, create_rule, server_with_hub},
 };
 
-const BOUND: u64 = 200 * MIB;
+const MEMORY_BOUND: u64 = 200 * MIB;
 const GIB: u64 = 1 << 30;
 
-/// The largest anonymous memory of the server while `work` runs, seen every few milliseconds.
+/// Returns the server's peak anonymous memory, in bytes, while `work` runs. Samples every 5 ms.
 fn peak(flotilla: &Flotilla, work: impl FnOnce()) -> u64 {
-    /// Set when it goes, so that a test that fails does not wait for its own watcher.
-    struct Done<'a>(&'a AtomicBool);
-    impl Drop for Done<'_> {
+    /// Sets the flag when dropped, so that the sampling thread also stops if `work` panics.
+    struct SetOnDrop<'a>(&'a AtomicBool);
+    impl Drop for SetOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
@@ -38,7 +39,7 @@ fn peak(flotilla: &Flotilla, work: impl FnOnce()) -> u64 {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        let _done = Done(&done);
+        let _done = SetOnDrop(&done);
         work();
     });
     let peak = peak.into_inner();
@@ -46,14 +47,14 @@ fn peak(flotilla: &Flotilla, work: impl FnOnce()) -> u64 {
     peak
 }
 
-/// Two blobs shared by 32 clients: 32 streams of 1 GiB at full speed, of which 30 follow fills of others. What 32
-/// different fills need is the next test; both at once would only cost 32 GiB of disk.
+/// 32 clients pull two 1 GiB blobs at full speed, so 30 of them follow a fill that another client started. The next
+/// test covers 32 separate fills; combining the two would need 32 GiB of disk.
 #[test]
-fn thirty_two_clients_of_cold_gibibytes_stay_within_200_mib() {
+fn thirty_two_clients_of_uncached_1_gib_blobs_stay_within_200_mib() {
     let image = Image::oci(350, &[GIB; 2]);
     let hub = Upstream::start();
     hub.put("library/app", "latest", &image);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     let client = client(&flotilla);
     let peak = peak(&flotilla, || {
         std::thread::scope(|scope| {
@@ -62,22 +63,22 @@ fn thirty_two_clients_of_cold_gibibytes_stay_within_200_mib() {
                 scope.spawn(move || {
                     let path = blob_path(APP, layer);
                     if i < 2 {
-                        whole(&client.fetch(&path, &[]), layer);
+                        assert_complete(&client.fetch(&path, &[]), layer);
                     } else {
-                        // Counted and not hashed: 32 hashes would leave the server no processor.
-                        assert_eq!(drained(client, &path), layer.len());
+                        // Only count the bytes, because hashing 32 streams would starve the server of CPU.
+                        assert_eq!(count_body_bytes(client, &path), layer.len());
                     }
                 });
             }
         });
     });
-    assert!(peak < BOUND, "{} MiB", peak / MIB);
+    assert!(peak < MEMORY_BOUND, "{} MiB", peak / MIB);
     for layer in image.layers() {
         assert_eq!(hub.blob_gets(layer.digest()), 1);
     }
 }
 
-fn drained(client: &cluster_tests::Client, path: &str) -> u64 {
+fn count_body_bytes(client: &cluster_tests::Client, path: &str) -> u64 {
     let mut connection = client.connect().unwrap();
     assert_eq!(connection.send("GET", path, &[], b"").unwrap().status, 200);
     let (mut buffer, mut received) = (vec![0; 256 << 10], 0);
@@ -89,14 +90,14 @@ fn drained(client: &cluster_tests::Client, path: &str) -> u64 {
     }
 }
 
-/// All of them are under way at the same time, with 20 MiB received, which together is three times the bound, and the rest
-/// still to come: the upstream has a place for each.
+/// Runs 32 fills at the same time and stalls each after 20 MiB. Together they have then received three times the memory
+/// bound. The upstream concurrency limit is raised so that no fill is queued.
 #[test]
 fn thirty_two_different_fills_at_once_stay_within_200_mib() {
     const RECEIVED: u64 = 20 * MIB;
-    // What is received decides what could be kept; longer layers would only take longer to make.
+    // Only the received bytes could be buffered, so larger layers would just take longer to generate.
     let image = Image::oci(351, &[3 * RECEIVED; 32]);
-    let site = Site::new("[access.anonymous]\npull = true\n[upstream]\nconcurrency = 96");
+    let site = ServeFixture::new("[access.anonymous]\npull = true\n[upstream]\nconcurrency = 96");
     site.hub().put("library/app", "latest", &image);
     site.hub().fault(On::blobs().by("GET"), Times::Always, Fault::Stall { after_bytes: RECEIVED });
     let flotilla = site.builder().arg("--init").start();
@@ -111,7 +112,7 @@ fn thirty_two_different_fills_at_once_stay_within_200_mib() {
                     let mut connection = client.connect().unwrap();
                     assert_eq!(connection.send("GET", &blob_path(APP, layer), &[], b"").unwrap().status, 200);
                     let (mut buffer, mut mine) = (vec![0; 256 << 10], 0);
-                    // The last piece that came may be held back.
+                    // The node may withhold the most recent piece, so stop a little early.
                     while mine < RECEIVED - 2 * MIB {
                         let n = connection.read_body(&mut buffer).unwrap() as u64;
                         assert!(n > 0);
@@ -123,5 +124,5 @@ fn thirty_two_different_fills_at_once_stay_within_200_mib() {
             }
         });
     });
-    assert!(peak < BOUND, "{} MiB", peak / MIB);
+    assert!(peak < MEMORY_BOUND, "{} MiB", peak / MIB);
 }

@@ -1,4 +1,5 @@
-//! After a restart a node serves nothing older than before, and it serves the current state once it reports ready.
+//! After a restart, a node never serves an older state than before, and it serves the current state once it reports
+//! ready.
 
 use cluster_tests::{
     Flotilla, Image,
@@ -9,8 +10,8 @@ use cluster_tests::{
 use serde_json::json;
 
 use crate::support::{
-    cluster::served,
-    common::{SOON, manifest_path},
+    cluster::assert_served,
+    common::{WAIT_TIMEOUT, manifest_path},
     damage::Damage,
     push,
 };
@@ -24,7 +25,7 @@ fn a_node_that_reports_ready_serves_the_tag_that_moved_while_it_was_away() {
     push::image(&first, APP, "v1", &Image::oci(1840, &[300]));
     for seed in 1841..1844 {
         assert!(cluster.node_mut(2).terminate().success());
-        wait_for("the node to count as away", SOON, || {
+        wait_for("the node to count as away", WAIT_TIMEOUT, || {
             cluster.nodes_seen_by(0).is_ok_and(|nodes| nodes.iter().any(|node| node["suspect"] == true))
         });
         let image = Image::oci(seed, &[300]);
@@ -32,17 +33,18 @@ fn a_node_that_reports_ready_serves_the_tag_that_moved_while_it_was_away() {
         let (ready, answer) = std::thread::scope(|scope| {
             scope.spawn(|| cluster.restart(2));
             let ask = || away.try_request("GET", "/readyz", &[], b"").ok().filter(|answer| answer.status == 200);
-            (wait_for_some("the node to be ready", SOON, ask), away.get(&manifest_path(APP, "v1")))
+            (wait_for_some("the node to be ready", WAIT_TIMEOUT, ask), away.get(&manifest_path(APP, "v1")))
         });
-        // On a busy machine the node may hear nobody for a while, and it then says so.
+        // On a busy machine the node may not reach its peers in time. It then reports ready but isolated, and may serve
+        // the old tag.
         let is_isolated = ready.header("x-flotilla-isolated").is_some();
         assert!(is_isolated || answer.body == image.manifest.bytes(), "{}", answer.text());
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
     }
 }
 
 #[test]
-fn after_all_nodes_are_killed_one_alone_serves_no_older_tag_and_no_blocked_image() {
+fn a_node_restarted_without_its_peers_serves_no_older_tag_and_no_blocked_image() {
     let mut cluster = push::cluster();
     let nodes = push::nodes(&cluster);
     let follower = (cluster.leader(0) + 1) % 3;
@@ -53,8 +55,8 @@ fn after_all_nodes_are_killed_one_alone_serves_no_older_tag_and_no_blocked_image
     let block = json!({"repositoryName": APP, "imageTag": "bad", "reason": "CVE-2026-1"});
     cluster.aws(0).flotilla("BlockImage", &block);
     let node = &nodes[follower];
-    wait_for("the block", SOON, || node.get(&manifest_path(APP, bad.digest())).status == 403);
-    served(node, APP, "v1", &new);
+    wait_for("the block", WAIT_TIMEOUT, || node.get(&manifest_path(APP, bad.digest())).status == 403);
+    assert_served(node, APP, "v1", &new);
     (0..3).for_each(|offset| cluster.kill((follower + offset) % 3));
 
     cluster.restart(follower);
@@ -66,7 +68,7 @@ fn after_all_nodes_are_killed_one_alone_serves_no_older_tag_and_no_blocked_image
 
 /// sled keeps large values in files that it does not sync, so a power loss may leave any of them empty or missing.
 #[test]
-fn a_power_loss_that_takes_the_side_files_of_sled_loses_nothing() {
+fn losing_sled_side_files_loses_no_manifest() {
     let mut node = Builder::new(crate::FLOTILLA).start();
     let aws = Aws::root(&node);
     aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
@@ -84,7 +86,7 @@ fn a_power_loss_that_takes_the_side_files_of_sled_loses_nothing() {
                 })
                 .collect::<Vec<_>>()
         };
-        wait_for("sled to write side files", SOON, || {
+        wait_for("sled to write side files", WAIT_TIMEOUT, || {
             for _ in 0..20 {
                 let image = Image::artifact(18_600 + images.len() as u64).padded(200_000);
                 push::image(&client, APP, &format!("t{}", images.len()), &image);
@@ -93,7 +95,7 @@ fn a_power_loss_that_takes_the_side_files_of_sled_loses_nothing() {
             !side_files(&node).is_empty()
         });
         if is_clean {
-            // After one more start sled has a snapshot of its own, and opens without looking at the side files.
+            // Restart once more, so that sled writes its own snapshot and later opens without reading the side files.
             assert!(node.terminate().success());
             node.start_again();
             assert!(node.terminate().success());

@@ -1,4 +1,5 @@
-//! `flotilla serve`: the production form, with a configuration file, TLS, and nobody anonymous.
+//! Tests `flotilla serve`, the production mode: it uses a configuration file, supports TLS, and disables anonymous
+//! access by default.
 
 use std::{
     fs,
@@ -16,31 +17,32 @@ use tempfile::TempDir;
 
 use crate::support::common::{APP, DOCKER_HUB, client, create_rule, manifest_path, pull};
 
-/// A folder with a configuration file, and a hub behind it.
-pub(crate) struct Site {
+/// A fixture for `flotilla serve`: a temporary folder with a configuration file, and a mock Docker Hub with one image.
+pub(crate) struct ServeFixture {
     hub: Upstream,
     image: Image,
     folder: TempDir,
 }
 
-impl Site {
+impl ServeFixture {
     pub(crate) fn hub(&self) -> &Upstream {
         &self.hub
     }
 
-    pub(crate) fn new(more: &str) -> Self {
+    pub(crate) fn new(extra_config: &str) -> Self {
         let (hub, image) = (Upstream::start(), Image::oci(240, &[100_000]));
         hub.put("library/app", "latest", &image);
         let folder = TempDir::new().unwrap();
-        let site = Self { hub, image, folder };
-        site.write(more);
-        site
+        let fixture = Self { hub, image, folder };
+        fixture.write(extra_config);
+        fixture
     }
 
-    /// `more` are tables, or keys of `[http]` before them.
-    pub(crate) fn write(&self, more: &str) {
+    /// Writes the configuration file. `extra_config` is appended to the `[http]` table, so it may hold `[http]` keys
+    /// followed by further tables.
+    pub(crate) fn write(&self, extra_config: &str) {
         let text = format!(
-            "[node]\ndata_dir = \"{}\"\n{ANY_DISK}[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n[http]\nlisten = [\"127.0.0.1:0\"]\ndrain_delay_seconds = 0\n{more}\n",
+            "[node]\ndata_dir = \"{}\"\n{ANY_DISK}[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n[http]\nlisten = [\"127.0.0.1:0\"]\ndrain_delay_seconds = 0\n{extra_config}\n",
             self.data().display(),
             self.hub.url()
         );
@@ -67,56 +69,56 @@ fn signed_in(flotilla: &Flotilla) -> Client {
 }
 
 #[test]
-fn an_empty_folder_founds_nothing_by_itself() {
-    let site = Site::new("");
-    let output = Command::new(crate::FLOTILLA).arg("serve").arg("--config").arg(site.config()).output().unwrap();
+fn serve_refuses_an_empty_folder_without_init() {
+    let fixture = ServeFixture::new("");
+    let output = Command::new(crate::FLOTILLA).arg("serve").arg("--config").arg(fixture.config()).output().unwrap();
     assert!(!output.status.success());
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(said.contains("--init") && said.contains(&site.data().display().to_string()), "{said}");
+    assert!(said.contains("--init") && said.contains(&fixture.data().display().to_string()), "{said}");
 }
 
 #[test]
-fn without_anonymous_everybody_signs_in_with_basic() {
-    let site = Site::new("");
-    let mut flotilla = site.builder().arg("--init").start();
+fn basic_authentication_is_required_by_default() {
+    let fixture = ServeFixture::new("");
+    let mut flotilla = fixture.builder().arg("--init").start();
     create_rule(&cluster_tests::aws::Aws::root(&flotilla), "docker-hub", DOCKER_HUB);
-    let nobody = client(&flotilla);
+    let anonymous = client(&flotilla);
     for path in ["/v2/".to_owned(), manifest_path(APP, "latest"), "/v2/_catalog".to_owned()] {
-        let refused = nobody.get(&path);
+        let refused = anonymous.get(&path);
         assert_eq!((refused.status, refused.error_code().as_str()), (401, "UNAUTHORIZED"), "{path}");
         assert!(refused.header("www-authenticate").unwrap().starts_with("Basic realm="), "{path}");
     }
-    let wrong = nobody.with("Authorization", &format!("Basic {}", BASE64_STANDARD.encode("AWS:wrong")));
+    let wrong = anonymous.with("Authorization", &format!("Basic {}", BASE64_STANDARD.encode("AWS:wrong")));
     assert_eq!(wrong.get(&manifest_path(APP, "latest")).status, 401);
-    assert_eq!(site.hub.requests().len(), 0, "upstream is not asked for strangers");
-    let somebody = signed_in(&flotilla);
-    assert_eq!(somebody.get("/v2/").status, 200);
-    pull(&somebody, APP, "latest", &site.image);
+    assert_eq!(fixture.hub.requests().len(), 0, "upstream is not asked for strangers");
+    let authenticated = signed_in(&flotilla);
+    assert_eq!(authenticated.get("/v2/").status, 200);
+    pull(&authenticated, APP, "latest", &fixture.image);
     assert!(flotilla.terminate().success());
 
-    // What `serve --init` founded, `serve` finds again, and tokens of before are still good.
-    let flotilla = site.builder().start();
+    // Without `--init`, `serve` reopens the existing cluster, and root's keys still work.
+    let flotilla = fixture.builder().start();
     let again = Client::new(flotilla.endpoint()).with("Accept", cluster_tests::image::ACCEPT_ALL);
     assert_eq!(again.get("/v2/").status, 401);
-    pull(&signed_in(&flotilla), APP, "latest", &site.image);
+    pull(&signed_in(&flotilla), APP, "latest", &fixture.image);
 }
 
 #[test]
-fn a_folder_of_dev_can_be_served() {
-    let site = Site::new("[access.anonymous]\npull = true");
-    let dev = Builder::new(crate::FLOTILLA).data(&site.folder.path().join("dev")).upstream(DOCKER_HUB, &site.hub);
+fn serve_can_use_a_data_folder_created_by_dev() {
+    let fixture = ServeFixture::new("[access.anonymous]\npull = true");
+    let dev = Builder::new(crate::FLOTILLA).data(&fixture.folder.path().join("dev")).upstream(DOCKER_HUB, &fixture.hub);
     let mut flotilla = dev.start();
-    pull(&client(&flotilla), APP, "latest", &site.image);
+    pull(&client(&flotilla), APP, "latest", &fixture.image);
     assert!(flotilla.terminate().success());
-    fs::rename(site.folder.path().join("dev/n1"), site.data()).unwrap();
-    let Site { hub, image, .. } = &site;
+    fs::rename(fixture.folder.path().join("dev/n1"), fixture.data()).unwrap();
+    let ServeFixture { hub, image, .. } = &fixture;
     hub.forget_requests();
-    let flotilla = site.builder().start();
+    let flotilla = fixture.builder().start();
     pull(&client(&flotilla), APP, "latest", image);
     assert_eq!(hub.requests().len(), 0, "it was all there: {:?}", hub.requests());
 }
 
-/// A certificate for 127.0.0.1 in `folder`: the paths of certificate and key.
+/// Writes a self-signed certificate for 127.0.0.1 into `folder`. Returns the paths of the certificate and the key.
 pub(crate) fn certificate(folder: &Path) -> (PathBuf, PathBuf) {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned(), "localhost".to_owned()]).unwrap();
     let (certificate, key) = (folder.join("tls.crt"), folder.join("tls.key"));
@@ -128,15 +130,15 @@ pub(crate) fn certificate(folder: &Path) -> (PathBuf, PathBuf) {
 #[test]
 fn tls_serves_both_versions_of_http_and_the_command_line() {
     let Some(curl) = required(find("curl"), "curl") else { return };
-    let site = Site::new("");
-    let (certificate, key) = certificate(site.folder.path());
+    let fixture = ServeFixture::new("");
+    let (certificate, key) = certificate(fixture.folder.path());
     let tls = format!(
         "tls = {{ cert_file = \"{}\", key_file = \"{}\" }}\n[access.anonymous]\npull = true",
         certificate.display(),
         key.display()
     );
-    site.write(&tls);
-    let flotilla = site.builder().arg("--init").start();
+    fixture.write(&tls);
+    let flotilla = fixture.builder().arg("--init").start();
     assert!(flotilla.endpoint().starts_with("https://"), "{}", flotilla.endpoint());
     let ca = certificate.display().to_string();
     let unknown = flotilla.command(&["status", "--endpoint", flotilla.endpoint()]).output().unwrap();
@@ -150,7 +152,7 @@ fn tls_serves_both_versions_of_http_and_the_command_line() {
         command.args(["-sS", "--fail", "--cacert", &ca, version, "-w", "\n%{http_version}", &url]);
         let answer = run(&mut command);
         let (body, spoken) = answer.rsplit_once('\n').unwrap();
-        assert_eq!(body.as_bytes(), site.image.manifest.bytes().as_ref());
+        assert_eq!(body.as_bytes(), fixture.image.manifest.bytes().as_ref());
         assert!(spoken.starts_with(said), "{version}: {spoken}");
     }
     let plain =
@@ -161,7 +163,7 @@ fn tls_serves_both_versions_of_http_and_the_command_line() {
 }
 
 #[test]
-fn http2_without_tls_is_not_spoken() {
+fn http2_without_tls_is_not_supported() {
     let Some(curl) = required(find("curl"), "curl") else { return };
     let (_hub, flotilla) = crate::support::common::with_image(&Image::oci(241, &[1 << 10]));
     let url = format!("{}/healthz", flotilla.endpoint());
@@ -172,10 +174,10 @@ fn http2_without_tls_is_not_spoken() {
 }
 
 #[test]
-fn bad_certificates_are_named_before_anything_is_bound() {
-    let site = Site::new("tls = { cert_file = \"/nowhere/tls.crt\", key_file = \"/nowhere/tls.key\" }");
+fn a_missing_certificate_file_is_named_at_startup() {
+    let fixture = ServeFixture::new("tls = { cert_file = \"/nowhere/tls.crt\", key_file = \"/nowhere/tls.key\" }");
     let output =
-        Command::new(crate::FLOTILLA).args(["serve", "--init", "--config"]).arg(site.config()).output().unwrap();
+        Command::new(crate::FLOTILLA).args(["serve", "--init", "--config"]).arg(fixture.config()).output().unwrap();
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("/nowhere/tls.crt"));
 }

@@ -1,11 +1,11 @@
-//! Starting, stopping, and starting again on what was left.
+//! Tests starting a node, stopping it, and restarting it on its existing data folder.
 
 use std::{fs, os::unix::process::ExitStatusExt, process::Command, time::Duration};
 
 use cluster_tests::{
     Image,
     aws::Aws,
-    clients::wished,
+    clients::optional,
     process::Builder,
     upstream::{Fault, On, Times},
     wait_for,
@@ -13,10 +13,12 @@ use cluster_tests::{
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use serde_json::json;
 
-use crate::support::common::{APP, MIB, SOON, blob_path, client, manifest_path, pull, whole, with_image};
+use crate::support::common::{
+    APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, manifest_path, pull, with_image,
+};
 
 #[test]
-fn a_second_start_finds_everything_again() {
+fn a_restart_keeps_images_keys_and_rules() {
     let image = Image::oci(200, &[MIB]);
     let (mut hub, mut flotilla) = with_image(&image);
     let aws = Aws::root(&flotilla);
@@ -37,7 +39,7 @@ fn a_second_start_finds_everything_again() {
 }
 
 #[test]
-fn the_data_folder_tells_scripts_what_they_need() {
+fn the_data_folder_has_endpoint_pid_and_credentials_files() {
     let (_hub, flotilla) = with_image(&Image::oci(201, &[1]));
     let read = |name: &str| fs::read_to_string(flotilla.folder().join(name)).unwrap();
     assert_eq!(read("endpoint").trim(), flotilla.endpoint());
@@ -53,25 +55,25 @@ fn two_servers_do_not_share_a_folder() {
     let mut second = flotilla.command(&["dev", "--port", "0", "--data"]);
     let output = second.arg(flotilla.folder()).output().unwrap();
     assert!(!output.status.success(), "a second server started on the same folder");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(said.contains(&flotilla.folder().display().to_string()), "it does not say which folder: {said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(printed.contains(&flotilla.folder().display().to_string()), "it does not say which folder: {printed}");
     assert_eq!(client(&flotilla).get("/healthz").status, 200);
 }
 
 #[test]
-fn a_busy_port_is_named_and_the_next_one_offered() {
+fn the_error_for_a_busy_port_names_the_port_and_the_flag() {
     let (_hub, flotilla) = with_image(&Image::oci(203, &[1]));
     let port = flotilla.client().address().port().to_string();
     let folder = tempfile::tempdir().unwrap();
     let mut second = flotilla.command(&["dev", "--port", &port, "--data"]);
     let output = second.arg(folder.path().join("data")).output().unwrap();
     assert!(!output.status.success());
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(said.contains(&port) && said.contains("--port"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(printed.contains(&port) && printed.contains("--port"), "{printed}");
 }
 
 #[test]
-fn metrics_are_what_a_scraper_takes() {
+fn metrics_are_well_formed_and_have_bounded_labels() {
     let image = Image::oci(210, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     pull(&client(&flotilla), APP, "latest", &image);
@@ -103,7 +105,7 @@ fn health_readiness_and_metrics_answer() {
     let image = Image::oci(204, &[1000]);
     let (mut hub, flotilla) = with_image(&image);
     pull(&client(&flotilla), APP, "latest", &image);
-    wait_for("the fills to end", SOON, || flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0));
+    wait_for("the fills to end", WAIT_TIMEOUT, || flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0));
     hub.off();
     assert_eq!(flotilla.client().get("/healthz").status, 200);
     assert_eq!(flotilla.client().get("/readyz").status, 200, "readiness does not hang on an upstream");
@@ -119,8 +121,8 @@ fn health_readiness_and_metrics_answer() {
         ("flotilla_storage_free_bytes", vec![]),
         ("flotilla_pull_ttfb_seconds_count", vec![]),
     ] {
-        // A request is counted when all of its answer has left: the client may have it before.
-        wait_for(&format!("{name} {labels:?}"), SOON, || {
+        // Poll, because a request is counted only after its response is sent, so the client may finish first.
+        wait_for(&format!("{name} {labels:?}"), WAIT_TIMEOUT, || {
             flotilla.metrics().sum(name, &labels).is_some_and(|value| value > 0.0)
         });
     }
@@ -133,7 +135,7 @@ fn each_request_is_one_line_of_the_log() {
     let answer = client(&flotilla).get(&manifest_path(APP, "latest"));
     let id = answer.header("x-request-id").expect("every reply carries a request id").to_owned();
     let lines = || flotilla.log().iter().filter(|line| line.contains(&id)).count();
-    wait_for("the line of the request", SOON, || lines() == 1);
+    wait_for("the line of the request", WAIT_TIMEOUT, || lines() == 1);
     let log = flotilla.log();
     let line = log.iter().find(|line| line.contains(&id)).unwrap();
     for part in [APP, "GET", "200", "latest"] {
@@ -142,7 +144,7 @@ fn each_request_is_one_line_of_the_log() {
 }
 
 #[test]
-fn a_drain_lets_bodies_end_and_takes_no_new_ones() {
+fn shutdown_finishes_running_responses_and_refuses_new_connections() {
     let image = Image::oci(206, &[4 * MIB]);
     let (hub, mut flotilla) = with_image(&image);
     let layer = &image.layers()[0];
@@ -151,31 +153,32 @@ fn a_drain_lets_bodies_end_and_takes_no_new_ones() {
     let client = client(&flotilla);
     std::thread::scope(|scope| {
         let pull = scope.spawn(|| client.fetch(&blob_path(APP, layer), &[]));
-        wait_for("the body to be under way", SOON, || hub.blob_bytes_sent(layer.digest()) > MIB);
+        wait_for("the body to be under way", WAIT_TIMEOUT, || hub.blob_bytes_sent(layer.digest()) > MIB);
         flotilla.signal(Signal::TERM);
-        wait_for("the port to close", SOON, || client.connect().is_err());
-        whole(&pull.join().unwrap(), layer);
+        wait_for("the port to close", WAIT_TIMEOUT, || client.connect().is_err());
+        assert_complete(&pull.join().unwrap(), layer);
     });
-    assert!(flotilla.ended().success());
+    assert!(flotilla.wait_for_exit().success());
 }
 
 #[test]
-fn an_interrupt_at_rest_ends_it_at_once() {
+fn sigint_stops_an_idle_node_without_waiting_for_idle_connections() {
     let image = Image::oci(207, &[1000]);
     let (_hub, mut flotilla) = with_image(&image);
     pull(&client(&flotilla), APP, "latest", &image);
-    // A client that keeps its connection open does not hold it up.
+    // An idle client connection must not delay the shutdown.
     let _idle = flotilla.client().connect().unwrap();
     flotilla.signal(Signal::INT);
-    assert!(flotilla.ended().success());
-    // Whom a drain waits for in vain it cuts at its end, and says so before its last word.
-    let said = |words: &str| flotilla.log().iter().any(|line| line.contains(words));
-    wait_for("the last word", SOON, || said("all_tasks_ended"));
-    assert!(!said("responses were cut"), "it was waited for");
+    assert!(flotilla.wait_for_exit().success());
+    // If the drain had waited for the idle connection and timed out, the node would log "responses were cut" before its
+    // final line.
+    let printed = |words: &str| flotilla.log().iter().any(|line| line.contains(words));
+    wait_for("the last word", WAIT_TIMEOUT, || printed("all_tasks_ended"));
+    assert!(!printed("responses were cut"), "it was waited for");
 }
 
 #[test]
-fn a_frozen_server_goes_on_where_it_was() {
+fn a_download_continues_after_the_process_is_paused() {
     let image = Image::oci(208, &[8 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let layer = &image.layers()[0];
@@ -184,16 +187,16 @@ fn a_frozen_server_goes_on_where_it_was() {
     let client = client(&flotilla);
     std::thread::scope(|scope| {
         let pull = scope.spawn(|| client.fetch(&blob_path(APP, layer), &[]));
-        wait_for("the body to be under way", SOON, || hub.blob_bytes_sent(layer.digest()) > MIB);
+        wait_for("the body to be under way", WAIT_TIMEOUT, || hub.blob_bytes_sent(layer.digest()) > MIB);
         flotilla.freeze();
         std::thread::sleep(Duration::from_millis(500));
         flotilla.thaw();
-        whole(&pull.join().unwrap(), layer);
+        assert_complete(&pull.join().unwrap(), layer);
     });
 }
 
 #[test]
-fn a_bad_configuration_is_named_before_any_port_is_bound() {
+fn a_bad_configuration_exits_with_64_and_names_the_problem() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("flotilla.toml");
     let cases = [
@@ -207,8 +210,8 @@ fn a_bad_configuration_is_named_before_any_port_is_bound() {
             let mut command = Command::new(crate::FLOTILLA);
             let output = command.args(&arguments).arg(&file).output().unwrap();
             assert_eq!(output.status.code(), Some(64), "{arguments:?} {text}");
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(said.contains("flotilla.toml") && said.contains(reason), "{said}");
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(printed.contains("flotilla.toml") && printed.contains(reason), "{printed}");
         }
     }
     let missing = Command::new(crate::FLOTILLA).args(["serve", "--config", "/nowhere.toml"]).output().unwrap();
@@ -224,12 +227,15 @@ fn config_check_names_every_file_that_is_missing() {
     fs::write(folder.path().join("flotilla.toml"), text).unwrap();
     let mut command = Command::new(crate::FLOTILLA);
     let output = command.args(["config", "check", "flotilla.toml"]).current_dir(folder.path()).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(64) && said.contains("no-ca.pem") && said.contains("no-cert.pem"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(64) && printed.contains("no-ca.pem") && printed.contains("no-cert.pem"),
+        "{printed}"
+    );
 }
 
 #[test]
-fn the_default_configuration_is_a_good_one() {
+fn the_default_configuration_is_valid() {
     let text = Command::new(crate::FLOTILLA).args(["config", "default"]).output().unwrap();
     assert!(text.status.success());
     let folder = tempfile::tempdir().unwrap();
@@ -240,7 +246,7 @@ fn the_default_configuration_is_a_good_one() {
 }
 
 #[test]
-fn an_upstream_argument_that_is_none_is_refused() {
+fn a_malformed_upstream_argument_is_refused() {
     for (bad, named) in [
         ("registry-1.docker.io", "registry-1.docker.io"),
         ("=http://127.0.0.1:1", "http://127.0.0.1:1"),
@@ -252,14 +258,14 @@ fn an_upstream_argument_that_is_none_is_refused() {
         command.args(["dev", "--port", "0", "--upstream", bad, "--data"]).arg(folder.path().join("data"));
         let output = command.stdin(std::process::Stdio::null()).output().unwrap();
         assert_eq!(output.status.code(), Some(64), "{bad}");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(said.contains(named), "it does not say what is wrong with {bad}: {said}");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(printed.contains(named), "it does not say what is wrong with {bad}: {printed}");
         assert!(!folder.path().join("data/n1/raft").exists(), "a cluster was founded in spite of {bad}");
     }
 }
 
 #[test]
-fn dev_begins_where_there_is_no_folder_yet() {
+fn dev_creates_a_missing_data_folder() {
     let folder = tempfile::tempdir().unwrap();
     let deep = folder.path().join("not/there/yet");
     let flotilla = Builder::new(crate::FLOTILLA).data(&deep).start();
@@ -267,7 +273,7 @@ fn dev_begins_where_there_is_no_folder_yet() {
     assert_eq!(flotilla.client().get("/readyz").status, 200);
 }
 
-/// A crash must not write what is sealed on disk into a file, in the open.
+/// A core dump would write decrypted secrets to disk in plain text.
 #[test]
 fn a_crash_leaves_no_core_dump() {
     let (_hub, mut flotilla) = with_image(&Image::oci(203, &[1]));
@@ -281,13 +287,14 @@ fn a_crash_leaves_no_core_dump() {
     let mut other = Command::new("sleep").arg("60").current_dir(&folder).spawn().unwrap();
     ended_by_abort(other.id());
     let dumps = other.wait().unwrap().core_dumped().then_some(());
-    let Some(()) = wished(dumps, "a kernel that writes core dumps into the working folder") else { return };
+    let Some(()) = optional(dumps, "a kernel that writes core dumps into the working folder") else { return };
     ended_by_abort(flotilla.pid());
-    let status = flotilla.ended();
+    let status = flotilla.wait_for_exit();
     assert!(status.signal() == Some(Signal::ABORT.as_raw()) && !status.core_dumped(), "{status:?}");
 }
 
-/// systemd stops restarting a node only for the exit code that the unit names, and never because of the number of attempts.
+/// systemd stops restarting a node only for the exit code that the unit file names, never because of the number of
+/// attempts.
 #[test]
 fn the_systemd_unit_retries_everything_but_a_bad_configuration() {
     let unit = include_str!("../../../../deploy/systemd/flotilla.service");

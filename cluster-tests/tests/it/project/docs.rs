@@ -1,4 +1,5 @@
-//! What the documents say of metrics and reasons is what there is, read both ways.
+//! Checks the documentation against the code: metrics and error reasons must match in both directions, and documented
+//! commands must parse.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,8 +12,8 @@ use cluster_tests::{Image, process::files_below};
 
 use crate::support::common::{APP, client, manifest_path, pull, with_image};
 
-/// Names that dashboards are built on (the requirements call them stable).
-const STABLE: [&str; 14] = [
+/// Metric names and labels that must not change, because dashboards depend on them.
+const STABLE_METRICS: [&str; 14] = [
     "flotilla_pulls_total{kind,result}",
     "flotilla_pull_bytes_total{source}",
     "flotilla_pull_ttfb_seconds",
@@ -37,7 +38,7 @@ fn read(file: &str) -> String {
     fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
-/// The rows of all tables below the heading that contains `heading`, as cells.
+/// Returns the cells of every table row in the section of `file` that starts at `heading`.
 fn rows(file: &str, heading: &str) -> Vec<Vec<String>> {
     let text = read(file);
     let (_, section) = text.split_once(heading).unwrap_or_else(|| panic!("{file} has no '{heading}'"));
@@ -46,7 +47,7 @@ fn rows(file: &str, heading: &str) -> Vec<Vec<String>> {
     section.lines().filter(|line| line.starts_with("| `")).map(cells).collect()
 }
 
-/// What stands between backticks.
+/// Returns the substrings of `cell` that are enclosed in backticks.
 fn quoted(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
@@ -57,7 +58,7 @@ struct Documented {
     labels: BTreeSet<String>,
 }
 
-/// By the name that series carry.
+/// Returns the metrics listed in `docs/metrics.md`, keyed by series name.
 fn documented() -> BTreeMap<String, Documented> {
     let text = read("docs/metrics.md");
     let rows = text.lines().filter(|line| line.starts_with("| `flotilla_"));
@@ -72,12 +73,12 @@ fn documented() -> BTreeMap<String, Documented> {
     .collect()
 }
 
-/// The name of HELP and TYPE lines, which counters have without their ending.
+/// Returns the family name used in HELP and TYPE lines, which omits a counter's `_total` suffix.
 fn family(name: &str) -> &str {
     name.strip_suffix("_total").unwrap_or(name)
 }
 
-/// Names of metrics that the source registers, as families.
+/// Returns the family names of all metrics that the source code registers.
 fn registered() -> BTreeSet<String> {
     let files = files_below(&root().join("node")).into_iter().filter(|file| file.ends_with("metrics.rs"));
     let mut names = BTreeSet::new();
@@ -85,7 +86,7 @@ fn registered() -> BTreeSet<String> {
         let text = fs::read_to_string(&file).unwrap();
         for (before, after) in text.match_indices("\"flotilla_").map(|(at, _)| text.split_at(at)) {
             let name = after[1..].split('"').next().unwrap();
-            // Only this form adds the unit to the name.
+            // `register_with_unit` appends the unit to the name; plain `register` does not.
             let with_unit = before.trim_end().ends_with("register_with_unit(");
             names.insert(if with_unit { format!("{name}_bytes") } else { name.to_owned() });
         }
@@ -100,15 +101,15 @@ fn every_metric_is_documented_and_every_documented_one_exists() {
 }
 
 #[test]
-fn the_stable_names_are_there_with_their_labels() {
+fn stable_metrics_are_documented_with_their_labels() {
     let text = read("docs/metrics.md");
-    for name in STABLE {
+    for name in STABLE_METRICS {
         assert!(text.contains(&format!("| `{name}` |")), "{name}");
     }
 }
 
 #[test]
-fn a_running_node_shows_what_is_documented() {
+fn metrics_of_a_running_node_match_the_documentation() {
     let image = Image::oci(120, &[1000]);
     let (hub, flotilla) = with_image(&image);
     let client = client(&flotilla);
@@ -118,9 +119,10 @@ fn a_running_node_shows_what_is_documented() {
     let text = flotilla.client().get("/metrics").text();
     let documented = documented();
     let by_family = |name: &str| documented.iter().find(|(documented, _)| family(documented) == name);
-    let helped: BTreeSet<_> = text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split(' ').next()).collect();
-    assert!(helped.len() > 25, "{helped:?}");
-    for name in &helped {
+    let families_with_help: BTreeSet<_> =
+        text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split(' ').next()).collect();
+    assert!(families_with_help.len() > 25, "{families_with_help:?}");
+    for name in &families_with_help {
         assert!(by_family(name).is_some(), "{name} is not in docs/metrics.md");
     }
     for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
@@ -138,31 +140,31 @@ fn a_running_node_shows_what_is_documented() {
     }
 }
 
-/// Words that stand right behind one of `openers` in the source, its tests left out.
-fn words(file: &Path, openers: &[&str]) -> BTreeSet<String> {
+/// Returns the string literals that directly follow one of `openers` in `file`, ignoring its test module.
+fn literals_after(file: &Path, openers: &[&str]) -> BTreeSet<String> {
     let text = fs::read_to_string(file).unwrap();
-    // An argument may stand on a line of its own.
+    // Join the lines, because an argument may be on a line of its own.
     let text: String = text.split("#[cfg(test)]").next().unwrap().lines().map(str::trim).collect();
     let after = openers.iter().flat_map(|opener| text.match_indices(opener).map(|(at, _)| &text[at + opener.len()..]));
     after.map(|rest| rest.split('"').next().unwrap().to_owned()).collect()
 }
 
 #[test]
-fn every_reason_that_a_registry_client_is_told_is_explained() {
+fn every_oci_error_reason_is_documented() {
     let openers = [".reason(\"", "reason: \"", "unavailable(\"", "bad_gateway(\"", "why(\"", "=> (\""];
     let files = ["error.rs", "error/table.rs"].map(|file| root().join("node/api/src/oci").join(file));
-    let told: BTreeSet<_> = files.iter().flat_map(|file| words(file, &openers)).collect();
-    assert!(told.len() > 30, "{told:?}");
+    let reported: BTreeSet<_> = files.iter().flat_map(|file| literals_after(file, &openers)).collect();
+    assert!(reported.len() > 30, "{reported:?}");
     let rows = rows("docs/troubleshooting.md", "## What a registry client is told");
     let explained: BTreeSet<_> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
-    assert_eq!(told, explained);
+    assert_eq!(reported, explained);
 }
 
 #[test]
-fn every_reason_of_the_wire_is_explained() {
+fn every_http_refusal_reason_is_documented() {
     let source = root().join("node/api/src");
     let files: Vec<_> = files_below(&source.join("http")).into_iter().chain([source.join("door.rs")]).collect();
-    let refused: BTreeSet<_> = files.iter().flat_map(|file| words(file, &["refuse(\""])).collect();
+    let refused: BTreeSet<_> = files.iter().flat_map(|file| literals_after(file, &["refuse(\""])).collect();
     assert!(refused.len() > 8, "{refused:?}");
     let rows = rows("docs/configuration.md", "## Limits on the wire");
     let explained: BTreeSet<_> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
@@ -174,7 +176,8 @@ fn every_reason_of_the_wire_is_explained() {
     }
 }
 
-/// Those of this program in the blocks of a page that are to be typed, without what stands around them on their lines.
+/// Returns the arguments of every `flotilla` command in the page's shell blocks, without surrounding pipes,
+/// redirections and comments.
 fn commands(page: &str) -> Vec<String> {
     let mut commands = Vec::new();
     for block in ["\n```sh\n", "\n```console\n"].into_iter().flat_map(|begin| page.split(begin).skip(1)) {
@@ -188,22 +191,22 @@ fn commands(page: &str) -> Vec<String> {
     commands
 }
 
-/// What stands between quotes is one.
+/// Splits a command into arguments. Quoted text counts as one argument.
 fn arguments(command: &str) -> Vec<&str> {
     let parts = command.split(['\'', '"']).enumerate();
     parts.flat_map(|(n, part)| if n % 2 == 1 { vec![part] } else { part.split_whitespace().collect() }).collect()
 }
 
-/// Asked for its help a command does nothing else, and refuses options and words that it does not know all the same.
+/// Appends `--help` to each command. The command then has no effect, but still rejects unknown options and subcommands.
 #[test]
-fn every_command_that_a_page_has_one_type_is_one() {
+fn every_documented_command_parses() {
     let pages = files_below(&root().join("docs")).into_iter().chain([root().join("README.md")]);
     let mut tried = 0;
     for page in pages.filter(|page| page.extension().is_some_and(|extension| extension == "md")) {
         for command in commands(&fs::read_to_string(&page).unwrap()) {
-            let asked = Command::new(crate::FLOTILLA).args(arguments(&command)).arg("--help").output().unwrap();
-            let said = String::from_utf8_lossy(&asked.stderr);
-            assert!(asked.status.success(), "{}: flotilla {command}: {said}", page.display());
+            let help_output = Command::new(crate::FLOTILLA).args(arguments(&command)).arg("--help").output().unwrap();
+            let stderr_text = String::from_utf8_lossy(&help_output.stderr);
+            assert!(help_output.status.success(), "{}: flotilla {command}: {stderr_text}", page.display());
             tried += 1;
         }
     }
@@ -211,7 +214,7 @@ fn every_command_that_a_page_has_one_type_is_one() {
 }
 
 #[test]
-fn the_configuration_to_begin_with_is_one() {
+fn the_example_configuration_is_valid() {
     let file = root().join("deploy/flotilla.toml");
     let output = Command::new(crate::FLOTILLA).args(["config", "check"]).arg(file).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

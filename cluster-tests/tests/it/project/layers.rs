@@ -1,11 +1,11 @@
-//! The floor table of `docs/architecture.md`, held against what Cargo says: Cargo refuses cycles, and only cycles.
+//! Checks the crates' dependencies against the layer table in `docs/architecture.md`. Cargo itself only rejects cycles.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 use serde_json::Value;
 
-/// Crate, floor, whether it must stay pure.
-const FLOORS: &[(&str, u8, bool)] = &[
+/// For each crate: its name, its layer, and whether it must be pure (free of I/O).
+const LAYERS: &[(&str, u8, bool)] = &[
     ("flotilla-base", 0, true),
     ("flotilla-oci", 1, true),
     ("flotilla-placement", 1, true),
@@ -29,39 +29,43 @@ const FLOORS: &[(&str, u8, bool)] = &[
     ("flotilla", 11, false),
 ];
 
-/// What reads a clock, a disk or a network; a pure crate has none of it, not even through a dependency of ours.
-const EFFECTS: &[&str] = &["tokio", "hyper", "hyper-util", "quinn", "sled", "openraft", "rustix", "tempfile"];
+/// Crates that access the clock, the disk or the network. A pure crate must not depend on them, either directly or
+/// through another workspace crate.
+const IO_CRATES: &[&str] = &["tokio", "hyper", "hyper-util", "quinn", "sled", "openraft", "rustix", "tempfile"];
 
 #[test]
-fn imports_go_down_and_pure_crates_stay_pure() {
-    let floors: BTreeMap<_, _> = FLOORS.iter().map(|&(name, floor, pure)| (name, (floor, pure))).collect();
+fn crates_depend_only_on_lower_layers_and_pure_crates_stay_pure() {
+    let layers: BTreeMap<_, _> = LAYERS.iter().map(|&(name, layer, pure)| (name, (layer, pure))).collect();
     let mut seen = 0;
     for (name, dependencies) in packages() {
         if name == "cluster-tests" || name == "cluster-sim" {
             continue;
         }
         seen += 1;
-        let &(floor, pure) = floors.get(name.as_str()).unwrap_or_else(|| panic!("{name} has no floor"));
-        for on in &dependencies {
-            assert!(!(pure && EFFECTS.contains(&on.as_str())), "{name} is pure, not {on}");
-            if let Some(&(below, below_pure)) = floors.get(on.as_str()) {
-                assert!(below < floor, "{name} (floor {floor}) imports {on} (floor {below})");
-                assert!(!pure || below_pure, "{name} is pure and imports {on}, which is not");
+        let &(layer, pure) = layers.get(name.as_str()).unwrap_or_else(|| panic!("{name} has no floor"));
+        for dependency_name in &dependencies {
+            assert!(!(pure && IO_CRATES.contains(&dependency_name.as_str())), "{name} is pure, not {dependency_name}");
+            if let Some(&(below, below_pure)) = layers.get(dependency_name.as_str()) {
+                assert!(below < layer, "{name} (floor {layer}) imports {dependency_name} (floor {below})");
+                assert!(!pure || below_pure, "{name} is pure and imports {dependency_name}, which is not");
             }
         }
         if name == "flotilla-cli" {
-            let server = dependencies.iter().find(|on| floors.get(on.as_str()).is_some_and(|(floor, _)| *floor > 1));
+            let server = dependencies
+                .iter()
+                .find(|dependency_name| layers.get(dependency_name.as_str()).is_some_and(|(layer, _)| *layer > 1));
             assert_eq!(server, None, "the command line knows the contract, not the server");
         }
     }
-    assert_eq!(seen, FLOORS.len(), "a crate of the table is gone");
+    assert_eq!(seen, LAYERS.len(), "a crate of the table is gone");
 }
 
-/// What dials by itself: clippy bans the calls of tokio and std, not clients that make them inside.
-const CLIENTS: &[&str] = &["client::legacy", "HttpConnector", "TcpStream::connect", "TcpSocket"];
+/// Source patterns that open network connections. Clippy bans the direct tokio and std calls, but cannot see HTTP
+/// clients that make those calls internally.
+const CONNECTING_PATTERNS: &[&str] = &["client::legacy", "HttpConnector", "TcpStream::connect", "TcpSocket"];
 
 #[test]
-fn only_the_connector_leaves_the_node() {
+fn only_the_connector_opens_outgoing_connections() {
     let mut files = 0;
     for path in cluster_tests::process::files_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node")) {
         let name = path.to_string_lossy().replace('\\', "/");
@@ -72,13 +76,13 @@ fn only_the_connector_leaves_the_node() {
         files += 1;
         let text = fs::read_to_string(&path).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let found = CLIENTS.iter().find(|client| code.contains(**client));
+        let found = CONNECTING_PATTERNS.iter().find(|client| code.contains(**client));
         assert!(found.is_none() || name.ends_with("/upstream/src/connector.rs"), "{name}: {found:?}");
     }
     assert!(files > 100, "{files}");
 }
 
-/// Name and dependencies (without those of tests) of every package of the workspace.
+/// Returns the name and the dependencies of every workspace package, excluding dev-dependencies.
 fn packages() -> Vec<(String, Vec<String>)> {
     let mut command = Command::new(env!("CARGO"));
     command.args(["metadata", "--format-version=1", "--no-deps", "--offline"]);

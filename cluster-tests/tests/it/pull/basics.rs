@@ -1,4 +1,4 @@
-//! The main job: what upstream has, a client gets, byte for byte, fetched once.
+//! Tests basic pull-through caching: clients get exactly the upstream's bytes, and the node fetches them only once.
 
 use std::time::Duration;
 
@@ -8,10 +8,12 @@ use cluster_tests::{
     wait_for,
 };
 
-use crate::support::common::{APP, MIB, SOON, before, blob_path, client, manifest_path, pull, whole, with_image};
+use crate::support::common::{
+    APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, manifest_path, pull, server_with_hub, with_image,
+};
 
 #[test]
-fn images_of_every_shape_pull_whole_and_a_second_time_without_upstream() {
+fn every_image_format_is_pulled_and_then_served_from_the_cache() {
     let pair = |seed| vec![Image::oci(seed, &[9000]), Image::oci_for("arm64", seed + 1, &[9000])];
     let images = [
         ("single", Image::oci(1, &[3 * MIB, 70_000, 0])),
@@ -26,7 +28,7 @@ fn images_of_every_shape_pull_whole_and_a_second_time_without_upstream() {
     for (name, image) in &images {
         hub.put(&format!("shapes/{name}"), "v1", image);
     }
-    let mut flotilla = before(&hub).start();
+    let mut flotilla = server_with_hub(&hub).start();
     let client = client(&flotilla);
     for (name, image) in &images {
         pull(&client, &format!("docker-hub/shapes/{name}"), "v1", image);
@@ -48,7 +50,7 @@ fn fifty_clients_on_one_cold_blob_cost_one_upstream_get() {
     std::thread::scope(|scope| {
         let fetches: Vec<_> = (0..50).map(|_| scope.spawn(|| client.fetch(&blob_path(APP, layer), &[]))).collect();
         for fetch in fetches {
-            whole(&fetch.join().unwrap(), layer);
+            assert_complete(&fetch.join().unwrap(), layer);
         }
     });
     assert_eq!(hub.blob_gets(layer.digest()), 1);
@@ -56,10 +58,10 @@ fn fifty_clients_on_one_cold_blob_cost_one_upstream_get() {
 }
 
 #[test]
-fn many_clients_on_one_cold_tag_cost_one_manifest() {
+fn many_clients_on_one_cold_tag_cost_one_manifest_fetch() {
     let image = Image::oci(21, &[1000]);
     let (hub, flotilla) = with_image(&image);
-    // Slow enough that all of them come while it runs.
+    // Delay the upstream, so that all clients arrive while the first fetch is still running.
     hub.fault(On::manifests(), Times::Always, Fault::DelayHead(Duration::from_millis(300)));
     let client = client(&flotilla);
     std::thread::scope(|scope| {
@@ -76,7 +78,7 @@ fn the_first_pull_may_be_by_digest() {
     let image = Image::index(vec![Image::oci(30, &[5000]), Image::oci_for("arm64", 31, &[5000])]);
     let hub = Upstream::start();
     hub.put_untagged("library/app", &image);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     pull(&client(&flotilla), APP, image.digest(), &image);
     assert_eq!(client(&flotilla).get(&manifest_path(APP, "latest")).error_code(), "MANIFEST_UNKNOWN");
 }
@@ -89,11 +91,11 @@ fn a_blob_may_be_asked_for_before_any_manifest() {
     let layer = &image.layers()[0];
     let head = client.head(&blob_path(APP, layer));
     assert_eq!((head.status, head.header("content-length")), (200, Some(layer.len().to_string().as_str())));
-    whole(&client.fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&client.fetch(&blob_path(APP, layer), &[]), layer);
 }
 
 #[test]
-fn heads_say_what_gets_do() {
+fn head_returns_the_same_headers_as_get() {
     let image = Image::oci(33, &[50_000]);
     let (_hub, flotilla) = with_image(&image);
     let client = client(&flotilla);
@@ -111,7 +113,7 @@ fn heads_say_what_gets_do() {
 }
 
 #[test]
-fn what_a_client_has_is_not_sent_again() {
+fn a_matching_if_none_match_header_gets_304() {
     let image = Image::oci(34, &[50_000]);
     let (_hub, flotilla) = with_image(&image);
     let client = client(&flotilla);
@@ -126,13 +128,13 @@ fn what_a_client_has_is_not_sent_again() {
 }
 
 #[test]
-fn ranges_of_a_held_blob() {
+fn range_requests_are_served_from_a_cached_blob() {
     let image = Image::oci(35, &[3 * MIB]);
     let (_hub, flotilla) = with_image(&image);
     let client = client(&flotilla);
     let layer = &image.layers()[0];
     let path = blob_path(APP, layer);
-    whole(&client.fetch(&path, &[]), layer);
+    assert_complete(&client.fetch(&path, &[]), layer);
     let len = layer.len();
     for (range, start, end) in [
         ("bytes=0-0".to_owned(), 0, 1),
@@ -152,7 +154,7 @@ fn ranges_of_a_held_blob() {
         assert_eq!(refused.status, 416, "{range}");
         assert_eq!(refused.header("content-range"), Some(format!("bytes */{len}").as_str()), "{range}");
     }
-    // RFC 9110, 14.2: what is not understood is ignored.
+    // A `Range` header that the server does not understand is ignored (RFC 9110, section 14.2).
     for range in ["pieces=0-1", "bytes=5-2", "bytes=a-b"] {
         assert_eq!(client.request("GET", &path, &[("Range", range)], b"").status, 200, "{range}");
     }
@@ -177,11 +179,11 @@ fn several_ranges_come_as_multipart() {
     for (start, end) in [(0, 100), (200_000, 201_000), (len - 10, len)] {
         wanted.push((format!("bytes {start}-{}/{len}", end - 1), layer.range(start, end)));
     }
-    assert_eq!(multipart(&parts.body, boundary), wanted);
+    assert_eq!(parse_multipart(&parts.body, boundary), wanted);
 }
 
-/// `Content-Range` and bytes of each part.
-fn multipart(body: &[u8], boundary: &str) -> Vec<(String, bytes::Bytes)> {
+/// Parses a `multipart/byteranges` body into the `Content-Range` and the bytes of each part.
+fn parse_multipart(body: &[u8], boundary: &str) -> Vec<(String, bytes::Bytes)> {
     let find = |from: usize, what: &str| {
         let at = body[from..].windows(what.len()).position(|window| window == what.as_bytes());
         at.map(|at| from + at)
@@ -194,7 +196,7 @@ fn multipart(body: &[u8], boundary: &str) -> Vec<(String, bytes::Bytes)> {
         let head = std::str::from_utf8(&body[at..head_end]).expect("the head of a part is text");
         let range =
             head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-range: ").map(str::to_owned));
-        // By its length, since the bytes of a part may look like anything.
+        // Find the end of the part from its range, because its bytes could contain the delimiter.
         let range = range.expect("a part says its range");
         let bounds = range.strip_prefix("bytes ").and_then(|rest| rest.split('/').next()?.split_once('-')).unwrap();
         let len = bounds.1.parse::<usize>().unwrap() - bounds.0.parse::<usize>().unwrap() + 1;
@@ -211,7 +213,7 @@ fn a_range_on_a_miss_is_answered_from_the_growing_blob() {
     let image = Image::oci(37, &[32 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let layer = &image.layers()[0];
-    // The rest of it never comes while the test runs.
+    // The upstream stalls after 4 MiB, so the blob stays incomplete for the whole test.
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::Stall { after_bytes: 4 * MIB });
     let path = blob_path(APP, layer);
     let part = client(&flotilla).request("GET", &path, &[("Range", "bytes=1000-1999")], b"");
@@ -233,38 +235,41 @@ fn a_fill_outlives_its_client() {
         connection.send("GET", &blob_path(APP, layer), &[], b"").unwrap();
         assert!(connection.read_body(&mut [0; 1000]).unwrap() > 0);
     }
-    wait_for("the fill to go on without a client", SOON, || hub.blob_bytes_sent(layer.digest()) >= layer.len());
-    wait_for("the blob to be held", SOON, || flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0));
+    wait_for("the fill to go on without a client", WAIT_TIMEOUT, || hub.blob_bytes_sent(layer.digest()) >= layer.len());
+    wait_for("the blob to be held", WAIT_TIMEOUT, || {
+        flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0)
+    });
     hub.off();
-    whole(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
 }
 
 #[test]
-fn tags_and_catalog_come_in_pages() {
+fn tags_and_catalog_are_paginated() {
     let hub = Upstream::start();
     let image = Image::oci(39, &[100]);
     for name in ["a", "b", "c", "d", "e"] {
         hub.put(&format!("pages/{name}"), "t", &image);
         hub.put("pages/a", &format!("tag-{name}"), &image);
     }
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     let client = client(&flotilla);
     for name in ["a", "b", "c", "d", "e"] {
         pull(&client, &format!("docker-hub/pages/{name}"), "t", &image);
         pull(&client, "docker-hub/pages/a", &format!("tag-{name}"), &image);
     }
-    let tags = paged(&client, "/v2/docker-hub/pages/a/tags/list?n=2", "tags");
+    let tags = collect_pages(&client, "/v2/docker-hub/pages/a/tags/list?n=2", "tags");
     assert_eq!(tags, ["t", "tag-a", "tag-b", "tag-c", "tag-d", "tag-e"]);
-    // The catalog is everybody's names: it is for those who signed in.
+    // The catalog lists all repositories, so request it as a signed-in client.
     let aws = cluster_tests::aws::Aws::root(&flotilla);
     let token = aws.ecr("GetAuthorizationToken", &serde_json::json!({}));
     let basic = format!("Basic {}", token["authorizationData"][0]["authorizationToken"].as_str().unwrap());
-    let repositories = paged(&client.with("Authorization", &basic), "/v2/_catalog?n=2", "repositories");
+    let repositories = collect_pages(&client.with("Authorization", &basic), "/v2/_catalog?n=2", "repositories");
     assert_eq!(repositories, ["a", "b", "c", "d", "e"].map(|name| format!("docker-hub/pages/{name}")));
 }
 
-/// All pages, each no longer than `n` says.
-fn paged(client: &cluster_tests::Client, first: &str, member: &str) -> Vec<String> {
+/// Follows the `Link` headers from `first` and returns the items of all pages. Asserts that no page has more than two
+/// items.
+fn collect_pages(client: &cluster_tests::Client, first: &str, member: &str) -> Vec<String> {
     let (mut path, mut all) = (first.to_owned(), Vec::new());
     loop {
         let page = client.get(&path);
@@ -280,10 +285,10 @@ fn paged(client: &cluster_tests::Client, first: &str, member: &str) -> Vec<Strin
 }
 
 #[test]
-fn the_content_type_served_is_that_of_the_bytes() {
+fn a_manifest_keeps_its_content_type_regardless_of_the_accept_header() {
     let image = Image::oci(40, &[100]);
     let (_hub, flotilla) = with_image(&image);
-    // A client that asks for less still gets the bytes that the digest names.
+    // The manifest is never converted, even if the client's `Accept` header does not list its media type.
     let narrow = flotilla.client().with("Accept", image::DOCKER_MANIFEST);
     assert_eq!(narrow.get(&manifest_path(APP, "latest")).header("content-type"), Some(image::OCI_MANIFEST));
     let none = flotilla.client();
@@ -291,11 +296,11 @@ fn the_content_type_served_is_that_of_the_bytes() {
 }
 
 #[test]
-fn the_empty_blob_is_a_blob() {
+fn an_empty_blob_can_be_pulled() {
     let hub = Upstream::start();
-    let empty = Content::held("");
+    let empty = Content::from_bytes("");
     hub.put("library/app", "latest", &Image::oci(41, &[1]));
     hub.put_blob("library/app", &empty);
-    let flotilla = before(&hub).start();
-    whole(&client(&flotilla).fetch(&blob_path(APP, &empty), &[]), &empty);
+    let flotilla = server_with_hub(&hub).start();
+    assert_complete(&client(&flotilla).fetch(&blob_path(APP, &empty), &[]), &empty);
 }

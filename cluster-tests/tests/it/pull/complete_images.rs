@@ -1,4 +1,4 @@
-//! A cached image is a whole image, also if no client asked for its layers.
+//! Tests prefetching: the node caches all blobs of an imported image, even if no client requests them.
 
 use cluster_tests::{
     Content, Flotilla, Image, Upstream,
@@ -10,15 +10,18 @@ use cluster_tests::{
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{in_front_of, started},
-    common::{APP, DOCKER_HUB, MIB, SOON, blob_path, client, create_rule, manifest_path, pull, whole, with_image},
+    cluster::{cluster_with_hub, start_with_image},
+    common::{
+        APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, create_rule, manifest_path, pull,
+        with_image,
+    },
 };
 
 fn ask_for_manifest(flotilla: &Flotilla, reference: &str) {
     assert_eq!(client(flotilla).get(&manifest_path(APP, reference)).status, 200);
 }
 
-/// Returns what `image list` says about the image; `None` if it is not listed.
+/// Returns whether `image list` shows the image as complete, or `None` if the image is not listed.
 fn is_complete(flotilla: &Flotilla, image: &Image) -> Option<bool> {
     let listed: Value = serde_json::from_str(&flotilla.run(&["image", "list", APP, "--json"])).unwrap();
     let images = listed["imageDetails"].as_array().unwrap();
@@ -26,7 +29,7 @@ fn is_complete(flotilla: &Flotilla, image: &Image) -> Option<bool> {
 }
 
 fn wait_until_complete(flotilla: &Flotilla, image: &Image) {
-    wait_for("the image to be complete", SOON, || is_complete(flotilla, image) == Some(true));
+    wait_for("the image to be complete", WAIT_TIMEOUT, || is_complete(flotilla, image) == Some(true));
 }
 
 fn metric(flotilla: &Flotilla, name: &str, labels: &[&str]) -> f64 {
@@ -44,7 +47,7 @@ fn a_manifest_request_is_enough_to_survive_an_outage() {
     let (mut hub, flotilla) = with_image(&image);
     hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
     ask_for_manifest(&flotilla, "latest");
-    wait_for("several layers to be asked for at once", SOON, || {
+    wait_for("several layers to be asked for at once", WAIT_TIMEOUT, || {
         image.blobs.iter().filter(|blob| hub.count("GET", blob.digest()) > 0).count() > 3
     });
     assert_eq!(is_complete(&flotilla, &image), Some(false));
@@ -52,7 +55,7 @@ fn a_manifest_request_is_enough_to_survive_an_outage() {
     hub.heal();
     wait_until_complete(&flotilla, &image);
     assert!(flotilla.run(&["explain", APP]).contains("the image is complete"));
-    wait_for("the image to be counted", SOON, || {
+    wait_for("the image to be counted", WAIT_TIMEOUT, || {
         metric(&flotilla, "flotilla_cached_images", &["state=\"complete\""]) == 1.0
     });
     assert_eq!(metric(&flotilla, "flotilla_pulls_total", &["kind=\"blob\""]), 0.0, "a prefetch is not a pull");
@@ -61,15 +64,15 @@ fn a_manifest_request_is_enough_to_survive_an_outage() {
 }
 
 #[test]
-fn a_prefetch_is_tried_again_and_is_resumed_after_a_kill() {
+fn a_prefetch_is_retried_and_is_resumed_after_a_kill() {
     let image = Image::oci(3110, &[50_000, 60_000]);
     let (mut hub, mut flotilla) = with_image(&image);
     let [flaky, stuck] = image.layers() else { panic!("two layers") };
     hub.fault(On::blob(flaky.digest()), Times::Once, Fault::too_many(1));
     hub.fault(On::blob(stuck.digest()), Times::Always, Fault::status(403));
     ask_for_manifest(&flotilla, "latest");
-    wait_for("the second attempt", SOON, || hub.blob_bytes_sent(flaky.digest()) >= flaky.len());
-    wait_for("the image to be counted", SOON, || {
+    wait_for("the second attempt", WAIT_TIMEOUT, || hub.blob_bytes_sent(flaky.digest()) >= flaky.len());
+    wait_for("the image to be counted", WAIT_TIMEOUT, || {
         metric(&flotilla, "flotilla_cached_images", &["state=\"incomplete\""]) == 1.0
     });
     flotilla.kill();
@@ -81,7 +84,7 @@ fn a_prefetch_is_tried_again_and_is_resumed_after_a_kill() {
 }
 
 #[test]
-fn an_index_brings_the_platforms_that_the_rule_names() {
+fn an_index_prefetches_the_platforms_that_the_rule_selects() {
     let first = two_platforms(3120);
     let (hub, mut flotilla) = with_image(&first);
     let imported = |flotilla: &Flotilla, tag: &str, index: &Image| {
@@ -94,7 +97,7 @@ fn an_index_brings_the_platforms_that_the_rule_names() {
 
     ask_for_manifest(&flotilla, first.children[1].digest());
     let mut seed = 3130;
-    wait_for("the pulled platform to replace it", SOON, || {
+    wait_for("the pulled platform to replace it", WAIT_TIMEOUT, || {
         seed += 2;
         imported(&flotilla, &format!("v{seed}"), &two_platforms(seed)) == [false, true]
     });
@@ -113,10 +116,10 @@ fn a_rule_without_prefetch_fetches_only_what_clients_ask_for() {
     flotilla.run(&["rule", "add", "eager", "registry-1.docker.io"]);
     flotilla.run(&["rule", "set", "docker-hub", "--prefetch", "none"]);
     ask_for_manifest(&flotilla, "latest");
-    // Imports are handled in order, so the first one has been passed over when the second is done.
+    // Imports are handled in order. Once the second image has been prefetched, the first must have been skipped.
     hub.put("library/later", "latest", &later);
     assert_eq!(client(&flotilla).get(&manifest_path("eager/library/later", "latest")).status, 200);
-    wait_for("the other rule's prefetch", SOON, || metric(&flotilla, "flotilla_prefetches_total", &[]) == 1.0);
+    wait_for("the other rule's prefetch", WAIT_TIMEOUT, || metric(&flotilla, "flotilla_prefetches_total", &[]) == 1.0);
     assert!(image.blobs.iter().all(|blob| hub.blob_gets(blob.digest()) == 0), "{:?}", hub.requests());
     assert_eq!(is_complete(&flotilla, &image), Some(false));
 }
@@ -125,11 +128,12 @@ fn a_rule_without_prefetch_fetches_only_what_clients_ask_for() {
 fn a_prefetch_leaves_half_of_the_callers_limits_to_its_pulls() {
     for limit in ["misses_per_minute = 10", "upstream_bytes_per_minute = 800000"] {
         let (image, next) = (Image::oci(3150, &[100_000; 20]), Image::oci(3151, &[1000]));
-        let (hub, cluster) = started(&image, |hub| in_front_of(hub, 1).config(&format!("[limits.anonymous]\n{limit}")));
+        let (hub, cluster) =
+            start_with_image(&image, |hub| cluster_with_hub(hub, 1).config(&format!("[limits.anonymous]\n{limit}")));
         hub.put("library/app", "next", &next);
         ask_for_manifest(cluster.node(0), "latest");
         let fetched = || image.blobs.iter().map(|blob| hub.blob_gets(blob.digest())).sum::<usize>();
-        wait_for("the prefetch to fetch some blobs", SOON, || fetched() >= 3);
+        wait_for("the prefetch to fetch some blobs", WAIT_TIMEOUT, || fetched() >= 3);
         pull(&cluster.client(0), APP, "next", &next);
         assert!(fetched() < image.blobs.len(), "{limit}: {:?}", hub.requests());
         assert_eq!(cluster.sum("flotilla_limited_total", &[]), 0.0, "{limit}");
@@ -140,7 +144,7 @@ fn a_prefetch_leaves_half_of_the_callers_limits_to_its_pulls() {
 fn a_prefetch_is_resumed_where_anonymous_callers_may_cause_no_misses() {
     let image = Image::oci(3155, &[1000]);
     let config = "[limits.anonymous]\nmisses_per_minute = 0";
-    let (hub, mut cluster) = started(&image, |hub| in_front_of(hub, 1).config(config));
+    let (hub, mut cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 1).config(config));
     hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
     let request = json!({ "repositoryName": APP, "imageIds": [{ "imageTag": "latest" }] });
     cluster.aws(0).ecr("BatchGetImage", &request);
@@ -155,17 +159,19 @@ fn a_prefetch_is_resumed_where_anonymous_callers_may_cause_no_misses() {
 fn a_client_does_not_wait_behind_a_prefetch_on_any_node() {
     let image = Image::oci(3160, &[1000; 24]);
     let config = "[upstream]\nconcurrency = 8\nhead_timeout_seconds = 120";
-    let (hub, cluster) = started(&image, |hub| in_front_of(hub, 3).config(config));
-    // Each node has three places for prefetches, so most layers stay in a queue while the upstream does not answer.
+    let (hub, cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 3).config(config));
+    // Each node runs at most three prefetches at a time, so most layers stay queued while the upstream hangs.
     hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
     ask_for_manifest(cluster.node(0), "latest");
-    let asked = |blob: &Content| hub.count("GET", blob.digest()) > 0;
-    wait_for("the prefetch to take places", SOON, || image.blobs.iter().filter(|blob| asked(blob)).count() >= 6);
+    let was_requested = |blob: &Content| hub.count("GET", blob.digest()) > 0;
+    wait_for("the prefetch to take places", WAIT_TIMEOUT, || {
+        image.blobs.iter().filter(|blob| was_requested(blob)).count() >= 6
+    });
     std::thread::scope(|scope| {
-        for blob in image.blobs.iter().rev().filter(|blob| !asked(blob)).take(2) {
+        for blob in image.blobs.iter().rev().filter(|blob| !was_requested(blob)).take(2) {
             let client = cluster.client(0);
-            scope.spawn(move || whole(&client.fetch(&blob_path(APP, blob), &[]), blob));
-            wait_for("the client's layer to pass the queue", SOON, || asked(blob));
+            scope.spawn(move || assert_complete(&client.fetch(&blob_path(APP, blob), &[]), blob));
+            wait_for("the client's layer to pass the queue", WAIT_TIMEOUT, || was_requested(blob));
         }
         hub.heal();
     });
@@ -192,7 +198,7 @@ fn a_prefetch_evicts_nothing() {
     wait_until_complete(&flotilla, &small);
     ask_for_manifest(&flotilla, "large");
     let last = &large.layers()[1];
-    wait_for("the layer that fits", SOON, || hub.blob_bytes_sent(last.digest()) == last.len());
+    wait_for("the layer that fits", WAIT_TIMEOUT, || hub.blob_bytes_sent(last.digest()) == last.len());
     assert_eq!(hub.blob_gets(large.layers()[0].digest()), 0);
     assert_eq!([&small, &large].map(|image| is_complete(&flotilla, image)), [Some(true), Some(false)]);
 }

@@ -1,11 +1,12 @@
-//! `flotilla explain`: each step of a pull, without doing it; the exit code names the first that fails.
+//! Tests `flotilla explain`, which reports each step of a pull without performing it. Its exit code identifies the
+//! first step that fails.
 
 use cluster_tests::{Flotilla, Image, aws::Aws, wait_for};
 use serde_json::{Value, json};
 
-use crate::support::common::{APP, SOON, client, pull, with_image};
+use crate::support::common::{APP, WAIT_TIMEOUT, client, pull, with_image};
 
-/// The exit code, and what is printed as JSON.
+/// Runs `flotilla explain --json` and returns its exit code and parsed output.
 fn explain(flotilla: &Flotilla, arguments: &[&str]) -> (i32, Value) {
     let output = flotilla.command(&[&["explain", "--json"], arguments].concat()).output().unwrap();
     let explained = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -18,7 +19,7 @@ fn step<'a>(explained: &'a Value, name: &str) -> &'a Value {
 }
 
 #[test]
-fn a_pull_is_explained_before_and_after_it_and_nobody_is_asked() {
+fn explain_reports_the_state_before_and_after_a_pull_without_side_effects() {
     let image = Image::oci(110, &[1000, 2000]);
     let (hub, flotilla) = with_image(&image);
     let reference = format!("{}/{APP}:latest", flotilla.host());
@@ -36,7 +37,7 @@ fn a_pull_is_explained_before_and_after_it_and_nobody_is_asked() {
 
     pull(&client(&flotilla), APP, "latest", &image);
     let mut after = Value::Null;
-    wait_for("the blobs to be sealed", SOON, || {
+    wait_for("the blobs to be sealed", WAIT_TIMEOUT, || {
         let (code, explained) = explain(&flotilla, &[&reference]);
         assert_eq!(code, 0, "{explained:#}");
         after = explained;
@@ -70,13 +71,14 @@ fn the_exit_code_names_the_first_step_that_fails() {
     hub.off();
     assert_eq!(failing(&[APP, "--live"]), (16, "UPSTREAM".to_owned()));
     assert_eq!(failing(&["nginx", "--mirror"]), (10, "LISTENER".to_owned()));
-    let said = flotilla.command(&["explain", "mine:v1"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&said.stderr).contains("'tag'"), "{said:?}");
+    let failed_output = flotilla.command(&["explain", "mine:v1"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&failed_output.stderr).contains("'tag'"), "{failed_output:?}");
 }
 
-/// What the door of the registry would decide, and why: the explanation is root's alone.
+/// When root asks, `explain --as` reports the access decision that the OCI API would make for a principal, and the
+/// reason.
 #[test]
-fn a_denial_is_explained_and_what_is_allowed_is_not_called_denied() {
+fn explain_reports_the_access_decision_for_each_principal() {
     let image = Image::oci(112, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     let robot = |name: &str, more: &[&str]| {
@@ -84,22 +86,22 @@ fn a_denial_is_explained_and_what_is_allowed_is_not_called_denied() {
     };
     robot("all", &[]);
     robot("some", &["--repositories", "own/*"]);
-    for (who, wanted) in [
+    for (principal_args, wanted) in [
         (&["all"][..], None),
         (&["anonymous"], None),
         (&["some"], Some("the principal may not pull from this repository")),
         (&["nobody"], Some("no such principal")),
         (&["anonymous", "--from", "203.0.113.9"], Some("anonymous callers are not served here")),
     ] {
-        // Nothing is held at first: a pull would have to import it.
-        let (code, explained) = explain(&flotilla, &[&[APP, "--as"], who].concat());
+        // The image is not cached yet, so the principal also needs permission to import it.
+        let (code, explained) = explain(&flotilla, &[&[APP, "--as"], principal_args].concat());
         let step = step(&explained, "DECISION");
         let (text, hint) = (step["text"].as_str().unwrap(), step["hint"].as_str());
         match wanted {
-            None => assert_eq!((code, step["outcome"].as_str()), (0, Some("OK")), "{who:?}: {step:#}"),
+            None => assert_eq!((code, step["outcome"].as_str()), (0, Some("OK")), "{principal_args:?}: {step:#}"),
             Some(wanted) => {
-                assert_eq!((code, step["outcome"].as_str()), (14, Some("FAILED")), "{who:?}: {step:#}");
-                assert!(text.contains(wanted) && hint.is_some(), "{who:?}: {step:#}");
+                assert_eq!((code, step["outcome"].as_str()), (14, Some("FAILED")), "{principal_args:?}: {step:#}");
+                assert!(text.contains(wanted) && hint.is_some(), "{principal_args:?}: {step:#}");
             }
         }
     }

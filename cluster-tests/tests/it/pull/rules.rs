@@ -1,4 +1,5 @@
-//! From a name to an upstream: longest prefix, `ROOT`, upstream prefixes, and the tag's freshness.
+//! Tests how cache rules map a name to an upstream (longest prefix, `ROOT`, upstream prefixes), and when tags are
+//! revalidated.
 
 use cluster_tests::{
     Image, Upstream,
@@ -8,19 +9,21 @@ use cluster_tests::{
 };
 use serde_json::json;
 
-use crate::support::common::{APP, DOCKER_HUB, SOON, before, client, create_rule, manifest_path, pull, status_of};
+use crate::support::common::{
+    APP, DOCKER_HUB, WAIT_TIMEOUT, client, create_rule, manifest_path, pull, server_with_hub, status_of,
+};
 
 #[test]
 fn a_new_rule_serves_at_once() {
     let hub = Upstream::start();
     let image = Image::oci(60, &[1000]);
     hub.put("library/nginx", "latest", &image);
-    let mut flotilla = before(&hub).arg("--no-default-rules").start();
+    let mut flotilla = server_with_hub(&hub).arg("--no-default-rules").start();
     let (aws, client) = (Aws::root(&flotilla), client(&flotilla));
     assert_eq!(status_of(&client, "/v2/my-docker-hub/library/nginx/manifests/latest"), (404, "NAME_UNKNOWN".into()));
     create_rule(&aws, "my-docker-hub", DOCKER_HUB);
     pull(&client, "my-docker-hub/library/nginx", "latest", &image);
-    // A blob is linked soon after its last byte has left; a server that has stopped in order has linked all.
+    // A blob's link is recorded shortly after its last byte is sent. A clean shutdown waits for all pending links.
     assert!(flotilla.terminate().success());
     flotilla.start_again();
     aws.ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "my-docker-hub"}));
@@ -34,24 +37,24 @@ fn the_longest_prefix_wins() {
     let (of_hub, of_quay) = (Image::oci(61, &[1000]), Image::oci(62, &[1000]));
     hub.put("library/app", "v", &of_hub);
     quay.put("org/app", "v", &of_quay);
-    let flotilla = before(&hub).upstream("quay.io", &quay).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).upstream("quay.io", &quay).arg("--no-default-rules").start();
     let (aws, client) = (Aws::root(&flotilla), client(&flotilla));
     create_rule(&aws, "mirror", DOCKER_HUB);
     create_rule(&aws, "mirror/quay", "quay.io");
     pull(&client, "mirror/library/app", "v", &of_hub);
     pull(&client, "mirror/quay/org/app", "v", &of_quay);
-    // A prefix ends where a part of the name ends.
+    // A prefix matches only whole path components.
     assert_eq!(client.get("/v2/mirrors/library/app/manifests/v").status, 404);
     assert_eq!(client.get("/v2/mirror/quay2/app/manifests/v").status, 404);
 }
 
 #[test]
-fn root_and_upstream_prefix_name_the_rest() {
+fn root_rules_and_upstream_prefixes_map_names() {
     let (hub, quay) = (Upstream::start(), Upstream::start());
     let (of_hub, of_quay) = (Image::oci(63, &[1000]), Image::oci(64, &[1000]));
     hub.put("library/app", "v", &of_hub);
     quay.put("org/team/app", "v", &of_quay);
-    let flotilla = before(&hub).upstream("quay.io", &quay).arg("--no-default-rules").start();
+    let flotilla = server_with_hub(&hub).upstream("quay.io", &quay).arg("--no-default-rules").start();
     let (aws, client) = (Aws::root(&flotilla), client(&flotilla));
     create_rule(&aws, "ROOT", DOCKER_HUB);
     let rule = json!({"ecrRepositoryPrefix": "tools", "upstreamRegistryUrl": "quay.io", "upstreamRepositoryPrefix": "org/team"});
@@ -67,67 +70,74 @@ fn root_and_upstream_prefix_name_the_rest() {
 }
 
 #[test]
-fn an_unchanged_tag_is_asked_for_with_head_and_a_moved_one_is_fetched() {
+fn an_unchanged_tag_costs_one_head_request_and_a_moved_tag_is_fetched() {
     let hub = Upstream::start();
     let (old, new) = (Image::oci(65, &[1000]), Image::oci(66, &[1000]));
     hub.put("library/app", "latest", &old);
-    let flotilla = before(&hub).arg("--tag-ttl-seconds").arg("0").start();
+    let flotilla = server_with_hub(&hub).arg("--tag-ttl-seconds").arg("0").start();
     let client = client(&flotilla);
     pull(&client, APP, "latest", &old);
     hub.forget_requests();
     pull(&client, APP, "latest", &old);
-    // What is held is not held back for long: on a busy machine the question comes after the answer.
-    wait_for("the tag to be validated", SOON, || hub.count("HEAD", "/manifests/latest") > 0);
+    // A cached tag waits only briefly for revalidation, so on a busy machine the HEAD request can come after the
+    // response.
+    wait_for("the tag to be validated", WAIT_TIMEOUT, || hub.count("HEAD", "/manifests/latest") > 0);
     assert_eq!(hub.requests().len(), 1, "an unchanged tag costs one HEAD: {:?}", hub.requests());
     hub.put("library/app", "latest", &new);
-    wait_for("the tag to move", SOON, || client.get(&manifest_path(APP, "latest")).body == new.manifest.bytes());
+    wait_for("the tag to move", WAIT_TIMEOUT, || {
+        client.get(&manifest_path(APP, "latest")).body == new.manifest.bytes()
+    });
     pull(&client, APP, "latest", &new);
     pull(&client, APP, old.digest(), &old);
 }
 
 #[test]
-fn a_fresh_tag_is_not_asked_for() {
+fn a_fresh_tag_is_revalidated_only_on_request() {
     let hub = Upstream::start();
     let (old, new) = (Image::oci(67, &[1000]), Image::oci(68, &[1000]));
     hub.put("library/app", "latest", &old);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     let client = client(&flotilla);
     pull(&client, APP, "latest", &old);
     hub.put("library/app", "latest", &new);
     hub.forget_requests();
     pull(&client, APP, "latest", &old);
     assert_eq!(hub.requests().len(), 0);
-    // Unless somebody wants to know now.
+    // An explicit refresh revalidates the tag even though it is fresh.
     flotilla.run(&["rule", "refresh", "docker-hub/library/app:latest"]);
-    wait_for("the forced refresh", SOON, || client.get(&manifest_path(APP, "latest")).body == new.manifest.bytes());
+    wait_for("the forced refresh", WAIT_TIMEOUT, || {
+        client.get(&manifest_path(APP, "latest")).body == new.manifest.bytes()
+    });
 }
 
 #[test]
-fn an_upstream_without_head_is_asked_with_get() {
+fn revalidation_falls_back_to_get_if_the_upstream_lacks_head() {
     let hub = Upstream::start();
     let (old, new) = (Image::oci(69, &[1000]), Image::oci(70, &[1000]));
     hub.put("library/app", "latest", &old);
     hub.fault(On::any().by("HEAD"), Times::Always, Fault::NoHead);
-    let flotilla = before(&hub).arg("--tag-ttl-seconds").arg("0").start();
+    let flotilla = server_with_hub(&hub).arg("--tag-ttl-seconds").arg("0").start();
     let client = client(&flotilla);
     pull(&client, APP, "latest", &old);
     hub.put("library/app", "latest", &new);
-    wait_for("the tag to move", SOON, || client.get(&manifest_path(APP, "latest")).body == new.manifest.bytes());
+    wait_for("the tag to move", WAIT_TIMEOUT, || {
+        client.get(&manifest_path(APP, "latest")).body == new.manifest.bytes()
+    });
 }
 
 #[test]
-fn what_is_unknown_is_remembered_for_seconds_only() {
+fn negative_results_are_cached_only_briefly() {
     let hub = Upstream::start();
     let image = Image::oci(71, &[1000]);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     let client = client(&flotilla);
     for _ in 0..20 {
         assert_eq!(client.get(&manifest_path(APP, "latest")).status, 404);
     }
-    let asked = hub.requests().iter().filter(|request| request.path.contains("/manifests/")).count();
-    assert!(asked <= 4, "twenty misses in a row asked upstream {asked} times");
+    let request_count = hub.requests().iter().filter(|request| request.path.contains("/manifests/")).count();
+    assert!(request_count <= 4, "twenty misses in a row asked upstream {request_count} times");
     hub.put("library/app", "latest", &image);
-    wait_for("the refusal to be forgotten", SOON, || client.get(&manifest_path(APP, "latest")).status == 200);
+    wait_for("the refusal to be forgotten", WAIT_TIMEOUT, || client.get(&manifest_path(APP, "latest")).status == 200);
     let names = Aws::root(&flotilla).ecr("DescribeRepositories", &json!({}));
     assert_eq!(names["repositories"].as_array().unwrap().len(), 1, "a miss makes no repository");
 }

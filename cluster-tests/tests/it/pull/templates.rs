@@ -1,9 +1,9 @@
-//! Repository creation templates in the pull-through scenario.
+//! Tests how repository creation templates apply to repositories that a pull creates.
 
 use cluster_tests::{Image, Upstream, aws::Aws};
 use serde_json::{Value, json};
 
-use crate::support::common::{APP, before, client, manifest_path, pull, status_of, with_image};
+use crate::support::common::{APP, client, manifest_path, pull, server_with_hub, status_of, with_image};
 
 const REPOSITORY_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":"*","Action":"ecr:BatchGetImage"}]}"#;
@@ -14,7 +14,7 @@ fn repository(aws: &Aws, name: &str) -> Value {
 }
 
 #[test]
-fn a_repository_made_by_a_pull_is_as_its_template_says() {
+fn a_repository_created_by_a_pull_gets_the_settings_of_its_template() {
     let image = Image::oci(90, &[1000]);
     let (_hub, flotilla) = with_image(&image);
     let aws = Aws::root(&flotilla);
@@ -25,7 +25,7 @@ fn a_repository_made_by_a_pull_is_as_its_template_says() {
             "encryptionConfiguration": {"encryptionType": "AES256"}, "repositoryPolicy": REPOSITORY_POLICY,
             "lifecyclePolicy": LIFECYCLE, "resourceTags": [{"Key": "team", "Value": "infra"}]}),
     );
-    // A longer prefix that is only for another scenario does not count.
+    // A template with a longer prefix is ignored if it does not apply to pull-through caching.
     aws.ecr(
         "CreateRepositoryCreationTemplate",
         &json!({"prefix": "docker-hub/library", "appliedFor": ["REPLICATION"]}),
@@ -54,7 +54,7 @@ fn without_a_template_a_repository_has_the_defaults() {
 fn an_immutable_tag_is_not_moved_by_revalidation_and_an_excluded_one_is() {
     let hub = Upstream::start();
     let (old, new) = (Image::oci(92, &[1000]), Image::oci(93, &[1000]));
-    let flotilla = before(&hub).arg("--tag-ttl-seconds").arg("0").start();
+    let flotilla = server_with_hub(&hub).arg("--tag-ttl-seconds").arg("0").start();
     let (aws, client) = (Aws::root(&flotilla), client(&flotilla));
     aws.ecr(
         "CreateRepositoryCreationTemplate",
@@ -66,13 +66,13 @@ fn an_immutable_tag_is_not_moved_by_revalidation_and_an_excluded_one_is() {
         pull(&client, APP, tag, &old);
         hub.put("library/app", tag, &new);
     }
-    cluster_tests::wait_for("the excluded tag to move", crate::support::common::SOON, || {
+    cluster_tests::wait_for("the excluded tag to move", crate::support::common::WAIT_TIMEOUT, || {
         client.get(&manifest_path(APP, "edge-1")).body == new.manifest.bytes()
     });
     for _ in 0..3 {
         pull(&client, APP, "v1", &old);
     }
-    // What upstream has now is still to be had, by its digest.
+    // The upstream's new image can still be pulled by digest.
     pull(&client, APP, new.digest(), &new);
     pull(&client, APP, "v1", &old);
 }

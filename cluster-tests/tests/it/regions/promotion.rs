@@ -1,5 +1,5 @@
-//! The region with most votes is lost, for good as it seems: the other one serves what it has, goes on as the page about it says,
-//! and whoever comes back joins it.
+//! Tests forced promotion after the region with the majority of voters is lost. The surviving region keeps serving, is
+//! promoted as `docs/disaster-recovery.md` describes, and readmits the lost nodes when they return.
 
 use std::{
     io,
@@ -19,135 +19,142 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::{
-    cluster::served,
-    common::{MIB, SOON, blob_path, manifest_path, whole},
-    damage::{intact_copies, taking_pushes, wait_for_copies},
+    cluster::assert_served,
+    common::{MIB, WAIT_TIMEOUT, assert_complete, blob_path, manifest_path},
+    damage::{intact_copies, start_accepting_pushes, wait_for_copies},
     push,
-    runbook::{command, typed},
+    runbook::{command, run_on_node},
 };
 
 const APP: &str = "own/app";
 const HOME: &str = "us-east-1";
-const FAR: &str = "eu-west-1";
-/// The nodes of the two.
+const REMOTE: &str = "eu-west-1";
+/// Indexes of the nodes in the lost region and in the surviving region.
 const LOST: [usize; 3] = [0, 1, 2];
-const LEFT: [usize; 2] = [3, 4];
+const SURVIVORS: [usize; 2] = [3, 4];
 
-/// Parts of the page.
-const GO_ON: &str = "Promote one that is left";
-const BRING_BACK: &str = "Bring back what is void";
+/// Section headings in `docs/disaster-recovery.md`.
+const PROMOTE_SECTION: &str = "Promote one that is left";
+const REPLAY_SECTION: &str = "Bring back what is void";
 
-/// Those that were lost are a majority of those that were: they would agree on things again (invariant 15).
+/// The lost nodes are a majority of the old cluster, so they can elect a leader among themselves when they return. They
+/// must still end up joining the promoted cluster (invariant 15).
 #[test]
-fn a_region_goes_on_without_the_one_with_most_votes_and_all_others_join_it() {
-    let mut cluster = Builder::new(crate::FLOTILLA, 5).regions(&[HOME, HOME, HOME, FAR, FAR]).start();
+fn a_minority_region_is_promoted_and_the_lost_nodes_rejoin_it() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 5).regions(&[HOME, HOME, HOME, REMOTE, REMOTE]).start();
     let template = json!({"prefix": "ROOT", "appliedFor": ["CREATE_ON_PUSH"]});
     cluster.aws(0).ecr("CreateRepositoryCreationTemplate", &template);
-    let destination = json!({"region": FAR, "registryId": "000000000000"});
+    let destination = json!({"region": REMOTE, "registryId": "000000000000"});
     let rules = json!({"replicationConfiguration": {"rules": [{"destinations": [destination]}]}});
     cluster.aws(0).ecr("PutReplicationConfiguration", &rules);
     let [early, late, void] = [810, 811, 812].map(|seed| Image::oci(seed, &[MIB]));
     push(&push::root(&cluster, 0), "early", &early);
-    wait_for("the other region to have everything", SOON, || {
+    wait_for("the other region to have everything", WAIT_TIMEOUT, || {
         let status = cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}));
         let mut regions = status["regions"].as_array().into_iter().flatten();
-        status["hasLeader"] == true && regions.any(|region| region["region"] == FAR && region["safe"] == true)
+        status["hasLeader"] == true && regions.any(|region| region["region"] == REMOTE && region["safe"] == true)
     });
 
-    let look = command(GO_ON, "flotilla admin --data /var/lib/flotilla dr status");
-    // Nobody can be asked here.
-    let promote = command(GO_ON, "flotilla dr promote") + " --yes";
-    let near = LEFT.map(|node| cluster.client(node));
-    let first = while_it_is_pulled(&near, "early", &early, || {
+    let status_command = command(PROMOTE_SECTION, "flotilla admin --data /var/lib/flotilla dr status");
+    // Add `--yes`, because a test cannot answer the confirmation prompt.
+    let promote = command(PROMOTE_SECTION, "flotilla dr promote") + " --yes";
+    let near = SURVIVORS.map(|node| cluster.client(node));
+    let first = while_pulling(&near, "early", &early, || {
         LOST.iter().for_each(|node| cluster.kill(*node));
-        near.iter().for_each(|node| served(node, APP, "early", &early));
-        wait_for("nobody to have a majority", SOON, || {
-            typed(&cluster, LEFT[0], &look).is_ok_and(|said| said.contains("none that has a majority"))
+        near.iter().for_each(|node| assert_served(node, APP, "early", &early));
+        wait_for("nobody to have a majority", WAIT_TIMEOUT, || {
+            run_on_node(&cluster, SURVIVORS[0], &status_command)
+                .is_ok_and(|printed| printed.contains("none that has a majority"))
         });
-        // Whoever has the longer log may; for some seconds the others count as away only.
-        let goes_on = || LEFT.into_iter().find(|node| typed(&cluster, *node, &promote).is_ok());
-        let first = wait_for_some("one of them to go on", SOON, goes_on);
+        // Only the node with the longest log can be promoted, so try both. Retry, because promotion is refused for a
+        // few seconds after the other nodes die.
+        let try_promote = || SURVIVORS.into_iter().find(|node| run_on_node(&cluster, *node, &promote).is_ok());
+        let first = wait_for_some("one of them to go on", WAIT_TIMEOUT, try_promote);
         let root = push::root(&cluster, first);
-        served(&root, APP, "early", &early);
+        assert_served(&root, APP, "early", &early);
         push(&root, "late", &late);
-        served(&root, APP, "late", &late);
+        assert_served(&root, APP, "late", &late);
         first
     });
-    let again = typed(&cluster, first, &promote).expect_err("it has a leader");
+    let again = run_on_node(&cluster, first, &promote).expect_err("it has a leader");
     assert!(again.contains("nothing has to be promoted"), "{again}");
 
     push_on_the_lost_side(&mut cluster, &void);
-    for node in LOST.into_iter().chain(LEFT) {
-        // They are told every 15 s, and begin anew.
-        wait_for("all to be where the one went on", 2 * SOON, || epoch(&cluster, node) == Some(2));
+    for node in LOST.into_iter().chain(SURVIVORS) {
+        // The leader notifies lost nodes of the promotion every 15 s. They then rejoin under new ids.
+        wait_for("all to be where the one went on", 2 * WAIT_TIMEOUT, || epoch(&cluster, node) == Some(2));
     }
-    cluster.wait_until_whole();
-    let list = command(GO_ON, "flotilla admin --data /var/lib/flotilla node list");
-    wait_for("the page's list of nodes", SOON, || {
-        typed(&cluster, first, &list).is_ok_and(|said| said.matches(" active").count() == 5)
+    cluster.wait_until_healthy();
+    let list = command(PROMOTE_SECTION, "flotilla admin --data /var/lib/flotilla node list");
+    wait_for("the page's list of nodes", WAIT_TIMEOUT, || {
+        run_on_node(&cluster, first, &list).is_ok_and(|printed| printed.matches(" active").count() == 5)
     });
-    wait_for("a leader, on the page's way to see it", SOON, || {
-        let said = typed(&cluster, first, &look).unwrap_or_default();
-        fact(&said, "epoch") == Some("2") && fact(&said, "leader") == Some("yes")
+    wait_for("a leader, on the page's way to see it", WAIT_TIMEOUT, || {
+        let printed = run_on_node(&cluster, first, &status_command).unwrap_or_default();
+        field_value(&printed, "epoch") == Some("2") && field_value(&printed, "leader") == Some("yes")
     });
     for node in 0..5 {
         let root = push::root(&cluster, node);
-        served(&root, APP, "early", &early);
-        served(&root, APP, "late", &late);
+        assert_served(&root, APP, "early", &early);
+        assert_served(&root, APP, "late", &late);
     }
-    let divergence = command(BRING_BACK, "flotilla dr divergence") + " --json";
+    let divergence = command(REPLAY_SECTION, "flotilla dr divergence") + " --json";
     for node in LOST {
-        let listed = typed(&cluster, node, &divergence).expect("a log that was put aside");
+        let listed = run_on_node(&cluster, node, &divergence).expect("a log that was put aside");
         let listed: Value = serde_json::from_str(&listed).expect("JSON");
         let log = &listed["logs"][0];
         assert_eq!((&log["reason"], &log["promotion"]["clusterEpoch"]), (&json!("PROMOTION"), &json!(2)), "{listed}");
         let is_void = |change: &Value| change["resource"] == "repository/own/app:void" && change["digest"].is_string();
         assert!(log["changes"].as_array().is_some_and(|changes| changes.iter().any(is_void)), "{listed}");
     }
-    // Its layers lie on two of the three that came back, and maybe not on this one.
+    // The image's layers are on two of the three returned nodes, but not necessarily on the node that runs the replay.
     let [first_back, .., last_back] = LOST;
     let replay = "flotilla dr divergence --data /var/lib/flotilla --replay";
-    let replay = command(BRING_BACK, replay).replace("team/app:v7", "own/app:void");
-    wait_for("the void image to be pushed again", SOON, || typed(&cluster, last_back, &replay).is_ok());
+    let replay = command(REPLAY_SECTION, replay).replace("team/app:v7", "own/app:void");
+    wait_for("the void image to be pushed again", WAIT_TIMEOUT, || run_on_node(&cluster, last_back, &replay).is_ok());
     for node in [first_back, first] {
-        served(&push::root(&cluster, node), APP, "void", &void);
+        assert_served(&push::root(&cluster, node), APP, "void", &void);
     }
 }
 
-/// The other node that is left restarts and joins under a new id. The layers that only it holds are not lost meanwhile.
+/// After a promotion, the other surviving node restarts and rejoins under a new id. A layer that only this node has
+/// must not be reported as lost in the meantime.
 #[test]
 fn right_after_a_promotion_a_pull_waits_for_the_node_that_has_the_layer() {
-    let mut cluster = taking_pushes(Builder::new(crate::FLOTILLA, 4));
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 4));
     let image = Image::oci(815, &[500; 40]);
     push(&push::root(&cluster, 0), "early", &image);
     image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
     let seen = cluster.nodes_seen_by(0).unwrap();
     let votes =
         |node: &usize| seen.iter().any(|seen| seen["nodeName"] == cluster.name(*node) && seen["role"] != "LEARNER");
-    // The founder is among them. It took the push, so it alone has every layer.
+    // The two killed voters include the founder, which handled the push and is the only node with every layer.
     let lost: Vec<usize> = (0..4).filter(votes).take(2).collect();
     lost.iter().for_each(|node| cluster.kill(*node));
-    let left = || (0..4).filter(|node| !lost.contains(node));
-    let names: Vec<&str> = left().map(|node| cluster.name(node)).collect();
+    let survivors = || (0..4).filter(|node| !lost.contains(node));
+    let names: Vec<&str> = survivors().map(|node| cluster.name(node)).collect();
     let promote = format!("flotilla dr promote --yes --nodes {} --data /var/lib/flotilla", names.join(","));
-    let promoted = wait_for_some("a promotion", SOON, || left().find(|node| typed(&cluster, *node, &promote).is_ok()));
+    let promoted = wait_for_some("a promotion", WAIT_TIMEOUT, || {
+        survivors().find(|node| run_on_node(&cluster, *node, &promote).is_ok())
+    });
 
     let elsewhere = image.layers().iter().find(|layer| !intact_copies(&cluster, layer).contains(&promoted));
     let layer = elsewhere.expect("a layer that the promoted node lacks");
-    whole(&push::root(&cluster, promoted).fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&push::root(&cluster, promoted).fetch(&blob_path(APP, layer), &[]), layer);
 }
 
-/// A node that stops gives load balancers and clients time, here an hour each. Nobody can change anything meanwhile.
+/// A normal shutdown waits for load balancers and clients, here for an hour each. The restart during a promotion must
+/// skip those waits, because the cluster accepts no writes until it is done.
 #[test]
 fn a_promoted_node_waits_for_no_client_and_refuses_no_connection() {
-    let patient = "drain_delay_seconds = 3600\ndrain_timeout_seconds = 3600";
-    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&[HOME, FAR]).http(patient).start();
+    let long_drain = "drain_delay_seconds = 3600\ndrain_timeout_seconds = 3600";
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&[HOME, REMOTE]).http(long_drain).start();
     cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": APP}));
-    // More than sockets hold.
+    // The layer is larger than the socket buffers, so the response stalls when the client stops reading.
     let image = Image::oci(813, &[32 * MIB]);
     push(&push::root(&cluster, 0), "early", &image);
     let far = cluster.client(1);
-    served(&far, APP, "early", &image);
+    assert_served(&far, APP, "early", &image);
     let mut stalled = far.connect().unwrap();
     assert_eq!(stalled.send("GET", &blob_path(APP, &image.layers()[0]), &[], b"").unwrap().status, 200);
     cluster.kill(0);
@@ -155,13 +162,15 @@ fn a_promoted_node_waits_for_no_client_and_refuses_no_connection() {
     let promote = "flotilla dr promote --yes --data /var/lib/flotilla";
     thread::scope(|scope| {
         let promotion = scope.spawn(|| {
-            // On a busy machine the command's own answer may be among what is cut.
-            let is_promoted = || typed(&cluster, 1, promote).is_ok() || epoch(&cluster, 1) == Some(2);
-            wait_for("the node to be promoted", SOON, is_promoted);
+            // Also accept the new epoch as success, because on a busy machine the restart can cut off the command's
+            // response.
+            let is_promoted = || run_on_node(&cluster, 1, promote).is_ok() || epoch(&cluster, 1) == Some(2);
+            wait_for("the node to be promoted", WAIT_TIMEOUT, is_promoted);
         });
-        // Without a pause: the process is replaced within milliseconds.
+        // Poll without sleeping, because replacing the process takes only milliseconds.
         while !promotion.is_finished() {
-            // One that was accepted may be closed before its request, as all that are idle are.
+            // The restart may close an accepted connection before its request is read, but must never refuse a
+            // connection.
             match far.try_request("GET", &manifest_path(APP, "early"), &[], b"") {
                 Ok(answer) => assert_eq!(answer.status, 200, "{}", answer.text()),
                 Err(error) => assert_ne!(error.kind(), io::ErrorKind::ConnectionRefused),
@@ -169,16 +178,17 @@ fn a_promoted_node_waits_for_no_client_and_refuses_no_connection() {
         }
     });
     push(&push::root(&cluster, 1), "late", &Image::oci(814, &[1000]));
-    served(&far, APP, "early", &image);
+    assert_served(&far, APP, "early", &image);
 }
 
-/// One client pulls the image again and again, from before `work` until after it. It goes to the next node where one does not
-/// answer to the end, or says that it begins anew. All else that it gets must be right, and it never waits for long.
+/// Runs `work` while a client pulls the image in a loop, starting before `work` and ending after it. The client
+/// switches to the next node after an incomplete response or a 503. Every other response must be correct, and some node
+/// must answer within `SOON`.
 #[track_caller]
-fn while_it_is_pulled<T>(nodes: &[Client], tag: &str, image: &Image, work: impl FnOnce() -> T) -> T {
+fn while_pulling<T>(nodes: &[Client], tag: &str, image: &Image, work: impl FnOnce() -> T) -> T {
     let (pulls, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
     let pull = || {
-        let mut nodes = nodes.iter().cloned().map(|node| node.patient(Duration::from_secs(5))).cycle();
+        let mut nodes = nodes.iter().cloned().map(|node| node.with_timeout(Duration::from_secs(5))).cycle();
         let mut node = nodes.next().expect("there are nodes");
         let blobs = image.blobs.iter().map(|blob| (blob_path(APP, blob), blob));
         let contents: Vec<_> = [(manifest_path(APP, tag), &image.manifest)].into_iter().chain(blobs).collect();
@@ -188,16 +198,16 @@ fn while_it_is_pulled<T>(nodes: &[Client], tag: &str, image: &Image, work: impl 
                 loop {
                     let fetched = node.fetch(path, &[]);
                     if fetched.complete && fetched.status != 503 {
-                        whole(&fetched, content);
+                        assert_complete(&fetched, content);
                         break;
                     }
-                    assert!(begun.elapsed() < SOON, "no node that is left serves {path}: {fetched:?}");
+                    assert!(begun.elapsed() < WAIT_TIMEOUT, "no node that is left serves {path}: {fetched:?}");
                     node = nodes.next().expect("they are asked in turn");
                     thread::sleep(Duration::from_millis(20));
                 }
             }
             pulls.fetch_add(1, Ordering::Relaxed);
-            // The nodes have other things to do on a small machine.
+            // Leave some CPU time for the nodes on a small machine.
             thread::sleep(Duration::from_millis(50));
         }
     };
@@ -205,11 +215,11 @@ fn while_it_is_pulled<T>(nodes: &[Client], tag: &str, image: &Image, work: impl 
         let pulling = scope.spawn(pull);
         let one_more = || {
             let before = pulls.load(Ordering::Relaxed);
-            // One that was begun before may be among them.
-            wait_for("pulls", 2 * SOON, || pulls.load(Ordering::Relaxed) > before + 1 || pulling.is_finished());
+            // Wait for two more pulls, because the first may have started before this call.
+            wait_for("pulls", 2 * WAIT_TIMEOUT, || pulls.load(Ordering::Relaxed) > before + 1 || pulling.is_finished());
             assert!(!pulling.is_finished(), "the client says above what it got");
         };
-        // The scope waits for the client also when the work failed.
+        // Catch a panic in `work`, so that the client thread is stopped. Otherwise the scope would wait for it forever.
         let worked = catch_unwind(AssertUnwindSafe(|| {
             one_more();
             let done = work();
@@ -224,74 +234,76 @@ fn while_it_is_pulled<T>(nodes: &[Client], tag: &str, image: &Image, work: impl 
     })
 }
 
-/// While nobody hears the one that went on, the lost ones agree with each other, and take what is void.
+/// Freezes the surviving nodes and restarts the lost ones. Unaware of the promotion, these elect a leader and accept a
+/// push that the promoted cluster never sees.
 fn push_on_the_lost_side(cluster: &mut Cluster, image: &Image) {
-    LEFT.iter().for_each(|node| cluster.freeze(*node));
+    SURVIVORS.iter().for_each(|node| cluster.freeze(*node));
     for node in LOST {
         cluster.restart(node);
     }
-    wait_for("a leader, and those that are left to count as away", SOON, || {
+    wait_for("a leader, and those that are left to count as away", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(LOST[0]).unwrap_or_default();
         let away = seen.iter().filter(|node| node["suspect"] == true).count();
-        away == LEFT.len() && cluster.leader_seen_by(LOST[0]).is_some()
+        away == SURVIVORS.len() && cluster.leader_seen_by(LOST[0]).is_some()
     });
     let root = push::root(cluster, LOST[0]);
-    // As a client that tries again, whoever leads meanwhile.
-    wait_for("the push to be taken", SOON, || push::try_image(&root, APP, "void", image));
-    LEFT.iter().for_each(|node| cluster.thaw(*node));
+    // Retry as a real client would, because the leader may still change.
+    wait_for("the push to be taken", WAIT_TIMEOUT, || push::try_image(&root, APP, "void", image));
+    SURVIVORS.iter().for_each(|node| cluster.thaw(*node));
 }
 
-/// What nodes tell the service manager of their machines.
+/// Listens on `socket` as systemd would, and returns a channel with the notifications that nodes send.
 fn service_manager(socket: &Path) -> mpsc::Receiver<String> {
     let socket = UnixDatagram::bind(socket).unwrap();
-    let (tell, told) = mpsc::channel();
+    let (sender, notifications) = mpsc::channel();
     thread::spawn(move || {
         let mut bytes = [0; 1024];
         while let Ok(len) = socket.recv(&mut bytes) {
-            if tell.send(String::from_utf8_lossy(&bytes[..len]).into_owned()).is_err() {
+            if sender.send(String::from_utf8_lossy(&bytes[..len]).into_owned()).is_err() {
                 return;
             }
         }
     });
-    told
+    notifications
 }
 
-/// Whoever promotes says nothing of the leader, and it is not off: its process stands still. The only one that votes, it would
-/// agree with itself on whatever a client sends it (invariant 15).
+/// With a lease, the operator does not have to confirm that the old leader is off. Here the leader is only frozen, and
+/// it is the only voter, so without the lease it would commit writes on its own after thawing (invariant 15).
 #[test]
-fn a_region_goes_on_by_its_lease_and_a_frozen_leader_acknowledges_nothing() {
+fn a_frozen_leader_acknowledges_nothing_after_a_lease_based_promotion() {
     let mut cluster = Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr", "dr"]).start();
     let folder = TempDir::new().unwrap();
     let socket = folder.path().join("notify");
-    let told = service_manager(&socket);
+    let notifications = service_manager(&socket);
     for _ in 0..2 {
         let token = cluster.token(&json!({}));
         let node = cluster.newcomer(&token).1.env("NOTIFY_SOCKET", &socket.display().to_string()).start();
         cluster.adopt(node);
     }
-    wait_for("both to take part", SOON, || {
+    wait_for("both to take part", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         seen.iter().filter(|node| node["state"] == "ACTIVE" && node["suspect"] != true).count() == 3
     });
     cluster.aws(0).flotilla("PutRecoverySettings", &json!({"fence": "LEASE", "leaseSeconds": 10}));
-    wait_for("a lease", SOON, || {
+    wait_for("a lease", WAIT_TIMEOUT, || {
         let status = cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}));
-        status["leaseLeftSeconds"].as_u64().is_some_and(|left| left > 0)
+        status["leaseLeftSeconds"].as_u64().is_some_and(|survivors| survivors > 0)
     });
 
     cluster.freeze(0);
-    // Each attempt waits for the end of the lease, and for who does not answer.
-    wait_for("one of them to go on", 3 * SOON, || {
+    // Allow extra time, because each attempt waits for the lease to expire and for the frozen node to time out.
+    wait_for("one of them to go on", 3 * WAIT_TIMEOUT, || {
         [1, 2]
             .into_iter()
-            .any(|node| typed(&cluster, node, "flotilla dr promote --region dr --data /var/lib/flotilla").is_ok())
+            .any(|node| run_on_node(&cluster, node, "flotilla dr promote --region dr --data /var/lib/flotilla").is_ok())
     });
-    // Both began, and one of them anew: told of a stop, a service manager would kill it a minute later.
+    // Expect three `READY=1` messages: one for each node's start and one for a restart. A restarting node must not send
+    // `STOPPING=1`, or systemd would kill it a minute later.
     let mut starts = 0;
     while starts < 3 {
-        let said = told.recv_timeout(SOON).expect("a node that is ready again");
-        assert!(!said.contains("STOPPING=1"), "{said}");
-        starts += usize::from(said.contains("READY=1"));
+        let printed = notifications.recv_timeout(WAIT_TIMEOUT).expect("a node that is ready again");
+        assert!(!printed.contains("STOPPING=1"), "{printed}");
+        starts += usize::from(printed.contains("READY=1"));
     }
     let (aws, void) = (cluster.aws(0), json!({"repositoryName": "own/void"}));
     thread::scope(|scope| {
@@ -302,9 +314,9 @@ fn a_region_goes_on_by_its_lease_and_a_frozen_leader_acknowledges_nothing() {
     });
 }
 
-/// What stands behind `name` in a line of its own.
-fn fact<'a>(said: &'a str, name: &str) -> Option<&'a str> {
-    said.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+/// Returns the rest of the first line of `printed` that starts with `name`.
+fn field_value<'a>(printed: &'a str, name: &str) -> Option<&'a str> {
+    printed.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
 fn epoch(cluster: &Cluster, node: usize) -> Option<u64> {

@@ -1,4 +1,5 @@
-//! What the scenarios of several nodes begin with: a hub, and a cluster in front of it that has a rule for it.
+//! Helpers for multi-node tests. Most of them start from a *hub*, a scripted upstream that stands in for Docker Hub,
+//! and a cluster with a cache rule for it.
 
 use std::{
     io,
@@ -15,28 +16,28 @@ use cluster_tests::{
     wait_for, wait_for_some,
 };
 
-use crate::support::common::{APP, DOCKER_HUB, MIB, SOON, blob_path, create_rule, manifest_path};
+use crate::support::common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, blob_path, create_rule, manifest_path};
 
-/// A cluster whose Docker Hub is `hub`.
-pub fn in_front_of(hub: &Upstream, nodes: usize) -> Builder {
+/// Returns a builder for a cluster that uses `hub` as Docker Hub.
+pub fn cluster_with_hub(hub: &Upstream, nodes: usize) -> Builder {
     Builder::new(crate::FLOTILLA, nodes).upstream(DOCKER_HUB, hub)
 }
 
-/// A hub that holds `image` as `library/app:latest`, and a cluster that has the rule `docker-hub`.
+/// Starts a hub that has `image` as `library/app:latest`, and a cluster with the cache rule `docker-hub`.
 #[track_caller]
 pub fn with_image(image: &Image, nodes: usize) -> (Upstream, Cluster) {
-    started(image, |hub| in_front_of(hub, nodes))
+    start_with_image(image, |hub| cluster_with_hub(hub, nodes))
 }
 
-/// As [`with_image`], with a network between the nodes that can be bent.
+/// Like [`with_image`], but with a shaper between the nodes for injecting network faults.
 #[track_caller]
 pub fn shaped_with_image(image: &Image, nodes: usize, seed: u64) -> (Upstream, Cluster) {
-    started(image, |hub| in_front_of(hub, nodes).shaped(seed))
+    start_with_image(image, |hub| cluster_with_hub(hub, nodes).shaped(seed))
 }
 
-/// A hub that holds `image` as `library/app:latest`, and the cluster of `builder`, which has the rule `docker-hub`.
+/// Like [`with_image`], but `builder` configures the cluster.
 #[track_caller]
-pub fn started(image: &Image, builder: impl FnOnce(&Upstream) -> Builder) -> (Upstream, Cluster) {
+pub fn start_with_image(image: &Image, builder: impl FnOnce(&Upstream) -> Builder) -> (Upstream, Cluster) {
     let hub = Upstream::start();
     hub.put("library/app", "latest", image);
     let cluster = builder(&hub).start();
@@ -44,24 +45,27 @@ pub fn started(image: &Image, builder: impl FnOnce(&Upstream) -> Builder) -> (Up
     (hub, cluster)
 }
 
-/// Waits until what was pulled through these nodes is in the replicated state: then each node knows of it, whoever is lost.
+/// Waits until the pulls through these nodes are recorded in the replicated state, so that the records survive the loss
+/// of a node.
 #[track_caller]
-pub fn recorded(nodes: &[Client]) {
-    wait_for("pulls to be recorded", SOON, || {
+pub fn wait_until_recorded(nodes: &[Client]) {
+    wait_for("pulls to be recorded", WAIT_TIMEOUT, || {
         nodes.iter().all(|node| Metrics::of(node).sum("flotilla_pulls_unrecorded", &[]) == Some(0.0))
     });
 }
 
-/// As [`recorded`], of all nodes of the cluster.
+/// Like [`wait_until_recorded`], for all nodes of the cluster.
 #[track_caller]
-pub fn all_recorded(cluster: &Cluster) {
-    recorded(&(0..cluster.len()).map(|node| cluster.client(node)).collect::<Vec<_>>());
+pub fn wait_until_all_recorded(cluster: &Cluster) {
+    wait_until_recorded(&(0..cluster.len()).map(|node| cluster.client(node)).collect::<Vec<_>>());
 }
 
-/// Makes a change through a node. It returns when all nodes that live obey it; one that takes longer than a second, or that was
-/// not heard of late, is not waited for, which is counted, and which a test of what is promised must not mistake for a broken
-/// promise. Of a cluster whose nodes all live.
-pub fn changed<T>(cluster: &Cluster, node: usize, change: impl FnOnce(&Aws) -> T) -> T {
+/// Runs `change` through `node`, and returns once all nodes have applied it. All nodes must be running.
+///
+/// Normally the call itself waits for the other nodes. But it skips a node that is suspect or takes more than a second,
+/// which can happen on a busy machine. The metrics show when that happened, and this function then waits for the
+/// lagging nodes.
+pub fn change_and_wait<T>(cluster: &Cluster, node: usize, change: impl FnOnce(&Aws) -> T) -> T {
     let not_waited_for = || {
         let metrics = cluster.node(node).metrics();
         ["flotilla_visibility_timeouts_total", "flotilla_peer_suspects"].map(|name| metrics.sum(name, &[]))
@@ -70,7 +74,7 @@ pub fn changed<T>(cluster: &Cluster, node: usize, change: impl FnOnce(&Aws) -> T
     let done = change(&cluster.aws(node));
     let after = not_waited_for();
     if after != before || after[1] != Some(0.0) {
-        wait_for("the others to catch up", SOON, || {
+        wait_for("the others to catch up", WAIT_TIMEOUT, || {
             let seen = cluster.nodes_seen_by(node).unwrap_or_default();
             !seen.is_empty() && seen.iter().all(|node| node["appliedLag"] == 0)
         });
@@ -78,18 +82,21 @@ pub fn changed<T>(cluster: &Cluster, node: usize, change: impl FnOnce(&Aws) -> T
     done
 }
 
-/// All of the image comes from the node, to a client that tries again, as all do: who leads may be open for a moment.
+/// Asserts that `node` serves the image's manifest and blobs. Retries like a real client, because an election may be in
+/// progress.
 #[track_caller]
-pub fn served(node: &Client, repository: &str, tag: &str, image: &Image) {
+pub fn assert_served(node: &Client, repository: &str, tag: &str, image: &Image) {
     let path = manifest_path(repository, tag);
-    let answer = wait_for_some("the manifest", SOON, || Some(node.get(&path)).filter(|answer| answer.status == 200));
+    let answer =
+        wait_for_some("the manifest", WAIT_TIMEOUT, || Some(node.get(&path)).filter(|answer| answer.status == 200));
     assert!(answer.body == image.manifest.bytes(), "{}", answer.text());
     for blob in &image.blobs {
-        persistent(std::slice::from_ref(node), repository, blob, SOON).expect("a blob that the node has or can get");
+        download_with_retries(std::slice::from_ref(node), repository, blob, WAIT_TIMEOUT)
+            .expect("a blob that the node has or can get");
     }
 }
 
-/// The nodes on whose disks the blob lies.
+/// Returns the nodes that have the blob's file on disk.
 pub fn holders(cluster: &Cluster, blob: &Content) -> Vec<usize> {
     let name = blob.digest().replace(':', "-");
     let is_there = |node: &usize| {
@@ -99,17 +106,17 @@ pub fn holders(cluster: &Cluster, blob: &Content) -> Vec<usize> {
     (0..cluster.len()).filter(is_there).collect()
 }
 
-/// How often a node may have asked upstream though another one did: where the machine has no time for nodes to renew their
-/// leases, or to answer each other, they count that, and break no promise.
-pub fn excused(cluster: &Cluster) -> usize {
+/// Returns how many duplicate upstream fetches the metrics justify: one for each lost lease and each fill without a
+/// lease. Both can happen on an overloaded machine, and neither violates invariant 1.
+pub fn allowed_refetches(cluster: &Cluster) -> usize {
     let lost = cluster.sum("flotilla_lease_claims_total", &["result=\"lost\""]);
     (lost + cluster.sum("flotilla_fills_ungoverned_total", &[])) as usize
 }
 
-/// Upstream has sent the blob once, but for the rest of it to who is [`excused`].
+/// Asserts that the upstream sent the blob exactly once, apart from the [`allowed_refetches`].
 #[track_caller]
-pub fn sent_once(hub: &Upstream, cluster: &Cluster, blob: &Content) {
-    let excused = excused(cluster);
+pub fn assert_sent_once(hub: &Upstream, cluster: &Cluster, blob: &Content) {
+    let excused = allowed_refetches(cluster);
     let (gets, sent_bytes) = (hub.blob_gets(blob.digest()), hub.blob_bytes_sent(blob.digest()));
     if excused == 0 {
         assert_eq!((gets, sent_bytes), (1, blob.len()), "{:?}", hub.requests());
@@ -117,20 +124,25 @@ pub fn sent_once(hub: &Upstream, cluster: &Cluster, blob: &Content) {
     assert!(gets <= 1 + excused, "{excused} excuses for {:?}", hub.requests());
 }
 
-/// A client as containerd is one: goes on with a range where a body broke off, and asks the next address when one fails.
-/// The digest of all that came, and from how many answers it was put together.
+/// Downloads and verifies a blob as containerd does: it resumes a broken body with a `Range` request, and tries the
+/// next node after a failure. Returns the number of responses that the download needed.
 ///
 /// # Errors
-/// When `deadline` has passed.
-pub fn persistent(clients: &[Client], repository: &str, blob: &Content, deadline: Duration) -> io::Result<usize> {
-    watched(clients, repository, blob, deadline, &AtomicU64::new(0))
+/// Fails if the download takes longer than `deadline`.
+pub fn download_with_retries(
+    clients: &[Client],
+    repository: &str,
+    blob: &Content,
+    deadline: Duration,
+) -> io::Result<usize> {
+    download_with_progress(clients, repository, blob, deadline, &AtomicU64::new(0))
 }
 
-/// As [`persistent`], telling `got` how many bytes have come.
+/// Like [`download_with_retries`], and keeps the number of bytes received so far in `got`.
 ///
 /// # Errors
-/// As [`persistent`].
-pub fn watched(
+/// See [`download_with_retries`].
+pub fn download_with_progress(
     clients: &[Client],
     repository: &str,
     blob: &Content,
@@ -147,8 +159,8 @@ pub fn watched(
             let at = got.load(Ordering::Relaxed);
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{at} B after {deadline:?}")));
         }
-        let client = client.clone().patient(Duration::from_secs(5));
-        let _ = once(&client, &path, got, &mut answers, &mut buffer, &mut sum);
+        let client = client.clone().with_timeout(Duration::from_secs(5));
+        let _ = download_attempt(&client, &path, got, &mut answers, &mut buffer, &mut sum);
         if got.load(Ordering::Relaxed) == blob.len() {
             assert_eq!(sum.finalize(), blob.sum(), "wrong bytes");
             return Ok(answers);
@@ -158,7 +170,7 @@ pub fn watched(
     Err(io::Error::other("nobody to ask"))
 }
 
-fn once(
+fn download_attempt(
     client: &Client,
     path: &str,
     got: &AtomicU64,
@@ -185,8 +197,8 @@ fn once(
     }
 }
 
-/// Pulls over and over while `work` is done, each from its own node first and from the next ones when that one fails;
-/// returns how many were whole. A pull that no node serves in time fails the test.
+/// Runs `work` while three clients pull `images` in a loop, and returns the number of completed pulls. Each client
+/// starts at a different node and fails over to the others. The test fails if no node serves a pull in time.
 pub fn under_load(cluster: &mut Cluster, images: &[Image], work: impl FnOnce(&mut Cluster)) -> usize {
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
     let clients: Vec<Client> = (0..cluster.len()).map(|node| cluster.client(node)).collect();
@@ -201,16 +213,17 @@ pub fn under_load(cluster: &mut Cluster, images: &[Image], work: impl FnOnce(&mu
                         if stop.load(Ordering::Relaxed) {
                             return;
                         }
-                        manifest(&order, image);
+                        fetch_manifest(&order, image);
                         for blob in &image.blobs {
-                            persistent(&order, APP, blob, SOON).expect("a node that serves the blob");
+                            download_with_retries(&order, APP, blob, WAIT_TIMEOUT)
+                                .expect("a node that serves the blob");
                         }
                         done.fetch_add(1, Ordering::Relaxed);
                     }
                 })
             })
             .collect();
-        // The scope waits for the loads also when the work failed.
+        // Catch a panic so that the clients are always told to stop. Otherwise the scope would wait for them forever.
         let worked = catch_unwind(AssertUnwindSafe(|| work(cluster)));
         stop.store(true, Ordering::Relaxed);
         worked.unwrap_or_else(|why| resume_unwind(why));
@@ -219,24 +232,24 @@ pub fn under_load(cluster: &mut Cluster, images: &[Image], work: impl FnOnce(&mu
     done.load(Ordering::Relaxed)
 }
 
-/// By digest, from the first node that serves it.
-fn manifest(order: &[Client], image: &Image) {
+/// Fetches the image's manifest by digest from the first node that serves it, and verifies it.
+fn fetch_manifest(order: &[Client], image: &Image) {
     let begun = Instant::now();
     for client in order.iter().cycle() {
-        let client = client.clone().patient(Duration::from_secs(5));
+        let client = client.clone().with_timeout(Duration::from_secs(5));
         if let Ok(answer) = client.try_request("GET", &manifest_path(APP, image.digest()), &[], b"")
             && answer.status == 200
         {
             assert!(answer.body == image.manifest.bytes());
             return;
         }
-        assert!(begun.elapsed() < SOON, "no node serves the manifest");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no node serves the manifest");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Untagged, beside the one that the hub begins with.
-pub fn some_images(hub: &Upstream) -> Vec<Image> {
+/// Adds four untagged images to the hub's `library/app`, and returns them.
+pub fn add_untagged_images(hub: &Upstream) -> Vec<Image> {
     let images: Vec<Image> = (6500..6504).map(|seed| Image::oci(seed, &[2 * MIB, 1000])).collect();
     images.iter().for_each(|image| hub.put_untagged("library/app", image));
     images

@@ -1,4 +1,5 @@
-//! What most scenarios begin with: a hub, a server in front of it, and a pull that looks at every byte.
+//! Helpers for most tests: a *hub* (a scripted upstream that stands in for Docker Hub), a server that caches it, and a
+//! pull that verifies every byte.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -11,25 +12,25 @@ use cluster_tests::{
 use serde_json::json;
 
 pub const MIB: u64 = 1 << 20;
-/// Generous: it is for what ends, on a busy machine of two cores.
-pub const SOON: Duration = Duration::from_secs(120);
-/// The host that the default rule `docker-hub` stands for.
+/// How long to wait for a condition, generous enough for a busy two-core machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The upstream host of the default rule `docker-hub`.
 pub const DOCKER_HUB: &str = "registry-1.docker.io";
 
-/// A server whose Docker Hub is `hub`.
-pub fn before(hub: &Upstream) -> Builder {
+/// Returns a builder for a server that uses `hub` as Docker Hub.
+pub fn server_with_hub(hub: &Upstream) -> Builder {
     Builder::new(crate::FLOTILLA).upstream(DOCKER_HUB, hub)
 }
 
-/// A hub that holds `image` as `library/app:latest`, and a server in front of it.
+/// Starts a hub that has `image` as `library/app:latest`, and a server that caches the hub.
 pub fn with_image(image: &Image) -> (Upstream, Flotilla) {
     let hub = Upstream::start();
     hub.put("library/app", "latest", image);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     (hub, flotilla)
 }
 
-/// The repository of [`with_image`] as the server names it.
+/// The server's name for the repository of [`with_image`].
 pub const APP: &str = "docker-hub/library/app";
 
 pub fn manifest_path(repository: &str, reference: &str) -> String {
@@ -40,12 +41,12 @@ pub fn blob_path(repository: &str, content: &Content) -> String {
     format!("/v2/{repository}/blobs/{}", content.digest())
 }
 
-/// A client that takes every kind of manifest.
+/// Returns a client that accepts every manifest media type.
 pub fn client(flotilla: &Flotilla) -> Client {
     flotilla.client().with("Accept", ACCEPT_ALL)
 }
 
-/// Pulls `image` with all it names, and checks every byte.
+/// Pulls `image` with its blobs and child images, and verifies every byte.
 #[track_caller]
 pub fn pull(client: &Client, repository: &str, reference: &str, image: &Image) {
     let manifest = client.get(&manifest_path(repository, reference));
@@ -57,29 +58,30 @@ pub fn pull(client: &Client, repository: &str, reference: &str, image: &Image) {
         pull(client, repository, child.digest(), child);
     }
     for blob in &image.blobs {
-        whole(&client.fetch(&blob_path(repository, blob), &[]), blob);
+        assert_complete(&client.fetch(&blob_path(repository, blob), &[]), blob);
     }
 }
 
-/// The download is `content`, whole.
+/// Asserts that the download succeeded and equals `content`.
 #[track_caller]
-pub fn whole(fetched: &Fetched, content: &Content) {
+pub fn assert_complete(fetched: &Fetched, content: &Content) {
     assert_eq!(fetched.status, 200, "{fetched:?}");
     assert!(fetched.complete, "{fetched:?}");
     assert_eq!(fetched.received_bytes, content.len(), "{fetched:?}");
-    assert!(fetched.is(content), "wrong bytes: {fetched:?}");
+    assert!(fetched.matches(content), "wrong bytes: {fetched:?}");
 }
 
-/// The download did not pass for a whole blob: it failed, or broke off before its announced end.
+/// Asserts that the download failed or broke off, so that no client could mistake it for the complete blob.
 #[track_caller]
-pub fn not_whole(fetched: &Fetched, content: &Content) {
+pub fn assert_incomplete(fetched: &Fetched, content: &Content) {
     let passes = fetched.status == 200 && fetched.complete;
     assert!(!passes, "a wrong or missing blob of {} B was delivered as whole: {fetched:?}", content.len());
 }
 
-/// A shell script's lines that stand for `flotilla` where a page is typed as it is written: Docker Hub is at `hub`, and a machine
-/// that does something else, too, has more than the 15 s that `flotilla env` waits.
-pub fn typed_flotilla(hub: &str) -> String {
+/// Returns the body of a shell script that stands in for `flotilla` when a test runs commands from the documentation
+/// verbatim. The script points Docker Hub at `hub`. It also retries `flotilla env`, whose 15 s timeout is too short on
+/// a busy machine.
+pub fn flotilla_wrapper_script(hub: &str) -> String {
     let program = crate::FLOTILLA;
     format!(
         "case \"$1\" in\n\
@@ -90,18 +92,19 @@ pub fn typed_flotilla(hub: &str) -> String {
     )
 }
 
-/// A rule for another host, made through the API.
+/// Creates a pull-through cache rule for `host` through the API.
 pub fn create_rule(aws: &Aws, prefix: &str, host: &str) {
     aws.ecr("CreatePullThroughCacheRule", &json!({"ecrRepositoryPrefix": prefix, "upstreamRegistryUrl": host}));
 }
 
-/// One setting for all requests that follow: 404s must come from knowledge, so nothing is retried here.
+/// Returns the status and the OCI error code of one GET. It never retries, because even the first response must be
+/// correct.
 pub fn status_of(client: &Client, path: &str) -> (u16, String) {
     let response = client.get(path);
     (response.status, response.error_code())
 }
 
-/// Ends the clients even if the test fails, because their scope waits for them.
+/// Sets the stop flag on drop. Client threads then end even if the test panics, so their thread scope does not hang.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {

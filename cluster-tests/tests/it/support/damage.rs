@@ -1,4 +1,4 @@
-//! Damages the files of sealed blobs behind a node's back, and looks at them without asking the node.
+//! Damages and inspects blob files directly on disk, without the node's knowledge.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ use std::{
 use cluster_tests::{Cluster, Content, cluster::Builder, wait_for};
 use serde_json::json;
 
-use crate::support::common::SOON;
+use crate::support::common::WAIT_TIMEOUT;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Damage {
@@ -33,14 +33,14 @@ impl Damage {
     }
 }
 
-/// Returns where the blob lies in the data folder of a node once it is sealed.
-pub fn sealed_in(folder: &Path, blob: &Content) -> PathBuf {
+/// Returns the path of the complete blob's file in a node's data folder.
+pub fn blob_file_in(folder: &Path, blob: &Content) -> PathBuf {
     let hex = blob.digest().trim_start_matches("sha256:");
     folder.join(format!("blobs/sealed/{}/sha256-{hex}", &hex[..2]))
 }
 
-pub fn sealed(cluster: &Cluster, node: usize, blob: &Content) -> PathBuf {
-    sealed_in(cluster.node(node).folder(), blob)
+pub fn blob_file(cluster: &Cluster, node: usize, blob: &Content) -> PathBuf {
+    blob_file_in(cluster.node(node).folder(), blob)
 }
 
 /// Returns whether the file has the right bytes, or `None` if there is no file.
@@ -50,18 +50,18 @@ pub fn is_intact(file: &Path, blob: &Content) -> Option<bool> {
 
 /// Returns the nodes that have a good copy.
 pub fn intact_copies(cluster: &Cluster, blob: &Content) -> Vec<usize> {
-    (0..cluster.len()).filter(|node| is_intact(&sealed(cluster, *node, blob), blob) == Some(true)).collect()
+    (0..cluster.len()).filter(|node| is_intact(&blob_file(cluster, *node, blob), blob) == Some(true)).collect()
 }
 
 #[track_caller]
 pub fn wait_for_copies(cluster: &Cluster, blob: &Content, copies: usize) {
     let why = format!("{copies} good copies of {}", blob.digest());
-    wait_for(&why, SOON, || intact_copies(cluster, blob).len() >= copies);
+    wait_for(&why, WAIT_TIMEOUT, || intact_copies(cluster, blob).len() >= copies);
 }
 
-/// Starts the cluster, which creates a repository for whatever is pushed.
+/// Starts the cluster, with a template that creates a repository on the first push to it.
 #[track_caller]
-pub fn taking_pushes(builder: Builder) -> Cluster {
+pub fn start_accepting_pushes(builder: Builder) -> Cluster {
     let cluster = builder.start();
     let template = json!({"prefix": "ROOT", "appliedFor": ["CREATE_ON_PUSH"]});
     cluster.aws(0).ecr("CreateRepositoryCreationTemplate", &template);

@@ -1,33 +1,33 @@
-//! What `docs/disaster-recovery.md` has an operator type, typed as it stands there.
+//! Extracts commands from `docs/disaster-recovery.md` and runs them, so that tests follow the runbook literally.
 
 use std::{fs, path::Path};
 
 use cluster_tests::Cluster;
 
-/// The page's name for the folder of the node on whose machine one is.
-const FOLDER: &str = "/var/lib/flotilla";
+/// The data folder that the runbook's commands use. Tests replace it with the node's real folder.
+const RUNBOOK_DATA_DIR: &str = "/var/lib/flotilla";
 
-/// The first command in the part under the heading `part` that begins so, without the remark behind it.
+/// Returns the first command under the heading `heading` that starts with `prefix`, without its trailing shell comment.
 #[track_caller]
-pub fn command(part: &str, beginning: &str) -> String {
+pub fn command(heading: &str, prefix: &str) -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/disaster-recovery.md");
     let page = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-    let (_, text) = page.split_once(&format!("\n## {part}\n")).unwrap_or_else(|| panic!("no part '{part}'"));
+    let (_, text) = page.split_once(&format!("\n## {heading}\n")).unwrap_or_else(|| panic!("no part '{heading}'"));
     let text = text.split("\n## ").next().unwrap_or_default();
     let mut lines = text.lines().map(|line| line.trim_start().trim_start_matches("$ "));
-    let line = lines.find(|line| line.starts_with(beginning));
-    let line = line.unwrap_or_else(|| panic!("'{part}' has no command that begins with '{beginning}'"));
+    let line = lines.find(|line| line.starts_with(prefix));
+    let line = line.unwrap_or_else(|| panic!("'{heading}' has no command that begins with '{prefix}'"));
     line.split(" #").next().unwrap_or_default().trim_end().to_owned()
 }
 
-/// Types it on the machine of a node.
+/// Runs a runbook command against `node` and returns its standard output.
 ///
 /// # Errors
-/// What it says when it fails.
-pub fn typed(cluster: &Cluster, node: usize, command: &str) -> Result<String, String> {
+/// Returns the standard error output if the command fails.
+pub fn run_on_node(cluster: &Cluster, node: usize, command: &str) -> Result<String, String> {
     let node = cluster.node(node);
     let folder = node.folder().to_str().expect("a plain path");
-    let words = command.split_whitespace().skip(1).map(|word| if word == FOLDER { folder } else { word });
+    let words = command.split_whitespace().skip(1).map(|word| if word == RUNBOOK_DATA_DIR { folder } else { word });
     let output = node.command(&words.collect::<Vec<_>>()).output().expect("the binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }

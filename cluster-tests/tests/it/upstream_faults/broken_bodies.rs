@@ -1,4 +1,5 @@
-//! Bodies that break off, stall, crawl or lie: a client gets the right bytes or none that pass for them.
+//! Tests upstream bodies that are truncated, stalled, slow or corrupt. A client must get either the right bytes or a
+//! visible failure.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use cluster_tests::{
 };
 
 use crate::support::common::{
-    APP, MIB, SOON, before, blob_path, client, manifest_path, not_whole, pull, whole, with_image,
+    APP, MIB, WAIT_TIMEOUT, assert_complete, assert_incomplete, blob_path, client, manifest_path, pull,
+    server_with_hub, with_image,
 };
 
 #[test]
@@ -20,7 +22,7 @@ fn a_download_cut_at_forty_percent_is_resumed() {
         let layer = &image.layers()[0];
         let after_bytes = layer.len() * 2 / 5;
         hub.fault(On::blob(layer.digest()).by("GET"), Times::Once, Fault::CutBody { after_bytes, how });
-        whole(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+        assert_complete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
         let sent = hub.blob_bytes_sent(layer.digest());
         assert!(sent as f64 <= 1.05 * layer.len() as f64, "{how:?}: upstream sent {sent} for {}", layer.len());
         assert_eq!(hub.blob_gets(layer.digest()), 2);
@@ -28,12 +30,12 @@ fn a_download_cut_at_forty_percent_is_resumed() {
 }
 
 #[test]
-fn a_download_cut_again_and_again_goes_on_while_bytes_come() {
+fn a_repeatedly_cut_download_is_resumed_while_it_makes_progress() {
     let image = Image::oci(302, &[16 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let layer = &image.layers()[0];
     hub.fault(On::blob(layer.digest()).by("GET"), Times::N(6), Fault::CutBody { after_bytes: 2 * MIB, how: Cut::Fin });
-    whole(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
     assert_eq!(hub.blob_gets(layer.digest()), 7, "six cut downloads and the one that finishes");
     let sent = hub.blob_bytes_sent(layer.digest());
     assert!(sent <= layer.len() * 105 / 100, "each download resumes, but the upstream sent {sent} bytes");
@@ -46,7 +48,7 @@ fn an_upstream_without_ranges_is_read_again_from_the_start() {
     let layer = &image.layers()[0];
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Once, Fault::CutBody { after_bytes: 5 * MIB, how: Cut::Fin });
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::NoRange);
-    whole(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+    assert_complete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
     let requests = hub.requests();
     let downloads = requests.iter().filter(|request| request.method == "GET" && request.path.ends_with(layer.digest()));
     let downloads: Vec<_> = downloads.map(|request| (request.header("range").is_some(), request.status)).collect();
@@ -55,27 +57,27 @@ fn an_upstream_without_ranges_is_read_again_from_the_start() {
         [(false, 200), (true, 200)],
         "the node asks for the rest, and the upstream ignores the range"
     );
-    wait_for("the upstream to count both downloads", SOON, || {
+    wait_for("the upstream to count both downloads", WAIT_TIMEOUT, || {
         hub.blob_bytes_sent(layer.digest()) == 5 * MIB + layer.len()
     });
     pull(&client(&flotilla), APP, "latest", &image);
 }
 
-/// Both take longer than the time-out of a stall, and so they share it.
+/// Both cases take longer than the stall timeout, so they run in parallel in one test.
 #[test]
 fn a_stalled_body_is_cut_and_resumed_and_a_slow_one_is_not() {
     let image = Image::oci(304, &[8 * MIB, 3 * MIB / 2]);
     let (hub, flotilla) = with_image(&image);
     let [stalled, slow] = image.layers() else { panic!("two layers") };
     hub.fault(On::blob(stalled.digest()).by("GET"), Times::Once, Fault::Stall { after_bytes: 3 * MIB });
-    // Twelve seconds, a byte at a time, so to speak.
+    // At this rate the layer takes twelve seconds, but the upstream is never silent for long.
     let step = Fault::Trickle { step_bytes: 32 << 10, every: Duration::from_millis(250) };
     hub.fault(On::blob(slow.digest()).by("GET"), Times::Always, step);
     let client = client(&flotilla);
     std::thread::scope(|scope| {
         for layer in [stalled, slow] {
             let client = &client;
-            scope.spawn(move || whole(&client.fetch(&blob_path(APP, layer), &[]), layer));
+            scope.spawn(move || assert_complete(&client.fetch(&blob_path(APP, layer), &[]), layer));
         }
     });
     assert_eq!((hub.blob_gets(stalled.digest()), hub.blob_gets(slow.digest())), (2, 1));
@@ -83,13 +85,14 @@ fn a_stalled_body_is_cut_and_resumed_and_a_slow_one_is_not() {
 }
 
 #[test]
-fn the_head_of_a_miss_comes_at_once_while_upstream_trickles() {
+fn a_miss_sends_headers_immediately_while_the_upstream_is_slow() {
     let image = Image::oci(306, &[64 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let layer = &image.layers()[0];
     let client = client(&flotilla);
     client.get(&manifest_path(APP, "latest"));
-    // All that comes before the client's patience ends is 38 KiB: whoever gathers more first is too late.
+    // At this rate only 38 KiB arrive before the client times out, so a node that buffers more before responding fails
+    // the test.
     let step = Fault::Trickle { step_bytes: 64, every: Duration::from_millis(100) };
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, step);
     let mut connection = client.connect().unwrap();
@@ -97,42 +100,42 @@ fn the_head_of_a_miss_comes_at_once_while_upstream_trickles() {
     assert_eq!(head.status, 200);
     let length = head.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     assert_eq!(length.map(|(_, value)| value.clone()), Some(layer.len().to_string()));
-    // And the bytes follow as they come, not when a buffer is full.
+    // Body bytes are also forwarded as they arrive, without waiting for a buffer to fill.
     assert!(connection.read_body(&mut [0; 100]).unwrap() > 0);
 }
 
-/// One image, a lie per layer.
+/// Serves each layer of one image with a different kind of corruption.
 #[test]
-fn no_lie_of_upstream_ever_passes_for_the_blob() {
-    let lies = [Fault::WrongBytes, Fault::WrongLength(5), Fault::WrongLength(-5), Fault::Html];
+fn corrupt_upstream_data_is_never_served_as_the_blob() {
+    let corruptions = [Fault::WrongBytes, Fault::WrongLength(5), Fault::WrongLength(-5), Fault::Html];
     let image = Image::oci(307, &[3 * MIB; 4]);
     let (mut hub, mut flotilla) = with_image(&image);
     let client = client(&flotilla);
-    for (layer, lie) in image.layers().iter().zip(lies) {
-        hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, lie);
+    for (layer, corruption) in image.layers().iter().zip(corruptions) {
+        hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, corruption);
     }
     pull_manifest(&flotilla, &image);
     std::thread::scope(|scope| {
         for layer in image.layers() {
             for _ in 0..4 {
-                scope.spawn(|| not_whole(&client.fetch(&blob_path(APP, layer), &[]), layer));
+                scope.spawn(|| assert_incomplete(&client.fetch(&blob_path(APP, layer), &[]), layer));
             }
         }
     });
-    // Nothing of it was published: without the upstream there is nothing to serve.
+    // No corrupt blob was stored, so nothing can be served while the upstream is down.
     hub.off();
     for layer in image.layers() {
-        not_whole(&client.fetch(&blob_path(APP, layer), &[]), layer);
+        assert_incomplete(&client.fetch(&blob_path(APP, layer), &[]), layer);
     }
     hub.on();
     hub.heal();
-    // Who lied is left alone for a minute, as long as anybody remembers it.
+    // A node avoids an upstream for a minute after receiving corrupt data. Restart the node to clear that backoff.
     assert!(flotilla.terminate().success());
     flotilla.start_again();
     for layer in image.layers() {
-        wait_for("the right bytes once upstream is well", 2 * SOON, || {
+        wait_for("the right bytes once upstream is well", 2 * WAIT_TIMEOUT, || {
             let fetched = client.fetch(&blob_path(APP, layer), &[]);
-            fetched.status == 200 && fetched.is(layer)
+            fetched.status == 200 && fetched.matches(layer)
         });
     }
 }
@@ -142,8 +145,8 @@ fn pull_manifest(flotilla: &Flotilla, image: &Image) {
 }
 
 #[test]
-fn a_cut_response_ends_with_a_fin() {
-    // containerd resumes after a short body and gives up after a reset.
+fn an_aborted_response_ends_with_a_fin_instead_of_a_reset() {
+    // The distinction matters because containerd resumes after a short body but gives up after a TCP reset.
     let image = Image::oci(308, &[3 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let layer = &image.layers()[0];
@@ -166,7 +169,7 @@ fn a_cut_response_ends_with_a_fin() {
 }
 
 #[test]
-fn a_manifest_that_is_not_what_was_asked_for_is_refused() {
+fn a_corrupt_manifest_is_refused() {
     let image = Image::oci(309, &[1000]);
     for fault in [Fault::Html, Fault::WrongBytes, Fault::WrongLength(-3)] {
         let (hub, flotilla) = with_image(&image);
@@ -176,7 +179,7 @@ fn a_manifest_that_is_not_what_was_asked_for_is_refused() {
             assert!(answer.status >= 400 && !answer.error_code().is_empty(), "{fault:?} {reference}: {answer:?}");
         }
         hub.heal();
-        wait_for("the right manifest once upstream is well", SOON, || {
+        wait_for("the right manifest once upstream is well", WAIT_TIMEOUT, || {
             client(&flotilla).get(&manifest_path(APP, "latest")).status == 200
         });
         pull(&client(&flotilla), APP, "latest", &image);
@@ -184,18 +187,18 @@ fn a_manifest_that_is_not_what_was_asked_for_is_refused() {
 }
 
 #[test]
-fn blobs_behind_a_redirect_come_without_our_credentials_going_there() {
+fn blob_redirects_are_followed_without_forwarding_credentials() {
     let (hub, cdn) = (Upstream::with_auth(Auth::anonymous_tokens()), Upstream::start());
     let image = Image::oci(310, &[4 * MIB]);
     hub.put("library/app", "latest", &image);
     hub.redirect_blobs_to(&cdn);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     let layer = &image.layers()[0];
     cdn.fault(On::blob(layer.digest()).by("GET"), Times::Once, Fault::CutBody { after_bytes: MIB, how: Cut::Reset });
     pull(&client(&flotilla), APP, "latest", &image);
-    let asked = cdn.requests();
-    assert!(!asked.is_empty());
-    for request in asked {
+    let cdn_requests = cdn.requests();
+    assert!(!cdn_requests.is_empty());
+    for request in cdn_requests {
         assert_eq!(request.header("authorization"), None, "a credential went to another host");
     }
     let log = flotilla.log().join("\n");

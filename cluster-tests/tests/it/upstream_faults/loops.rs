@@ -1,4 +1,5 @@
-//! Upstreams that lead back: to the node itself, by way of something in front of it, or of another cache.
+//! Tests request loops: upstreams that lead back to the node directly, through a load balancer, or through other
+//! caches.
 
 use std::{
     fs, io,
@@ -10,9 +11,10 @@ use std::{
 use cluster_tests::{Flotilla, aws::Aws, process::Builder, wait_for};
 use tempfile::TempDir;
 
-use crate::support::common::{SOON, client, create_rule, manifest_path};
+use crate::support::common::{WAIT_TIMEOUT, client, create_rule, manifest_path};
 
-/// Stands in front of a node that is started later, as a balancer does. Its thread ends with the process.
+/// A TCP load balancer whose address is known before its target node starts. Its thread runs until the test process
+/// exits.
 struct Balancer {
     address: SocketAddr,
     to: Arc<Mutex<Option<SocketAddr>>>,
@@ -29,14 +31,14 @@ impl Balancer {
                 let (Ok(client), Some(to)) = (client, *target.lock().unwrap()) else { continue };
                 let Ok(server) = TcpStream::connect(to) else { continue };
                 let back = (server.try_clone().unwrap(), client.try_clone().unwrap());
-                thread::spawn(move || pass(client, server));
-                thread::spawn(move || pass(back.0, back.1));
+                thread::spawn(move || forward(client, server));
+                thread::spawn(move || forward(back.0, back.1));
             }
         });
         Self { address, to }
     }
 
-    fn lead_to(&self, flotilla: &Flotilla) {
+    fn set_target(&self, flotilla: &Flotilla) {
         *self.to.lock().unwrap() = Some(flotilla.client().address());
     }
 
@@ -45,46 +47,47 @@ impl Balancer {
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream) {
+fn forward(mut from: TcpStream, mut to: TcpStream) {
     let _ = io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Write);
 }
 
-/// A node that takes every name from `quay.io`, which is at `url`.
+/// Starts a node whose `ROOT` rule sends every name to `quay.io`, which is configured to be at `url`.
 fn node(url: &str) -> Flotilla {
     let flotilla = Builder::new(crate::FLOTILLA).upstream_url("quay.io", url).arg("--no-default-rules").start();
     create_rule(&Aws::root(&flotilla), "ROOT", "quay.io");
     flotilla
 }
 
-/// Requests that left for the upstream.
-fn sent(flotilla: &Flotilla) -> f64 {
+/// Returns the number of requests that the node has sent upstream.
+fn upstream_requests(flotilla: &Flotilla) -> f64 {
     flotilla.metrics().sum("flotilla_upstream_requests_total", &[]).unwrap_or_default()
 }
 
-/// It says so: a request that waits for itself is given up some day, and with another answer.
+/// Asserts that the request fails with 508 (Loop Detected). An undetected loop would also fail eventually, but by a
+/// timeout and with another status.
 #[track_caller]
-fn ends_as_a_circle(flotilla: &Flotilla, path: &str) {
+fn assert_loop_detected(flotilla: &Flotilla, path: &str) {
     let answer = client(flotilla).get(path);
     assert_eq!(answer.status, 508, "{}", answer.text());
     assert!(answer.text().contains("leads back"), "{}", answer.text());
 }
 
 #[test]
-fn caches_with_rules_for_each_other_answer_at_once_and_ask_each_other_once() {
+fn a_loop_through_three_caches_is_detected_after_one_round() {
     let balancers: Vec<_> = (0..3).map(|_| Balancer::start()).collect();
-    // The first leads to the second, that to the third, and the third to the first.
+    // Each node's upstream is the next node, and the last node's upstream is the first.
     let nodes: Vec<_> = (0..3).map(|nth| node(&balancers[(nth + 1) % 3].url())).collect();
     for (balancer, node) in balancers.iter().zip(&nodes) {
-        balancer.lead_to(node);
+        balancer.set_target(node);
     }
-    ends_as_a_circle(&nodes[0], &manifest_path("team/app", "v1"));
+    assert_loop_detected(&nodes[0], &manifest_path("team/app", "v1"));
     let digest = format!("sha256:{}", "0".repeat(64));
-    ends_as_a_circle(&nodes[0], &manifest_path("team/app", &digest));
-    ends_as_a_circle(&nodes[0], &format!("/v2/team/app/blobs/{digest}"));
+    assert_loop_detected(&nodes[0], &manifest_path("team/app", &digest));
+    assert_loop_detected(&nodes[0], &format!("/v2/team/app/blobs/{digest}"));
     for node in &nodes {
-        // Each pull costs a challenge, a token and the question itself, the first time.
-        assert!(sent(node) <= 9.0, "{}", sent(node));
+        // Each of the three pulls costs at most three requests: a challenge, a token and the actual request.
+        assert!(upstream_requests(node) <= 9.0, "{}", upstream_requests(node));
     }
     let refused = nodes[0].metrics().sum("flotilla_http_refused_total", &["reason=\"loop\""]);
     assert_eq!(refused, Some(3.0), "one for each pull, at the node that began");
@@ -94,10 +97,10 @@ fn caches_with_rules_for_each_other_answer_at_once_and_ask_each_other_once() {
 fn a_rule_that_leads_to_the_node_itself_is_refused() {
     let balancer = Balancer::start();
     let behind = node(&balancer.url());
-    balancer.lead_to(&behind);
-    ends_as_a_circle(&behind, &manifest_path("team/app", "v1"));
+    balancer.set_target(&behind);
+    assert_loop_detected(&behind, &manifest_path("team/app", "v1"));
 
-    // The port has to be known before the node is started.
+    // Next, point a node directly at its own address. The port must be chosen before the node starts.
     let address = cluster_tests::ports::free();
     let folder = TempDir::new().unwrap();
     let (data, file) = (folder.path().join("data"), folder.path().join("flotilla.toml"));
@@ -113,7 +116,7 @@ fn a_rule_that_leads_to_the_node_itself_is_refused() {
     assert_eq!(answer.status, 502, "{}", answer.text());
     assert_eq!(flotilla.metrics().sum("flotilla_upstream_blocked_total", &["reason=\"own\""]), Some(1.0));
     assert_eq!(flotilla.metrics().sum("flotilla_http_refused_total", &["reason=\"loop\""]).unwrap_or_default(), 0.0);
-    wait_for("the operator to be told", SOON, || {
+    wait_for("the operator to be told", WAIT_TIMEOUT, || {
         flotilla.log().iter().any(|line| line.contains("it leads back to this node"))
     });
 }

@@ -1,4 +1,4 @@
-//! Upstream trouble never fails a pull of what is held (design, invariant 4).
+//! Tests that an upstream failure never fails a pull of cached content (invariant 4).
 
 use std::time::{Duration, Instant};
 
@@ -8,21 +8,21 @@ use cluster_tests::{
     wait_for,
 };
 
-use crate::support::common::{APP, SOON, before, client, manifest_path, pull, status_of};
+use crate::support::common::{APP, WAIT_TIMEOUT, client, manifest_path, pull, server_with_hub, status_of};
 
-/// A hub with an index, pulled once by a server whose tags are stale at once.
-fn held() -> (Upstream, Flotilla, Image) {
+/// Starts an upstream and a node that has cached one multi-platform image. The node revalidates tags on every pull.
+fn with_cached_image() -> (Upstream, Flotilla, Image) {
     let hub = Upstream::start();
     let image = Image::index(vec![Image::oci(320, &[100_000]), Image::oci_for("arm64", 321, &[100_000])]);
     hub.put("library/app", "latest", &image);
-    let flotilla = before(&hub).arg("--tag-ttl-seconds").arg("0").start();
+    let flotilla = server_with_hub(&hub).arg("--tag-ttl-seconds").arg("0").start();
     pull(&client(&flotilla), APP, "latest", &image);
     (hub, flotilla, image)
 }
 
 #[test]
-fn with_upstream_gone_everything_held_still_pulls() {
-    let (mut hub, flotilla, image) = held();
+fn cached_images_are_served_when_the_upstream_is_down() {
+    let (mut hub, flotilla, image) = with_cached_image();
     hub.off();
     for _ in 0..3 {
         let start = Instant::now();
@@ -41,15 +41,15 @@ fn with_upstream_gone_everything_held_still_pulls() {
     let new = Image::oci(322, &[1000]);
     hub.put("library/app", "latest", &new);
     wait_for("the new image once upstream is back", Duration::from_secs(60), || {
-        // What failed a moment ago is not asked for again at once, unless somebody insists.
+        // After a failure the node backs off from the upstream, so force a refresh.
         let _ = flotilla.command(&["rule", "refresh", "docker-hub/library/app:latest"]).output();
         client(&flotilla).get(&manifest_path(APP, "latest")).body == new.manifest.bytes()
     });
 }
 
 #[test]
-fn with_upstream_gone_held_content_pulls_after_a_restart_too() {
-    let (mut hub, mut flotilla, image) = held();
+fn cached_images_are_served_after_a_restart_when_the_upstream_is_down() {
+    let (mut hub, mut flotilla, image) = with_cached_image();
     hub.off();
     assert!(flotilla.terminate().success());
     flotilla.start_again();
@@ -57,7 +57,7 @@ fn with_upstream_gone_held_content_pulls_after_a_restart_too() {
 }
 
 #[test]
-fn every_kind_of_refusal_serves_what_is_held() {
+fn cached_images_are_served_despite_every_kind_of_upstream_error() {
     for fault in [
         Fault::too_many(3600),
         Fault::status(401),
@@ -68,7 +68,7 @@ fn every_kind_of_refusal_serves_what_is_held() {
         Fault::HangUp,
         Fault::Html,
     ] {
-        let (hub, flotilla, image) = held();
+        let (hub, flotilla, image) = with_cached_image();
         hub.fault(On::any(), Times::Always, fault.clone());
         let start = Instant::now();
         pull(&client(&flotilla), APP, "latest", &image);
@@ -77,8 +77,8 @@ fn every_kind_of_refusal_serves_what_is_held() {
 }
 
 #[test]
-fn a_silent_upstream_does_not_hold_up_what_is_held() {
-    let (hub, flotilla, image) = held();
+fn a_hanging_upstream_does_not_block_cached_images() {
+    let (hub, flotilla, image) = with_cached_image();
     hub.fault(On::any(), Times::Always, Fault::DelayHead(Duration::from_secs(600)));
     let start = Instant::now();
     pull(&client(&flotilla), APP, "latest", &image);
@@ -86,8 +86,8 @@ fn a_silent_upstream_does_not_hold_up_what_is_held() {
 }
 
 #[test]
-fn a_throttled_miss_is_told_so_and_upstream_is_left_alone() {
-    let (hub, flotilla, _image) = held();
+fn upstream_throttling_is_passed_to_the_client_and_retry_after_is_respected() {
+    let (hub, flotilla, _image) = with_cached_image();
     hub.put("library/new", "latest", &Image::oci(323, &[10]));
     hub.fault(On::any(), Times::Always, Fault::too_many(30));
     hub.forget_requests();
@@ -98,13 +98,13 @@ fn a_throttled_miss_is_told_so_and_upstream_is_left_alone() {
     assert!([429, 503].contains(&last.status), "{}", last.status);
     assert_eq!(last.error_code(), "TOOMANYREQUESTS", "{}", last.text());
     assert!(last.header("retry-after").is_some());
-    let asked = hub.requests().len();
-    assert!(asked <= 4, "Retry-After was 30 s, and upstream was asked {asked} times");
+    let request_count = hub.requests().len();
+    assert!(request_count <= 4, "Retry-After was 30 s, and upstream was asked {request_count} times");
 }
 
 #[test]
-fn a_tag_deleted_upstream_keeps_serving() {
-    let (hub, flotilla, image) = held();
+fn a_tag_deleted_upstream_is_still_served() {
+    let (hub, flotilla, image) = with_cached_image();
     hub.untag("library/app", "latest");
     for _ in 0..3 {
         pull(&client(&flotilla), APP, "latest", &image);
@@ -113,14 +113,14 @@ fn a_tag_deleted_upstream_keeps_serving() {
 }
 
 #[test]
-fn an_expired_token_is_renewed_whatever_upstream_calls_it() {
+fn an_expired_token_is_renewed_after_400_401_or_403() {
     for expired_status in [400, 401, 403] {
         let auth = Auth::Bearer { login: None, expires_in_seconds: 3600, expired_status };
         let hub = Upstream::with_auth(auth);
         let (one, two) = (Image::oci(324, &[1000]), Image::oci(325, &[1000]));
         hub.put("library/app", "one", &one);
         hub.put("library/app", "two", &two);
-        let flotilla = before(&hub).start();
+        let flotilla = server_with_hub(&hub).start();
         pull(&client(&flotilla), APP, "one", &one);
         let tokens = hub.count("GET", "/token");
         hub.expire_tokens();
@@ -130,24 +130,24 @@ fn an_expired_token_is_renewed_whatever_upstream_calls_it() {
 }
 
 #[test]
-fn tokens_are_kept_and_renewed_early() {
+fn one_token_is_reused_for_a_whole_pull() {
     let hub = Upstream::with_auth(Auth::anonymous_tokens());
     let image = Image::oci(326, &[1000; 20]);
     hub.put("library/app", "latest", &image);
-    let flotilla = before(&hub).start();
+    let flotilla = server_with_hub(&hub).start();
     pull(&client(&flotilla), APP, "latest", &image);
     assert_eq!(hub.count("GET", "/token"), 1, "one token for one scope: {:?}", hub.requests());
 }
 
 #[test]
-fn an_upstream_that_refuses_forever_is_not_asked_forever() {
+fn authentication_retries_are_bounded() {
     let login = Some(("somebody".to_owned(), "else".to_owned()));
     let bearer = Auth::Bearer { login, expires_in_seconds: 60, expired_status: 401 };
     let basic = Auth::Basic { user: "somebody".into(), password: "else".into() };
     for auth in [bearer, basic] {
         let hub = Upstream::with_auth(auth);
         hub.put("library/app", "latest", &Image::oci(327, &[10]));
-        let flotilla = before(&hub).start();
+        let flotilla = server_with_hub(&hub).start();
         let (status, code) = status_of(&client(&flotilla), &manifest_path(APP, "latest"));
         assert!(status >= 400 && !code.is_empty(), "{status} {code}");
         assert!(hub.requests().len() <= 6, "{:?}", hub.requests());
@@ -155,8 +155,8 @@ fn an_upstream_that_refuses_forever_is_not_asked_forever() {
 }
 
 #[test]
-fn a_token_service_in_trouble_does_not_touch_what_is_held() {
-    let (hub, flotilla, image) = held();
+fn a_failing_token_service_does_not_affect_cached_images() {
+    let (hub, flotilla, image) = with_cached_image();
     hub.set_auth(Auth::anonymous_tokens());
     hub.fault(On::token(), Times::Always, Fault::status(503));
     pull(&client(&flotilla), APP, "latest", &image);
@@ -170,13 +170,13 @@ fn a_token_service_in_trouble_does_not_touch_what_is_held() {
 }
 
 #[test]
-fn a_short_trouble_is_waited_out_for_a_miss() {
+fn a_miss_succeeds_after_a_transient_upstream_failure() {
     let hub = Upstream::start();
     let image = Image::oci(328, &[100_000]);
     hub.put("library/app", "latest", &image);
     hub.fault(On::manifests(), Times::Once, Fault::status(503));
     hub.fault(On::blobs(), Times::Once, Fault::HangUp);
-    let flotilla = before(&hub).start();
-    wait_for("the image", SOON, || client(&flotilla).get(&manifest_path(APP, "latest")).status == 200);
+    let flotilla = server_with_hub(&hub).start();
+    wait_for("the image", WAIT_TIMEOUT, || client(&flotilla).get(&manifest_path(APP, "latest")).status == 200);
     pull(&client(&flotilla), APP, "latest", &image);
 }

@@ -1,5 +1,5 @@
-//! docker, cosign and Helm use four nodes in front of every built-in registry, first while the registries work, then while all
-//! of them are down.
+//! Runs docker, cosign and Helm against a four-node cluster in front of mocks of every built-in registry, first while
+//! the mocks work and then while all of them are down.
 
 use cluster_tests::{
     Cluster, Image,
@@ -8,19 +8,19 @@ use cluster_tests::{
 };
 
 use super::{cluster_in_front_of, wait_until_complete};
-use crate::support::{cluster::all_recorded, common::pull};
+use crate::support::{cluster::wait_until_all_recorded, common::pull};
 
 const NODES: usize = 4;
-/// An index that no host has yet. Its signature is a referrer.
+/// The repository of a multi-platform image that no Docker host has yet. Its signature is a referrer.
 const APP: &str = "team/app";
-/// An image whose layers the first host has already. Its signature is a `.sig` tag.
+/// The repository of an image whose layers the first Docker host already has. Its signature is a `.sig` tag.
 const BASE: &str = "team/base";
 const CHART: &str = "charts/web";
 const VERSIONS: [&str; 3] = ["1.0.0", "1.2.0", "2.0.0"];
-/// The second of [`VERSIONS`] is the newest in this range.
+/// A version range whose newest match is the second of [`VERSIONS`].
 const RANGE: &str = "^1.0.0";
 
-/// The images of one registry. No two registries have the same.
+/// The test images of one registry. Each registry has different content.
 struct Images {
     prefix: &'static str,
     app: Image,
@@ -34,7 +34,8 @@ fn a_fresh_host_pulls_verifies_and_resolves_charts_while_all_upstreams_are_down(
     let Some(registry) = required(Registry::find(), "docker-registry") else { return };
     let Some(first_host) = required(Docker::start(), "docker with its dockerd, as root") else { return };
 
-    // Mocks take no pushes, so cosign and Helm publish to a real registry, and the mocks get copies.
+    // The mocks do not accept pushes, so cosign and Helm publish to a real registry, and the results are copied to the
+    // mocks.
     let origin = Registry::start(&registry);
     let mut mocks: Vec<Mock> = PROFILES.iter().filter(|profile| profile.is_built_in()).map(Mock::start).collect();
     let images = publish_signed_images(&mocks, &origin, &cosign);
@@ -65,7 +66,7 @@ fn a_fresh_host_pulls_verifies_and_resolves_charts_while_all_upstreams_are_down(
     for images in &images {
         wait_until_complete(&cluster, &format!("{}/{BASE}", images.prefix), &images.base);
     }
-    all_recorded(&cluster);
+    wait_until_all_recorded(&cluster);
     drop((first_host, origin));
     mocks.iter_mut().for_each(Mock::off);
 
@@ -82,7 +83,7 @@ fn a_fresh_host_pulls_verifies_and_resolves_charts_while_all_upstreams_are_down(
     another_key_does_not_verify(&cluster, &images[0]);
 }
 
-/// Shows that cosign's success above depends on the signatures.
+/// Checks that verification fails with another key, which shows that the earlier successes depended on the signatures.
 fn another_key_does_not_verify(cluster: &Cluster, images: &Images) {
     let stranger = Cosign::with_new_key().expect("cosign");
     for repository in [APP, BASE] {
@@ -115,7 +116,7 @@ fn publish_signed_images(mocks: &[Mock], origin: &Registry, cosign: &Cosign) -> 
     images
 }
 
-/// Gives every mock the chart in all [`VERSIONS`], and returns them in that order.
+/// Publishes the chart in all [`VERSIONS`] to every mock, and returns the charts in that order.
 fn publish_charts(mocks: &[Mock], origin: &Registry, helm: &Helm) -> [Image; 3] {
     let charts = VERSIONS.map(|version| {
         helm.publish(&format!("{}/charts", origin.host()), "web", version);
@@ -123,7 +124,8 @@ fn publish_charts(mocks: &[Mock], origin: &Registry, helm: &Helm) -> [Image; 3] 
     });
     for mock in mocks {
         VERSIONS.iter().zip(&charts).for_each(|(version, chart)| mock.put(CHART, version, chart));
-        // These keep the wanted version off the first page of 100 tags, in either order.
+        // These extra tags keep the wanted version off the first page of 100 tags, in both ascending and descending
+        // order.
         for patch in 0..100 {
             mock.put(CHART, &format!("0.1.{patch}"), &charts[0]);
             mock.put(CHART, &format!("3.0.{patch}"), &charts[2]);

@@ -1,4 +1,5 @@
-//! One table of pull scenarios, run over every profile. All share one node; each scenario has repositories of its own.
+//! Runs a table of pull scenarios against the mock of every registry profile. All mocks share one node, and each
+//! scenario uses its own repositories.
 
 use std::{
     collections::BTreeSet,
@@ -15,11 +16,11 @@ use cluster_tests::{
 };
 
 use super::{cluster_in_front_of, create_rule_with_credential, wait_until_complete};
-use crate::support::common::{SOON, blob_path, manifest_path, pull, status_of, whole};
+use crate::support::common::{WAIT_TIMEOUT, assert_complete, blob_path, manifest_path, pull, status_of};
 
 type Scenario = fn(&mut Case);
 
-/// The outage is last, because it stops the mock.
+/// The scenarios, in execution order. The outage must be last, because it stops the mock.
 const SCENARIOS: [(&str, Scenario); 15] = [
     ("by tag", by_tag),
     ("by digest", by_digest),
@@ -34,7 +35,7 @@ const SCENARIOS: [(&str, Scenario); 15] = [
     ("tag list", tag_list),
     ("referrers", referrers),
     ("no referrers", no_referrers),
-    ("credentials stay at home", credentials_stay_at_home),
+    ("credentials stay at home", credentials_are_not_leaked),
     ("outage", outage),
 ];
 
@@ -52,17 +53,18 @@ fn every_scenario_passes_with_every_profile() {
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
 
-/// One mock, and the node in front of it.
+/// The context of a scenario: one mock registry and the node in front of it.
 struct Case<'a> {
     mock: &'a mut Mock,
     cluster: &'a Cluster,
     client: Client,
-    /// The last seed used. No two mocks have the same content, or one would be served what another had delivered.
+    /// The most recently used content seed. Each mock has its own range of seeds, so that the cache cannot serve one
+    /// mock's blob for another.
     seed: u64,
 }
 
 impl Case<'_> {
-    /// Runs all scenarios, also those after one that fails.
+    /// Runs all scenarios, continuing after a failure, and returns the failure messages.
     fn failures(mut self) -> Vec<String> {
         let failure = |(scenario, run): (&str, Scenario)| {
             let panic = catch_unwind(AssertUnwindSafe(|| run(&mut self))).err()?;
@@ -85,7 +87,7 @@ impl Case<'_> {
         image
     }
 
-    /// The cache's name for a repository of the mock.
+    /// Returns the cache's name for a repository of the mock.
     fn cached(&self, repository: &str) -> String {
         format!("{}/{repository}", self.mock.profile().name)
     }
@@ -95,7 +97,7 @@ impl Case<'_> {
         pull(&self.client, &self.cached(repository), reference, image);
     }
 
-    /// All tags that the cache lists, over all of its pages.
+    /// Returns all tags that the cache lists for `repository`, following pagination.
     #[track_caller]
     fn tags(&self, repository: &str) -> Vec<String> {
         let (mut tags, mut next) = (Vec::new(), Some(format!("/v2/{}/tags/list", self.cached(repository))));
@@ -108,7 +110,7 @@ impl Case<'_> {
         tags
     }
 
-    /// The digests that the cache lists as referrers of `subject`.
+    /// Returns the digests that the cache lists as referrers of `subject`.
     #[track_caller]
     fn referrers(&self, repository: &str, subject: &Image) -> BTreeSet<String> {
         let answer = self.client.get(&format!("/v2/{}/referrers/{}", self.cached(repository), subject.digest()));
@@ -121,7 +123,7 @@ impl Case<'_> {
 fn by_tag(case: &mut Case) {
     let image = Image::docker(case.next_seed(), &[20_000, 100]);
     case.mock.put("team/by-tag", "v1", &image);
-    // containerd begins with HEAD.
+    // Send a HEAD request first, as containerd does.
     let head = case.client.head(&manifest_path(&case.cached("team/by-tag"), "v1"));
     assert_eq!((head.status, head.header("docker-content-digest")), (200, Some(image.digest())));
     case.pull("team/by-tag", "v1", &image);
@@ -145,10 +147,10 @@ fn shared_layer(case: &mut Case) {
     case.mock.put("team/second", "v1", &second);
     case.pull("team/first", "v1", &first);
     case.pull("team/second", "v1", &second);
-    // A client that got the manifest elsewhere asks for the layer alone.
+    // A client that got the manifest elsewhere requests only the layer.
     let layer = &first.layers()[0];
     case.mock.put_blob("team/third", layer);
-    whole(&case.client.fetch(&blob_path(&case.cached("team/third"), layer), &[]), layer);
+    assert_complete(&case.client.fetch(&blob_path(&case.cached("team/third"), layer), &[]), layer);
 }
 
 fn blob_head(case: &mut Case) {
@@ -169,8 +171,8 @@ fn unknown_image(case: &mut Case) {
         status_of(&case.client, &manifest_path(&case.cached(repository), reference)).0
     };
     assert_eq!(status("team/known", "absent"), 404, "an unknown tag");
-    assert_eq!(status("team/known", Content::held("absent").digest()), 404, "an unknown digest");
-    // Where the registry does not tell an unknown repository from a private one, the cache cannot either.
+    assert_eq!(status("team/known", Content::from_bytes("absent").digest()), 404, "an unknown digest");
+    // If the registry does not distinguish an unknown repository from a private one, the cache cannot either.
     let expected = if case.mock.profile().unknown == Unknown::NotFound { 404 } else { 403 };
     assert_eq!(status("team/absent", "v1"), expected, "an unknown repository");
 }
@@ -180,7 +182,7 @@ fn moved_tag(case: &mut Case) {
     case.pull("team/moved", "v1", &old);
     let new = case.publish("team/moved");
     let path = manifest_path(&case.cached("team/moved"), "v1");
-    wait_for("the tag to move", SOON, || case.client.get(&path).body == new.manifest.bytes());
+    wait_for("the tag to move", WAIT_TIMEOUT, || case.client.get(&path).body == new.manifest.bytes());
     case.pull("team/moved", "v1", &new);
     case.pull("team/moved", old.digest(), &old);
 }
@@ -193,7 +195,8 @@ fn expired_token(case: &mut Case) {
     case.pull("team/expiry", after.digest(), &after);
 }
 
-/// A registry without private repositories serves the image to everybody; a rule with a credential must work there too.
+/// Pulls a private image through a rule with a credential. Such a rule must also work for a registry that has no
+/// private repositories.
 fn private_image(case: &mut Case) {
     let (image, profile) = (case.publish("private/app"), case.mock.profile());
     let prefix = format!("{}-private", profile.name);
@@ -219,7 +222,7 @@ fn blob_of_another_repository(case: &mut Case) {
 
 fn tag_list(case: &mut Case) {
     let image = Image::artifact(case.next_seed());
-    // More than fit into one page of any registry that has pages.
+    // Create more tags than fit on one page of any registry that paginates.
     let tags: Vec<String> = (0..1050).map(|n| format!("v{n:04}")).collect();
     tags.iter().for_each(|tag| case.mock.put("team/tags", tag, &image));
     let listed = case.tags("team/tags");
@@ -241,19 +244,24 @@ fn no_referrers(case: &mut Case) {
     assert_eq!(case.referrers("team/unsigned", &image), BTreeSet::new());
 }
 
-/// Looks at all requests of the scenarios before it.
-fn credentials_stay_at_home(case: &mut Case) {
+/// Checks the requests of all earlier scenarios: credentials may reach only their own registry and its token service.
+fn credentials_are_not_leaked(case: &mut Case) {
     let requests = case.mock.requests();
     assert!(!requests.is_empty());
     for (role, request) in requests {
         let Some(authorization) = request.header("authorization") else { continue };
-        let is_home = match role {
+        let may_receive_credentials = match role {
             Role::Registry | Role::Tokens => true,
-            // The registry behind lscr.io is its token service.
+            // lscr.io forwards all requests to a backend registry that is also its token service, so that backend may
+            // receive credentials.
             Role::Backend => case.mock.profile().forward == Forward::All,
             Role::Storage => false,
         };
-        assert!(is_home && case.mock.owns(authorization), "{role:?} got {authorization} with {}", request.path);
+        assert!(
+            may_receive_credentials && case.mock.owns(authorization),
+            "{role:?} got {authorization} with {}",
+            request.path
+        );
     }
 }
 

@@ -17,7 +17,7 @@ use super::Authorities;
 
 /// How far the authority's validity is backdated. The clock of a freshly booted machine may be set to another time
 /// zone, and the authority is created only once.
-const DATED_BACK_MS: u64 = 24 * 3600 * 1000;
+const BACKDATE_MS: u64 = 24 * 3600 * 1000;
 
 impl Authorities {
     /// Issues this node's server certificate for `names` (host names or addresses), with a new key that is not stored
@@ -27,10 +27,10 @@ impl Authorities {
     /// `Unavailable` if the authority has to be created while there is no leader or this node's clock is wrong.
     /// `Decrypt` while this node lacks the cluster's newest key.
     pub async fn certify_server(&self, names: Vec<String>) -> Result<ServerCertificate, ServiceError> {
-        let held = self.http_authority().await?;
-        let key = self.keyring.open(HTTP_AUTHORITY_PURPOSE, &held.key);
-        let key = key.map_err(|error| ServiceError::Unseal(error.to_string()))?;
-        let authority = ServerAuthority::open(&held.certificate, &key).map_err(ServiceError::Authority)?;
+        let stored = self.http_authority().await?;
+        let key = self.keyring.decrypt(HTTP_AUTHORITY_PURPOSE, &stored.key);
+        let key = key.map_err(|error| ServiceError::Decrypt(error.to_string()))?;
+        let authority = ServerAuthority::open(&stored.certificate, &key).map_err(ServiceError::Authority)?;
         authority.issue(names, self.serial(), self.host.clock.now()).map_err(ServiceError::Authority)
     }
 
@@ -43,36 +43,39 @@ impl Authorities {
     }
 
     async fn http_authority(&self) -> Result<HttpAuthority, ServiceError> {
-        let held = || self.view.load().documents.only::<HttpAuthority>().cloned();
-        if let Some(held) = held() {
-            return Ok(held);
+        let stored = || self.view.load().documents.only::<HttpAuthority>().cloned();
+        if let Some(stored) = stored() {
+            return Ok(stored);
         }
         // Another node may have created the authority already.
         self.proposer.barrier().await?;
-        if let Some(held) = held() {
-            return Ok(held);
+        if let Some(stored) = stored() {
+            return Ok(stored);
         }
         let cluster = self.view.load().meta.cluster;
-        let cluster = cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
+        let cluster =
+            cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
         self.proposer.check_clock()?;
         // Check that this node has the current cluster key. If it missed a rotation, it would encrypt with a key that
         // the other nodes have dropped, and the result could never be decrypted.
         if self.view.load().cluster.trusted().next().is_some() {
-            self.open_newest()?;
+            self.decrypt_newest()?;
         }
-        let made_at = Timestamp(self.host.clock.now().0.saturating_sub(DATED_BACK_MS));
-        let made = ServerAuthority::create(cluster, made_at).map_err(ServiceError::Authority)?;
-        let key = self.keyring.seal(HTTP_AUTHORITY_PURPOSE, made.key().expose());
-        let authority = HttpAuthority { certificate: made.certificate().to_vec(), key };
+        let valid_from = Timestamp(self.host.clock.now().0.saturating_sub(BACKDATE_MS));
+        let generated = ServerAuthority::create(cluster, valid_from).map_err(ServiceError::Authority)?;
+        let key = self.keyring.encrypt(HTTP_AUTHORITY_PURPOSE, generated.key().expose());
+        let authority = HttpAuthority { certificate: generated.certificate().to_vec(), key };
         let op = Op::PutDocument { expect_revision: 0, document: Box::new(authority.into()) };
         match self.proposer.propose_as_node(op).await {
-            Ok(_) => tracing::info!("created the certificate authority for clients; `flotilla ca export` prints its certificate"),
+            Ok(_) => tracing::info!(
+                "created the certificate authority for clients; `flotilla ca export` prints its certificate"
+            ),
             // Another node created the authority concurrently.
             Err(ServiceError::Refused(Refusal::DocumentExists(_))) => {
                 self.proposer.barrier().await?;
             }
             Err(error) => return Err(error),
         }
-        held().ok_or(ServiceError::Unexpected("reading the newly created authority"))
+        stored().ok_or(ServiceError::Unexpected("reading the newly created authority"))
     }
 }

@@ -8,7 +8,7 @@ use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::{Prefix, Refusal};
 use flotilla_runtime::ByteStream;
 use flotilla_service::{Permit, ServiceError, blobs_of, budget_of};
-use flotilla_storage::{Amount, Eviction, EvictionEnd, EvictionGoal, EvictionOutcome};
+use flotilla_storage::{BlobTotals, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest};
 use flotilla_transfer::Holdings;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -16,14 +16,14 @@ use tokio::task::JoinSet;
 use super::Cluster;
 
 /// How long one eviction call works. The client calls again to continue.
-const GO: Duration = Duration::from_secs(10);
+const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(10);
 
 const VERIFY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Peer request for a node's cache usage.
-pub struct AskHoldings;
+pub struct GetCacheReport;
 
-impl Protocol for AskHoldings {
+impl Protocol for GetCacheReport {
     const KIND: Kind = Kind(0x0330);
     const CLASS: Class = Class::Control;
     /// The node has to scan all of its blobs.
@@ -42,7 +42,7 @@ impl Protocol for Evict {
     const CLASS: Class = Class::Control;
     /// Far longer than the eviction's time limit, because the last batch may hit a slow disk.
     const DEADLINE: Duration = Duration::from_secs(60);
-    type Request = EvictionOrder;
+    type Request = EvictCacheRequest;
     type Response = EvictionOutcome;
 }
 
@@ -61,18 +61,18 @@ pub struct CacheReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleCache {
     pub rule: Prefix,
-    pub held: Amount,
+    pub held: BlobTotals,
     pub budget: Option<ByteLen>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EvictionOrder {
+pub struct EvictCacheRequest {
     /// How much to evict. `None` means all blobs of `rule`, or, without a rule, down to the node's low watermark.
     pub goal: Option<EvictionGoal>,
     /// If set, evict only blobs of the repositories that this rule covers.
     pub rule: Option<Prefix>,
     /// Whether this is a dry run, which only reports what would be evicted.
-    pub is_rehearsal: bool,
+    pub is_dry_run: bool,
 }
 
 /// A node with its cache report, or the reason why there is none.
@@ -83,9 +83,9 @@ pub struct NodeCache {
     pub report: Result<CacheReport, String>,
 }
 
-impl Serve<AskHoldings> for Cluster {
+impl Serve<GetCacheReport> for Cluster {
     async fn serve(self: Arc<Self>, _: Peer, by_rule: bool, _: ByteStream) -> Result<Answer<CacheReport>, Fault> {
-        self.cache_here(by_rule).await.map(Answer::head).map_err(|error| Fault::failed(&error))
+        self.local_cache_report(by_rule).await.map(Answer::head).map_err(|error| Fault::failed(&error))
     }
 }
 
@@ -93,36 +93,36 @@ impl Serve<Evict> for Cluster {
     async fn serve(
         self: Arc<Self>,
         _: Peer,
-        order: EvictionOrder,
+        order: EvictCacheRequest,
         _: ByteStream,
     ) -> Result<Answer<EvictionOutcome>, Fault> {
-        self.evict_here(order).await.map(Answer::head).map_err(|error| Fault::failed(&error))
+        self.evict_locally(order).await.map(Answer::head).map_err(|error| Fault::failed(&error))
     }
 }
 
 impl Cluster {
     /// Returns the cache usage of all nodes, ordered by name. Queries them in parallel, and skips suspect nodes.
     pub async fn caches(&self, _: Permit<'_>, by_rule: bool) -> Vec<NodeCache> {
-        let (mut asked, mut caches) = (JoinSet::new(), Vec::new());
+        let (mut calls, mut caches) = (JoinSet::new(), Vec::new());
         for node in self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone()) {
             let id = node.record.id;
-            let silence = if node.suspect { "it is unreachable" } else { "it did not answer" };
-            caches.push(NodeCache { id, name: node.record.name, report: Err(silence.to_owned()) });
+            let reason = if node.suspect { "it is unreachable" } else { "it did not answer" };
+            caches.push(NodeCache { id, name: node.record.name, report: Err(reason.to_owned()) });
             if id != self.node.node && !node.suspect {
                 let peers = self.peers.clone();
-                asked.spawn(async move { (id, peers.call::<AskHoldings>(id, &by_rule).await) });
+                calls.spawn(async move { (id, peers.call::<GetCacheReport>(id, &by_rule).await) });
             }
         }
-        let own = self.cache_here(by_rule).await.map_err(|error| causes(&error));
-        let mut tell = |id, report| {
+        let own = self.local_cache_report(by_rule).await.map_err(|error| causes(&error));
+        let mut set_report = |id, report| {
             if let Some(cache) = caches.iter_mut().find(|cache| cache.id == id) {
                 cache.report = report;
             }
         };
-        tell(self.node.node, own);
-        while let Some(answered) = asked.join_next().await {
+        set_report(self.node.node, own);
+        while let Some(answered) = calls.join_next().await {
             if let Ok((id, answer)) = answered {
-                tell(id, answer.map(|answer| answer.head).map_err(|error| causes(&error)));
+                set_report(id, answer.map(|answer| answer.head).map_err(|error| causes(&error)));
             }
         }
         caches
@@ -136,22 +136,22 @@ impl Cluster {
         &self,
         _: Permit<'_>,
         node: &str,
-        order: EvictionOrder,
+        order: EvictCacheRequest,
     ) -> Result<EvictionOutcome, ServiceError> {
         let found = self.find(node).await?;
         if let Some(rule) = order.rule.as_ref().filter(|rule| self.view.load().rules.get(rule).is_none()) {
             return Err(Refusal::NoRule(rule.clone()).into());
         }
         if found.id() == self.node.node {
-            return self.evict_here(order).await;
+            return self.evict_locally(order).await;
         }
         let answer = self.peers.call::<Evict>(found.id(), &order).await;
-        answer
-            .map(|answer| answer.head)
-            .map_err(|error| ServiceError::NotNow(format!("eviction on '{}' failed: {}", found.record.name, causes(&error))))
+        answer.map(|answer| answer.head).map_err(|error| {
+            ServiceError::NotNow(format!("eviction on '{}' failed: {}", found.record.name, causes(&error)))
+        })
     }
 
-    async fn cache_here(&self, by_rule: bool) -> Result<CacheReport, ServiceError> {
+    async fn local_cache_report(&self, by_rule: bool) -> Result<CacheReport, ServiceError> {
         let holdings = self.transfer.holdings().await?;
         let (view, mut rules) = (self.view.load(), Vec::new());
         for rule in view.rules.iter().filter(|_| by_rule).map(|rule| rule.prefix.clone()) {
@@ -162,20 +162,26 @@ impl Cluster {
         Ok(CacheReport { holdings, used_bytes: usage.used.0, max_bytes: usage.max.0, rules })
     }
 
-    async fn evict_here(&self, order: EvictionOrder) -> Result<EvictionOutcome, ServiceError> {
-        let EvictionOrder { goal, rule, is_rehearsal } = order;
+    async fn evict_locally(&self, order: EvictCacheRequest) -> Result<EvictionOutcome, ServiceError> {
+        let EvictCacheRequest { goal, rule, is_dry_run } = order;
         let default = match rule {
             Some(_) => EvictionGoal::Everything,
             None => EvictionGoal::Percent(self.blobs.watermarks().low_percent),
         };
-        let among = rule.map(|rule| blobs_of(self.view.clone(), rule));
-        let eviction = Eviction { goal: goal.unwrap_or(default), among, is_rehearsal, is_patient: false, within: GO };
+        let selection = rule.map(|rule| blobs_of(self.view.clone(), rule));
+        let eviction = EvictionRequest {
+            goal: goal.unwrap_or(default),
+            selection,
+            is_dry_run,
+            prefers_used_once: false,
+            time_limit: EVICTION_TIME_LIMIT,
+        };
         let evicted = self.blobs.evict(eviction).await.map_err(|error| ServiceError::Transfer(error.into()))?;
         if evicted.end == EvictionEnd::OutOfTime && evicted.blobs() == 0 {
             // Other nodes are still verifying their copies. Pause here, because the client retries immediately.
             tokio::time::sleep(VERIFY_PAUSE).await;
         }
-        if !is_rehearsal && evicted.blobs() > 0 {
+        if !is_dry_run && evicted.blobs() > 0 {
             tracing::info!(blobs = evicted.blobs(), bytes = evicted.bytes(), "evicted cached blobs on request");
         }
         Ok(evicted)

@@ -14,9 +14,9 @@ use super::{Cluster, NodeView};
 
 /// Allowed lease durations. A shorter lease would expire during a node restart, and a longer one would delay a
 /// promotion too much.
-const LEASES: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
+const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Number of nodes in a disaster recovery region that must have a change before it is acknowledged.
-const COPIES: usize = 2;
+const SYNC_COPIES: usize = 2;
 
 /// How lost nodes are kept from acknowledging changes after a forced promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum Fence {
 
 /// A change to the disaster recovery settings. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RecoveryWish {
+pub struct RecoveryUpdate {
     pub fence: Option<Fence>,
     /// Whether a change must reach the disaster recovery regions before it is acknowledged.
     pub sync: Option<bool>,
@@ -44,41 +44,41 @@ impl Cluster {
     ///
     /// # Errors
     /// `Invalid` if the lease is too short or too long; `NotNow` with the reason why the change is not possible.
-    pub async fn put_recovery(&self, permit: Permit<'_>, wish: RecoveryWish) -> Result<Recovery, ServiceError> {
+    pub async fn put_recovery(&self, permit: Permit<'_>, update: RecoveryUpdate) -> Result<Recovery, ServiceError> {
         self.proposer.barrier().await?;
         let view = self.view.load();
-        let held = view.recovery();
-        let lease = match wish.fence {
-            None => held.lease,
+        let current = view.recovery();
+        let lease = match update.fence {
+            None => current.lease,
             Some(Fence::Operator) => None,
-            Some(Fence::Lease(lease)) if LEASES.contains(&lease) => Some(lease),
+            Some(Fence::Lease(lease)) if LEASE_RANGE.contains(&lease) => Some(lease),
             Some(Fence::Lease(_)) => {
-                let (least, most) = (LEASES.start().as_secs(), LEASES.end().as_secs());
-                let why = format!("must be between {least} and {most}");
+                let (min, max) = (LEASE_RANGE.start().as_secs(), LEASE_RANGE.end().as_secs());
+                let why = format!("must be between {min} and {max}");
                 return Err(ServiceError::Invalid { member: "leaseSeconds", why });
             }
         };
-        let wanted = Recovery { lease, is_ending: false, sync: wish.sync.unwrap_or(held.sync) };
-        if wanted.is_counted_on() && view.cluster.for_recovery().next().is_none() {
+        let wanted = Recovery { lease, is_ending: false, sync: update.sync.unwrap_or(current.sync) };
+        if wanted.requires_dr_regions() && view.cluster.for_recovery().next().is_none() {
             let text = "there is no disaster recovery region: set `node.dr` on all nodes of a region before they join";
             return Err(ServiceError::NotNow(text.to_owned()));
         }
-        if wanted == held {
-            return Ok(held);
+        if wanted == current {
+            return Ok(current);
         }
         let record = view.documents.record(&DocumentId::of::<Recovery>(""));
         let mut revision = record.map_or(0, |record| record.revision);
-        let grows = held.lease.is_some_and(|held| lease.is_none_or(|lease| lease > held));
-        if grows && !wish.by_force {
+        let extends_lease = current.lease.is_some_and(|current| lease.is_none_or(|lease| lease > current));
+        if extends_lease && !update.by_force {
             // The disaster recovery nodes may still promote under the old lease, so it stays binding until they have
             // seen the change.
-            revision = self.record_recovery(permit, revision, Recovery { is_ending: true, ..held }).await?;
+            revision = self.record_recovery(permit, revision, Recovery { is_ending: true, ..current }).await?;
         }
-        let asks_more = (wanted.sync && !held.sync) || lease != held.lease;
-        if asks_more && !wish.by_force && !self.consensus.is_known_for_recovery().await {
-            if grows {
+        let needs_confirmation = (wanted.sync && !current.sync) || lease != current.lease;
+        if needs_confirmation && !update.by_force && !self.consensus.wait_for_recovery_majority().await {
+            if extends_lease {
                 // Roll back: the old lease remains in force.
-                self.record_recovery(permit, revision, Recovery { is_ending: false, ..held }).await?;
+                self.record_recovery(permit, revision, Recovery { is_ending: false, ..current }).await?;
             }
             return Err(ServiceError::NotNow(
                 "too few disaster recovery nodes respond: more than half must learn of the change. If they \
@@ -100,7 +100,7 @@ impl Cluster {
         let op = Op::PutDocument { expect_revision, document: Box::new(recovery.into()) };
         // Use no idempotency key: one call makes several changes, and the second must not be taken for a retry of the
         // first.
-        match self.proposer.propose_unmarked(permit, op).await {
+        match self.proposer.propose_without_key(permit, op).await {
             Ok(Outcome::Document(record)) => Ok(record.revision),
             Ok(_) => Err(ServiceError::Unexpected("PutDocument")),
             Err(ServiceError::Refused(Refusal::DocumentExists(_) | Refusal::NoDocument(_))) => {
@@ -124,14 +124,14 @@ impl Cluster {
         if recovery.sync {
             let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
             for node in nodes.iter().filter(|node| node.member.as_ref().is_some_and(|member| member.dr)) {
-                let (all, heard) = regions.entry(&node.record.region).or_default();
+                let (all, reachable) = regions.entry(&node.record.region).or_default();
                 *all += 1;
-                *heard += usize::from(!node.suspect);
+                *reachable += usize::from(!node.suspect);
             }
-            let short = regions.into_iter().filter(|(_, (all, heard))| *heard < (*all).min(COPIES));
-            warnings.extend(short.map(|(region, (all, heard))| {
+            let short = regions.into_iter().filter(|(_, (all, reachable))| *reachable < (*all).min(SYNC_COPIES));
+            warnings.extend(short.map(|(region, (all, reachable))| {
                 format!(
-                    "{heard} of {all} nodes in '{region}' are reachable, and all changes wait for that \
+                    "{reachable} of {all} nodes in '{region}' are reachable, and all changes wait for that \
                      region (`flotilla dr configure --sync`)"
                 )
             }));

@@ -70,9 +70,9 @@ pub struct NodeIntegrity {
 }
 
 /// Peer request for a node's integrity report. Nodes below level 7 do not support it.
-pub struct AskIntegrity;
+pub struct GetIntegrityReport;
 
-impl Protocol for AskIntegrity {
+impl Protocol for GetIntegrityReport {
     const KIND: Kind = Kind(0x0332);
     const CLASS: Class = Class::Control;
     const DEADLINE: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ impl Protocol for AskIntegrity {
     type Response = IntegrityReport;
 }
 
-impl Serve<AskIntegrity> for Cluster {
+impl Serve<GetIntegrityReport> for Cluster {
     async fn serve(self: Arc<Self>, _: Peer, scrub: bool, _: ByteStream) -> Result<Answer<IntegrityReport>, Fault> {
         Ok(Answer::head(self.own_integrity(scrub)))
     }
@@ -90,17 +90,17 @@ impl Serve<AskIntegrity> for Cluster {
 
 impl Cluster {
     /// Registers the source of this node's integrity reports. Later calls are ignored.
-    pub fn follow_integrity(&self, integrity: Arc<dyn Integrity>) {
+    pub fn set_integrity_source(&self, integrity: Arc<dyn Integrity>) {
         let _ = self.integrity.set(integrity);
     }
 
     /// Starts a scrub on every node that answers.
     pub async fn start_scrub(&self, _: Permit<'_>) -> Vec<NodeIntegrity> {
-        self.ask_integrity(true).await
+        self.collect_integrity_reports(true).await
     }
 
     /// Returns the reports of all nodes, ordered by name. Queries them in parallel, and takes at most a second.
-    pub(super) async fn ask_integrity(&self, scrub: bool) -> Vec<NodeIntegrity> {
+    pub(super) async fn collect_integrity_reports(&self, scrub: bool) -> Vec<NodeIntegrity> {
         let ask = async |node: NodeView| {
             let id = node.record.id;
             let report = if id == self.node.node {
@@ -108,7 +108,7 @@ impl Cluster {
             } else if node.suspect {
                 Err("it is unreachable".to_owned())
             } else {
-                match self.peers.call::<AskIntegrity>(id, &scrub).await {
+                match self.peers.call::<GetIntegrityReport>(id, &scrub).await {
                     Ok(answer) => Ok(answer.head),
                     Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => {
                         Err("it runs an earlier release".to_owned())

@@ -22,11 +22,11 @@ use crate::authorities::PURPOSE;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The pause between attempts to get a missing key from the other nodes.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often the keyring is compared with the other nodes'. This bounds how long a node keeps an old key whose removal
 /// it missed.
-const COMPARE_EVERY: Duration = Duration::from_secs(600);
+const SYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Peer request that changes a node's keyring.
 pub struct ChangeKeys;
@@ -40,9 +40,9 @@ impl Protocol for ChangeKeys {
 }
 
 /// Peer request for another node's keys, sent by a node that missed a rotation.
-pub struct AskKeys;
+pub struct GetKeys;
 
-impl Protocol for AskKeys {
+impl Protocol for GetKeys {
     const KIND: Kind = Kind(0x0303);
     const CLASS: Class = Class::Control;
     const DEADLINE: Duration = DEADLINE;
@@ -66,7 +66,7 @@ impl Serve<ChangeKeys> for Cluster {
     }
 }
 
-impl Serve<AskKeys> for Cluster {
+impl Serve<GetKeys> for Cluster {
     async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<ExportedKeys>, Fault> {
         let keys = self.authorities.keys_for(from.node).map_err(|refusal| Fault::failed(&refusal))?;
         tracing::info!(from = %from.node, "sending the cluster keys to another node");
@@ -77,15 +77,15 @@ impl Serve<AskKeys> for Cluster {
 impl Cluster {
     /// Sends a keyring change to `nodes` in parallel. Returns the nodes that applied it.
     pub(super) async fn change_keys(&self, nodes: &[NodeId], change: &KeyChange) -> Vec<NodeId> {
-        let mut asked = JoinSet::new();
+        let mut calls = JoinSet::new();
         for node in nodes.iter().copied() {
             let (peers, change) = (self.peers.clone(), change.clone());
-            asked.spawn(async move { (node, peers.call::<ChangeKeys>(node, &change).await) });
+            calls.spawn(async move { (node, peers.call::<ChangeKeys>(node, &change).await) });
         }
-        let mut did = Vec::new();
-        while let Some(answered) = asked.join_next().await {
+        let mut succeeded = Vec::new();
+        while let Some(answered) = calls.join_next().await {
             match answered {
-                Ok((node, Ok(_))) => did.push(node),
+                Ok((node, Ok(_))) => succeeded.push(node),
                 Ok((node, Err(error))) => {
                     let error = causes(&error);
                     tracing::warn!(%node, change = change.name(), error, "failed to change the keyring of another node");
@@ -93,7 +93,7 @@ impl Cluster {
                 Err(_) => {}
             }
         }
-        did
+        succeeded
     }
 
     pub(super) async fn change_own_keys(&self, change: KeyChange) -> Result<(), ServiceError> {
@@ -104,58 +104,58 @@ impl Cluster {
 
     /// Spawns a task that syncs the keyring from the other nodes whenever the state shows that a key is missing. The
     /// task also syncs periodically, because the state does not show that an old key was dropped.
-    pub(super) fn keep_keys(self: &Arc<Self>) {
+    pub(super) fn spawn_key_sync(self: &Arc<Self>) {
         let (cluster, drain) = (self.clone(), self.host.tasks.drain());
         self.host.tasks.spawn("keys", async move {
             tokio::select! {
-                () = cluster.follow_keys() => {}
+                () = cluster.run_key_sync() => {}
                 () = drain.begun() => {}
             }
         });
     }
 
-    async fn follow_keys(&self) {
+    async fn run_key_sync(&self) {
         let mut view = self.view.clone();
         let keyring = &self.authorities.keyring;
         loop {
-            match timeout(COMPARE_EVERY, view.wait_until(|view| lacks_key(view, keyring))).await {
+            match timeout(SYNC_INTERVAL, view.wait_until(|view| lacks_key(view, keyring))).await {
                 // The view is closed, so the node is stopping.
                 Ok(None) => return,
-                Ok(Some(_)) | Err(_) => self.follow_others().await,
+                Ok(Some(_)) | Err(_) => self.sync_keys_from_peers().await,
             }
             if lacks_key(&self.view.load(), keyring) {
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
-    pub(super) async fn follow_others(&self) {
-        for node in self.others() {
+    pub(super) async fn sync_keys_from_peers(&self) {
+        for node in self.other_nodes() {
             if self.health.load().is_suspect(node) {
                 continue;
             }
-            let followed = match self.peers.call::<AskKeys>(node, &()).await {
-                Ok(answer) => self.follow(answer.head).await.map_err(|error| causes(&error)),
+            let result = match self.peers.call::<GetKeys>(node, &()).await {
+                Ok(answer) => self.adopt_keys(answer.head).await.map_err(|error| causes(&error)),
                 Err(error) => Err(causes(&error)),
             };
-            if let Err(error) = followed {
+            if let Err(error) = result {
                 tracing::warn!(from = %node, error, "failed to sync the keyring from another node");
             }
         }
     }
 
     /// Adopts another node's keys, unless they are outdated. A node with outdated keys will sync from this one instead.
-    async fn follow(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
+    async fn adopt_keys(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
-        if !newest(&view).is_some_and(|newest| keys.open(PURPOSE, &newest.key)) {
+        if !newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key)) {
             return Ok(());
         }
         let keyring = self.authorities.keyring.clone();
-        let before = keyring.sealing();
-        self.host.blocking.run(move || keyring.follow(&keys)).await.map_err(ServiceError::Keyring)?;
-        let sealing = self.authorities.keyring.sealing();
-        if sealing != before {
-            tracing::info!(key = sealing, "adopted the new cluster key");
+        let before = keyring.active_key_id();
+        self.host.blocking.run(move || keyring.catch_up_with(&keys)).await.map_err(ServiceError::Keyring)?;
+        let active_key = self.authorities.keyring.active_key_id();
+        if active_key != before {
+            tracing::info!(key = active_key, "adopted the new cluster key");
         }
         Ok(())
     }
@@ -168,8 +168,9 @@ fn newest(view: &View) -> Option<&Authority> {
 /// Returns whether this node missed a key rotation. The newest authority serves as the test: it is encrypted with the
 /// newest key, or with the previous one during a rotation.
 fn lacks_key(view: &View, keyring: &Keyring) -> bool {
-    newest(view)
-        .is_some_and(|newest| keyring.sealing() < newest.key.key_id || keyring.open(PURPOSE, &newest.key).is_err())
+    newest(view).is_some_and(|newest| {
+        keyring.active_key_id() < newest.key.key_id || keyring.decrypt(PURPOSE, &newest.key).is_err()
+    })
 }
 
 impl KeyChange {
@@ -184,7 +185,7 @@ impl KeyChange {
     fn apply(self, keyring: &Keyring) -> Result<(), KeyringError> {
         match self {
             Self::Add { id, key } => keyring.add(id, &Secret::new(key)),
-            Self::SealWith { id } => keyring.seal_with(id),
+            Self::SealWith { id } => keyring.activate(id),
             Self::DropBefore { id } => keyring.drop_before(id),
         }
     }

@@ -8,7 +8,7 @@ use flotilla_state::Op;
 use super::Cluster;
 
 #[derive(Clone, Debug)]
-pub struct Levels {
+pub struct ClusterLevels {
     /// The cluster's current level.
     pub level: u16,
     /// The highest level that all current members supported when they last started.
@@ -16,19 +16,19 @@ pub struct Levels {
     /// The highest level that any member supports.
     pub highest: u16,
     /// The level that each member supports, ordered by node name.
-    pub nodes: Vec<Level>,
+    pub nodes: Vec<SupportedLevel>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Level {
+pub struct SupportedLevel {
     pub node: NodeId,
     pub name: String,
-    pub speaks: u16,
+    pub supported: u16,
     pub suspect: bool,
 }
 
 impl Cluster {
-    pub fn levels(&self, _: Permit<'_>) -> Levels {
+    pub fn levels(&self, _: Permit<'_>) -> ClusterLevels {
         self.known_levels()
     }
 
@@ -46,24 +46,24 @@ impl Cluster {
         Ok((levels.level, self.view.load().meta.cluster_version))
     }
 
-    fn known_levels(&self) -> Levels {
+    fn known_levels(&self) -> ClusterLevels {
         let level = self.view.load().meta.cluster_version;
-        let nodes: Vec<Level> = self
+        let nodes: Vec<SupportedLevel> = self
             .all_nodes()
             .into_iter()
             .filter(|node| !node.record.state.is_gone())
-            .map(|node| Level {
+            .map(|node| SupportedLevel {
                 node: node.record.id,
                 name: node.record.name,
-                speaks: node.record.speaks,
+                supported: node.record.speaks,
                 suspect: node.suspect,
             })
             .collect();
-        let speaks = || nodes.iter().map(|node| node.speaks);
-        Levels {
+        let supported = || nodes.iter().map(|node| node.supported);
+        ClusterLevels {
             level,
-            possible: speaks().min().unwrap_or(level).max(level),
-            highest: speaks().max().unwrap_or(level),
+            possible: supported().min().unwrap_or(level).max(level),
+            highest: supported().max().unwrap_or(level),
             nodes,
         }
     }

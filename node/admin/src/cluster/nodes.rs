@@ -8,7 +8,7 @@ use flotilla_registry::{Member, NodeRecord, NodeState};
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 
-use super::{Cluster, Exposed, KeyRotation, NodeReport, overview::Membership};
+use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Membership};
 
 /// A node as shown in listings.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub struct NodeView {
     pub suspect: bool,
     /// The node's health as seen by the local node. `None` for the local node itself, and for a node that never
     /// responded.
-    pub heard: Option<PeerHealth>,
+    pub health_seen: Option<PeerHealth>,
     /// How many log entries the node was behind the local node when it last responded.
     pub applied_lag: Option<u64>,
     /// The node's own status report, or the reason why there is none. `None` if no report was requested.
@@ -40,11 +40,11 @@ pub enum NodeRole {
 }
 
 /// The result of removing a node that may be compromised.
-pub struct Theft {
+pub struct CompromisedRemoval {
     pub node: NodeView,
     pub warnings: Vec<String>,
     /// The result of the key rotation that follows. The node is removed even if the rotation failed.
-    pub renewed: Result<(KeyRotation, Exposed), ServiceError>,
+    pub renewed: Result<(KeyRotation, ExposedCredentials), ServiceError>,
 }
 
 impl Cluster {
@@ -70,7 +70,7 @@ impl Cluster {
         // Use the local clock, because the state's time does not advance while the cluster is idle.
         let until = span.map(|span| self.host.clock.now().plus(span));
         self.proposer.propose(permit, Op::SetMaintenance { node, until }).await?;
-        self.one(node)
+        self.node_view(node)
     }
 
     /// Starts draining a node. Returns the node and warnings about the remaining cluster.
@@ -80,7 +80,7 @@ impl Cluster {
     pub async fn drain(&self, permit: Permit<'_>, node: &str) -> Result<(NodeView, Vec<String>), ServiceError> {
         let node = self.find(node).await?.id();
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Draining }).await?;
-        Ok((self.one(node)?, self.warnings_after(node)))
+        Ok((self.node_view(node)?, self.departure_warnings(node)))
     }
 
     /// Removes a node permanently. A reachable node must be drained first, unless it is `compromised` and removal is
@@ -100,23 +100,25 @@ impl Cluster {
         };
         let (node, name) = (found.id(), &found.record.name);
         if node == self.node.node {
-            return Err(ServiceError::NotNow(format!("'{name}' cannot remove itself: send the request to another node")));
+            return Err(ServiceError::NotNow(format!(
+                "'{name}' cannot remove itself: send the request to another node"
+            )));
         }
-        let view = self.one(node)?;
-        let first = match view.record.state {
+        let view = self.node_view(node)?;
+        let obstacle = match view.record.state {
             _ if compromised || view.suspect || view.drained => None,
             NodeState::Active => Some("it is in use: drain it first"),
             NodeState::Draining => Some("it is not drained yet: wait for it"),
             _ => None,
         };
-        if let Some(first) = first {
-            return Err(ServiceError::NotNow(format!("'{name}' is running, and {first}, or stop it")));
+        if let Some(obstacle) = obstacle {
+            return Err(ServiceError::NotNow(format!("'{name}' is running, and {obstacle}, or stop it")));
         }
         if !view.record.state.is_gone() {
             self.check_majority_without(&view)?;
         }
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Removed }).await?;
-        Ok((self.one(node)?, self.warnings_after(node)))
+        Ok((self.node_view(node)?, self.departure_warnings(node)))
     }
 
     /// Removes a compromised node and rotates the keys that it had. The work continues if the client disconnects. If it
@@ -124,18 +126,26 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::remove`].
-    pub async fn remove_stolen(self: &Arc<Self>, permit: Permit<'_>, node: &str) -> Result<Theft, ServiceError> {
+    pub async fn remove_compromised(
+        self: &Arc<Self>,
+        permit: Permit<'_>,
+        node: &str,
+    ) -> Result<CompromisedRemoval, ServiceError> {
         let (cluster, permit) = (self.clone(), permit.into_owned());
         let node = node.to_owned();
-        self.to_the_end("removal", async move {
+        self.run_detached("removal", async move {
             let permit = permit.as_permit();
             let (node, warnings) = cluster.remove(permit, &node, true).await?;
-            let renewed = cluster.renew_after_theft(permit).await;
+            let renewed = cluster.rotate_after_compromise(permit).await;
             if let Err(error) = &renewed {
                 let error = causes(error);
-                tracing::error!(node = node.record.name, error, "failed to rotate the keys after removing a compromised node");
+                tracing::error!(
+                    node = node.record.name,
+                    error,
+                    "failed to rotate the keys after removing a compromised node"
+                );
             }
-            Ok(Theft { node, warnings, renewed })
+            Ok(CompromisedRemoval { node, warnings, renewed })
         })
         .await
     }
@@ -168,7 +178,7 @@ impl Cluster {
     pub async fn reweight(&self, permit: Permit<'_>, node: &str, weight: u32) -> Result<NodeView, ServiceError> {
         let node = self.find(node).await?.id();
         self.proposer.propose(permit, Op::SetWeight { node, weight }).await?;
-        self.one(node)
+        self.node_view(node)
     }
 
     /// Finds a node by name or id. Reports a missing node only after a read barrier.
@@ -187,7 +197,7 @@ impl Cluster {
         gone.max_by_key(|node| node.record.joined_at).cloned().ok_or(ServiceError::NoNode(name))
     }
 
-    fn one(&self, id: NodeId) -> Result<NodeView, ServiceError> {
+    fn node_view(&self, id: NodeId) -> Result<NodeView, ServiceError> {
         let node = self.all_nodes().into_iter().find(|node| node.record.id == id);
         node.ok_or_else(|| ServiceError::NoNode(id.to_string()))
     }
@@ -198,12 +208,12 @@ impl Cluster {
         let health = self.health.load();
         let membership = self.membership();
         let mut nodes: Vec<_> =
-            view.cluster.nodes.values().map(|node| self.seen(node, &view, &health, &membership)).collect();
+            view.cluster.nodes.values().map(|node| self.build_node_view(node, &view, &health, &membership)).collect();
         nodes.sort_by(|a, b| (&a.record.name, a.record.id).cmp(&(&b.record.name, b.record.id)));
         nodes
     }
 
-    fn seen(
+    fn build_node_view(
         &self,
         node: &ClusterNode,
         view: &View,
@@ -212,8 +222,8 @@ impl Cluster {
     ) -> NodeView {
         let id = node.id();
         let is_self = id == self.node.node;
-        let heard = health.get(id).filter(|_| !is_self).cloned();
-        let applied_lag = match (&heard, is_self) {
+        let health_seen = health.get(id).filter(|_| !is_self).cloned();
+        let applied_lag = match (&health_seen, is_self) {
             (_, true) => Some(0),
             (Some(heard), _) if heard.sample.seen.epoch == view.meta.cluster_epoch => {
                 Some(view.applied.0.saturating_sub(heard.sample.seen.index.0))
@@ -232,7 +242,7 @@ impl Cluster {
             share: view.cluster.map.share(id),
             drained: node.is_draining() && !has_vote && view.cluster.map.is_settled(),
             suspect: !is_self && !node.record.state.is_gone() && health.is_suspect(id),
-            heard,
+            health_seen,
             applied_lag,
             report: None,
             record: node.record.clone(),

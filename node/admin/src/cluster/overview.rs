@@ -6,7 +6,7 @@ use flotilla_base::NodeId;
 use flotilla_registry::NodeState;
 use flotilla_service::Permit;
 
-use super::{Cluster, NodeIntegrity, NodeView, Work, integrity, report::name_of};
+use super::{Cluster, NodeIntegrity, NodeView, ReplicaBacklog, integrity, report::name_of};
 
 /// Warn about a certificate that expires within this time. Renewal starts a month before expiry, so it must have
 /// failed.
@@ -31,7 +31,7 @@ pub struct Overview {
     /// Running fills, summed over all nodes that responded.
     pub fills_in_flight: u64,
     /// The repair and rebalancing backlog, summed over all nodes that responded. `None` if no node reports one.
-    pub work: Option<Work>,
+    pub work: Option<ReplicaBacklog>,
     /// The current members, ordered by name.
     pub nodes: Vec<NodeView>,
     /// The integrity reports of those members.
@@ -53,7 +53,7 @@ pub(super) struct Membership {
 impl Cluster {
     /// Builds the overview. Queries the other nodes, which takes at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
-        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.ask_integrity(false));
+        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false));
         let view = self.view.load();
         let membership = self.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
@@ -67,7 +67,7 @@ impl Cluster {
             ring_epoch: view.meta.ring_epoch,
             unsettled_epochs: unsettled,
             fills_in_flight: reports().map(|report| report.fills_in_flight).sum(),
-            work: reports().filter_map(|report| report.work).reduce(Work::and),
+            work: reports().filter_map(|report| report.work).reduce(ReplicaBacklog::merge),
             warnings: [self.warnings(&nodes, &membership), integrity::warnings(&integrity)].concat(),
             ring_waits_for: self.ring_waits_for(&integrity),
             integrity,
@@ -87,9 +87,9 @@ impl Cluster {
     }
 
     /// Returns warnings about the cluster that remains once `node` has left.
-    pub(super) fn warnings_after(&self, node: NodeId) -> Vec<String> {
+    pub(super) fn departure_warnings(&self, node: NodeId) -> Vec<String> {
         let staying: Vec<NodeView> =
-            self.all_nodes().into_iter().filter(|view| stays(view) && view.record.id != node).collect();
+            self.all_nodes().into_iter().filter(|view| is_staying(view) && view.record.id != node).collect();
         match staying.as_slice() {
             [] => vec!["no other node is active: there is nowhere for its data to go".to_owned()],
             [one] => vec![format!(
@@ -107,7 +107,8 @@ impl Cluster {
     fn warnings(&self, nodes: &[NodeView], membership: &Membership) -> Vec<String> {
         let mut warnings = Vec::new();
         if membership.is_isolated {
-            let text = "this node is isolated: it serves its stored content, which may be stale, and accepts no changes";
+            let text =
+                "this node is isolated: it serves its stored content, which may be stale, and accepts no changes";
             warnings.push(text.to_owned());
         } else if membership.leader.is_none() {
             warnings.push("there is no leader at the moment: changes wait for one".to_owned());
@@ -117,7 +118,7 @@ impl Cluster {
             warnings.extend(self.fence_warnings(nodes));
         }
         for node in nodes {
-            self.warn_of(node, &mut warnings);
+            self.add_node_warnings(node, &mut warnings);
         }
         let view = self.view.load();
         let possible = nodes.iter().map(|node| node.record.speaks).min().unwrap_or_default();
@@ -129,26 +130,26 @@ impl Cluster {
         if view.cluster.trusted().count() > 1 {
             let newest = view.cluster.trusted().map(|authority| authority.id).max().unwrap_or_default();
             warnings.push(match self.certified_by_others(newest).as_slice() {
-                [] => {
-                    "all nodes have certificates from the new authority: `flotilla ca rotate` retires the old one".to_owned()
-                }
+                [] => "all nodes have certificates from the new authority: `flotilla ca rotate` retires the old one"
+                    .to_owned(),
                 behind => format!("certificates of an old authority are still in use, by {}", behind.join(", ")),
             });
         }
         warnings
     }
 
-    fn warn_of(&self, node: &NodeView, warnings: &mut Vec<String>) {
+    fn add_node_warnings(&self, node: &NodeView, warnings: &mut Vec<String>) {
         let (name, now) = (&node.record.name, self.host.clock.now());
-        let excused = node.member.as_ref().and_then(|member| member.maintenance_until).is_some_and(|until| until > now);
-        if node.suspect && !excused {
+        let in_maintenance =
+            node.member.as_ref().and_then(|member| member.maintenance_until).is_some_and(|until| until > now);
+        if node.suspect && !in_maintenance {
             warnings.push(format!("node '{name}' is unreachable"));
         }
-        if let Some(heard) = node.heard.as_ref().filter(|_| !node.suspect) {
-            if heard.sample.disk_full {
+        if let Some(peer) = node.health_seen.as_ref().filter(|_| !node.suspect) {
+            if peer.sample.disk_full {
                 warnings.push(format!("the disk of node '{name}' is full: it stores nothing new"));
             }
-            if heard.sample.clock.0.abs_diff(heard.last_heard.0) > CLOCK_WARNING_MS {
+            if peer.sample.clock.0.abs_diff(peer.last_heard.0) > CLOCK_WARNING_MS {
                 warnings.push(format!("the clock of node '{name}' differs by more than 5 s"));
             }
         }
@@ -174,22 +175,22 @@ impl Cluster {
     }
 }
 
-fn stays(node: &NodeView) -> bool {
+fn is_staying(node: &NodeView) -> bool {
     matches!(node.record.state, NodeState::Active | NodeState::Joining)
 }
 
 /// Returns a warning if losing one more voter would make changes impossible.
 fn vote_warning(nodes: &[NodeView], membership: &Membership) -> Option<String> {
     let voters: Vec<NodeId> = membership.voters.iter().copied().collect();
-    let unheard = nodes.iter().filter(|node| node.suspect && voters.contains(&node.record.id)).count();
+    let unreachable_voters = nodes.iter().filter(|node| node.suspect && voters.contains(&node.record.id)).count();
     match (voters.as_slice(), nodes.len()) {
         ([only], 2..) => Some(format!(
             "'{}' has the only vote: nothing can be changed while it is down, and losing it means losing \
              the cluster; with three nodes you can lose one",
             name_of(nodes, *only)
         )),
-        (voters, _) if unheard > 0 && voters.len() / 2 == unheard => Some(format!(
-            "{unheard} of {} voters are unreachable: if one more is lost, nothing can be changed",
+        (voters, _) if unreachable_voters > 0 && voters.len() / 2 == unreachable_voters => Some(format!(
+            "{unreachable_voters} of {} voters are unreachable: if one more is lost, nothing can be changed",
             voters.len()
         )),
         _ => None,

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId, Timestamp, causes, store::StoreError};
-use flotilla_consensus::{Consent, PromotionError};
+use flotilla_consensus::{PromotionConsent, PromotionError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::document::Recovery;
 use flotilla_service::{Permit, ServiceError};
@@ -19,21 +19,21 @@ use tokio::time::sleep;
 use super::{Cluster, NodeIntegrity, NodeView, nodes::look_up};
 
 /// Number of records read from the state at a time.
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 /// Maximum number of blobs whose copies are counted, which takes a hundred round trips or more. With more blobs, the
 /// status is marked as incomplete.
-const BLOBS_MOST: u64 = 100_000;
+const MAX_SURVEYED_BLOBS: u64 = 100_000;
 /// Maximum number of pages of links that are scanned to find the repositories of missing blobs.
-const LINK_PAGES: usize = 100;
+const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
-const NAMED_MOST: usize = 20;
+const MAX_LISTED_REPOSITORIES: usize = 20;
 /// Number of copies that a region needs to survive the loss of one node.
-const COPIES: usize = 2;
+const SAFE_COPIES: usize = 2;
 /// How long a promotion request waits for the lease of the lost nodes to expire. The command line times out after two
 /// minutes.
-const WAITS_MOST: Duration = Duration::from_secs(75);
+const MAX_LEASE_WAIT: Duration = Duration::from_secs(75);
 /// The lowest cluster level that supports promotions.
-const LEVEL: u16 = 5;
+const MIN_PROMOTION_LEVEL: u16 = 5;
 
 /// The current disaster recovery status: which regions have which changes and blobs.
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ pub struct RegionStatus {
 
 /// The options of a forced promotion.
 #[derive(Clone, Debug, Default)]
-pub struct PromotionWish {
+pub struct PromotionOptions {
     /// Names or ids of the surviving nodes. More than half of them must agree.
     pub nodes: Vec<String>,
     /// The region whose nodes are used if `nodes` is empty. Defaults to this node's region.
@@ -110,7 +110,7 @@ pub struct PromotionWish {
 
 /// The result of a forced promotion. This node is about to restart as the only member of the cluster.
 #[derive(Clone, Debug)]
-pub struct Promoted {
+pub struct PromotionOutcome {
     pub promotion: Promotion,
     /// Names of the nodes that agreed. They rejoin automatically under new ids.
     pub agreed: Vec<String>,
@@ -121,7 +121,7 @@ pub struct Promoted {
 struct Survey {
     blobs: u64,
     /// For each region, the number and total size of the blobs that have too few copies there.
-    short: BTreeMap<String, (u64, ByteLen)>,
+    under_replicated: BTreeMap<String, (u64, ByteLen)>,
     missing: BTreeSet<Digest>,
     /// The nodes that answered the status request and every query about blobs.
     answering: BTreeSet<NodeId>,
@@ -141,8 +141,8 @@ impl Cluster {
         // Load the view before the other nodes report their progress, so that entries committed in between do not make
         // them appear behind.
         let view = self.view.load();
-        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.ask_integrity(false));
-        let survey = self.survey_promised(&view, &nodes).await?;
+        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false));
+        let survey = self.survey_durable_blobs(&view, &nodes).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
         let health = self.health.load();
@@ -177,26 +177,27 @@ impl Cluster {
         survey: &Survey,
         integrity: &[NodeIntegrity],
     ) -> Result<RegionStatus, StoreError> {
-        let here: Vec<&NodeView> = nodes.iter().filter(|node| node.record.region == name).collect();
-        let answering = here.iter().filter(|node| survey.answering.contains(&node.record.id));
+        let region_nodes: Vec<&NodeView> = nodes.iter().filter(|node| node.record.region == name).collect();
+        let answering = region_nodes.iter().filter(|node| survey.answering.contains(&node.record.id));
         let reports = answering.filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut applied: Vec<u64> = reports.map(|report| report.applied.0).collect();
         applied.sort_unstable_by(|a, b| b.cmp(a));
-        let copies = here.len().min(COPIES);
+        let copies = region_nodes.len().min(SAFE_COPIES);
         let second = copies.checked_sub(1).and_then(|at| applied.get(at));
         let entries_behind = second.map(|second| view.applied.0.saturating_sub(*second));
-        let (blobs_behind, bytes_behind) = survey.short.get(name).copied().unwrap_or_default();
+        let (blobs_behind, bytes_behind) = survey.under_replicated.get(name).copied().unwrap_or_default();
         let oldest = view.tables().waiting_page(name, None, 1)?.pop();
-        let has_this = here.iter().any(|node| node.record.id == self.node.node);
-        let heard = here.iter().filter_map(|node| node.heard.as_ref()).map(|heard| heard.last_heard);
-        let is_here = |id: NodeId| survey.answering.contains(&id) && here.iter().any(|node| node.record.id == id);
+        let has_this = region_nodes.iter().any(|node| node.record.id == self.node.node);
+        let heard = region_nodes.iter().filter_map(|node| node.health_seen.as_ref()).map(|heard| heard.last_heard);
+        let is_in_region =
+            |id: NodeId| survey.answering.contains(&id) && region_nodes.iter().any(|node| node.record.id == id);
         let verified =
-            integrity.iter().filter(|node| is_here(node.id)).map(|node| node.report.as_ref().ok()?.verified_at);
+            integrity.iter().filter(|node| is_in_region(node.id)).map(|node| node.report.as_ref().ok()?.verified_at);
         Ok(RegionStatus {
             verified_at: verified.min().flatten(),
             name: name.to_owned(),
-            dr: here.iter().any(|node| node.member.as_ref().is_some_and(|member| member.dr)),
-            nodes: here.len() as u64,
+            dr: region_nodes.iter().any(|node| node.member.as_ref().is_some_and(|member| member.dr)),
+            nodes: region_nodes.len() as u64,
             answering: applied.len() as u64,
             entries_behind,
             last_heard: heard.max().filter(|heard| !has_this && *heard > Timestamp(0)),
@@ -207,41 +208,41 @@ impl Cluster {
         })
     }
 
-    async fn survey_promised(&self, view: &View, nodes: &[NodeView]) -> Result<Survey, StoreError> {
+    async fn survey_durable_blobs(&self, view: &View, nodes: &[NodeView]) -> Result<Survey, StoreError> {
         let regions: BTreeMap<NodeId, &str> =
             nodes.iter().map(|node| (node.record.id, node.record.region.as_str())).collect();
         let mut wanted: BTreeMap<&str, usize> = BTreeMap::new();
         for region in regions.values() {
             let copies = wanted.entry(*region).or_default();
-            *copies = (*copies + 1).min(COPIES);
+            *copies = (*copies + 1).min(SAFE_COPIES);
         }
         // Skip the nodes that just failed to answer, to avoid waiting for them again.
         let answering = nodes.iter().filter(|node| node.report.as_ref().is_some_and(Result::is_ok));
         let mut survey = Survey { answering: answering.map(|node| node.record.id).collect(), ..Survey::default() };
         let mut after: Option<Digest> = None;
-        while survey.blobs < BLOBS_MOST {
-            let page = view.tables().blobs_page(after.as_ref(), PAGE)?;
+        while survey.blobs < MAX_SURVEYED_BLOBS {
+            let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             after = page.last().map(|(digest, _)| *digest);
             // Yield explicitly: pages with only cached blobs cause no requests, and there may be a million such blobs.
             tokio::task::yield_now().await;
-            let kept = page.iter().filter(|(_, record)| record.is_promised() && !record.condemned);
-            let kept: Vec<_> = kept.map(|(digest, record)| (*digest, record.size)).collect();
-            survey.blobs += kept.len() as u64;
-            let holders = self.transfer.census(&mut survey.answering, &kept).await;
-            for ((digest, len), holders) in kept.iter().zip(holders) {
+            let durable = page.iter().filter(|(_, record)| record.is_durable() && !record.condemned);
+            let durable: Vec<_> = durable.map(|(digest, record)| (*digest, record.size)).collect();
+            survey.blobs += durable.len() as u64;
+            let holders = self.transfer.census(&mut survey.answering, &durable).await;
+            for ((digest, len), holders) in durable.iter().zip(holders) {
                 if holders.is_empty() {
                     survey.missing.insert(*digest);
                 }
                 for (region, copies) in &wanted {
-                    let held = holders.iter().filter(|holder| regions.get(*holder) == Some(region)).count();
-                    if held < *copies {
-                        let (blobs, bytes) = survey.short.entry((*region).to_owned()).or_default();
+                    let copy_count = holders.iter().filter(|holder| regions.get(*holder) == Some(region)).count();
+                    if copy_count < *copies {
+                        let (blobs, bytes) = survey.under_replicated.entry((*region).to_owned()).or_default();
                         *blobs += 1;
                         bytes.0 = bytes.0.saturating_add(len.unwrap_or_default().0);
                     }
                 }
             }
-            if page.len() < PAGE {
+            if page.len() < PAGE_SIZE {
                 survey.is_complete = true;
                 break;
             }
@@ -254,13 +255,17 @@ impl Cluster {
     ///
     /// # Errors
     /// `NotNow` with the reason and what to do about it.
-    pub async fn promote(self: &Arc<Self>, permit: Permit<'_>, wish: PromotionWish) -> Result<Promoted, ServiceError> {
+    pub async fn promote(
+        self: &Arc<Self>,
+        permit: Permit<'_>,
+        options: PromotionOptions,
+    ) -> Result<PromotionOutcome, ServiceError> {
         let (cluster, permit) = (self.clone(), permit.into_owned());
-        self.to_the_end("promotion", async move {
-            let promoted = cluster.go_on(&wish).await?;
+        self.run_detached("promotion", async move {
+            let promoted = cluster.run_promotion(&options).await?;
             let (epoch, last) = (promoted.promotion.epoch.0, promoted.promotion.last.0);
             let permit = permit.as_permit();
-            cluster.proposer.promoted(permit, &promoted.promotion);
+            cluster.proposer.audit_promotion(permit, &promoted.promotion);
             let caller = permit.caller();
             tracing::warn!(principal = %caller.principal, epoch, last, "forced promotion: this node continues without the lost nodes");
             Ok(promoted)
@@ -268,42 +273,42 @@ impl Cluster {
         .await
     }
 
-    async fn go_on(&self, wish: &PromotionWish) -> Result<Promoted, ServiceError> {
+    async fn run_promotion(&self, options: &PromotionOptions) -> Result<PromotionOutcome, ServiceError> {
         let view = self.view.load();
-        let cluster = view.meta.cluster.filter(|_| view.meta.cluster_version >= LEVEL);
+        let cluster = view.meta.cluster.filter(|_| view.meta.cluster_version >= MIN_PROMOTION_LEVEL);
         let cluster = cluster.ok_or_else(|| {
             ServiceError::NotNow(format!(
-                "the cluster is at level {}, and this needs {LEVEL}",
+                "the cluster is at level {}, and this needs {MIN_PROMOTION_LEVEL}",
                 view.meta.cluster_version
             ))
         })?;
-        let among = self.among(&view, wish)?;
-        let consent = self.consent(&view, &among, wish).await?;
+        let participants = self.participants(&view, options)?;
+        let consent = self.collect_promises(&view, &participants, options).await?;
         let promotion = Promotion {
             cluster,
             epoch: consent.epoch,
             node: self.node.node,
             last: consent.last,
-            last_made: consent.last_made,
+            last_made: consent.last_term_and_leader,
             at: self.host.clock.now(),
             authority: 0,
             signature: Bytes::new(),
         };
         let decided = match self.authorities.sign(promotion) {
             Ok(promotion) => {
-                let done = self.consensus.go_on(promotion.clone()).await;
-                done.map(|()| promotion).map_err(|error| refused(&view, &error))
+                let done = self.consensus.commit_promotion(promotion.clone()).await;
+                done.map(|()| promotion).map_err(|error| promotion_error(&view, &error))
             }
             Err(error) => Err(error),
         };
         match decided {
             Ok(promotion) => {
-                let agreed = consent.by.iter().map(|node| name_in(&view, *node)).collect();
-                Ok(Promoted { promotion, agreed })
+                let agreed = consent.promised_by.iter().map(|node| name_in(&view, *node)).collect();
+                Ok(PromotionOutcome { promotion, agreed })
             }
             Err(error) => {
                 // Release the promises, so that the other nodes do not wait for a promotion that will not happen.
-                let _ = self.consensus.withdraw().await;
+                let _ = self.consensus.withdraw_promise().await;
                 Err(error)
             }
         }
@@ -311,29 +316,29 @@ impl Cluster {
 
     /// Collects the promises of the other nodes. With `by_lease`, also waits until the nodes that did not promise can
     /// no longer acknowledge changes. On failure, all promises are released.
-    async fn consent(
+    async fn collect_promises(
         &self,
         view: &View,
-        among: &BTreeSet<NodeId>,
-        wish: &PromotionWish,
-    ) -> Result<Consent, ServiceError> {
+        participants: &BTreeSet<NodeId>,
+        options: &PromotionOptions,
+    ) -> Result<PromotionConsent, ServiceError> {
         let (drain, mut waited) = (self.host.tasks.drain(), Duration::ZERO);
-        let mut stood = self.consensus.stand(among, wish.by_force).await;
+        let mut attempt = self.consensus.prepare_promotion(participants, options.by_force).await;
         loop {
-            let consent = stood.map_err(|error| refused(view, &error))?;
-            if !wish.by_lease || consent.fenced_in == Some(Duration::ZERO) {
+            let consent = attempt.map_err(|error| promotion_error(view, &error))?;
+            if !options.by_lease || consent.fenced_in == Some(Duration::ZERO) {
                 return Ok(consent);
             }
-            let Some(left) = consent.fenced_in.filter(|left| waited.saturating_add(*left) <= WAITS_MOST) else {
-                let _ = self.consensus.withdraw().await;
-                return Err(ServiceError::NotNow(unfenced(consent.fenced_in)));
+            let Some(left) = consent.fenced_in.filter(|left| waited.saturating_add(*left) <= MAX_LEASE_WAIT) else {
+                let _ = self.consensus.withdraw_promise().await;
+                return Err(ServiceError::NotNow(unfenced_message(consent.fenced_in)));
             };
             tracing::info!(?left, "waiting for the lease of the lost nodes to expire before the promotion");
             tokio::select! {
                 () = drain.begun() => {
                     // The node is stopping, but its peer connections are still open, so release the promises.
                     if self.consensus.promised_to() == Some(self.node.node) {
-                        let _ = self.consensus.withdraw().await;
+                        let _ = self.consensus.withdraw_promise().await;
                     }
                     return Err(ServiceError::NotNow("this node is shutting down: try again".to_owned()));
                 }
@@ -341,7 +346,7 @@ impl Cluster {
             }
             waited += left;
             // Ask again: a promise may have been withdrawn, or the lost nodes may have returned.
-            stood = self.consensus.stand_again(among, wish.by_force).await;
+            attempt = self.consensus.reconfirm_promotion(participants, options.by_force).await;
         }
     }
 
@@ -352,30 +357,33 @@ impl Cluster {
     /// `NotNow` if there is no promise, or if the promotion is already decided.
     pub async fn abort_promotion(&self, _: Permit<'_>) -> Result<String, ServiceError> {
         let view = self.view.load();
-        let had = self.consensus.withdraw().await.map_err(|error| refused(&view, &error))?;
-        let nobody = || ServiceError::NotNow("there is no promotion to abort on this node".to_owned());
-        had.map(|node| name_in(&view, node)).ok_or_else(nobody)
+        let candidate = self.consensus.withdraw_promise().await.map_err(|error| promotion_error(&view, &error))?;
+        let no_promotion = || ServiceError::NotNow("there is no promotion to abort on this node".to_owned());
+        candidate.map(|node| name_in(&view, node)).ok_or_else(no_promotion)
     }
 
-    fn among(&self, view: &View, wish: &PromotionWish) -> Result<BTreeSet<NodeId>, ServiceError> {
-        let mut among = BTreeSet::new();
-        for node in &wish.nodes {
-            among.insert(look_up(view, node).ok_or_else(|| ServiceError::NoNode(node.clone()))?.id());
+    fn participants(&self, view: &View, options: &PromotionOptions) -> Result<BTreeSet<NodeId>, ServiceError> {
+        let mut participants = BTreeSet::new();
+        for node in &options.nodes {
+            participants.insert(look_up(view, node).ok_or_else(|| ServiceError::NoNode(node.clone()))?.id());
         }
-        if wish.nodes.is_empty() {
-            let region = wish.region.as_deref().unwrap_or(&self.node.region);
-            let here = view.cluster.present().filter(|node| node.record.region == region);
-            among = here.map(ClusterNode::id).collect();
+        if options.nodes.is_empty() {
+            let region = options.region.as_deref().unwrap_or(&self.node.region);
+            let region_nodes = view.cluster.present().filter(|node| node.record.region == region);
+            participants = region_nodes.map(ClusterNode::id).collect();
         }
-        if !among.contains(&self.node.node) {
-            let text = format!("'{}' is not among the selected nodes: send the request to the node that should continue", self.node.name);
+        if !participants.contains(&self.node.node) {
+            let text = format!(
+                "'{}' is not among the selected nodes: send the request to the node that should continue",
+                self.node.name
+            );
             return Err(ServiceError::NotNow(text));
         }
-        Ok(among)
+        Ok(participants)
     }
 }
 
-fn unfenced(left: Option<Duration>) -> String {
+fn unfenced_message(left: Option<Duration>) -> String {
     match left {
         Some(left) => format!(
             "the lost nodes may acknowledge changes for another {} s: try again then, or confirm with --yes \
@@ -393,7 +401,7 @@ fn name_in(view: &View, id: NodeId) -> String {
     view.cluster.get(id).map_or_else(|| id.to_string(), |node| node.record.name.clone())
 }
 
-fn refused(view: &View, error: &PromotionError) -> ServiceError {
+fn promotion_error(view: &View, error: &PromotionError) -> ServiceError {
     let name = |node: &NodeId| name_in(view, *node);
     ServiceError::NotNow(match error {
         PromotionError::HasLeader(node) => {
@@ -416,14 +424,14 @@ fn refused(view: &View, error: &PromotionError) -> ServiceError {
             "{promised} of {of} nodes agree, and more than half must. If the others are off, use --force; if they are \
              not, you get two clusters that cannot be merged"
         ),
-        PromotionError::Later(node) => {
+        PromotionError::LaterEpoch(node) => {
             format!(
                 "'{}' is in a later epoch: another node was already promoted, and this node will rejoin \
                  automatically",
                 name(node)
             )
         }
-        PromotionError::NotAsked => "the promotion was aborted".to_owned(),
+        PromotionError::NotPrepared => "the promotion was aborted".to_owned(),
         other => causes(other),
     })
 }
@@ -432,17 +440,17 @@ fn refused(view: &View, error: &PromotionError) -> ServiceError {
 fn repositories_of(view: &View, blobs: &BTreeSet<Digest>) -> Result<Vec<String>, StoreError> {
     let mut names: BTreeSet<Name> = BTreeSet::new();
     let mut after: Option<(Name, Digest)> = None;
-    for _ in 0..LINK_PAGES {
-        if blobs.is_empty() || names.len() >= NAMED_MOST {
+    for _ in 0..MAX_LINK_PAGES {
+        if blobs.is_empty() || names.len() >= MAX_LISTED_REPOSITORIES {
             break;
         }
-        let page = view.tables().links_page(after.as_ref(), PAGE)?;
-        let of_them = page.iter().filter(|((_, digest), _)| blobs.contains(digest));
-        names.extend(of_them.map(|((name, _), _)| name.clone()));
+        let page = view.tables().links_page(after.as_ref(), PAGE_SIZE)?;
+        let matching = page.iter().filter(|((_, digest), _)| blobs.contains(digest));
+        names.extend(matching.map(|((name, _), _)| name.clone()));
         after = page.last().map(|(key, _)| key.clone());
-        if page.len() < PAGE {
+        if page.len() < PAGE_SIZE {
             break;
         }
     }
-    Ok(names.iter().take(NAMED_MOST).map(Name::to_string).collect())
+    Ok(names.iter().take(MAX_LISTED_REPOSITORIES).map(Name::to_string).collect())
 }

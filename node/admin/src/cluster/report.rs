@@ -9,12 +9,12 @@ use flotilla_storage::BlobUsage;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::{Cluster, NodeView, Work};
+use super::{Cluster, NodeView, ReplicaBacklog};
 
 /// Peer request for a node's status report.
-pub struct AskReport;
+pub struct GetNodeReport;
 
-impl Protocol for AskReport {
+impl Protocol for GetNodeReport {
     const KIND: Kind = Kind(0x0301);
     const CLASS: Class = Class::Control;
     /// Short, because an operator is waiting. Even a node on another continent responds well within this time.
@@ -40,10 +40,10 @@ pub struct NodeReport {
     pub quarantined: u64,
     pub fills_in_flight: u64,
     /// The node's repair and rebalancing backlog, or `None` if it does not track one.
-    pub work: Option<Work>,
+    pub work: Option<ReplicaBacklog>,
 }
 
-impl Serve<AskReport> for Cluster {
+impl Serve<GetNodeReport> for Cluster {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<NodeReport>, Fault> {
         Ok(Answer::head(self.report()))
     }
@@ -64,13 +64,13 @@ impl Cluster {
             blobs,
             quarantined,
             fills_in_flight: self.transfer.fills_in_flight(),
-            work: self.own_work(),
+            work: self.own_backlog(),
         }
     }
 
     /// Fetches the reports of all `nodes` in parallel, skipping suspect nodes. Takes at most one request deadline.
     pub(super) async fn add_reports(&self, nodes: &mut [NodeView]) {
-        let mut asked = JoinSet::new();
+        let mut calls = JoinSet::new();
         for node in nodes.iter_mut().filter(|node| !node.record.state.is_gone()) {
             let id = node.record.id;
             if id == self.node.node {
@@ -79,10 +79,10 @@ impl Cluster {
                 node.report = Some(Err("it is unreachable".to_owned()));
             } else {
                 let peers = self.peers.clone();
-                asked.spawn(async move { (id, peers.call::<AskReport>(id, &()).await) });
+                calls.spawn(async move { (id, peers.call::<GetNodeReport>(id, &()).await) });
             }
         }
-        while let Some(answered) = asked.join_next().await {
+        while let Some(answered) = calls.join_next().await {
             let Ok((id, answer)) = answered else { continue };
             let node = nodes.iter_mut().find(|node| node.record.id == id);
             if let Some(node) = node {

@@ -22,13 +22,13 @@ use super::{Cluster, keys::KeyChange, report::name_of};
 use crate::sha256::sha256;
 
 /// Maximum attempts to re-encrypt a value that is being changed concurrently.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// The time within which every proposal has an outcome (see `docs/protocols.md#raft`).
-const PROPOSALS_END: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of rows read from the state at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 
 /// The progress of an authority rotation.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub struct AuthorityRotation {
 #[derive(Clone, Debug)]
 pub struct KeyRotation {
     pub key_id: u32,
-    pub resealed: u64,
+    pub reencrypted: u64,
     /// Names of the nodes that did not receive the new key or did not drop the old one. They catch up automatically
     /// when they return.
     pub nodes_without: Vec<String>,
@@ -52,7 +52,7 @@ pub struct KeyRotation {
 
 /// The credentials that a compromised node could have read or created.
 #[derive(Clone, Debug, Default)]
-pub struct Exposed {
+pub struct ExposedCredentials {
     /// Names of the secrets.
     pub secrets: Vec<String>,
     /// Ids of the access keys.
@@ -96,46 +96,53 @@ impl Cluster {
     /// Fails if the keyring cannot be written or the state cannot be read.
     pub async fn rotate_key(self: &Arc<Self>, permit: Permit<'_>) -> Result<KeyRotation, ServiceError> {
         let (cluster, permit) = (self.clone(), permit.into_owned());
-        self.to_the_end("key rotation", async move { cluster.replace_key(permit.as_permit(), false).await }).await
+        self.run_detached("key rotation", async move { cluster.replace_key(permit.as_permit(), false).await }).await
     }
 
     /// Runs `work` in a task of its own, so that it completes even if the client disconnects.
-    pub(super) async fn to_the_end<T: Send + 'static>(
+    pub(super) async fn run_detached<T: Send + 'static>(
         &self,
         name: &'static str,
         work: impl Future<Output = Result<T, ServiceError>> + Send + 'static,
     ) -> Result<T, ServiceError> {
         let (done, outcome) = oneshot::channel();
         self.host.tasks.spawn(name, async move {
-            let _asker_gone = done.send(work.await);
+            let _requester_gone = done.send(work.await);
         });
         outcome.await.unwrap_or_else(|_| Err(ServiceError::NotNow("this node is shutting down: try again".to_owned())))
     }
 
     /// Invalidates the cluster's own keys and join tokens after a compromised node was removed. Also lists the exposed
     /// credentials that the operator has to replace.
-    pub(super) async fn renew_after_theft(&self, permit: Permit<'_>) -> Result<(KeyRotation, Exposed), ServiceError> {
+    pub(super) async fn rotate_after_compromise(
+        &self,
+        permit: Permit<'_>,
+    ) -> Result<(KeyRotation, ExposedCredentials), ServiceError> {
         let mut exposed = self.exposed()?;
-        self.close_doors(permit, &mut exposed).await?;
+        self.revoke_pending_joins(permit, &mut exposed).await?;
         let rotation = self.replace_key(permit, true).await?;
         // Revoke again: a token that the compromised node had just created may have been committed in the meantime.
-        self.close_doors(permit, &mut exposed).await?;
+        self.revoke_pending_joins(permit, &mut exposed).await?;
         Ok((rotation, exposed))
     }
 
     /// Revokes all join tokens and refuses all pending join requests.
-    async fn close_doors(&self, permit: Permit<'_>, exposed: &mut Exposed) -> Result<(), ServiceError> {
+    async fn revoke_pending_joins(
+        &self,
+        permit: Permit<'_>,
+        exposed: &mut ExposedCredentials,
+    ) -> Result<(), ServiceError> {
         self.proposer.barrier().await?;
         let view = self.view.load();
         for token in view.tables().join_tokens()? {
-            match self.proposer.propose_unmarked(permit, Op::RevokeJoinToken { id: token.id.clone() }).await {
+            match self.proposer.propose_without_key(permit, Op::RevokeJoinToken { id: token.id.clone() }).await {
                 Ok(_) => exposed.join_tokens.push(token.id),
                 Err(ServiceError::Refused(Refusal::NoJoinToken)) => {}
                 Err(error) => return Err(error),
             }
         }
         for request in view.tables().join_requests()? {
-            match self.proposer.propose_unmarked(permit, Op::RefuseJoin { spki: request.spki }).await {
+            match self.proposer.propose_without_key(permit, Op::RefuseJoin { spki: request.spki }).await {
                 Ok(_) => exposed.join_requests.push(request.name),
                 Err(ServiceError::Refused(Refusal::NoJoinRequest)) => {}
                 Err(error) => return Err(error),
@@ -144,68 +151,69 @@ impl Cluster {
         Ok(())
     }
 
-    async fn replace_key(&self, permit: Permit<'_>, was_stolen: bool) -> Result<KeyRotation, ServiceError> {
+    async fn replace_key(&self, permit: Permit<'_>, is_compromised: bool) -> Result<KeyRotation, ServiceError> {
         // The semaphore is never closed.
-        let _alone = self.rotating.acquire().await;
-        let (id, key) = self.authorities.keyring.make_key();
-        let bare: [u8; 32] = key.expose().try_into().map_err(|_| ServiceError::Unexpected("a key's length"))?;
-        self.change_own_keys(KeyChange::Add { id, key: bare }).await?;
-        let others = self.others();
-        let took = self.change_keys(&others, &KeyChange::Add { id, key: bare }).await;
-        let took = self.change_keys(&took, &KeyChange::SealWith { id }).await;
+        let _guard = self.rotating.acquire().await;
+        let (id, key) = self.authorities.keyring.generate_key();
+        let key_bytes: [u8; 32] = key.expose().try_into().map_err(|_| ServiceError::Unexpected("a key's length"))?;
+        self.change_own_keys(KeyChange::Add { id, key: key_bytes }).await?;
+        let others = self.other_nodes();
+        let accepted = self.change_keys(&others, &KeyChange::Add { id, key: key_bytes }).await;
+        let accepted = self.change_keys(&accepted, &KeyChange::SealWith { id }).await;
         self.change_own_keys(KeyChange::SealWith { id }).await?;
-        let mut resealed = self.reseal(permit, id).await?;
+        let mut reencrypted = self.reencrypt(permit, id).await?;
         if !others.is_empty() {
             // Wait for pending proposals: another node may have encrypted a value with the old key just before it
             // switched.
-            tokio::time::sleep(PROPOSALS_END).await;
+            tokio::time::sleep(PROPOSAL_TIMEOUT).await;
         }
         self.proposer.barrier().await?;
-        resealed += self.reseal(permit, id).await?;
+        reencrypted += self.reencrypt(permit, id).await?;
         let has_authority = self.view.load().cluster.trusted().next().is_some();
         if has_authority {
             self.authorities.create().await?;
         }
         let nodes = self.all_nodes();
-        let mut did = took;
+        let mut updated = accepted;
         // Drop the old key only if all nodes have switched; otherwise values from the remaining nodes could not be
         // decrypted. After a compromise, drop it regardless, to lock the attacker out.
-        if did.len() == others.len() || was_stolen {
-            did = self.change_keys(&did, &KeyChange::DropBefore { id }).await;
+        if updated.len() == others.len() || is_compromised {
+            updated = self.change_keys(&updated, &KeyChange::DropBefore { id }).await;
             self.change_own_keys(KeyChange::DropBefore { id }).await?;
         }
-        let without: Vec<NodeId> = others.into_iter().filter(|node| !did.contains(node)).collect();
-        tracing::warn!(key = id, resealed, "rotated the cluster key");
+        let without: Vec<NodeId> = others.into_iter().filter(|node| !updated.contains(node)).collect();
+        tracing::warn!(key = id, resealed = reencrypted, "rotated the cluster key");
         let nodes_without = without.into_iter().map(|node| name_of(&nodes, node)).collect();
-        Ok(KeyRotation { key_id: id, resealed, nodes_without })
+        Ok(KeyRotation { key_id: id, reencrypted, nodes_without })
     }
 
-    async fn reseal(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
-        let resealed = self.reseal_access_keys(permit, id).await? + self.reseal_secrets(permit, id).await?;
-        Ok(resealed + self.reseal_documents(permit, id).await?)
+    async fn reencrypt(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
+        let reencrypted = self.reencrypt_access_keys(permit, id).await? + self.reencrypt_secrets(permit, id).await?;
+        Ok(reencrypted + self.reencrypt_documents(permit, id).await?)
     }
 
-    async fn reseal_documents(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
+    async fn reencrypt_documents(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
         let view = self.view.load();
         let rules = view.documents.all::<EventRule>().map(|(_, rule)| DocumentId::of::<EventRule>(rule.name.clone()));
-        let sealed: Vec<DocumentId> = rules.chain([DocumentId::of::<HttpAuthority>("")]).collect();
-        let mut resealed = 0;
-        for document in sealed {
-            resealed += u64::from(self.reseal_document(permit, &document, id).await?);
+        let encrypted: Vec<DocumentId> = rules.chain([DocumentId::of::<HttpAuthority>("")]).collect();
+        let mut reencrypted = 0;
+        for document in encrypted {
+            reencrypted += u64::from(self.reencrypt_document(permit, &document, id).await?);
         }
-        Ok(resealed)
+        Ok(reencrypted)
     }
 
-    async fn reseal_document(&self, permit: Permit<'_>, name: &DocumentId, id: u32) -> Result<bool, ServiceError> {
-        for _ in 0..ATTEMPTS {
-            let Some(held) = self.view.load().documents.record(name).cloned() else { return Ok(false) };
-            let mut document = held.document.clone();
-            let Some((purpose, sealed)) = document.sealed_mut().filter(|(_, sealed)| sealed.key_id != id) else {
+    async fn reencrypt_document(&self, permit: Permit<'_>, name: &DocumentId, id: u32) -> Result<bool, ServiceError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(stored) = self.view.load().documents.record(name).cloned() else { return Ok(false) };
+            let mut document = stored.document.clone();
+            let Some((purpose, encrypted)) = document.encrypted_mut().filter(|(_, encrypted)| encrypted.key_id != id)
+            else {
                 return Ok(false);
             };
-            *sealed = self.authorities.keyring.seal(purpose, self.open(purpose, sealed)?.expose());
-            let op = Op::PutDocument { expect_revision: held.revision, document: Box::new(document) };
-            match self.proposer.propose_unmarked(permit, op).await {
+            *encrypted = self.authorities.keyring.encrypt(purpose, self.decrypt(purpose, encrypted)?.expose());
+            let op = Op::PutDocument { expect_revision: stored.revision, document: Box::new(document) };
+            match self.proposer.propose_without_key(permit, op).await {
                 Err(ServiceError::Refused(Refusal::Moved | Refusal::NoDocument(_))) => {
                     self.proposer.barrier().await?;
                 }
@@ -216,27 +224,32 @@ impl Cluster {
     }
 
     /// Re-encrypts all access keys. This raises their generation, which invalidates existing tokens.
-    async fn reseal_access_keys(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
-        let (mut after, mut resealed) = (None, 0);
+    async fn reencrypt_access_keys(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
+        let (mut after, mut reencrypted) = (None, 0);
         loop {
-            let page = self.view.load().tables().access_keys(after.as_deref(), PAGE)?;
-            let Some(last) = page.last() else { return Ok(resealed) };
+            let page = self.view.load().tables().access_keys(after.as_deref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { return Ok(reencrypted) };
             after = Some(last.id.clone());
             for key in page {
-                resealed += u64::from(self.reseal_access_key(permit, key, id).await?);
+                reencrypted += u64::from(self.reencrypt_access_key(permit, key, id).await?);
             }
         }
     }
 
-    async fn reseal_access_key(&self, permit: Permit<'_>, mut key: AccessKey, id: u32) -> Result<bool, ServiceError> {
-        for _ in 0..ATTEMPTS {
+    async fn reencrypt_access_key(
+        &self,
+        permit: Permit<'_>,
+        mut key: AccessKey,
+        id: u32,
+    ) -> Result<bool, ServiceError> {
+        for _ in 0..MAX_ATTEMPTS {
             if key.secret.key_id == id {
                 return Ok(false);
             }
-            let opened = self.open(ACCESS_KEY_PURPOSE, &key.secret)?;
-            let secret = self.authorities.keyring.seal(ACCESS_KEY_PURPOSE, opened.expose());
+            let plaintext = self.decrypt(ACCESS_KEY_PURPOSE, &key.secret)?;
+            let secret = self.authorities.keyring.encrypt(ACCESS_KEY_PURPOSE, plaintext.expose());
             let changed = AccessKey { secret, generation: key.generation.saturating_add(1), ..key.clone() };
-            match self.proposer.propose_unmarked(permit, Op::PutAccessKey(Box::new(changed))).await {
+            match self.proposer.propose_without_key(permit, Op::PutAccessKey(Box::new(changed))).await {
                 Err(ServiceError::Refused(Refusal::Moved)) => {
                     self.proposer.barrier().await?;
                     let Some(now) = self.view.load().tables().access_key(&key.id)? else { return Ok(false) };
@@ -249,36 +262,41 @@ impl Cluster {
         Err(Refusal::Moved.into())
     }
 
-    async fn reseal_secrets(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
-        let (mut after, mut resealed) = (None, 0);
+    async fn reencrypt_secrets(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
+        let (mut after, mut reencrypted) = (None, 0);
         loop {
-            let page = self.view.load().tables().secrets(after.as_deref(), PAGE)?;
-            let Some(last) = page.last() else { return Ok(resealed) };
+            let page = self.view.load().tables().secrets(after.as_deref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { return Ok(reencrypted) };
             after = Some(last.name.clone());
             for secret in page {
-                resealed += self.reseal_secret(permit, secret, id).await?;
+                reencrypted += self.reencrypt_secret(permit, secret, id).await?;
             }
         }
     }
 
-    async fn reseal_secret(&self, permit: Permit<'_>, mut held: secret::Secret, id: u32) -> Result<u64, ServiceError> {
-        for _ in 0..ATTEMPTS {
+    async fn reencrypt_secret(
+        &self,
+        permit: Permit<'_>,
+        mut stored: secret::Secret,
+        id: u32,
+    ) -> Result<u64, ServiceError> {
+        for _ in 0..MAX_ATTEMPTS {
             let mut changed = 0;
-            for version in held.versions.iter_mut().filter(|version| version.value.key_id != id) {
-                let opened = self.open(secret::PURPOSE, &version.value)?;
-                version.value = self.authorities.keyring.seal(secret::PURPOSE, opened.expose());
+            for version in stored.versions.iter_mut().filter(|version| version.value.key_id != id) {
+                let plaintext = self.decrypt(secret::PURPOSE, &version.value)?;
+                version.value = self.authorities.keyring.encrypt(secret::PURPOSE, plaintext.expose());
                 changed += 1;
             }
             if changed == 0 {
                 return Ok(0);
             }
-            let (expect_revision, name) = (held.revision, held.name.clone());
-            let op = Op::PutSecret { expect_revision, secret: Box::new(held) };
-            match self.proposer.propose_unmarked(permit, op).await {
+            let (expect_revision, name) = (stored.revision, stored.name.clone());
+            let op = Op::PutSecret { expect_revision, secret: Box::new(stored) };
+            match self.proposer.propose_without_key(permit, op).await {
                 Err(ServiceError::Refused(Refusal::Moved)) => {
                     self.proposer.barrier().await?;
                     let Some(now) = self.view.load().tables().secret(&name)? else { return Ok(0) };
-                    held = now;
+                    stored = now;
                 }
                 Err(ServiceError::Refused(Refusal::NoSecret(_))) => return Ok(0),
                 done => return done.map(|_| changed),
@@ -287,16 +305,16 @@ impl Cluster {
         Err(Refusal::Moved.into())
     }
 
-    fn open(&self, purpose: &str, sealed: &flotilla_registry::Sealed) -> Result<Secret, ServiceError> {
-        self.authorities.keyring.open(purpose, sealed).map_err(|error| ServiceError::Unseal(error.to_string()))
+    fn decrypt(&self, purpose: &str, encrypted: &flotilla_registry::Encrypted) -> Result<Secret, ServiceError> {
+        self.authorities.keyring.decrypt(purpose, encrypted).map_err(|error| ServiceError::Decrypt(error.to_string()))
     }
 
-    fn exposed(&self) -> Result<Exposed, ServiceError> {
+    fn exposed(&self) -> Result<ExposedCredentials, ServiceError> {
         let view = self.view.load();
         let tables = view.tables();
         let secrets = tables.secrets(None, usize::MAX)?.into_iter().map(|secret| secret.name).collect();
         let access_keys = tables.access_keys(None, usize::MAX)?.into_iter().map(|key| key.id).collect();
-        Ok(Exposed { secrets, access_keys, ..Exposed::default() })
+        Ok(ExposedCredentials { secrets, access_keys, ..ExposedCredentials::default() })
     }
 
     fn authority_rotation(&self, retired: u64) -> Result<AuthorityRotation, ServiceError> {
@@ -327,7 +345,7 @@ impl Cluster {
         others.map(|node| node.record.name).collect()
     }
 
-    pub(super) fn others(&self) -> Vec<NodeId> {
+    pub(super) fn other_nodes(&self) -> Vec<NodeId> {
         let view = self.view.load();
         let own = self.node.node;
         view.cluster.present().map(|node| node.id()).filter(|node| *node != own).collect()

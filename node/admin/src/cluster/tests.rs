@@ -1,11 +1,13 @@
-//! Nodes that meet over a network in memory. Each has a state of its own, made to name the other: what is looked at here
-//! is what they say to each other, not how they agree.
+//! Tests of cluster administration with nodes on an in-memory network.
+//!
+//! Each node has its own replicated state, set up to list the other node. These tests cover the messages between nodes,
+//! not consensus.
 
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, RequestId};
 use flotilla_consensus::Consensus;
-use flotilla_peer::{Hub, Router};
+use flotilla_peer::{MemoryNetwork, Router};
 use flotilla_registry::{
     NodeState,
     access::{Action, PrincipalArn},
@@ -17,13 +19,13 @@ use flotilla_service::{
 use flotilla_state::Op;
 use flotilla_storage::{ExportedKeys, Keyring};
 
-use super::{AskKeys, Cluster, KeyChange, Moving, NodeRole, PromotionWish, TokenWish, Work};
+use super::{Cluster, CopyProgress, GetKeys, JoinTokenOptions, KeyChange, NodeRole, PromotionOptions, ReplicaBacklog};
 use crate::Authorities;
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
-/// Long enough for a machine that builds something else meanwhile.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that is long enough for a busy machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
     cluster: Arc<Cluster>,
@@ -33,11 +35,11 @@ struct Node {
 }
 
 impl Node {
-    async fn new(hub: &Hub, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
+    async fn new(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = NetworkedMachine::start(hub, id, keys).await;
         let parts = &machine.parts;
         let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
-        let cluster = Arc::new(Cluster::new(parts, authorities, Proposer::new(parts).noted_in(&machine.audit)));
+        let cluster = Arc::new(Cluster::new(parts, authorities, Proposer::new(parts).with_audit(&machine.audit)));
         parts.peers.serve(Arc::new(cluster.mount(Router::new(parts.view.clone()))));
         Self { cluster, consensus: parts.consensus.clone(), keyring: parts.keyring.clone(), machine }
     }
@@ -46,12 +48,13 @@ impl Node {
         self.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
     }
 
-    async fn knows(&self, id: NodeId) {
+    async fn add_member(&self, id: NodeId) {
         self.propose(Op::PutNode(Box::new(record(id)))).await;
     }
 
-    /// As if it had applied all that the other one did, and will do for a while: they have no log in common.
-    async fn is_not_behind(&self, other: &Self) {
+    /// Advances this node's applied index well past that of `other`. The nodes share no log, so this one would
+    /// otherwise seem to lag.
+    async fn advance_past(&self, other: &Self) {
         let applied = |node: &Self| node.consensus.view().load().applied.0;
         while applied(self) < applied(other) + 40 {
             self.propose(Op::SetMaintenance { node: self.cluster.node.node, until: None }).await;
@@ -60,25 +63,25 @@ impl Node {
 }
 
 fn operator() -> Caller {
-    Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1))
+    Caller::internal(PrincipalArn::root(ACCOUNT), RequestId(1))
 }
 
 fn permit(caller: &Caller) -> Permit<'_> {
     unchecked_permit(caller, Action("flotilla:Test"))
 }
 
-/// Two nodes with one keyring that name each other.
-async fn two(hub: &Hub) -> (Node, Node) {
+/// Starts two nodes that have the same keys and list each other as members.
+async fn two(hub: &MemoryNetwork) -> (Node, Node) {
     let one = Node::new(hub, ONE, None).await;
     let two = Node::new(hub, TWO, Some(&one.keyring.export())).await;
-    one.knows(TWO).await;
-    two.knows(ONE).await;
+    one.add_member(TWO).await;
+    two.add_member(ONE).await;
     (one, two)
 }
 
 #[tokio::test]
-async fn each_node_speaks_for_itself_and_silence_is_shown_as_such() {
-    let hub = Hub::default();
+async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let caller = operator();
     let overview = one.cluster.overview(permit(&caller)).await;
@@ -91,10 +94,16 @@ async fn each_node_speaks_for_itself_and_silence_is_shown_as_such() {
     assert_eq!(overview.unsettled_epochs, [2], "the second node has not fetched what it owns");
 
     assert_eq!(overview.work, None, "nobody counts");
-    let moving =
-        |blobs_left, seconds| Moving { blobs_left, time_left: Some(Duration::from_secs(seconds)), ..Moving::default() };
+    let moving = |blobs_left, seconds| CopyProgress {
+        blobs_left,
+        time_left: Some(Duration::from_secs(seconds)),
+        ..CopyProgress::default()
+    };
     for (node, blobs, seconds) in [(&one, 2, 30), (&two, 3, 20)] {
-        node.cluster.follow_work(Arc::new(move || Work { repair: moving(blobs, seconds), ..Work::default() }));
+        node.cluster.set_backlog_source(Arc::new(move || ReplicaBacklog {
+            repair: moving(blobs, seconds),
+            ..ReplicaBacklog::default()
+        }));
     }
     let overview = one.cluster.overview(permit(&caller)).await;
     assert_eq!(overview.work.unwrap().repair, moving(5, 30), "all that is left, and as long as the slowest");
@@ -106,15 +115,15 @@ async fn each_node_speaks_for_itself_and_silence_is_shown_as_such() {
     let overview = one.cluster.overview(permit(&caller)).await;
     assert_eq!(overview.nodes[1].report, Some(Err("it is not heard".into())));
     assert!(overview.warnings.contains(&"node 'n2' is not heard".to_owned()), "{:?}", overview.warnings);
-    // Whoever is away with notice is no reason to look.
+    // A node in maintenance is expected to be silent and causes no warning.
     one.cluster.set_maintenance(permit(&caller), "n2", Some(Duration::from_secs(60))).await.unwrap();
     let overview = one.cluster.overview(permit(&caller)).await;
     assert!(!overview.warnings.contains(&"node 'n2' is not heard".to_owned()), "{:?}", overview.warnings);
 }
 
 #[tokio::test]
-async fn a_node_that_answers_is_drained_before_it_is_removed() {
-    let hub = Hub::default();
+async fn a_reachable_node_must_be_drained_before_removal() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
     let refused = |removed| match removed {
@@ -136,8 +145,8 @@ async fn a_node_that_answers_is_drained_before_it_is_removed() {
 }
 
 #[tokio::test]
-async fn the_only_vote_is_not_thrown_away() {
-    let hub = Hub::default();
+async fn the_only_voter_cannot_be_removed() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let node = one.cluster.all_nodes().into_iter().find(|node| node.record.id == ONE).unwrap();
     let refused = one.cluster.check_majority_without(&node);
@@ -147,15 +156,15 @@ async fn the_only_vote_is_not_thrown_away() {
 }
 
 #[tokio::test]
-async fn nobody_is_promoted_who_has_a_majority() {
-    let hub = Hub::default();
+async fn promotion_is_refused_while_there_is_a_majority() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
     for (nodes, expected) in
         [(vec![], "nothing has to be promoted"), (vec!["n2".to_owned()], "'n1' is not one of them")]
     {
-        let wish = PromotionWish { nodes, by_force: true, ..PromotionWish::default() };
-        match one.cluster.promote(permit(&caller), wish).await {
+        let options = PromotionOptions { nodes, by_force: true, ..PromotionOptions::default() };
+        match one.cluster.promote(permit(&caller), options).await {
             Err(ServiceError::NotNow(text)) => assert!(text.contains(expected), "{text}"),
             other => panic!("{other:?}"),
         }
@@ -165,8 +174,8 @@ async fn nobody_is_promoted_who_has_a_majority() {
 }
 
 #[tokio::test]
-async fn a_silent_node_and_a_stolen_one_are_removed_at_once() {
-    let hub = Hub::default();
+async fn unreachable_and_compromised_nodes_are_removed_without_a_drain() {
+    let hub = MemoryNetwork::default();
     let caller = operator();
     for compromised in [false, true] {
         let (one, _two) = two(&hub).await;
@@ -179,43 +188,43 @@ async fn a_silent_node_and_a_stolen_one_are_removed_at_once() {
 }
 
 #[tokio::test]
-async fn a_new_key_is_on_the_others_before_it_seals_and_the_old_one_goes_with_all() {
-    let hub = Hub::default();
+async fn key_rotation_installs_the_new_key_and_drops_the_old_one_on_all_nodes() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.found().await.unwrap();
-    two.is_not_behind(&one).await;
-    let before = one.keyring.seal("token", b"forged");
+    one.cluster.authorities.create_first().await.unwrap();
+    two.advance_past(&one).await;
+    let before = one.keyring.encrypt("token", b"forged");
     let rotation = one.cluster.rotate_key(permit(&caller)).await.unwrap();
-    assert_eq!((rotation.resealed, rotation.nodes_without.len()), (1, 0));
+    assert_eq!((rotation.reencrypted, rotation.nodes_without.len()), (1, 0));
     for node in [&one, &two] {
-        assert_eq!(node.keyring.sealing(), rotation.key_id);
-        assert!(node.keyring.open("token", &before).is_err(), "nothing of before opens");
+        assert_eq!(node.keyring.active_key_id(), rotation.key_id);
+        assert!(node.keyring.decrypt("token", &before).is_err(), "nothing of before opens");
     }
     let view = one.consensus.view().load();
     let key = view.tables().access_key("AKIA0000000000000000").unwrap().unwrap();
-    assert_eq!(two.keyring.open(ACCESS_KEY_PURPOSE, &key.secret).unwrap().expose(), b"secret");
+    assert_eq!(two.keyring.decrypt(ACCESS_KEY_PURPOSE, &key.secret).unwrap().expose(), b"secret");
     assert_eq!(key.generation, 2, "its tokens have ended");
     let newest = view.cluster.trusted().max_by_key(|authority| authority.id).unwrap();
     assert_eq!((newest.id, newest.key.key_id), (2, rotation.key_id));
 }
 
 #[tokio::test]
-async fn a_node_that_was_away_keeps_its_key_until_theft_and_takes_the_new_one_when_it_is_back() {
-    let hub = Hub::default();
+async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_one_later() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.found().await.unwrap();
+    one.cluster.authorities.create_first().await.unwrap();
     hub.cut(ONE, TWO);
     let rotation = one.cluster.rotate_key(permit(&caller)).await.unwrap();
     assert_eq!(rotation.nodes_without, ["n2"]);
     let former = rotation.key_id;
     assert!(one.keyring.has(1) && !two.keyring.has(former), "what it seals still opens");
-    let (rotation, exposed) = one.cluster.renew_after_theft(permit(&caller)).await.unwrap();
+    let (rotation, exposed) = one.cluster.rotate_after_compromise(permit(&caller)).await.unwrap();
     assert_eq!(exposed.access_keys, ["AKIA0000000000000000"]);
     assert!(!one.keyring.has(1) && !one.keyring.has(former));
     hub.heal();
-    // It hears of the new authority.
+    // The second node learns of the new authority, which makes it fetch the missing key.
     let newest = one.consensus.view().load().cluster.trusted().max_by_key(|authority| authority.id).cloned().unwrap();
     two.propose(Op::PutAuthority(Box::new(newest))).await;
     let taken = async {
@@ -223,81 +232,82 @@ async fn a_node_that_was_away_keeps_its_key_until_theft_and_takes_the_new_one_wh
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, taken).await.expect("it asks for the key that it lacks");
-    assert_eq!(two.keyring.sealing(), rotation.key_id);
+    tokio::time::timeout(TEST_TIMEOUT, taken).await.expect("it asks for the key that it lacks");
+    assert_eq!(two.keyring.active_key_id(), rotation.key_id);
 }
 
 #[tokio::test]
-async fn a_node_that_took_a_key_and_missed_the_rest_catches_up() {
-    let hub = Hub::default();
+async fn a_node_that_missed_the_end_of_a_rotation_catches_up() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
-    one.cluster.authorities.found().await.unwrap();
-    let (id, key) = one.keyring.make_key();
+    one.cluster.authorities.create_first().await.unwrap();
+    let (id, key) = one.keyring.generate_key();
     for node in [&one, &two] {
         node.keyring.add(id, &key).unwrap();
     }
-    one.keyring.seal_with(id).unwrap();
+    one.keyring.activate(id).unwrap();
     one.cluster.authorities.create().await.unwrap();
     one.keyring.drop_before(id).unwrap();
     let newest = one.consensus.view().load().cluster.trusted().max_by_key(|authority| authority.id).cloned().unwrap();
     two.propose(Op::PutAuthority(Box::new(newest))).await;
     let caught_up = async {
-        while two.keyring.sealing() != id || two.keyring.has(1) {
+        while two.keyring.active_key_id() != id || two.keyring.has(1) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, caught_up).await.expect("the stolen key neither seals nor opens there");
+    tokio::time::timeout(TEST_TIMEOUT, caught_up).await.expect("the stolen key neither seals nor opens there");
 }
 
 #[tokio::test]
-async fn a_removed_node_gets_no_key_and_a_node_that_is_behind_takes_none() {
-    let hub = Hub::default();
+async fn a_removed_node_gets_no_key_and_a_lagging_node_accepts_none() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
-    one.is_not_behind(&two).await;
-    let (id, key) = one.keyring.make_key();
+    one.advance_past(&two).await;
+    let (id, key) = one.keyring.generate_key();
     let change = KeyChange::Add { id, key: key.expose().try_into().unwrap() };
     assert_eq!(one.cluster.change_keys(&[TWO], &change).await, [], "it may not know yet because of whom");
     assert!(!two.keyring.has(id));
-    assert!(one.cluster.peers.call::<AskKeys>(TWO, &()).await.is_ok());
+    assert!(one.cluster.peers.call::<GetKeys>(TWO, &()).await.is_ok());
     two.propose(Op::SetNodeState { node: ONE, state: NodeState::Removed }).await;
-    assert!(one.cluster.peers.call::<AskKeys>(TWO, &()).await.is_err());
+    assert!(one.cluster.peers.call::<GetKeys>(TWO, &()).await.is_err());
 }
 
 #[tokio::test]
-async fn a_removal_for_theft_goes_on_without_its_caller_closes_all_doors_and_may_be_repeated() {
-    let hub = Hub::default();
+async fn removing_a_compromised_node_survives_cancellation_revokes_join_tokens_and_is_repeatable() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.found().await.unwrap();
+    one.cluster.authorities.create_first().await.unwrap();
     let expires_in = Duration::from_secs(1800);
-    let wish = || TokenWish { name: None, network: None, expires_in, uses: 1, approve: false };
-    one.cluster.create_join_token(permit(&caller), wish()).await.unwrap();
+    let options = || JoinTokenOptions { name: None, network: None, expires_in, uses: 1, approve: false };
+    one.cluster.create_join_token(permit(&caller), options()).await.unwrap();
     let holders = Arc::strong_count(&one.cluster);
     tokio::select! {
         biased;
-        _ = one.cluster.remove_stolen(permit(&caller), "n2") => panic!("it takes longer than one look"),
+        _ = one.cluster.remove_compromised(permit(&caller), "n2") => panic!("it takes longer than one look"),
         () = std::future::ready(()) => {}
     }
     let renewed = async {
-        // The doors are closed once more after the key is gone: until then the removal holds its cluster.
+        // The removal revokes join tokens once more after dropping the key. Its task holds a reference to the cluster
+        // until then.
         while one.keyring.has(1) || Arc::strong_count(&one.cluster) > holders {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, renewed).await.expect("the stolen key opens nothing");
+    tokio::time::timeout(TEST_TIMEOUT, renewed).await.expect("the stolen key opens nothing");
     assert_eq!(one.cluster.join_tokens(permit(&caller)).unwrap().len(), 0);
-    let later = one.cluster.create_join_token(permit(&caller), wish()).await.unwrap();
-    let again = one.cluster.remove_stolen(permit(&caller), "n2").await.unwrap();
+    let later = one.cluster.create_join_token(permit(&caller), options()).await.unwrap();
+    let again = one.cluster.remove_compromised(permit(&caller), "n2").await.unwrap();
     assert_eq!(again.node.record.state, NodeState::Removed);
     assert_eq!(again.renewed.unwrap().1.join_tokens, [later.token.id]);
 }
 
 #[tokio::test]
-async fn an_authority_is_trusted_until_all_nodes_are_heard_with_newer_papers() {
-    let hub = Hub::default();
+async fn an_old_authority_is_not_retired_while_a_node_is_unreachable() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.found().await.unwrap();
+    one.cluster.authorities.create_first().await.unwrap();
     one.cluster.rotate_authority(permit(&caller)).await.unwrap();
     one.machine.hears_not(TWO);
     let rotation = one.cluster.rotate_authority(permit(&caller)).await.unwrap();

@@ -16,7 +16,7 @@ pub(crate) const SECRET_BYTES: usize = 16;
 
 /// The options of a new join token.
 #[derive(Clone, Debug)]
-pub struct TokenWish {
+pub struct JoinTokenOptions {
     pub name: Option<String>,
     pub network: Option<IpNet>,
     pub expires_in: Duration,
@@ -40,7 +40,11 @@ impl Cluster {
     /// # Errors
     /// `NotNow` if the cluster has no peer port and therefore no authority; `Unavailable` if this node's clock is
     /// wrong; `Refused(Limit)`.
-    pub async fn create_join_token(&self, permit: Permit<'_>, wish: TokenWish) -> Result<NewJoinToken, ServiceError> {
+    pub async fn create_join_token(
+        &self,
+        permit: Permit<'_>,
+        options: JoinTokenOptions,
+    ) -> Result<NewJoinToken, ServiceError> {
         self.proposer.check_clock()?;
         let view = self.view.load();
         let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
@@ -55,13 +59,13 @@ impl Cluster {
             hash: sha256(&secret),
             // The state machine overwrites this when it applies the change.
             created_at: now,
-            expires_at: now.plus(wish.expires_in),
-            uses_left: wish.uses,
-            name: wish.name,
-            network: wish.network.map(|network| network.trunc().to_string()),
-            approve: wish.approve,
+            expires_at: now.plus(options.expires_in),
+            uses_left: options.uses,
+            name: options.name,
+            network: options.network.map(|network| network.trunc().to_string()),
+            approve: options.approve,
         };
-        self.proposer.propose_unmarked(permit, Op::PutJoinToken(Box::new(token.clone()))).await?;
+        self.proposer.propose_without_key(permit, Op::PutJoinToken(Box::new(token.clone()))).await?;
         let present = self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone() && !node.suspect);
         let addresses =
             present.filter_map(|node| node.member).filter_map(|member| member.peer_addresses.into_iter().next());
@@ -80,7 +84,7 @@ impl Cluster {
         Ok(tokens
             .into_iter()
             .map(|token| (token.expires_at <= now, token))
-            .map(|(over, token)| (token, over))
+            .map(|(is_expired, token)| (token, is_expired))
             .collect())
     }
 

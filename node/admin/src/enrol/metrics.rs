@@ -6,7 +6,7 @@ use prometheus_client::{
 
 /// The outcome of an enrolment request, used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Told {
+pub(super) enum EnrolOutcome {
     Admitted,
     Waiting,
     Refused,
@@ -38,15 +38,15 @@ impl Metrics {
         metrics
     }
 
-    pub(super) fn told(&self, told: Told) {
-        let answer = match told {
-            Told::Admitted => "admitted",
-            Told::Waiting => "waiting",
-            Told::Refused => "refused",
-            Told::UnknownToken => "unknown_token",
-            Told::Unproven => "unproven",
-            Told::Malformed => "malformed",
-            Told::Failed => "failed",
+    pub(super) fn count(&self, outcome: EnrolOutcome) {
+        let answer = match outcome {
+            EnrolOutcome::Admitted => "admitted",
+            EnrolOutcome::Waiting => "waiting",
+            EnrolOutcome::Refused => "refused",
+            EnrolOutcome::UnknownToken => "unknown_token",
+            EnrolOutcome::Unproven => "unproven",
+            EnrolOutcome::Malformed => "malformed",
+            EnrolOutcome::Failed => "failed",
         };
         self.answers.get_or_create(&Labels { answer }).inc();
     }

@@ -1,4 +1,4 @@
-//! Over a real group of one, with keys and certificates as they are used.
+//! Tests of enrolment against a single-member Raft group, with real keys and certificates.
 
 use std::{
     sync::{
@@ -10,10 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{ClusterId, Epoch, LogIndex, NodeId, RequestId, Timestamp};
-use flotilla_consensus::{Consensus, ConsensusConfig, ProposeError, Turn};
-use flotilla_peer::{ClusterAuthority, Enrol, FaultKind, NodeIdentity, NodeKey, Proven, spki_pin};
+use flotilla_consensus::{Consensus, ConsensusConfig, ProposeError, RestartReason};
+use flotilla_peer::{ClusterAuthority, Enrol, FaultKind, NodeIdentity, NodeKey, ProvenIdentity, spki_pin};
 use flotilla_registry::{
-    NodeRecord, NodeState, Refusal, Sealed,
+    Encrypted, NodeRecord, NodeState, Refusal,
     access::{AccessKey, Action, PrincipalArn},
 };
 use flotilla_runtime::{Clock, Host, MemoryDisk};
@@ -22,7 +22,7 @@ use flotilla_state::{CLUSTER_VERSION, ClusterNode, Founding, JoinToken, Op, Prom
 use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 
-use super::{Admitted, EnrolAnswer, EnrolRequest, Enrolment, JoinAsk, RejoinAsk, approve};
+use super::{Admitted, EnrolAnswer, EnrolRequest, Enrolment, JoinParams, RejoinParams, approve};
 use crate::{Authorities, sha256::sha256};
 
 const FOUNDER: NodeId = NodeId(7);
@@ -41,15 +41,15 @@ struct World {
 }
 
 impl World {
-    /// A node that was founded and got its papers.
+    /// Founds a cluster and issues the founder's certificate.
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(AtomicU64::new(1_800_000_000_000));
-        // A busy machine takes seconds to sync its disk, and a proposal has five.
+        // Use an in-memory disk: a busy machine can take seconds to sync, and a proposal times out after five.
         let disk = Arc::new(MemoryDisk::default());
         let host = Host { clock: Clock::Simulated(clock.clone()), disk, ..Host::system() };
         let mut registry = Registry::default();
-        let parts = flotilla_consensus::Parts::alone(
+        let parts = flotilla_consensus::ConsensusParts::alone(
             FOUNDER,
             host.clone(),
             dir.path().join("consensus"),
@@ -59,8 +59,8 @@ impl World {
         consensus.found(founding(host.clock.now())).await.unwrap();
         let keyring = Arc::new(Keyring::open_or_create(&host, &dir.path().join("keyring")).unwrap());
         let authorities = Authorities::new(&host, &consensus, &keyring);
-        authorities.found().await.unwrap();
-        authorities.found().await.unwrap();
+        authorities.create_first().await.unwrap();
+        authorities.create_first().await.unwrap();
         let announce = Op::Announce {
             node: FOUNDER,
             peer_addresses: vec!["n1.example:7000".into()],
@@ -74,7 +74,7 @@ impl World {
         Self { consensus, authorities, keyring, enrolment, clock, registry, _dir: dir }
     }
 
-    async fn token(&self, secret: &[u8], change: impl FnOnce(JoinToken) -> JoinToken) {
+    async fn add_token(&self, secret: &[u8], change: impl FnOnce(JoinToken) -> JoinToken) {
         let now = Timestamp(self.clock.load(Ordering::Relaxed));
         let token = JoinToken {
             id: hex::encode(&sha256(secret)[..4]),
@@ -90,13 +90,13 @@ impl World {
         self.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
     }
 
-    async fn ask(&self, request: &EnrolRequest, proven: Proven) -> EnrolAnswer {
+    async fn enrol(&self, request: &EnrolRequest, proven: ProvenIdentity) -> EnrolAnswer {
         let answer = self.enrolment.enrol(FROM.parse().unwrap(), proven, request.encode().unwrap()).await;
         EnrolAnswer::decode(&answer.unwrap()).unwrap()
     }
 
     async fn join(&self, key: &NodeKey, secret: &[u8]) -> EnrolAnswer {
-        self.ask(&EnrolRequest::Join(Box::new(join_ask(key, secret))), stranger(key)).await
+        self.enrol(&EnrolRequest::Join(Box::new(join_params(key, secret))), non_member(key)).await
     }
 
     fn node(&self, id: NodeId) -> ClusterNode {
@@ -107,7 +107,7 @@ impl World {
         self.consensus.view().load().tables().join_token(&sha256(secret)).unwrap().unwrap().uses_left
     }
 
-    fn metric(&self, line: &str) -> bool {
+    fn has_metric(&self, line: &str) -> bool {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
         text.lines().any(|found| found == line)
@@ -131,7 +131,7 @@ fn founding(now: Timestamp) -> Founding {
         root_key: AccessKey {
             id: "AKIA0".into(),
             principal: PrincipalArn::root(ACCOUNT),
-            secret: Sealed { key_id: 1, bytes: Vec::new() },
+            secret: Encrypted { key_id: 1, bytes: Vec::new() },
             generation: 1,
             enabled: true,
             created_at: now,
@@ -139,8 +139,8 @@ fn founding(now: Timestamp) -> Founding {
     }
 }
 
-fn join_ask(key: &NodeKey, secret: &[u8]) -> JoinAsk {
-    JoinAsk {
+fn join_params(key: &NodeKey, secret: &[u8]) -> JoinParams {
+    JoinParams {
         secret: Bytes::copy_from_slice(secret),
         node: NEWCOMER,
         name: "n2".into(),
@@ -155,8 +155,8 @@ fn join_ask(key: &NodeKey, secret: &[u8]) -> JoinAsk {
     }
 }
 
-fn stranger(key: &NodeKey) -> Proven {
-    Proven { node: None, spki: key.pin() }
+fn non_member(key: &NodeKey) -> ProvenIdentity {
+    ProvenIdentity { node: None, spki: key.pin() }
 }
 
 fn admitted(answer: EnrolAnswer) -> Box<Admitted> {
@@ -166,13 +166,13 @@ fn admitted(answer: EnrolAnswer) -> Box<Admitted> {
     }
 }
 
-/// What a node makes of its answer.
+/// Builds the identity that a joining node derives from the response.
 fn identity(key: NodeKey, admitted: &Admitted) -> NodeIdentity {
     NodeIdentity::new(Arc::new(key), &admitted.certificate, &admitted.authorities).unwrap()
 }
 
 fn operator() -> Caller {
-    Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1))
+    Caller::internal(PrincipalArn::root(ACCOUNT), RequestId(1))
 }
 
 fn permit(caller: &Caller) -> Permit<'_> {
@@ -180,9 +180,9 @@ fn permit(caller: &Caller) -> Permit<'_> {
 }
 
 #[tokio::test]
-async fn a_good_token_lets_one_node_in_and_it_may_ask_twice() {
+async fn a_valid_token_admits_one_node_which_may_retry() {
     let world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let key = NodeKey::generate().unwrap();
     let first = admitted(world.join(&key, b"secret").await);
     assert_eq!((first.node, first.cluster, first.account_id.as_str()), (NEWCOMER, ClusterId(1), ACCOUNT));
@@ -195,48 +195,48 @@ async fn a_good_token_lets_one_node_in_and_it_may_ask_twice() {
     assert_eq!(met, [(FOUNDER, vec!["n1.example:7000".into()]), (NEWCOMER, vec!["n2.example:7000".into()])]);
     assert_eq!(first.keys, world.keyring.export(), "what it needs to open secrets");
     assert_eq!(world.token_uses(b"secret"), 0);
-    // Its answer was lost.
+    // The node repeats its request, as it would if the response had been lost.
     let second = admitted(world.join(&key, b"secret").await);
     assert_eq!(second.node, NEWCOMER);
     let identity = identity(key, &second);
     assert_eq!((identity.node, identity.cluster), (NEWCOMER, ClusterId(1)));
     let recorded = world.node(NEWCOMER).member.unwrap().certificate_not_after;
     assert_eq!(identity.not_after(), recorded);
-    // Another one has nothing left of it.
+    // The token is used up for any other node.
     let other = NodeKey::generate().unwrap();
-    let mut ask = join_ask(&other, b"secret");
+    let mut ask = join_params(&other, b"secret");
     (ask.node, ask.name) = (NodeId(9), "n3".into());
-    let refused = world.ask(&EnrolRequest::Join(Box::new(ask)), stranger(&other)).await;
+    let refused = world.enrol(&EnrolRequest::Join(Box::new(ask)), non_member(&other)).await;
     assert_eq!(refused, EnrolAnswer::Refused(Refusal::JoinTokenUsedUp));
-    assert!(world.metric("flotilla_enrolments_total{answer=\"admitted\"} 2"));
-    assert!(world.metric("flotilla_enrolments_total{answer=\"refused\"} 1"));
+    assert!(world.has_metric("flotilla_enrolments_total{answer=\"admitted\"} 2"));
+    assert!(world.has_metric("flotilla_enrolments_total{answer=\"refused\"} 1"));
 }
 
 #[tokio::test]
-async fn wrong_tokens_let_nobody_in() {
+async fn unknown_mismatched_and_expired_tokens_are_refused() {
     let world = World::new().await;
     let key = NodeKey::generate().unwrap();
     assert_eq!(world.join(&key, b"guess").await, EnrolAnswer::Refused(Refusal::NoJoinToken));
-    assert!(world.metric("flotilla_enrolments_total{answer=\"unknown_token\"} 1"));
-    world.token(b"name", |token| JoinToken { name: Some("n9".into()), ..token }).await;
-    world.token(b"network", |token| JoinToken { network: Some("192.0.2.0/24".into()), ..token }).await;
+    assert!(world.has_metric("flotilla_enrolments_total{answer=\"unknown_token\"} 1"));
+    world.add_token(b"name", |token| JoinToken { name: Some("n9".into()), ..token }).await;
+    world.add_token(b"network", |token| JoinToken { network: Some("192.0.2.0/24".into()), ..token }).await;
     for secret in [b"name".as_slice(), b"network"] {
         assert_eq!(world.join(&key, secret).await, EnrolAnswer::Refused(Refusal::JoinTokenOfAnother));
         assert_eq!(world.token_uses(secret), 1, "nothing is used up by a stranger");
     }
-    world.token(b"late", |token| token).await;
+    world.add_token(b"late", |token| token).await;
     world.clock.fetch_add(31 * 60 * 1000, Ordering::Relaxed);
     assert_eq!(world.join(&key, b"late").await, EnrolAnswer::Refused(Refusal::JoinTokenExpired));
     world
-        .token(b"here", |token| JoinToken { network: Some("10.0.0.0/8".into()), name: Some("n2".into()), ..token })
+        .add_token(b"here", |token| JoinToken { network: Some("10.0.0.0/8".into()), name: Some("n2".into()), ..token })
         .await;
     admitted(world.join(&key, b"here").await);
 }
 
 #[tokio::test]
-async fn a_token_ends_while_the_time_of_the_state_stands_still() {
+async fn a_token_expires_even_if_state_time_does_not_advance() {
     let mut world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let later = AtomicU64::new(world.clock.load(Ordering::Relaxed) + 31 * 60 * 1000);
     let host = Host { clock: Clock::Simulated(Arc::new(later)), ..world.authorities.host.clone() };
     let authorities = Authorities::new(&host, &world.consensus, &world.keyring);
@@ -246,21 +246,21 @@ async fn a_token_ends_while_the_time_of_the_state_stands_still() {
 }
 
 #[tokio::test]
-async fn a_request_that_somebody_else_has_seen_is_worth_nothing_and_an_old_token_neither() {
+async fn a_replayed_request_and_a_retry_after_expiry_are_refused() {
     let world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let (key, thief) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
     admitted(world.join(&key, b"secret").await);
-    let seen = EnrolRequest::Join(Box::new(join_ask(&key, b"secret")));
-    assert_eq!(world.ask(&seen, stranger(&thief)).await, EnrolAnswer::Unproven);
+    let seen = EnrolRequest::Join(Box::new(join_params(&key, b"secret")));
+    assert_eq!(world.enrol(&seen, non_member(&thief)).await, EnrolAnswer::Unproven);
     world.clock.fetch_add(31 * 60 * 1000, Ordering::Relaxed);
     assert_eq!(world.join(&key, b"secret").await, EnrolAnswer::Refused(Refusal::JoinTokenExpired));
 }
 
 #[tokio::test]
-async fn a_node_that_must_wait_gets_nothing_before_an_operators_word() {
+async fn a_node_that_needs_approval_waits_until_an_operator_approves() {
     let world = World::new().await;
-    world.token(b"ask", |token| JoinToken { approve: true, ..token }).await;
+    world.add_token(b"ask", |token| JoinToken { approve: true, ..token }).await;
     let key = NodeKey::generate().unwrap();
     for _ in 0..2 {
         assert_eq!(world.join(&key, b"ask").await, EnrolAnswer::Waiting { fingerprint: key.pin() });
@@ -277,9 +277,9 @@ async fn a_node_that_must_wait_gets_nothing_before_an_operators_word() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_sent_away_stays_away() {
+async fn a_refused_node_cannot_reuse_its_token() {
     let world = World::new().await;
-    world.token(b"ask", |token| JoinToken { approve: true, ..token }).await;
+    world.add_token(b"ask", |token| JoinToken { approve: true, ..token }).await;
     let key = NodeKey::generate().unwrap();
     world.join(&key, b"ask").await;
     let refuse = Op::RefuseJoin { spki: key.pin() };
@@ -288,38 +288,38 @@ async fn a_node_that_was_sent_away_stays_away() {
 }
 
 #[tokio::test]
-async fn only_members_renew_and_with_a_new_key_the_old_one_is_worth_nothing() {
+async fn only_members_can_renew_and_a_new_key_replaces_the_old_one() {
     let world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let old = NodeKey::generate().unwrap();
     admitted(world.join(&old, b"secret").await);
     let new = NodeKey::generate().unwrap();
     let renew = EnrolRequest::Renew { certificate_request: new.request().unwrap().into() };
-    assert_eq!(world.ask(&renew, stranger(&old)).await, EnrolAnswer::Unproven);
-    let proven = Proven { node: Some(NEWCOMER), spki: old.pin() };
-    let answer = admitted(world.ask(&renew, proven).await);
+    assert_eq!(world.enrol(&renew, non_member(&old)).await, EnrolAnswer::Unproven);
+    let proven = ProvenIdentity { node: Some(NEWCOMER), spki: old.pin() };
+    let answer = admitted(world.enrol(&renew, proven).await);
     assert_eq!(world.node(NEWCOMER).member.unwrap().spki, new.pin());
     assert_eq!(identity(new, &answer).node, NEWCOMER);
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_log_comes_back_under_another_id() {
+async fn a_node_that_lost_its_log_rejoins_under_a_new_id() {
     let world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let key = NodeKey::generate().unwrap();
     admitted(world.join(&key, b"secret").await);
-    let ask = |key: &NodeKey| RejoinAsk {
+    let ask = |key: &NodeKey| RejoinParams {
         node: NodeId(9),
         certificate_request: key.request().unwrap().into(),
         peer_addresses: vec!["n2.example:7001".into()],
         http_addresses: Vec::new(),
         speaks: CLUSTER_VERSION,
     };
-    let proven = Proven { node: Some(NEWCOMER), spki: key.pin() };
+    let proven = ProvenIdentity { node: Some(NEWCOMER), spki: key.pin() };
     let other = NodeKey::generate().unwrap();
-    let refused = world.ask(&EnrolRequest::Rejoin(Box::new(ask(&other))), proven).await;
+    let refused = world.enrol(&EnrolRequest::Rejoin(Box::new(ask(&other))), proven).await;
     assert_eq!(refused, EnrolAnswer::Refused(Refusal::OtherKeyPair(NEWCOMER)));
-    let answer = admitted(world.ask(&EnrolRequest::Rejoin(Box::new(ask(&key))), proven).await);
+    let answer = admitted(world.enrol(&EnrolRequest::Rejoin(Box::new(ask(&key))), proven).await);
     assert_eq!(answer.node, NodeId(9));
     assert_eq!(world.node(NEWCOMER).record.state, NodeState::Removed);
     let node = world.node(NodeId(9));
@@ -329,29 +329,29 @@ async fn a_node_that_lost_its_log_comes_back_under_another_id() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_told_that_it_is_lost_comes_back_only_where_it_is() {
+async fn a_lost_node_can_return_only_through_a_node_that_lists_it_as_lost() {
     let world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let key = NodeKey::generate().unwrap();
     admitted(world.join(&key, b"secret").await);
-    let request = EnrolRequest::Return(Box::new(RejoinAsk {
+    let request = EnrolRequest::Return(Box::new(RejoinParams {
         node: NodeId(9),
         certificate_request: key.request().unwrap().into(),
         peer_addresses: vec!["n2.example:7000".into()],
         http_addresses: Vec::new(),
         speaks: CLUSTER_VERSION,
     }));
-    let proven = Proven { node: Some(NEWCOMER), spki: key.pin() };
+    let proven = ProvenIdentity { node: Some(NEWCOMER), spki: key.pin() };
     let elsewhere = world.enrolment.enrol(FROM.parse().unwrap(), proven, request.encode().unwrap()).await.unwrap_err();
     assert_eq!(elsewhere.kind, FaultKind::Busy, "another node may count it as lost");
     let lost = Op::SetNodeState { node: NEWCOMER, state: NodeState::Lost };
     world.consensus.propose(&PrincipalArn::system(), None, lost).await.unwrap();
-    assert_eq!(admitted(world.ask(&request, proven).await).node, NodeId(9));
+    assert_eq!(admitted(world.enrol(&request, proven).await).node, NodeId(9));
 }
 
-/// Invariant 15: whoever hears of a later epoch acknowledges nothing more.
+/// A node that learns of a later epoch acknowledges no further changes (invariant 15).
 #[tokio::test]
-async fn who_was_left_behind_believes_the_word_of_its_own_authority_and_no_other() {
+async fn a_promotion_notice_needs_a_valid_signature_a_later_epoch_and_a_known_sender() {
     let world = World::new().await;
     let key = NodeKey::generate().unwrap();
     let promotion = |epoch| Promotion {
@@ -366,57 +366,61 @@ async fn who_was_left_behind_believes_the_word_of_its_own_authority_and_no_other
     };
     let signed = |epoch| world.authorities.sign(promotion(epoch)).unwrap();
     let forged = Promotion { last: LogIndex(2), ..signed(2) };
-    let known = Proven { node: None, spki: world.node(FOUNDER).member.unwrap().spki };
+    let known = ProvenIdentity { node: None, spki: world.node(FOUNDER).member.unwrap().spki };
     for void in [promotion(2), forged, signed(1)] {
         let request = EnrolRequest::Promoted(Box::new(void));
-        assert_eq!(world.ask(&request, known).await, EnrolAnswer::Unproven);
+        assert_eq!(world.enrol(&request, known).await, EnrolAnswer::Unproven);
     }
     let request = EnrolRequest::Promoted(Box::new(signed(2)));
-    assert_eq!(world.ask(&request, stranger(&key)).await, EnrolAnswer::Unproven, "the authority's key may be stolen");
-    assert_eq!(world.consensus.turn(), None);
-    assert_eq!(world.ask(&request, known).await, EnrolAnswer::LeftBehind);
-    assert_eq!(world.consensus.turn(), Some(Turn::LeftBehind { by: NEWCOMER }));
+    assert_eq!(
+        world.enrol(&request, non_member(&key)).await,
+        EnrolAnswer::Unproven,
+        "the authority's key may be stolen"
+    );
+    assert_eq!(world.consensus.restart_reason(), None);
+    assert_eq!(world.enrol(&request, known).await, EnrolAnswer::LeftBehind);
+    assert_eq!(world.consensus.restart_reason(), Some(RestartReason::LeftBehind { by: NEWCOMER }));
     let late = world.consensus.propose(&PrincipalArn::system(), None, Op::Tick).await;
     assert_eq!(late, Err(ProposeError::Stopped));
 }
 
 #[tokio::test]
-async fn a_new_authority_issues_and_both_are_trusted() {
+async fn the_new_authority_issues_certificates_while_the_old_one_stays_trusted() {
     let world = World::new().await;
-    let before = world.authorities.papers(Bytes::new()).authorities;
+    let before = world.authorities.credentials(Bytes::new()).authorities;
     assert_eq!(world.authorities.create().await.unwrap(), 2);
     let key = NodeKey::generate().unwrap();
-    let papers = world.authorities.certify(FOUNDER, &key.request().unwrap()).await.unwrap();
-    assert_eq!((papers.authorities.len(), &papers.authorities[1]), (2, &before[0]), "the newest first");
+    let credentials = world.authorities.certify(FOUNDER, &key.request().unwrap()).await.unwrap();
+    assert_eq!((credentials.authorities.len(), &credentials.authorities[1]), (2, &before[0]), "the newest first");
     assert_eq!(world.node(FOUNDER).member.unwrap().authority, 2);
-    let only_new = NodeIdentity::new(Arc::new(key), &papers.certificate, &papers.authorities[..1]);
+    let only_new = NodeIdentity::new(Arc::new(key), &credentials.certificate, &credentials.authorities[..1]);
     assert!(only_new.is_ok());
 }
 
 #[tokio::test]
-async fn an_authoritys_key_is_in_the_state_only_sealed() {
+async fn the_authority_key_is_stored_encrypted() {
     let world = World::new().await;
     let view = world.consensus.view().load();
     let authority = view.cluster.trusted().next().unwrap();
-    let key = world.keyring.open(crate::authorities::PURPOSE, &authority.key).unwrap();
+    let key = world.keyring.decrypt(crate::authorities::PURPOSE, &authority.key).unwrap();
     assert!(ClusterAuthority::open(&authority.certificate, &key).is_ok());
     let sealed = &authority.key.bytes;
     assert!(!sealed.windows(16).any(|window| key.expose().windows(16).any(|plain| plain == window)));
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_request_are_told_so_and_counted() {
+async fn malformed_requests_are_rejected_and_counted() {
     let world = World::new().await;
-    world.token(b"secret", |token| token).await;
+    world.add_token(b"secret", |token| token).await;
     let key = NodeKey::generate().unwrap();
-    let mut ask = join_ask(&key, b"secret");
+    let mut ask = join_params(&key, b"secret");
     ask.certificate_request = Bytes::from_static(b"no request");
     let bad_request = EnrolRequest::Join(Box::new(ask)).encode().unwrap();
     let large = Bytes::from(vec![1; 65 << 10]);
     for bytes in [Bytes::new(), Bytes::from_static(b"\x01garbage"), Bytes::from_static(b"\x09"), large, bad_request] {
-        let fault = world.enrolment.enrol(FROM.parse().unwrap(), stranger(&key), bytes).await.unwrap_err();
+        let fault = world.enrolment.enrol(FROM.parse().unwrap(), non_member(&key), bytes).await.unwrap_err();
         assert_eq!(fault.kind, FaultKind::Malformed, "{fault}");
     }
-    assert!(world.metric("flotilla_enrolments_total{answer=\"malformed\"} 5"));
+    assert!(world.has_metric("flotilla_enrolments_total{answer=\"malformed\"} 5"));
     assert_eq!(world.token_uses(b"secret"), 1);
 }

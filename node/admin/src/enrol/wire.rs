@@ -16,28 +16,28 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u8 = 1;
 
 /// Maximum size of a request or response that the transport accepts.
-const LIMIT: ByteLen = ByteLen::kib(64);
+const MAX_MESSAGE_SIZE: ByteLen = ByteLen::kib(64);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnrolRequest {
     /// A request to join. The node repeats it after a lost response, and while it waits for approval.
-    Join(Box<JoinAsk>),
+    Join(Box<JoinParams>),
     /// A member's request for a new certificate, even if the old one has expired. The certificate request may be for a
     /// new key.
     Renew { certificate_request: Bytes },
     /// A request to be readmitted under a new id with the same key, from a member that lost its log or was declared
     /// lost.
-    Rejoin(Box<RejoinAsk>),
+    Rejoin(Box<RejoinParams>),
     /// Like `Rejoin`, from a member that was told that it is lost. Only a node that also considers it lost grants this;
     /// any other node was left behind together with it.
-    Return(Box<RejoinAsk>),
+    Return(Box<RejoinParams>),
     /// A signed notice that a forced promotion has left the receiver behind (see
     /// `docs/protocols.md#losing-the-majority`).
     Promoted(Box<Promotion>),
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinAsk {
+pub struct JoinParams {
     /// The secret of the join token.
     pub secret: Bytes,
     /// The id that the joining node proposes for itself. It must adopt the id in the response if that differs.
@@ -55,7 +55,7 @@ pub struct JoinAsk {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RejoinAsk {
+pub struct RejoinParams {
     pub node: NodeId,
     /// The certificate request: PKCS #10 in DER.
     pub certificate_request: Bytes,
@@ -115,7 +115,7 @@ impl EnrolRequest {
     /// # Errors
     /// [`CodecError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode_version(FORMAT, LIMIT, bytes)
+        codec::decode_version(FORMAT, MAX_MESSAGE_SIZE, bytes)
     }
 }
 
@@ -129,28 +129,28 @@ impl EnrolAnswer {
     /// # Errors
     /// [`CodecError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode_version(FORMAT, LIMIT, bytes)
+        codec::decode_version(FORMAT, MAX_MESSAGE_SIZE, bytes)
     }
 }
 
 impl EnrolledMember {
     /// Maximum number of members in a response. This is enough to find the rest, and stays far below the transport's
     /// size limit.
-    pub(super) const MOST: usize = 64;
-    const ADDRESSES_MOST: usize = 2;
+    pub(super) const MAX: usize = 64;
+    const MAX_ADDRESSES: usize = 2;
 
     /// Returns `None` for a node without a peer address.
     pub(super) fn of(node: &ClusterNode) -> Option<Self> {
         let member = node.member.as_ref().filter(|member| !member.peer_addresses.is_empty())?;
-        let peer_addresses = member.peer_addresses.iter().take(Self::ADDRESSES_MOST).cloned().collect();
+        let peer_addresses = member.peer_addresses.iter().take(Self::MAX_ADDRESSES).cloned().collect();
         Some(Self { node: node.id(), peer_addresses, spki: member.spki })
     }
 }
 
-impl fmt::Debug for JoinAsk {
+impl fmt::Debug for JoinParams {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, name, region, zone, peer_addresses, .. } = self;
-        f.debug_struct("JoinAsk")
+        f.debug_struct("JoinParams")
             .field("node", node)
             .field("name", name)
             .field("region", region)
@@ -163,8 +163,8 @@ impl fmt::Debug for JoinAsk {
 fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
     let bytes = codec::encode(FORMAT, value)?;
     let len = ByteLen(bytes.len() as u64);
-    if len > LIMIT {
-        return Err(CodecError::TooLong { len, limit: LIMIT });
+    if len > MAX_MESSAGE_SIZE {
+        return Err(CodecError::TooLong { len, limit: MAX_MESSAGE_SIZE });
     }
     Ok(bytes.into())
 }

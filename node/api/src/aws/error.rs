@@ -29,7 +29,7 @@ pub(super) struct AwsError {
 
 /// The JSON body of an error response.
 #[derive(Serialize)]
-struct Told<'a> {
+struct ErrorResponse<'a> {
     #[serde(flatten)]
     error: ErrorBody,
     #[serde(flatten)]
@@ -47,11 +47,11 @@ impl AwsError {
     }
 
     pub(super) fn body(&self) -> Vec<u8> {
-        json::encode(&Told { error: ErrorBody::new(self.code, self.message.as_str()), members: &self.members })
+        json::encode(&ErrorResponse { error: ErrorBody::new(self.code, self.message.as_str()), members: &self.members })
     }
 
     /// Replaces the code `from` with `to`, for operations that have their own name for a common error.
-    pub(super) fn renamed(self, from: ErrorCode, to: ErrorCode) -> Self {
+    pub(super) fn replace_code(self, from: ErrorCode, to: ErrorCode) -> Self {
         if self.code == from { Self { code: to, ..self } } else { self }
     }
 
@@ -78,7 +78,7 @@ impl AwsError {
     }
 
     /// Formats the error for the access log, with its internal cause if there is one.
-    pub(super) fn logged(&self) -> String {
+    pub(super) fn log_text(&self) -> String {
         format!("{}: {}", self.code, self.cause.as_deref().unwrap_or(&self.message))
     }
 
@@ -91,7 +91,7 @@ impl AwsError {
                 Self::new(ErrorCode::ACCESS_DENIED, format!("not authorized to perform: {}", action.0))
             }
             // As in AWS, a caller without permission to import is only told that the content is not here.
-            E::Withheld { absence, .. } => Self::from_service(absence, account_id),
+            E::ImportDenied { absence, .. } => Self::from_service(absence, account_id),
             E::Invalid { member, why } => InvalidParameter::new(*member, why.as_str()).into(),
             E::Push(error) => from_push(error),
             E::NoManifest { repository, reference } => {
@@ -99,9 +99,9 @@ impl AwsError {
                     flotilla_oci::Reference::Digest(digest) => (Some(digest.to_string()), None),
                     flotilla_oci::Reference::Tag(tag) => (None, Some(tag.to_string())),
                 };
-                no_image(repository.as_str(), digest.as_deref(), tag.as_deref(), account_id)
+                image_not_found(repository.as_str(), digest.as_deref(), tag.as_deref(), account_id)
             }
-            E::NoBlob { repository, digest } => no_blob(repository, digest, account_id),
+            E::NoBlob { repository, digest } => layer_not_found(repository, digest, account_id),
             E::Filtered { repository, .. } => Self::new(
                 ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE,
                 format!("The filters of its cache rule exclude '{repository}' from the upstream registry"),
@@ -123,7 +123,9 @@ impl AwsError {
             E::NotNow(text) => Self::new(ErrorCode("ConflictException"), text.clone()),
             E::NoSecretVersion(_) => Self::new(ErrorCode::SECRET_NOT_FOUND, error.to_string()),
             E::SecretRequest(text) => Self::new(ErrorCode::UNABLE_TO_ACCESS_SECRET, text.clone()),
-            E::Unseal(_) => Self::new(ErrorCode::UNABLE_TO_DECRYPT_SECRET_VALUE, "The secret's value cannot be decrypted"),
+            E::Decrypt(_) => {
+                Self::new(ErrorCode::UNABLE_TO_DECRYPT_SECRET_VALUE, "The secret's value cannot be decrypted")
+            }
             E::Busy { .. } => Self::new(ErrorCode::THROTTLING, "Rate exceeded"),
             E::Limited { retry_after, .. } => {
                 Self { retry_after: Some(*retry_after), ..Self::new(ErrorCode::THROTTLING, "Rate exceeded") }
@@ -136,7 +138,10 @@ impl AwsError {
                 Self { retry_after: Some(Duration::from_secs(5)), ..Self::new(ErrorCode::SERVER, apart.to_string()) }
             }
             E::Upstream(_) | E::Origin(_) | E::Transfer(TransferError::Upstream(_) | TransferError::Origin(_)) => {
-                Self::new(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, "The content could not be read from its upstream registry")
+                Self::new(
+                    ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE,
+                    "The content could not be read from its upstream registry",
+                )
             }
             E::Transfer(_) | E::State(_) | E::Authority(_) | E::Keyring(_) | E::Unexpected(_) => {
                 Self::new(ErrorCode::SERVER, "internal error")
@@ -173,7 +178,7 @@ impl From<TagsRefused> for AwsError {
     }
 }
 
-pub(super) fn no_image(repository: &str, digest: Option<&str>, tag: Option<&str>, account_id: &str) -> AwsError {
+pub(super) fn image_not_found(repository: &str, digest: Option<&str>, tag: Option<&str>, account_id: &str) -> AwsError {
     let quoted = |text: Option<&str>| text.map_or_else(|| "'null'".to_owned(), |text| format!("'{text}'"));
     AwsError::new(
         ErrorCode::IMAGE_NOT_FOUND,
@@ -186,7 +191,7 @@ pub(super) fn no_image(repository: &str, digest: Option<&str>, tag: Option<&str>
     )
 }
 
-fn no_blob(repository: &Name, digest: &Digest, account_id: &str) -> AwsError {
+fn layer_not_found(repository: &Name, digest: &Digest, account_id: &str) -> AwsError {
     AwsError::new(
         ErrorCode("LayersNotFoundException"),
         format!(
@@ -224,7 +229,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
         Refusal::NoImage { repository, digest, tag } => {
             let digest = digest.map(|digest| digest.to_string());
             let tag = tag.as_ref().map(flotilla_oci::Tag::as_str);
-            return no_image(repository.as_str(), digest.as_deref(), tag, account_id);
+            return image_not_found(repository.as_str(), digest.as_deref(), tag, account_id);
         }
         Refusal::FrozenTag(name, tag) => (
             C::IMAGE_TAG_ALREADY_EXISTS,
@@ -300,7 +305,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
             return AwsError { retry_after: Some(Duration::from_secs(10)), ..error };
         }
         Refusal::NoDocument(DocumentId { family: Family::RegistryPolicy, .. }) => (
-            no_document(Family::RegistryPolicy),
+            not_found_code(Family::RegistryPolicy),
             format!("Registry policy does not exist in the registry with id '{account_id}'"),
         ),
         Refusal::NoDocument(id) => {
@@ -310,7 +315,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
                 Family::ManagedPolicy => format!("Policy {} was not found.", id.name),
                 _ => refusal.to_string(),
             };
-            (no_document(id.family), text)
+            (not_found_code(id.family), text)
         }
         Refusal::DocumentExists(DocumentId { family: Family::PullTimeExclusion, .. }) => {
             (C("ExclusionAlreadyExistsException"), refusal.to_string())
@@ -354,7 +359,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
 }
 
 /// Returns AWS's not-found code for a document family, or a generic code if AWS has no specific one.
-fn no_document(family: Family) -> ErrorCode {
+fn not_found_code(family: Family) -> ErrorCode {
     ErrorCode(match family {
         Family::RegistryPolicy => "RegistryPolicyNotFoundException",
         Family::Signing => "SigningConfigurationNotFoundException",
@@ -382,7 +387,7 @@ fn from_push(error: &PushError) -> AwsError {
             ErrorCode("UploadNotFoundException"),
             "The upload could not be found, or the specified upload ID is not valid for this repository",
         ),
-        PushError::OutOfOrder { .. } | PushError::Cut => {
+        PushError::OutOfOrder { .. } | PushError::BodyTruncated => {
             AwsError::new(ErrorCode("InvalidLayerPartException"), error.to_string())
         }
         PushError::Mismatch => AwsError::new(
@@ -394,10 +399,10 @@ fn from_push(error: &PushError) -> AwsError {
             "Layer parts must be at least 5 MiB in size, except for the last one",
         ),
         PushError::BadManifest(why) => InvalidParameter::new("imageManifest", why.as_str()).into(),
-        PushError::RuleTakesNone(_) => InvalidParameter::new("repositoryName", error.to_string()).into(),
+        PushError::RuleForbidsPush(_) => InvalidParameter::new("repositoryName", error.to_string()).into(),
         PushError::Busy => AwsError::new(ErrorCode::THROTTLING, "Rate exceeded"),
         PushError::Full => AwsError::new(ErrorCode::SERVER, error.to_string()),
-        PushError::OneCopy | PushError::Away => {
+        PushError::OneCopy | PushError::OwnerDown => {
             let retry_after = Some(Duration::from_secs(5));
             AwsError { retry_after, ..AwsError::new(ErrorCode::SERVER, error.to_string()) }
         }
@@ -452,11 +457,11 @@ mod tests {
     }
 
     #[test]
-    fn trouble_of_ours_is_retried_and_not_explained() {
+    fn internal_errors_are_5xx_and_hide_their_cause() {
         let error = AwsError::from_service(&ServiceError::Unavailable { retry_after: Duration::ZERO }, "0");
         assert_eq!((error.code, error.status().as_u16()), (ErrorCode::SERVER, 503));
         let error = AwsError::from_service(&ServiceError::Unexpected("internals"), "0");
         assert_eq!(error.status().as_u16(), 500);
-        assert!(!error.message.contains("internals") && error.logged().contains("internals"));
+        assert!(!error.message.contains("internals") && error.log_text().contains("internals"));
     }
 }

@@ -1,25 +1,16 @@
 //! Flotilla's own operations, which have no AWS equivalent.
 
 mod audit;
-mod backup;
-mod blocks;
 mod cache;
-mod completeness;
-mod deleted;
+mod cluster;
 mod events;
-mod joining;
+pub(crate) mod images;
 mod keys;
-mod layers;
-mod nodes;
-mod recovery;
+pub(super) mod quotas;
 mod replication;
 mod repositories;
-mod rotation;
-mod scrub;
+pub(super) mod rule_options;
 mod stacks;
-mod status;
-mod upgrade;
-mod warming;
 
 use flotilla_aws::{
     flotilla::{
@@ -87,7 +78,7 @@ impl Handle for CheckImageReference {
             upstream::parse_host(ns).ok_or_else(not_a_host)
         });
         let ns = ns.transpose()?;
-        let namespace = ns.as_deref().map_or(image.namespace(), Namespace::Of);
+        let namespace = ns.as_deref().map_or(image.namespace(), Namespace::Other);
         let check = call.services().rules.check(call.permit, namespace, &image.name)?;
         let rule = check.rule.as_ref();
         Ok(CheckImageReferenceOutput {

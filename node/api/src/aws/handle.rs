@@ -10,7 +10,7 @@ use flotilla_registry::{
 use flotilla_service::{Permit, ServiceError, Services};
 
 use super::AwsError;
-use crate::{Door, http::Arrival};
+use crate::{AppState, http::RequestContext};
 
 /// Default limit on the size of a request body. The largest request without its own limit is a creation template with
 /// both of its policies.
@@ -44,14 +44,14 @@ pub(super) enum OpenTo {
     /// Any caller with a valid signature. The operation needs no permission, or its handler checks one itself.
     Signers,
     /// Even callers without a signature. The handler authenticates them by other means.
-    Anybody,
+    Unsigned,
 }
 
 /// The context of one authorized call, passed to its handler.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
-    pub(super) door: &'a Door,
-    pub(super) arrival: &'a Arrival,
+    pub(super) app: &'a AppState,
+    pub(super) context: &'a RequestContext,
     pub(super) permit: Permit<'a>,
 }
 
@@ -81,11 +81,11 @@ impl From<InvalidParameter> for Failure {
 
 impl<'a> Call<'a> {
     pub(super) fn services(&self) -> &'a Services {
-        &self.door.services
+        &self.app.services
     }
 
     pub(super) fn admin(&self) -> &'a Admin {
-        &self.door.admin
+        &self.app.admin
     }
 
     /// Returns the region of the caller's signature, or else the cluster's home region. It is only used as a label in
@@ -99,9 +99,9 @@ impl<'a> Call<'a> {
     ///
     /// # Errors
     /// Fails with an invalid parameter error if it does.
-    pub(super) fn registry(&self, asked: Option<&str>) -> Result<String, Failure> {
-        let account = self.door.account_id();
-        match asked {
+    pub(super) fn registry(&self, requested: Option<&str>) -> Result<String, Failure> {
+        let account = self.app.account_id();
+        match requested {
             Some(other) if other != account => {
                 Err(InvalidParameter::new("registryId", format!("no registry with id '{other}' is served here")).into())
             }
@@ -113,17 +113,17 @@ impl<'a> Call<'a> {
     ///
     /// # Errors
     /// Same as [`Call::registry_of`] and [`repository`].
-    pub(super) fn target(&self, asked: Option<&str>, repository_name: &str) -> Result<(String, Name), Failure> {
-        Ok((self.registry_of(asked, repository_name)?, repository("repositoryName", repository_name)?))
+    pub(super) fn target(&self, requested: Option<&str>, repository_name: &str) -> Result<(String, Name), Failure> {
+        Ok((self.registry_of(requested, repository_name)?, repository("repositoryName", repository_name)?))
     }
 
     /// Like [`Call::registry`], for a call about one repository.
     ///
     /// # Errors
     /// Fails with `RepositoryNotFoundException` if `requested` names another registry.
-    pub(super) fn registry_of(&self, asked: Option<&str>, repository: &str) -> Result<String, Failure> {
-        let account = self.door.account_id();
-        match asked {
+    pub(super) fn registry_of(&self, requested: Option<&str>, repository: &str) -> Result<String, Failure> {
+        let account = self.app.account_id();
+        match requested {
             Some(other) if other != account => Err(AwsError::new(
                 ErrorCode::REPOSITORY_NOT_FOUND,
                 format!("The repository with name '{repository}' does not exist in the registry with id '{other}'"),

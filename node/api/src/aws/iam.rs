@@ -1,10 +1,10 @@
 //! IAM operations. Each is a short `serve!` block that calls `service::Principals`; the input and output types come
 //! from `flotilla_aws`.
 
-mod held;
 mod keys;
 mod other_credentials;
 mod policies;
+mod policies_and_tags;
 mod roles;
 mod users;
 
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use flotilla_aws::{ErrorCode, ecr::Tag, query::Time};
 use flotilla_base::{Timestamp, causes};
 use flotilla_registry::policy::{Kind, Policy};
-use flotilla_service::{Entry, Principals};
+use flotilla_service::{DocumentEntry, Principals};
 
 use super::{AwsError, Call, Failure, Handle, page::Page};
 
@@ -72,13 +72,13 @@ fn time(at: Timestamp) -> Time {
 /// Returns the page of `entries` that follows `marker`, and the marker of the next page.
 fn page<O: Handle, T>(
     call: Call<'_>,
-    entries: Vec<Entry<T>>,
+    entries: Vec<DocumentEntry<T>>,
     (marker, max_items): (Option<&str>, Option<i64>),
     name: impl Fn(&T) -> &str,
-) -> Result<(Vec<Entry<T>>, Option<String>), Failure> {
+) -> Result<(Vec<DocumentEntry<T>>, Option<String>), Failure> {
     let page = Page::read::<O>(call, marker, max_items)?;
-    let after = |entry: &Entry<T>| page.after.as_deref().is_none_or(|after| name(&entry.held) > after);
-    let mut found: Vec<_> = entries.into_iter().filter(after).take(page.fetch()).collect();
-    let marker = page.cut::<O, _>(call, &mut found, |entry| name(&entry.held).to_owned())?;
+    let after = |entry: &DocumentEntry<T>| page.after.as_deref().is_none_or(|after| name(&entry.value) > after);
+    let mut found: Vec<_> = entries.into_iter().filter(after).take(page.fetch_count()).collect();
+    let marker = page.truncate::<O, _>(call, &mut found, |entry| name(&entry.value).to_owned())?;
     Ok((found, marker))
 }

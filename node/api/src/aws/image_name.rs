@@ -25,7 +25,7 @@ impl ImageName {
         let (host, name) = split_host(text);
         let name = repository(member, name)?;
         let is_own = |host: &str| {
-            call.arrival.origin.authority.eq_ignore_ascii_case(host) || call.arrival.ecr_hosts.contains(host)
+            call.context.origin.authority.eq_ignore_ascii_case(host) || call.context.ecr_hosts.contains(host)
         };
         let other = host.filter(|host| !is_own(host));
         let registry = match other.and_then(upstream::parse_host) {
@@ -36,7 +36,7 @@ impl ImageName {
     }
 
     pub(super) fn namespace(&self) -> Namespace<'_> {
-        self.registry.as_deref().map_or(Namespace::Own, Namespace::Of)
+        self.registry.as_deref().map_or(Namespace::Own, Namespace::Other)
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_is_the_digest_then_the_tag_then_latest() {
+    fn a_reference_prefers_digest_to_tag_and_defaults_to_latest() {
         let digest = format!("sha256:{}", "0".repeat(64));
         for (image, wanted) in [
             ("a/b:1", "1".to_owned()),

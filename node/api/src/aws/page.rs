@@ -27,7 +27,7 @@ impl Page {
     ) -> Result<Self, InvalidParameter> {
         let open = |token: &str| {
             let access = &call.services().access;
-            access.open_page_token(call.permit.caller(), O::NAME, token).ok_or_else(foreign_token)
+            access.open_page_token(call.permit.caller(), O::NAME, token).ok_or_else(invalid_token)
         };
         let after = next_token.map(open).transpose()?;
         let limit = max_results.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(DEFAULT_LIMIT);
@@ -39,7 +39,7 @@ impl Page {
     }
 
     /// Returns how many entries to fetch: one more than the page size, to detect whether a next page exists.
-    pub(super) fn fetch(&self) -> usize {
+    pub(super) fn fetch_count(&self) -> usize {
         self.limit.saturating_add(1)
     }
 
@@ -47,7 +47,7 @@ impl Page {
     ///
     /// # Errors
     /// Same as [`token`].
-    pub(super) fn cut<O: Operation, T>(
+    pub(super) fn truncate<O: Operation, T>(
         &self,
         call: Call<'_>,
         entries: &mut Vec<T>,
@@ -67,6 +67,6 @@ pub(super) fn token<O: Operation>(call: Call<'_>, key: &str) -> Result<String, S
     call.services().access.page_token(call.permit.caller(), O::NAME, key)
 }
 
-pub(super) fn foreign_token() -> InvalidParameter {
+pub(super) fn invalid_token() -> InvalidParameter {
     InvalidParameter::new("nextToken", "is not a token of this operation")
 }

@@ -16,14 +16,14 @@ pub(super) enum Protocol {
     Query,
 }
 
-const METRICS: &str = "CloudWatch is not served here: the equivalent of AWS/ECR RepositoryPullCount is at /metrics, as \
+const CLOUDWATCH_HINT: &str = "CloudWatch is not served here: the equivalent of AWS/ECR RepositoryPullCount is at /metrics, as \
      flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in total as \
      flotilla_pulls_total";
 
 /// Error messages for AWS services that are not served, or only in part, keyed by target prefix or API version.
-const ELSEWHERE: [(&str, &str); 10] = [
-    ("GraniteServiceVersion20100801", METRICS),
-    ("2010-08-01", METRICS),
+const UNSERVED_SERVICES: [(&str, &str); 10] = [
+    ("GraniteServiceVersion20100801", CLOUDWATCH_HINT),
+    ("2010-08-01", CLOUDWATCH_HINT),
     ("2010-05-15", "CloudFormation is not served here; see flotilla apply"),
     ("2010-05-08", "Only IAM users, roles, their policies and access keys are served here"),
     ("secretsmanager", "Only the Secrets Manager operations needed for cache rule credentials are served here"),
@@ -116,7 +116,7 @@ fn unknown(message: &str) -> AwsError {
 }
 
 fn not_served(service: &str, operation: &str) -> AwsError {
-    let known = ELSEWHERE.iter().find(|(name, _)| service.eq_ignore_ascii_case(name));
+    let known = UNSERVED_SERVICES.iter().find(|(name, _)| service.eq_ignore_ascii_case(name));
     known.map_or_else(
         // The name comes from the client, so truncate it.
         || unknown(&format!("{} is not served here", operation.chars().take(80).collect::<String>())),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_says_so() {
+    fn unsupported_operations_get_an_explanatory_error() {
         let form = ("Content-Type", "application/x-www-form-urlencoded");
         let cloud_formation = read(&[form], "Action=CreateStack&Version=2010-05-15").unwrap_err();
         assert_eq!(cloud_formation, "CloudFormation is not served here; see flotilla apply");

@@ -32,7 +32,7 @@ const DEFAULT_WINDOW_DAYS: u32 = 30;
 /// Returns the resource on which permissions for secret `id` are checked. If an ARN can be parsed in two ways, the more
 /// likely one is used.
 fn resource(id: &str) -> Result<Resource, InvalidParameter> {
-    match SecretId::readings(id).into_iter().next() {
+    match SecretId::candidates(id).into_iter().next() {
         Some(reading) => Ok(Resource::Secret(reading.name)),
         None => Err(InvalidParameter::new("SecretId", "is neither a secret's name nor its ARN")),
     }
@@ -59,7 +59,7 @@ pub(super) fn error(error: &ServiceError, account_id: &str) -> AwsError {
             (C::LIMIT_EXCEEDED, format!("a secret may have at most {limit} tags"))
         }
         ServiceError::SecretRequest(text) => (C::RESOURCE_EXISTS, text.clone()),
-        ServiceError::Unseal(_) => {
+        ServiceError::Decrypt(_) => {
             (C::DECRYPTION_FAILURE, "The value cannot be decrypted with this node's keys.".to_owned())
         }
         _ => return AwsError::from_service(error, account_id),
@@ -69,7 +69,7 @@ pub(super) fn error(error: &ServiceError, account_id: &str) -> AwsError {
 
 impl Call<'_> {
     fn secret_arn(&self, secret: &Secret) -> String {
-        secret.arn(&self.region(), &self.door.account_id())
+        secret.arn(&self.region(), &self.app.account_id())
     }
 }
 
@@ -162,7 +162,7 @@ impl Handle for DeleteSecret {
                 Some(DAY * days.unwrap_or(DEFAULT_WINDOW_DAYS))
             }
         };
-        let now = call.door.host.clock.now();
+        let now = call.app.host.clock.now();
         let deleted = call.services().secrets.delete(call.permit, &input.secret_id, window).await?;
         let Some(secret) = deleted else {
             return Ok(DeleteSecretOutput {

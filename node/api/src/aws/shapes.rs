@@ -72,7 +72,7 @@ pub(super) fn resource_tags(tags: Vec<ecr::Tag>) -> Result<BTreeMap<String, Stri
 }
 
 /// Returns the request's tags for policy evaluation, without validating them.
-pub(super) fn sent_tags(tags: Option<&[ecr::Tag]>) -> Tags {
+pub(super) fn request_tags(tags: Option<&[ecr::Tag]>) -> Tags {
     tags.unwrap_or_default().iter().map(|tag| (tag.key.clone(), tag.value.clone())).collect()
 }
 
@@ -109,11 +109,11 @@ impl Call<'_> {
     /// Returns the address used in image URIs in replies: the entry of `http.ecr_hosts` for the caller's region, or
     /// else this node's address.
     pub(super) fn registry_origin(&self) -> Origin {
-        self.arrival.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.arrival.origin.clone())
+        self.context.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.context.origin.clone())
     }
 
     pub(super) fn repository_shape(&self, repository: &Repository) -> ecr::Repository {
-        let account = self.door.account_id();
+        let account = self.app.account_id();
         let name = repository.name.to_string();
         let settings = &repository.settings;
         let (image_tag_mutability, image_tag_mutability_exclusion_filters) = mutability_shape(&settings.mutability);

@@ -11,7 +11,7 @@ use flotilla_state::IdempotencyKey;
 use http::{HeaderMap, request};
 
 use super::{AwsError, Row};
-use crate::{Door, http::Arrival};
+use crate::{AppState, http::RequestContext};
 
 /// Maximum length of the `amz-sdk-invocation-id` header. SDKs send a UUID.
 const MAX_INVOCATION_BYTES: usize = 64;
@@ -29,14 +29,14 @@ impl Signer {
     ///
     /// # Errors
     /// Fails if the request is not properly signed, or if the key is unknown or expired.
-    pub(super) async fn find(door: &Door, head: &request::Parts) -> Result<Self, AwsError> {
-        let claim = sigv4::claim(head).map_err(|error| refused(&error))?;
+    pub(super) async fn find(app: &AppState, head: &request::Parts) -> Result<Self, AwsError> {
+        let claim = sigv4::claim(head).map_err(|error| signature_error(&error))?;
         let invalid =
             || AwsError::new(ErrorCode::UNRECOGNIZED_CLIENT, "The security token included in the request is invalid.");
-        let of_service = |error: &ServiceError| AwsError::from_service(error, &door.account_id());
-        let access = &door.services.access;
+        let service_error = |error: &ServiceError| AwsError::from_service(error, &app.account_id());
+        let access = &app.services.access;
         let Some(token) = &claim.session_token else {
-            let key = access.signing_key(&claim.access_key_id).await.map_err(|error| of_service(&error))?;
+            let key = access.signing_key(&claim.access_key_id).await.map_err(|error| service_error(&error))?;
             let (principal, secret) = key.ok_or_else(invalid)?;
             return Ok(Self { claim, principal, secret, session: None });
         };
@@ -45,7 +45,7 @@ impl Signer {
                 AwsError::new(ErrorCode::EXPIRED_TOKEN, "The security token included in the request is expired")
             }
             SignInFailure::Refused(_) => invalid(),
-            SignInFailure::Service(error) => of_service(&error),
+            SignInFailure::Service(error) => service_error(&error),
         })?;
         let (session, secret) = session;
         Ok(Self { claim, principal: session.principal.clone(), secret, session: Some(session) })
@@ -57,8 +57,8 @@ impl Signer {
     /// Fails if the signature is invalid or scoped to another service.
     pub(super) fn verify(
         self,
-        door: &Door,
-        arrival: &Arrival,
+        app: &AppState,
+        context: &RequestContext,
         head: &request::Parts,
         body: &Bytes,
         row: &Row,
@@ -69,29 +69,29 @@ impl Signer {
             let text = format!("Credential should be scoped to correct service: '{expected}'.");
             return Err(AwsError::new(ErrorCode::INVALID_SIGNATURE, text));
         }
-        let now = door.host.clock.now();
-        claim.verify(head, body, &secret, now).map_err(|error| refused(&error))?;
+        let now = app.host.clock.now();
+        claim.verify(head, body, &secret, now).map_err(|error| signature_error(&error))?;
         if session.is_none() {
-            door.services.key_uses.note(&claim.access_key_id, expected, &claim.scope.region, now);
+            app.services.key_uses.note(&claim.access_key_id, expected, &claim.scope.region, now);
         }
         Ok(Caller {
             access_key: Some(claim.access_key_id),
             session_policy: session.as_ref().and_then(|session| session.session_policy()),
             region: Some(claim.scope.region),
-            idempotency: idempotency(&head.headers, row.name, body),
+            idempotency: idempotency_key(&head.headers, row.name, body),
             session,
-            ..arrival.caller(principal)
+            ..context.caller(principal)
         })
     }
 }
 
-fn refused(error: &sigv4::SignatureError) -> AwsError {
+fn signature_error(error: &sigv4::SignatureError) -> AwsError {
     AwsError::new(error.code(), error.to_string())
 }
 
 /// Returns a key that is the same for every attempt of one SDK call, so that retrying a create whose reply was lost
 /// succeeds.
-fn idempotency(headers: &HeaderMap, operation: &str, body: &[u8]) -> Option<IdempotencyKey> {
+fn idempotency_key(headers: &HeaderMap, operation: &str, body: &[u8]) -> Option<IdempotencyKey> {
     let invocation = headers.get("amz-sdk-invocation-id")?.to_str().ok()?;
     (1..=MAX_INVOCATION_BYTES).contains(&invocation.len()).then(|| IdempotencyKey {
         invocation: invocation.to_owned(),
@@ -105,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_is_known_by_invocation_operation_and_body() {
+    fn the_idempotency_key_depends_on_invocation_id_operation_and_body() {
         let key = |invocation: &str, operation, body: &[u8]| {
             let headers = HeaderMap::from_iter([(
                 http::HeaderName::from_static("amz-sdk-invocation-id"),
                 invocation.parse().unwrap(),
             )]);
-            idempotency(&headers, operation, body)
+            idempotency_key(&headers, operation, body)
         };
         let first = key("a", "CreateRepository", b"{}").unwrap();
         assert_eq!(key("a", "CreateRepository", b"{}").unwrap(), first);
@@ -120,6 +120,6 @@ mod tests {
         }
         assert_eq!(key(&"a".repeat(65), "X", b""), None);
         assert_eq!(key("", "X", b""), None);
-        assert_eq!(idempotency(&HeaderMap::new(), "X", b""), None);
+        assert_eq!(idempotency_key(&HeaderMap::new(), "X", b""), None);
     }
 }

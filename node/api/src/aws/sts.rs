@@ -18,12 +18,12 @@ use flotilla_registry::{
     document::{Role, User},
     policy::Kind,
 };
-use flotilla_service::{RoleWish, ServiceError, SessionKeys, TakenRole, WebIdentityError};
+use flotilla_service::{AssumeRoleOptions, AssumedRoleSession, ServiceError, SessionKeys, WebIdentityError};
 
 use super::{AwsError, Call, Failure, Handle, OpenTo, iam};
 
 /// The session name used when the caller gives none, as in AWS.
-const SESSION_NAME: &str = "web-identity";
+const DEFAULT_SESSION_NAME: &str = "web-identity";
 
 impl Handle for GetCallerIdentity {
     const ACTION: Action = Action("sts:GetCallerIdentity");
@@ -34,18 +34,18 @@ impl Handle for GetCallerIdentity {
     }
 
     async fn handle(call: Call<'_>, _: GetCallerIdentityInput) -> Result<GetCallerIdentityOutput, Failure> {
-        let account = call.door.account_id();
+        let account = call.app.account_id();
         let arn = call.permit.caller().principal.to_string();
         let principals = &call.services().principals;
         let user_id = match PrincipalArn::parse(&arn) {
             Some(PrincipalArn::User { name, .. } | PrincipalArn::Role { name, .. }) => {
-                let own = name.rsplit('/').next().unwrap_or_default();
-                principals.known::<User>(own).map_or(name, |user| user.id)
+                let short_name = name.rsplit('/').next().unwrap_or_default();
+                principals.get_local::<User>(short_name).map_or(name, |user| user.id)
             }
             // In AWS, the root principal's user id is the account id.
             Some(PrincipalArn::Root { .. }) => account.clone(),
             None => {
-                session_id(&arn, |role| Some(principals.known::<Role>(role)?.id)).unwrap_or_else(|| account.clone())
+                session_id(&arn, |role| Some(principals.get_local::<Role>(role)?.id)).unwrap_or_else(|| account.clone())
             }
         };
         Ok(GetCallerIdentityOutput { arn, user_id, account })
@@ -63,23 +63,23 @@ impl Handle for AssumeRole {
     async fn handle(call: Call<'_>, input: AssumeRoleInput) -> Result<AssumeRoleOutput, Failure> {
         check_policy(input.policy.as_deref())?;
         let role_arn = input.role_arn.clone();
-        let wish = RoleWish {
+        let options = AssumeRoleOptions {
             role_arn: input.role_arn,
             session_name: input.role_session_name,
             policy: input.policy,
-            life: life(input.duration_seconds),
+            duration: session_duration(input.duration_seconds),
             external_id: input.external_id,
         };
-        let taken = call.services().sessions.assume_role(call.permit, wish).await;
-        let taken = taken.map_err(|error| denied(error, &call.permit.caller().principal.0, &role_arn))?;
-        let (credentials, assumed_role_user) = taken_shapes(taken);
+        let assumed = call.services().sessions.assume_role(call.permit, options).await;
+        let assumed = assumed.map_err(|error| denied(error, &call.permit.caller().principal.0, &role_arn))?;
+        let (credentials, assumed_role_user) = assumed_role_shapes(assumed);
         Ok(AssumeRoleOutput { credentials, assumed_role_user })
     }
 }
 
 impl Handle for AssumeRoleWithWebIdentity {
     const ACTION: Action = Action("sts:AssumeRoleWithWebIdentity");
-    const OPEN_TO: OpenTo = OpenTo::Anybody;
+    const OPEN_TO: OpenTo = OpenTo::Unsigned;
 
     fn resource(_: &AssumeRoleWithWebIdentityInput) -> Result<Resource, InvalidParameter> {
         Ok(Resource::Cluster)
@@ -90,19 +90,19 @@ impl Handle for AssumeRoleWithWebIdentity {
         input: AssumeRoleWithWebIdentityInput,
     ) -> Result<AssumeRoleWithWebIdentityOutput, Failure> {
         check_policy(input.policy.as_deref())?;
-        let wish = RoleWish {
+        let options = AssumeRoleOptions {
             role_arn: input.role_arn,
             session_name: Some(input.role_session_name)
                 .filter(|name| !name.is_empty())
-                .unwrap_or_else(|| SESSION_NAME.to_owned()),
+                .unwrap_or_else(|| DEFAULT_SESSION_NAME.to_owned()),
             policy: input.policy,
-            life: life(input.duration_seconds),
+            duration: session_duration(input.duration_seconds),
             external_id: None,
         };
         let sessions = &call.services().sessions;
-        let taken = sessions.assume_role_with_web_identity(call.permit, wish, &input.web_identity_token.0).await;
-        let (taken, provider) = taken.map_err(web_identity_failure)?;
-        let (credentials, assumed_role_user) = taken_shapes(taken);
+        let assumed = sessions.assume_role_with_web_identity(call.permit, options, &input.web_identity_token.0).await;
+        let (assumed, provider) = assumed.map_err(web_identity_failure)?;
+        let (credentials, assumed_role_user) = assumed_role_shapes(assumed);
         Ok(AssumeRoleWithWebIdentityOutput {
             credentials,
             assumed_role_user,
@@ -122,7 +122,8 @@ impl Handle for GetSessionToken {
     }
 
     async fn handle(call: Call<'_>, input: GetSessionTokenInput) -> Result<GetSessionTokenOutput, Failure> {
-        let keys = call.services().sessions.session_token(call.permit, life(input.duration_seconds)).await?;
+        let keys =
+            call.services().sessions.session_token(call.permit, session_duration(input.duration_seconds)).await?;
         Ok(GetSessionTokenOutput { credentials: credentials(keys) })
     }
 }
@@ -139,7 +140,7 @@ impl Handle for GetAccessKeyInfo {
         if !input.access_key_id.starts_with("ASIA") {
             call.services().principals.last_use(call.permit, &input.access_key_id).await?;
         }
-        Ok(GetAccessKeyInfoOutput { account: call.door.account_id() })
+        Ok(GetAccessKeyInfoOutput { account: call.app.account_id() })
     }
 }
 
@@ -148,7 +149,7 @@ fn check_policy(policy: Option<&str>) -> Result<(), AwsError> {
 }
 
 /// Converts a session duration. Input validation guarantees at least 15 minutes.
-fn life(seconds: Option<i64>) -> Option<Duration> {
+fn session_duration(seconds: Option<i64>) -> Option<Duration> {
     seconds.map(|seconds| Duration::from_secs(seconds.unsigned_abs()))
 }
 
@@ -158,7 +159,9 @@ fn session_id(arn: &str, id_of: impl FnOnce(&str) -> Option<String>) -> Option<S
     Some(format!("{}:{session}", id_of(role)?))
 }
 
-fn taken_shapes(TakenRole { keys, principal, id }: TakenRole) -> (Credentials, AssumedRoleUser) {
+fn assumed_role_shapes(
+    AssumedRoleSession { keys, principal, id }: AssumedRoleSession,
+) -> (Credentials, AssumedRoleUser) {
     (credentials(keys), AssumedRoleUser { assumed_role_id: id, arn: principal.to_string() })
 }
 

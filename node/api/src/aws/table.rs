@@ -22,11 +22,12 @@ use flotilla_service::{Caller, ServiceError};
 
 use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, secrets};
 use crate::{
-    Door,
-    http::{Arrival, Entrance},
+    AppState,
+    http::{ListenerKind, RequestContext},
 };
 
-type Run = for<'a> fn(&'a Door, &'a Arrival, &'a Caller, Payload) -> BoxFuture<'a, Result<Vec<u8>, AwsError>>;
+type Run =
+    for<'a> fn(&'a AppState, &'a RequestContext, &'a Caller, Payload) -> BoxFuture<'a, Result<Vec<u8>, AwsError>>;
 
 /// One entry of the operation table: the operation's wire name, required permission and handler.
 pub(super) struct Row {
@@ -266,15 +267,15 @@ const fn row<O: Handle>() -> Row {
         action: O::ACTION,
         open_to: O::OPEN_TO,
         body_limit_bytes: O::BODY_LIMIT_BYTES,
-        run: |door, arrival, caller, payload| Box::pin(run::<O>(door, arrival, caller, payload)),
+        run: |app, context, caller, payload| Box::pin(run::<O>(app, context, caller, payload)),
     }
 }
 
 /// Runs one operation: decodes and validates the input, checks the permission, calls the handler and encodes the
 /// output.
 async fn run<O: Handle>(
-    door: &Door,
-    arrival: &Arrival,
+    app: &AppState,
+    context: &RequestContext,
     caller: &Caller,
     payload: Payload,
 ) -> Result<Vec<u8>, AwsError> {
@@ -294,26 +295,26 @@ async fn run<O: Handle>(
     complete?;
     let resource = O::resource(&input)?;
     let refused = |error: &ServiceError| {
-        AwsError::from_denied(error, caller, &door.account_id(), &door.admin.cluster.home_region())
+        AwsError::from_denied(error, caller, &app.account_id(), &app.admin.cluster.home_region())
     };
-    let access = &door.services.access;
+    let access = &app.services.access;
     let permit = match O::OPEN_TO {
         // Policies do not apply on the Unix socket, so that operators who locked themselves out can recover.
-        _ if arrival.entrance == Entrance::Socket => access.admit(caller, O::ACTION),
+        _ if context.listener_kind == ListenerKind::Socket => access.allow_unchecked(caller, O::ACTION),
         OpenTo::Permitted => {
             let allowed = access.allow_tagged(caller, O::ACTION, &resource, &O::tags(&input)).await;
             allowed.map_err(|error| refused(&error))?
         }
-        OpenTo::Signers | OpenTo::Anybody => access.admit(caller, O::ACTION),
+        OpenTo::Signers | OpenTo::Unsigned => access.allow_unchecked(caller, O::ACTION),
     };
-    let call = Call { door, arrival, permit };
+    let call = Call { app, context, permit };
     let output = O::handle(call, input).await.map_err(|failure| match failure {
-        Failure::Service(error) if O::SERVICE == Service::SecretsManager => secrets::error(&error, &door.account_id()),
+        Failure::Service(error) if O::SERVICE == Service::SecretsManager => secrets::error(&error, &app.account_id()),
         Failure::Service(error) => refused(&error),
         Failure::Aws(error) => error,
     })?;
     Ok(if is_form {
-        query::reply::<O>(&output, &arrival.request.to_string()).into_bytes()
+        query::reply::<O>(&output, &context.request_id.to_string()).into_bytes()
     } else {
         json::encode(&output)
     })
@@ -325,8 +326,8 @@ mod tests {
 
     use super::*;
 
-    /// What issue "One node does the main job" promises under "AWS slice".
-    const PROMISED: [(Service, &str); 24] = [
+    /// The core AWS operations, which must always be implemented.
+    const REQUIRED_OPERATIONS: [(Service, &str); 24] = [
         (Service::Ecr, "CreatePullThroughCacheRule"),
         (Service::Ecr, "DescribePullThroughCacheRules"),
         (Service::Ecr, "UpdatePullThroughCacheRule"),
@@ -354,16 +355,17 @@ mod tests {
     ];
 
     #[test]
-    fn every_promised_operation_has_its_row() {
-        for (service, name) in PROMISED {
+    fn every_required_operation_is_in_the_table() {
+        for (service, name) in REQUIRED_OPERATIONS {
             assert!(Row::find(service, name).is_some(), "{name}");
         }
         assert!(Row::find(Service::Sts, "ListImages").is_none());
     }
 
-    /// All others are denied by [`run`] itself to who lacks their action. These ask by themselves, or need no permission.
+    /// [`run`] itself denies every other operation if the caller lacks its action. The operations listed here check
+    /// permissions themselves or need none.
     #[test]
-    fn few_rows_are_open_to_who_has_no_permission() {
+    fn only_known_operations_skip_the_default_permission_check() {
         let open: Vec<&str> = TABLE.iter().filter(|row| row.open_to != OpenTo::Permitted).map(|row| row.name).collect();
         let known = [
             "ListImageReferrers",
@@ -380,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_has_an_action_of_its_own_named_after_it() {
+    fn every_operation_has_a_unique_action_named_after_it() {
         let mut actions = BTreeSet::new();
         for row in TABLE {
             assert_eq!(row.action.0, format!("{}:{}", row.service.signing_name(), row.name));

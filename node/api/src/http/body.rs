@@ -1,3 +1,5 @@
+pub(crate) mod multipart;
+
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -6,7 +8,7 @@ use flotilla_runtime::{ByteStream, StreamError};
 use flotilla_transfer::{Reader, TransferError};
 use futures_core::Stream;
 
-use super::multipart::{Multipart, Rewind};
+use super::body::multipart::{Multipart, RangeSource};
 
 /// A response body. An enum, so that manifests need no boxing and blobs from disk need no copy.
 pub(crate) enum Body {
@@ -63,17 +65,17 @@ impl From<&'static str> for Body {
     }
 }
 
-impl Rewind for Reader {
+impl RangeSource for Reader {
     type Error = BodyError;
 
     fn at(&self, range: ByteRange) -> Self {
-        self.again().range(range)
+        self.reopen().range(range)
     }
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BodyError>>> {
         let polled = Self::poll_chunk(self, cx);
         // The reader fell back to pass-through. Fail, because each remaining part would stream the entire blob again.
-        if self.is_passing() { Poll::Ready(Some(Err(BodyError::Lost))) } else { polled.map_err(BodyError::from) }
+        if self.is_pass_through() { Poll::Ready(Some(Err(BodyError::Lost))) } else { polled.map_err(BodyError::from) }
     }
 }
 
@@ -118,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_slice_is_the_range_whatever_the_chunks(
+        fn slice_returns_the_range_regardless_of_chunk_boundaries(
             len in 0usize..200, cuts in proptest::collection::vec(0usize..40, 0..12), a in 0u64..200, b in 0u64..200,
         ) {
             let bytes: Vec<u8> = (0..len).map(|i| i as u8).collect();

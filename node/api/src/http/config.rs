@@ -92,7 +92,7 @@ pub struct AdminConfig {
 
 /// The configuration of all HTTP listeners.
 #[derive(Clone, Debug, Default)]
-pub struct DoorsConfig {
+pub struct ListenersConfig {
     pub http: HttpConfig,
     pub mirror: MirrorConfig,
     pub admin: AdminConfig,

@@ -18,11 +18,11 @@ use tokio::{
     time::Instant,
 };
 
-use super::live::Patience;
+use super::reloadable::Timeouts;
 
 /// The activity of one connection, shared by its socket, its requests and its watchdog.
 pub(super) struct Activity {
-    born: Instant,
+    opened_at: Instant,
     in_flight: AtomicU64,
     /// When the connection became idle, in milliseconds since `opened_at`.
     idle_since_ms: AtomicU64,
@@ -41,7 +41,7 @@ const NEVER: u64 = u64::MAX;
 
 /// The timeout for which the server closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Overdue {
+pub(super) enum TimeoutKind {
     /// No request arrived.
     Idle,
     /// The request's headers did not arrive in time.
@@ -53,7 +53,7 @@ pub(super) enum Overdue {
 impl Activity {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
-            born: Instant::now(),
+            opened_at: Instant::now(),
             in_flight: AtomicU64::new(0),
             idle_since_ms: AtomicU64::new(0),
             head_since_ms: AtomicU64::new(NEVER),
@@ -65,24 +65,25 @@ impl Activity {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.born.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn request(self: &Arc<Self>, multiplexed: bool) -> InFlight {
+    pub(super) fn begin_request(self: &Arc<Self>, multiplexed: bool) -> InFlight {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         self.head_since_ms.store(NEVER, Ordering::Relaxed);
         self.multiplexed.store(multiplexed, Ordering::Relaxed);
         InFlight(self.clone())
     }
 
-    fn received(&self) {
-        let between = self.in_flight.load(Ordering::Relaxed) == 0 && !self.multiplexed.load(Ordering::Relaxed);
-        if between && self.head_since_ms.load(Ordering::Relaxed) == NEVER {
+    fn record_read(&self) {
+        let is_between_requests =
+            self.in_flight.load(Ordering::Relaxed) == 0 && !self.multiplexed.load(Ordering::Relaxed);
+        if is_between_requests && self.head_since_ms.load(Ordering::Relaxed) == NEVER {
             self.head_since_ms.store(self.now_ms(), Ordering::Relaxed);
         }
     }
 
-    fn wrote(&self, blocked: bool) {
+    fn record_write(&self, blocked: bool) {
         let is_new = self.blocked_since_ms.load(Ordering::Relaxed) == NEVER;
         match blocked {
             true if is_new => self.blocked_since_ms.store(self.now_ms(), Ordering::Relaxed),
@@ -91,7 +92,7 @@ impl Activity {
         }
     }
 
-    fn all_written(&self) {
+    fn record_flush(&self) {
         self.flushes.fetch_add(1, Ordering::Release);
         self.flushed.wake();
     }
@@ -108,25 +109,25 @@ impl Activity {
 
     /// Waits until one of the connection's timeouts expires, and returns which. Polls at the interval of the shortest
     /// timeout, so detection is late by at most that long.
-    pub(super) async fn overdue(&self, patience: Patience) -> Overdue {
-        let Patience { idle, head, stall } = patience;
+    pub(super) async fn wait_for_timeout(&self, timeouts: Timeouts) -> TimeoutKind {
+        let Timeouts { idle, head, stall } = timeouts;
         loop {
             tokio::time::sleep(head.min(idle).min(stall)).await;
             let now = self.now_ms();
             let passed = |since: u64, limit: Duration| u128::from(now.saturating_sub(since)) >= limit.as_millis();
             let blocked_since = self.blocked_since_ms.load(Ordering::Relaxed);
             if blocked_since != NEVER && passed(blocked_since, stall) {
-                return Overdue::Stalled;
+                return TimeoutKind::Stalled;
             }
             if self.in_flight.load(Ordering::Relaxed) > 0 {
                 continue;
             }
             let head_since = self.head_since_ms.load(Ordering::Relaxed);
             if head_since != NEVER && passed(head_since, head) {
-                return Overdue::SlowHead;
+                return TimeoutKind::SlowHead;
             }
             if passed(self.idle_since_ms.load(Ordering::Relaxed), idle) {
-                return Overdue::Idle;
+                return TimeoutKind::Idle;
             }
         }
     }
@@ -149,32 +150,32 @@ impl Drop for InFlight {
 }
 
 /// A socket that reports to its connection's [`Activity`].
-pub(super) struct Reporting<S> {
+pub(super) struct TrackedStream<S> {
     stream: S,
     activity: Arc<Activity>,
 }
 
-impl<S> Reporting<S> {
+impl<S> TrackedStream<S> {
     pub(super) fn new(stream: S, activity: Arc<Activity>) -> Self {
         Self { stream, activity }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Reporting<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         if buf.filled().len() > before {
-            self.activity.received();
+            self.activity.record_read();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Reporting<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.activity.wrote(written.is_pending());
+        self.activity.record_write(written.is_pending());
         written
     }
 
@@ -184,7 +185,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Reporting<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.activity.wrote(written.is_pending());
+        self.activity.record_write(written.is_pending());
         written
     }
 
@@ -195,7 +196,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Reporting<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes the socket only when its own buffer is empty.
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        self.activity.all_written();
+        self.activity.record_flush();
         Poll::Ready(Ok(()))
     }
 
@@ -212,36 +213,36 @@ mod tests {
 
     const IDLE: Duration = Duration::from_secs(60);
     const HEAD: Duration = Duration::from_secs(10);
-    const PATIENCE: Patience = Patience { idle: IDLE, head: HEAD, stall: Duration::from_secs(40) };
+    const TIMEOUTS: Timeouts = Timeouts { idle: IDLE, head: HEAD, stall: Duration::from_secs(40) };
 
     #[tokio::test(start_paused = true)]
-    async fn idle_connections_and_slow_heads_end_and_requests_do_not() {
+    async fn idle_connections_and_slow_heads_time_out_but_active_requests_do_not() {
         let activity = Activity::new();
         let start = Instant::now();
-        assert_eq!(activity.overdue(PATIENCE).await, Overdue::Idle);
+        assert_eq!(activity.wait_for_timeout(TIMEOUTS).await, TimeoutKind::Idle);
         assert_eq!(start.elapsed().as_secs(), 60);
 
         let activity = Activity::new();
         let start = Instant::now();
-        activity.received();
-        assert_eq!(activity.overdue(PATIENCE).await, Overdue::SlowHead);
+        activity.record_read();
+        assert_eq!(activity.wait_for_timeout(TIMEOUTS).await, TimeoutKind::SlowHead);
         assert!(start.elapsed() <= 2 * HEAD);
 
         let activity = Activity::new();
-        let request = activity.request(false);
-        assert!(tokio::time::timeout(10 * IDLE, activity.overdue(PATIENCE)).await.is_err());
+        let request = activity.begin_request(false);
+        assert!(tokio::time::timeout(10 * IDLE, activity.wait_for_timeout(TIMEOUTS)).await.is_err());
         let start = Instant::now();
         drop(request);
-        activity.overdue(PATIENCE).await;
+        activity.wait_for_timeout(TIMEOUTS).await;
         assert!((60..=70).contains(&start.elapsed().as_secs()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_is_given_up_and_a_slow_one_is_not() {
+    async fn a_stalled_reader_times_out_but_a_slow_one_does_not() {
         let activity = Activity::new();
         let (ours, mut theirs) = tokio::io::duplex(8);
-        let mut stream = Reporting::new(ours, activity.clone());
-        let _request = activity.request(false);
+        let mut stream = TrackedStream::new(ours, activity.clone());
+        let _request = activity.begin_request(false);
         let writing = async {
             loop {
                 stream.write_all(&[7; 8]).await.unwrap();
@@ -257,11 +258,11 @@ mod tests {
             std::future::pending::<()>().await;
         };
         let overdue = tokio::select! {
-            overdue = activity.overdue(PATIENCE) => overdue,
+            overdue = activity.wait_for_timeout(TIMEOUTS) => overdue,
             () = writing => unreachable!(),
             () = reading => unreachable!(),
         };
-        assert_eq!(overdue, Overdue::Stalled);
+        assert_eq!(overdue, TimeoutKind::Stalled);
         assert!((390..=400).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
     }
 }

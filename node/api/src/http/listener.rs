@@ -12,35 +12,40 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_rustls::TlsAcceptor;
 
-use super::{BindError, DoorsConfig, Entrance, HttpConfig, issued::Issuer, live::Live, socket, tls::Certificates};
+use super::{
+    BindError, HttpConfig, ListenerKind, ListenersConfig,
+    reloadable::ReloadableSettings,
+    socket,
+    tls::{Certificates, issuer::CertificateIssuer},
+};
 
 /// Length of the kernel's accept queue. Large enough that a fleet restarting at once sees no refused connections.
 const BACKLOG: i32 = 1024;
 
 /// Bound listeners with a validated configuration, which do not accept connections yet.
-pub struct Bound {
+pub struct BoundListeners {
     pub(super) config: HttpConfig,
-    pub(super) live: Live,
+    pub(super) settings: ReloadableSettings,
     pub(super) tls: Option<(Arc<Certificates>, TlsAcceptor)>,
     /// Set once the cluster exists, if `http.tls` is `"internal"`.
-    pub(super) issuer: Option<Issuer>,
-    pub(super) listeners: Vec<Listening>,
+    pub(super) issuer: Option<CertificateIssuer>,
+    pub(super) listeners: Vec<BoundListener>,
     pub(super) socket: Option<UnixListener>,
 }
 
 /// One bound TCP listener.
-pub(super) struct Listening {
+pub(super) struct BoundListener {
     pub(super) listener: TcpListener,
     pub(super) address: SocketAddr,
-    pub(super) entrance: Entrance,
+    pub(super) listener_kind: ListenerKind,
 }
 
-impl Bound {
+impl BoundListeners {
     /// Binds all configured addresses, or none.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or an address cannot be bound.
-    pub fn bind(config: DoorsConfig) -> Result<Self, BindError> {
+    pub fn bind(config: ListenersConfig) -> Result<Self, BindError> {
         Self::take_over(config, Vec::new())
     }
 
@@ -49,9 +54,9 @@ impl Bound {
     ///
     /// # Errors
     /// Same as [`Self::bind`].
-    pub fn take_over(config: DoorsConfig, sockets: Vec<net::TcpListener>) -> Result<Self, BindError> {
-        let live = Live::new(&config)?;
-        let DoorsConfig { http: config, mirror, admin } = config;
+    pub fn take_over(config: ListenersConfig, sockets: Vec<net::TcpListener>) -> Result<Self, BindError> {
+        let settings = ReloadableSettings::new(&config)?;
+        let ListenersConfig { http: config, mirror, admin } = config;
         let (max, addresses) = (config.max_connections(), config.listen.len() + mirror.listen.len());
         if max <= addresses {
             return Err(BindError::TooFewConnections { max, addresses });
@@ -60,14 +65,14 @@ impl Bound {
         if config.listen.is_empty() {
             return Err(BindError::NoAddress);
         }
-        let wanted = config.listen.iter().map(|address| (address, Entrance::Registry));
-        let wanted = wanted.chain(mirror.listen.iter().map(|address| (address, Entrance::Mirror)));
-        let wanted = wanted.chain(admin.listen.iter().map(|address| (address, Entrance::Admin)));
+        let wanted = config.listen.iter().map(|address| (address, ListenerKind::Registry));
+        let wanted = wanted.chain(mirror.listen.iter().map(|address| (address, ListenerKind::Mirror)));
+        let wanted = wanted.chain(admin.listen.iter().map(|address| (address, ListenerKind::Admin)));
         let sockets = sockets.into_iter().filter_map(|socket| Some((socket.local_addr().ok()?, socket)));
         // Close the unwanted sockets first: one of them may hold a port that is now wanted on another address.
         let mut sockets: BTreeMap<_, _> = sockets.filter(|(at, _)| wanted.clone().any(|(one, _)| one == at)).collect();
         let mut listeners = Vec::with_capacity(addresses + admin.listen.len());
-        for (&address, entrance) in wanted {
+        for (&address, listener_kind) in wanted {
             let bound = sockets.remove(&address).map_or_else(|| listen(address), Ok).and_then(|socket| {
                 socket.set_nonblocking(true)?;
                 Ok((socket.local_addr()?, TcpListener::from_std(socket)?))
@@ -79,19 +84,21 @@ impl Bound {
                     BindError::Listen { address, source }
                 }
             })?;
-            listeners.push(Listening { listener, address, entrance });
+            listeners.push(BoundListener { listener, address, listener_kind });
         }
-        Ok(Self { config, live, tls, issuer: None, listeners, socket: None })
+        Ok(Self { config, settings, tls, issuer: None, listeners, socket: None })
     }
 
     /// Tries to issue the first certificate if `http.tls` is `"internal"`. That fails while the cluster has neither an
     /// HTTP authority nor a leader; the server then keeps retrying in the background.
-    pub(crate) async fn certified_by(mut self, authorities: &Authorities, host: &Host) -> Self {
+    pub(crate) async fn with_internal_certificate(mut self, authorities: &Authorities, host: &Host) -> Self {
         if let Some((certificates, _)) = &self.tls
             && certificates.are_issued()
         {
-            self.issuer =
-                Some(Issuer::start(certificates.clone(), authorities.clone(), host.clone(), &self.live.names).await);
+            self.issuer = Some(
+                CertificateIssuer::start(certificates.clone(), authorities.clone(), host.clone(), &self.settings.names)
+                    .await,
+            );
         }
         self
     }
@@ -108,7 +115,7 @@ impl Bound {
 
     /// Returns the addresses of the registry listeners, with the ports actually assigned.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses_of(Entrance::Registry)
+        self.addresses_of(ListenerKind::Registry)
     }
 
     /// Returns the addresses of all TCP listeners.
@@ -116,14 +123,14 @@ impl Bound {
         self.listeners.iter().map(|one| one.address).collect()
     }
 
-    pub(super) fn addresses_of(&self, entrance: Entrance) -> Vec<SocketAddr> {
-        self.listeners.iter().filter(|one| one.entrance == entrance).map(|one| one.address).collect()
+    pub(super) fn addresses_of(&self, listener_kind: ListenerKind) -> Vec<SocketAddr> {
+        self.listeners.iter().filter(|one| one.listener_kind == listener_kind).map(|one| one.address).collect()
     }
 
     /// Returns the node's URL: `public_url` if it is set, or else the first registry address with its scheme.
     pub fn url(&self) -> String {
         let first = self.addresses().first().copied().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-        self.live.hosts.origin(None, first, self.tls.is_some(), Entrance::Registry).to_string()
+        self.settings.hosts.origin(None, first, self.tls.is_some(), ListenerKind::Registry).to_string()
     }
 }
 
@@ -144,13 +151,13 @@ fn listen(address: SocketAddr) -> io::Result<net::TcpListener> {
 mod tests {
     use super::*;
 
-    fn bind(listen: Vec<SocketAddr>) -> Result<Bound, BindError> {
+    fn bind(listen: Vec<SocketAddr>) -> Result<BoundListeners, BindError> {
         let http = HttpConfig { listen, ..HttpConfig::default() };
-        Bound::bind(DoorsConfig { http, ..DoorsConfig::default() })
+        BoundListeners::bind(ListenersConfig { http, ..ListenersConfig::default() })
     }
 
     #[tokio::test]
-    async fn a_busy_port_is_named() {
+    async fn the_error_for_a_busy_port_names_the_address() {
         let first = bind(vec!["127.0.0.1:0".parse().unwrap()]).unwrap();
         let address = first.addresses()[0];
         assert_eq!(first.url(), format!("http://{address}"));
@@ -160,23 +167,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_is_not_wanted_any_more_gives_way() {
+    async fn an_unneeded_inherited_socket_is_closed_before_binding() {
         let before = listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let wider = SocketAddr::from(([0, 0, 0, 0], before.local_addr().unwrap().port()));
         let http = HttpConfig { listen: vec![wider], ..HttpConfig::default() };
-        let bound = Bound::take_over(DoorsConfig { http, ..DoorsConfig::default() }, vec![before]).unwrap();
+        let bound =
+            BoundListeners::take_over(ListenersConfig { http, ..ListenersConfig::default() }, vec![before]).unwrap();
         assert_eq!(bound.addresses(), [wider]);
     }
 
     #[tokio::test]
-    async fn every_address_can_accept() {
+    async fn max_connections_must_exceed_the_number_of_addresses() {
         let listen = vec!["127.0.0.1:0".parse().unwrap(); 2];
         let with = |max| {
             let http = HttpConfig { listen: listen.clone(), max_connections: max, ..HttpConfig::default() };
-            DoorsConfig { http, ..DoorsConfig::default() }
+            ListenersConfig { http, ..ListenersConfig::default() }
         };
-        let error = Bound::bind(with(2.try_into().unwrap())).err().unwrap();
+        let error = BoundListeners::bind(with(2.try_into().unwrap())).err().unwrap();
         assert!(matches!(error, BindError::TooFewConnections { max: 2, addresses: 2 }), "{error}");
-        assert!(Bound::bind(with(3.try_into().unwrap())).is_ok());
+        assert!(BoundListeners::bind(with(3.try_into().unwrap())).is_ok());
     }
 }

@@ -18,9 +18,9 @@ pub(crate) enum Ns {
     /// One of this node's own names.
     Own(String),
     /// Another registry, by its canonical host.
-    Of(String),
+    Other(String),
     /// The parameter was given twice, or is not a valid host.
-    Unreadable,
+    Invalid,
 }
 
 impl Ns {
@@ -30,11 +30,11 @@ impl Ns {
         let mut given = url::form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == "ns");
         let Some((_, text)) = given.next() else { return Self::Absent };
         if given.next().is_some() || text.len() > MAX_LEN {
-            return Self::Unreadable;
+            return Self::Invalid;
         }
-        let Some(named) = upstream::parse_host(&text) else { return Self::Unreadable };
-        let is_ours = named.parse().is_ok_and(|authority| hosts.goes_by(&authority, host, local));
-        if is_ours { Self::Own(named) } else { Self::Of(named) }
+        let Some(named) = upstream::parse_host(&text) else { return Self::Invalid };
+        let is_ours = named.parse().is_ok_and(|authority| hosts.is_own_name(&authority, host, local));
+        if is_ours { Self::Own(named) } else { Self::Other(named) }
     }
 }
 
@@ -69,13 +69,13 @@ mod tests {
             ("ns=10.0.0.8:5000", "10.0.0.8:5000"),
             ("ns=mirror.example", "mirror.example"),
         ] {
-            let wanted = if host == "registry.example:5001" { Ns::Own(host.into()) } else { Ns::Of(host.into()) };
+            let wanted = if host == "registry.example:5001" { Ns::Own(host.into()) } else { Ns::Other(host.into()) };
             assert_eq!(read(query), wanted, "{query}");
         }
     }
 
     #[test]
-    fn our_own_names_are_no_other_registry() {
+    fn own_host_names_are_not_treated_as_another_registry() {
         for host in [
             "registry.example",
             "REGISTRY.example",
@@ -88,11 +88,11 @@ mod tests {
             assert_eq!(read(&format!("ns={host}")), Ns::Own(host.to_ascii_lowercase()), "{host}");
         }
         assert_eq!(read("ns=127.0.0.1:5000"), Ns::Own("127.0.0.1:5000".into()));
-        assert_eq!(read("ns=127.0.0.1:5001"), Ns::Of("127.0.0.1:5001".into()));
+        assert_eq!(read("ns=127.0.0.1:5001"), Ns::Other("127.0.0.1:5001".into()));
     }
 
     #[test]
-    fn what_is_no_single_host_is_not_guessed_at() {
+    fn an_ns_that_is_not_a_single_host_is_rejected() {
         for query in ["", "n=1", "NS=quay.io"] {
             assert_eq!(read(query), Ns::Absent, "{query}");
         }
@@ -109,7 +109,7 @@ mod tests {
             "ns=a+b".to_owned(),
             format!("ns={}", "a.".repeat(200)),
         ] {
-            assert_eq!(read(&query), Ns::Unreadable, "{query}");
+            assert_eq!(read(&query), Ns::Invalid, "{query}");
         }
     }
 }

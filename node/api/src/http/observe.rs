@@ -23,14 +23,14 @@ use crate::metrics::{ApiMetrics, RequestLabels, SourceLabels};
 
 /// How long a failed body waits for the bytes before the failure to be flushed. After that, a client that stopped
 /// reading gets a connection reset.
-const FLUSH_WAIT: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The status logged when the client disconnects before the response, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
 /// The fields that handlers contribute to a request's log line.
 #[derive(Debug, Default)]
-pub(crate) struct Facts {
+pub(crate) struct LogFields {
     pub(crate) api: &'static str,
     /// The AWS operation, for calls to the AWS API.
     pub(crate) operation: Option<&'static str>,
@@ -47,14 +47,14 @@ pub(crate) struct Facts {
 /// The log fields of one request, shared by its handler and its `Observation`, so that a cancelled request is logged
 /// too.
 #[derive(Clone, Default)]
-pub(crate) struct Record(Arc<Mutex<Facts>>);
+pub(crate) struct RequestLog(Arc<Mutex<LogFields>>);
 
-impl Record {
-    pub(crate) fn note(&self, note: impl FnOnce(&mut Facts)) {
-        note(&mut self.facts());
+impl RequestLog {
+    pub(crate) fn update(&self, note: impl FnOnce(&mut LogFields)) {
+        note(&mut self.fields());
     }
 
-    fn facts(&self) -> MutexGuard<'_, Facts> {
+    fn fields(&self) -> MutexGuard<'_, LogFields> {
         // The fields stay valid after a panic, because lock holders only assign plain values.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -70,7 +70,7 @@ pub(crate) struct Observer {
 /// Tracks one request from its head to the last byte of its response. Dropping it writes the log line.
 pub(super) struct Observation {
     pub(super) observer: Arc<Observer>,
-    pub(super) record: Record,
+    pub(super) record: RequestLog,
     pub(super) request: RequestId,
     pub(super) client: IpAddr,
     pub(super) method: String,
@@ -93,7 +93,7 @@ impl Observation {
     ) -> Self {
         Self {
             observer,
-            record: Record::default(),
+            record: RequestLog::default(),
             request,
             client,
             method: head.method.as_str().to_owned(),
@@ -107,7 +107,7 @@ impl Observation {
         }
     }
 
-    pub(super) fn answered(&mut self, status: http::StatusCode) {
+    pub(super) fn set_status(&mut self, status: http::StatusCode) {
         self.status = Some(status.as_u16());
     }
 }
@@ -115,14 +115,14 @@ impl Observation {
 impl Drop for Observation {
     fn drop(&mut self) {
         let duration = self.started.elapsed();
-        let mut facts = std::mem::take(&mut *self.record.facts());
-        if !self.complete && facts.error.is_none() {
-            facts.error = Some("client went away".into());
+        let mut fields = std::mem::take(&mut *self.record.fields());
+        if !self.complete && fields.error.is_none() {
+            fields.error = Some("client went away".into());
         }
         let status = self.status.unwrap_or(CLIENT_GONE);
         let metrics = &self.observer.metrics;
-        metrics.requests.get_or_create(&RequestLabels { api: facts.api, code: status }).inc();
-        if let Some(source) = facts.source {
+        metrics.requests.get_or_create(&RequestLabels { api: fields.api, code: status }).inc();
+        if let Some(source) = fields.source {
             metrics.pull_bytes.get_or_create(&SourceLabels { source }).inc_by(self.bytes);
             metrics.pull_ttfb.observe(self.first_byte.unwrap_or(duration).as_secs_f64());
         }
@@ -131,21 +131,21 @@ impl Drop for Observation {
             request_id = %self.request,
             node = self.observer.node,
             region = self.observer.region,
-            principal = facts.principal,
+            principal = fields.principal,
             client_ip = %self.client,
             method = self.method,
             path = self.path,
-            operation = facts.operation,
-            ns = facts.ns,
-            repository = facts.repository,
-            reference = facts.reference,
+            operation = fields.operation,
+            ns = fields.ns,
+            repository = fields.repository,
+            reference = fields.reference,
             status,
             bytes = self.bytes,
-            source = facts.source,
+            source = fields.source,
             ttfb_ms = self.first_byte.map(millis),
             duration_ms = millis(duration),
-            upstream_status = facts.upstream_status,
-            error = facts.error,
+            upstream_status = fields.upstream_status,
+            error = fields.error,
             "request"
         );
     }
@@ -165,14 +165,14 @@ pub(crate) struct ObservedBody {
     /// Bytes still to be sent. The length of every response body is known in advance.
     left: u64,
     multiplexed: bool,
-    failure: Option<Failure>,
+    failure: Option<BodyFailure>,
     observation: Observation,
 }
 
-struct Failure {
+struct BodyFailure {
     error: BodyError,
     flushes_before: u64,
-    patience: Pin<Box<Sleep>>,
+    flush_deadline: Pin<Box<Sleep>>,
 }
 
 impl ObservedBody {
@@ -194,18 +194,18 @@ impl ObservedBody {
         let mut text = String::new();
         // Writing to a String does not fail.
         let _ = write!(text, "{}", causes(&error));
-        self.observation.record.note(|facts| facts.error = Some(text));
-        self.failure = Some(Failure {
+        self.observation.record.update(|fields| fields.error = Some(text));
+        self.failure = Some(BodyFailure {
             error,
             flushes_before: self.observation.in_flight.activity().flushes(),
-            patience: Box::pin(tokio::time::sleep(FLUSH_WAIT)),
+            flush_deadline: Box::pin(tokio::time::sleep(FLUSH_TIMEOUT)),
         });
     }
 
-    fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_abort(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(mut failure) = self.failure.take() else { return Poll::Ready(None) };
         // HTTP/2 resets only the stream, so there is no need to wait for a flush.
-        if !self.multiplexed && failure.patience.as_mut().poll(cx).is_pending() {
+        if !self.multiplexed && failure.flush_deadline.as_mut().poll(cx).is_pending() {
             let activity = self.observation.in_flight.activity();
             if activity.poll_flushes_above(failure.flushes_before, cx).is_pending() {
                 self.failure = Some(failure);
@@ -222,7 +222,7 @@ impl http_body::Body for ObservedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         if self.failure.is_some() {
-            return self.poll_cut(cx);
+            return self.poll_abort(cx);
         }
         if self.left == 0 {
             return Poll::Ready(None);
@@ -236,7 +236,7 @@ impl http_body::Body for ObservedBody {
             Some(Err(error)) => self.failed(error),
             None => self.failed(BodyError::Short),
         }
-        self.poll_cut(cx)
+        self.poll_abort(cx)
     }
 
     fn is_end_stream(&self) -> bool {

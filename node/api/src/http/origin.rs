@@ -12,7 +12,7 @@ use flotilla_registry::upstream;
 use http::{HeaderMap, Uri, header, uri::Authority};
 use url::Url;
 
-use super::{Entrance, HttpConfig, MirrorConfig};
+use super::{HttpConfig, ListenerKind, MirrorConfig};
 
 /// Scheme and authority of this node, as a client reaches it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,8 +73,8 @@ impl EcrHosts {
 
     /// Returns the first entry that has `region` as one of its labels, or else the first entry.
     pub(crate) fn of_region(&self, region: &str) -> Option<Origin> {
-        let is_there = |host: &&Authority| host.host().split('.').any(|label| label.eq_ignore_ascii_case(region));
-        let host = self.0.iter().find(is_there).or(self.0.first())?;
+        let has_region = |host: &&Authority| host.host().split('.').any(|label| label.eq_ignore_ascii_case(region));
+        let host = self.0.iter().find(has_region).or(self.0.first())?;
         Some(Origin { scheme: "https", authority: host.to_string() })
     }
 }
@@ -111,7 +111,7 @@ impl HostPolicy {
     }
 
     pub(crate) fn admit(&self, host: &Authority, local: SocketAddr) -> Result<(), HostRefused> {
-        if local.ip().to_canonical().is_loopback() && !self.is_ours(host) {
+        if local.ip().to_canonical().is_loopback() && !self.is_acceptable_host(host) {
             return Err(HostRefused::Foreign);
         }
         Ok(())
@@ -119,9 +119,9 @@ impl HostPolicy {
 
     /// Returns the effective listener kind of a request: a mirror host name on the registry listener selects the
     /// mirror.
-    pub(crate) fn entrance(&self, host: &Authority, listener: Entrance) -> Entrance {
+    pub(crate) fn listener_kind(&self, host: &Authority, listener: ListenerKind) -> ListenerKind {
         match listener {
-            Entrance::Registry if lists(&self.mirror, host) => Entrance::Mirror,
+            ListenerKind::Registry if contains_host(&self.mirror, host) => ListenerKind::Mirror,
             other => other,
         }
     }
@@ -132,15 +132,21 @@ impl HostPolicy {
 
     /// Returns the origin under which replies refer to this node. `public_url` applies only to the registry listener,
     /// so that mirror clients keep using the mirror.
-    pub(crate) fn origin(&self, host: Option<&Authority>, local: SocketAddr, tls: bool, entrance: Entrance) -> Origin {
-        if let Some(public) = self.public.as_ref().filter(|_| entrance == Entrance::Registry) {
+    pub(crate) fn origin(
+        &self,
+        host: Option<&Authority>,
+        local: SocketAddr,
+        tls: bool,
+        listener_kind: ListenerKind,
+    ) -> Origin {
+        if let Some(public) = self.public.as_ref().filter(|_| listener_kind == ListenerKind::Registry) {
             return public.clone();
         }
         let scheme = if tls { "https" } else { "http" };
         let is_here = |host: &&Authority| match address(host) {
             // An IP address in Host is only the client's claim, so it must match the local address or be listed.
-            Some(ip) => same_place(ip, local.ip()) || self.is_listed(host),
-            None => self.is_ours(host),
+            Some(ip) => is_same_address(ip, local.ip()) || self.is_listed(host),
+            None => self.is_acceptable_host(host),
         };
         let authority = match host.filter(is_here) {
             Some(host) => host.to_string(),
@@ -153,7 +159,7 @@ impl HostPolicy {
     pub(super) fn names(&self, listen: impl Iterator<Item = IpAddr>) -> BTreeSet<String> {
         let listed = self.allowed.iter().chain(&self.mirror).filter_map(|host| match address(host) {
             Some(ip) => Some(ip.to_canonical().to_string()),
-            None => Some(bare_name(host).to_ascii_lowercase()).filter(|name| is_plain(name)),
+            None => Some(bare_name(host).to_ascii_lowercase()).filter(|name| is_dns_name(name)),
         });
         let bound = listen.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_canonical().to_string());
         let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
@@ -162,23 +168,23 @@ impl HostPolicy {
 
     /// Returns whether the registry name `name` refers to this node: it is configured, equals this request's Host, or
     /// is a loopback name with this listener's port.
-    pub(super) fn goes_by(&self, name: &Authority, host: &Authority, local: SocketAddr) -> bool {
+    pub(super) fn is_own_name(&self, name: &Authority, host: &Authority, local: SocketAddr) -> bool {
         let is_host = bare_name(name).eq_ignore_ascii_case(bare_name(host)) && name.port_u16() == host.port_u16();
         let is_loopback = bare_name(name).eq_ignore_ascii_case("localhost")
             || address(name).is_some_and(|ip| ip.to_canonical().is_loopback());
-        lists(&self.allowed, name) || is_host || (is_loopback && name.port_u16() == Some(local.port()))
+        contains_host(&self.allowed, name) || is_host || (is_loopback && name.port_u16() == Some(local.port()))
     }
 
     /// Returns whether `host` is a loopback name, a listed name or an IP address. Addresses are safe, because DNS
     /// rebinding cannot serve a page under another server's address.
-    fn is_ours(&self, host: &Authority) -> bool {
+    fn is_acceptable_host(&self, host: &Authority) -> bool {
         let name = bare_name(host);
         let below_localhost = name.rsplit_once('.').is_some_and(|(_, last)| last.eq_ignore_ascii_case("localhost"));
         address(host).is_some() || name.eq_ignore_ascii_case("localhost") || below_localhost || self.is_listed(host)
     }
 
     fn is_listed(&self, host: &Authority) -> bool {
-        lists(&self.allowed, host) || lists(&self.mirror, host)
+        contains_host(&self.allowed, host) || contains_host(&self.mirror, host)
     }
 }
 
@@ -186,7 +192,7 @@ fn authorities(names: &[String], invalid: fn(String) -> InvalidHost) -> Result<V
     names.iter().map(|name| parse_authority(name).ok_or_else(|| invalid(name.clone()))).collect()
 }
 
-fn lists(listed: &[Authority], host: &Authority) -> bool {
+fn contains_host(listed: &[Authority], host: &Authority) -> bool {
     listed.iter().any(|listed| {
         bare_name(host).eq_ignore_ascii_case(listed.host())
             && listed.port_u16().is_none_or(|port| host.port_u16() == Some(port))
@@ -204,12 +210,12 @@ fn address(host: &Authority) -> Option<IpAddr> {
 
 /// Returns whether `name` is a plain DNS name. URL authorities allow more characters, and one odd name can make a
 /// client reject the entire certificate.
-fn is_plain(name: &str) -> bool {
+fn is_dns_name(name: &str) -> bool {
     name.split('.')
         .all(|label| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)))
 }
 
-fn same_place(written: IpAddr, local: IpAddr) -> bool {
+fn is_same_address(written: IpAddr, local: IpAddr) -> bool {
     let (written, local) = (written.to_canonical(), local.to_canonical());
     written == local || (written.is_loopback() && local.is_loopback())
 }
@@ -235,11 +241,11 @@ fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
 fn parse_authority(text: &str) -> Option<Authority> {
     let authority: Authority = text.parse().ok()?;
     // The parser also accepts `user@host` and `host:`, which must be rejected.
-    let whole = authority.port_u16().map_or_else(
+    let is_exact = authority.port_u16().map_or_else(
         || authority.host().len() == text.len(),
         |port| text.strip_prefix(authority.host()).is_some_and(|rest| rest == format!(":{port}")),
     );
-    (whole && !authority.host().is_empty()).then_some(authority)
+    (is_exact && !authority.host().is_empty()).then_some(authority)
 }
 
 #[cfg(test)]
@@ -248,14 +254,14 @@ mod tests {
 
     const LOOPBACK: &str = "127.0.0.1:5000";
 
-    fn built(public_url: Option<&str>, allowed: &[&str]) -> Result<HostPolicy, InvalidHost> {
+    fn try_policy(public_url: Option<&str>, allowed: &[&str]) -> Result<HostPolicy, InvalidHost> {
         let allowed_hosts = allowed.iter().map(|&host| host.to_owned()).collect();
         let http = HttpConfig { public_url: public_url.map(str::to_owned), allowed_hosts, ..HttpConfig::default() };
         HostPolicy::new(&http, &MirrorConfig { hosts: vec!["mirror.example".into()], ..MirrorConfig::default() })
     }
 
     fn policy(public_url: Option<&str>, allowed: &[&str]) -> HostPolicy {
-        built(public_url, allowed).unwrap()
+        try_policy(public_url, allowed).unwrap()
     }
 
     #[test]
@@ -288,9 +294,10 @@ mod tests {
         }
     }
 
-    /// Where a machine's name leads to its loopback address, as on Debian, an operator there comes by it too.
+    /// On Debian, a machine's host name resolves to a loopback address, so a local operator also connects with that
+    /// name.
     #[test]
-    fn what_the_others_tell_clients_is_a_name_of_ours() {
+    fn advertised_hosts_are_admitted_on_loopback() {
         let http = HttpConfig { advertise: vec!["https://n1.example:5000".into()], ..HttpConfig::default() };
         let policy = HostPolicy::new(&http, &MirrorConfig::default()).unwrap();
         let admit = |host: &str| policy.admit(&parse_authority(host).unwrap(), "127.0.1.1:5000".parse().unwrap());
@@ -301,7 +308,8 @@ mod tests {
     #[test]
     fn a_foreign_host_is_never_echoed() {
         let local = "10.0.0.1:5000".parse().unwrap();
-        let origin = |policy: &HostPolicy, host: &str| origin_of(policy, host, local, Entrance::Registry).to_string();
+        let origin =
+            |policy: &HostPolicy, host: &str| origin_of(policy, host, local, ListenerKind::Registry).to_string();
         let plain = policy(None, &["node1"]);
         assert_eq!(origin(&plain, "node1:5000"), "http://node1:5000");
         assert_eq!(origin(&plain, "evil.example"), "http://10.0.0.1:5000");
@@ -310,39 +318,39 @@ mod tests {
             assert_eq!(origin(&plain, elsewhere), "http://10.0.0.1:5000", "{elsewhere}");
         }
         assert_eq!(origin(&policy(None, &["192.0.2.1"]), "192.0.2.1:5000"), "http://192.0.2.1:5000");
-        let loopback = origin_of(&plain, "127.0.0.2", LOOPBACK.parse().unwrap(), Entrance::Registry);
+        let loopback = origin_of(&plain, "127.0.0.2", LOOPBACK.parse().unwrap(), ListenerKind::Registry);
         assert_eq!(loopback.to_string(), "http://127.0.0.2");
         assert_eq!(
-            plain.origin(None, "[::1]:5000".parse().unwrap(), true, Entrance::Registry).to_string(),
+            plain.origin(None, "[::1]:5000".parse().unwrap(), true, ListenerKind::Registry).to_string(),
             "https://[::1]:5000"
         );
         assert_eq!(origin(&policy(Some("https://r.example:8443/"), &[]), "node1"), "https://r.example:8443");
     }
 
-    fn origin_of(policy: &HostPolicy, host: &str, local: SocketAddr, entrance: Entrance) -> Origin {
-        policy.origin(parse_authority(host).as_ref(), local, false, entrance)
+    fn origin_of(policy: &HostPolicy, host: &str, local: SocketAddr, listener_kind: ListenerKind) -> Origin {
+        policy.origin(parse_authority(host).as_ref(), local, false, listener_kind)
     }
 
     #[test]
-    fn a_mirror_is_known_by_listener_or_host_and_keeps_its_clients() {
+    fn mirror_requests_are_detected_by_listener_or_host_and_keep_their_origin() {
         let policy = policy(Some("https://registry.example"), &[]);
         let local = "10.0.0.1:5000".parse().unwrap();
-        for (host, listener, entrance, origin) in [
-            ("mirror.example", Entrance::Registry, Entrance::Mirror, "http://mirror.example"),
-            ("MIRROR.example.:5000", Entrance::Registry, Entrance::Mirror, "http://MIRROR.example.:5000"),
-            ("registry.example", Entrance::Registry, Entrance::Registry, "https://registry.example"),
-            ("10.0.0.1:5000", Entrance::Mirror, Entrance::Mirror, "http://10.0.0.1:5000"),
-            ("mirror.example", Entrance::Admin, Entrance::Admin, "http://mirror.example"),
+        for (host, listener, listener_kind, origin) in [
+            ("mirror.example", ListenerKind::Registry, ListenerKind::Mirror, "http://mirror.example"),
+            ("MIRROR.example.:5000", ListenerKind::Registry, ListenerKind::Mirror, "http://MIRROR.example.:5000"),
+            ("registry.example", ListenerKind::Registry, ListenerKind::Registry, "https://registry.example"),
+            ("10.0.0.1:5000", ListenerKind::Mirror, ListenerKind::Mirror, "http://10.0.0.1:5000"),
+            ("mirror.example", ListenerKind::Admin, ListenerKind::Admin, "http://mirror.example"),
         ] {
-            let found = policy.entrance(&parse_authority(host).unwrap(), listener);
-            assert_eq!(found, entrance, "{host}");
+            let found = policy.listener_kind(&parse_authority(host).unwrap(), listener);
+            assert_eq!(found, listener_kind, "{host}");
             assert_eq!(origin_of(&policy, host, local, found).to_string(), origin);
         }
         assert!(policy.admit(&parse_authority("mirror.example").unwrap(), LOOPBACK.parse().unwrap()).is_ok());
     }
 
     #[test]
-    fn host_is_needed_once_and_whole() {
+    fn exactly_one_well_formed_host_header_is_required() {
         let host = |values: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in values {
@@ -359,14 +367,14 @@ mod tests {
     #[test]
     fn names_in_the_configuration_are_checked() {
         for bad in ["registry", "ftp://a", "https://a/b", "https://u@a", "https://a?x", "https://"] {
-            assert!(built(Some(bad), &[]).is_err(), "{bad}");
+            assert!(try_policy(Some(bad), &[]).is_err(), "{bad}");
         }
-        assert!(built(None, &["a/b"]).is_err());
-        assert!(of_ecr(&["a/b"]).is_err());
+        assert!(try_policy(None, &["a/b"]).is_err());
+        assert!(policy_with_ecr_hosts(&["a/b"]).is_err());
     }
 
     #[test]
-    fn a_certificate_needs_every_name_and_no_port() {
+    fn certificate_names_cover_every_host_without_ports() {
         let hosts = |hosts: &[&str]| hosts.iter().map(|&host| host.to_owned()).collect();
         let http = HttpConfig {
             public_url: Some("https://Registry.example:8443".into()),
@@ -393,25 +401,25 @@ mod tests {
         assert_eq!(names.iter().map(String::as_str).collect::<Vec<_>>(), expected);
     }
 
-    fn of_ecr(hosts: &[&str]) -> Result<HostPolicy, InvalidHost> {
+    fn policy_with_ecr_hosts(hosts: &[&str]) -> Result<HostPolicy, InvalidHost> {
         let ecr_hosts = hosts.iter().map(|&host| host.to_owned()).collect();
         HostPolicy::new(&HttpConfig { ecr_hosts, ..HttpConfig::default() }, &MirrorConfig::default())
     }
 
     #[test]
-    fn names_of_an_ecr_registry_are_ours_and_images_go_by_that_of_the_region() {
+    fn ecr_hosts_are_admitted_and_selected_by_region() {
         let [first, second] = ["1.dkr.ecr.eu-west-1.amazonaws.com", "1.dkr.ecr.us-east-1.amazonaws.com"];
-        let policy = of_ecr(&[first, second]).unwrap();
+        let policy = policy_with_ecr_hosts(&[first, second]).unwrap();
         let (local, node) = (LOOPBACK.parse().unwrap(), parse_authority(LOOPBACK).unwrap());
         for name in [first, second] {
             let host = parse_authority(name).unwrap();
-            assert!(policy.admit(&host, local).is_ok() && policy.goes_by(&host, &node, local), "{name}");
-            let origin = policy.origin(Some(&host), local, true, Entrance::Registry);
+            assert!(policy.admit(&host, local).is_ok() && policy.is_own_name(&host, &node, local), "{name}");
+            let origin = policy.origin(Some(&host), local, true, ListenerKind::Registry);
             assert_eq!(origin.authority, name, "the realm stays where the client is");
         }
         for (region, host) in [("eu-west-1", first), ("us-east-1", second), ("us-east", first), ("", first)] {
             assert_eq!(policy.ecr_hosts.of_region(region).unwrap().to_string(), format!("https://{host}"), "{region}");
         }
-        assert_eq!(of_ecr(&[]).unwrap().ecr_hosts.of_region("eu-west-1"), None);
+        assert_eq!(policy_with_ecr_hosts(&[]).unwrap().ecr_hosts.of_region("eu-west-1"), None);
     }
 }

@@ -15,9 +15,9 @@ use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum time between two chunks of a body.
-const PAUSE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for receiving an entire body: enough for 1 MiB over a slow link.
-const WITHIN: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many bytes of a rejected body are still read and discarded. If a body is left unread, the client may see a
 /// connection reset instead of the response.
 const DISCARD_LIMIT_BYTES: usize = 8 << 20;
@@ -32,42 +32,42 @@ pub(crate) enum CollectError {
     #[error("too many requests are being received")]
     Busy,
     #[error("the body was truncated")]
-    Cut,
+    Truncated,
 }
 
 /// The memory shared by the bodies that are being collected, in bytes. A body that does not fit is rejected instead of
 /// waiting, so that a slow body cannot hold up others.
 #[derive(Clone)]
-pub(crate) struct Room(Arc<Mutex<usize>>);
+pub(crate) struct MemoryBudget(Arc<Mutex<usize>>);
 
 /// The bytes that one body has taken from a budget. They are returned on drop.
-struct Taken<'a> {
-    room: &'a Room,
+struct Reservation<'a> {
+    budget: &'a MemoryBudget,
     bytes: usize,
 }
 
-impl Room {
+impl MemoryBudget {
     pub(crate) fn new(bytes: usize) -> Self {
         Self(Arc::new(Mutex::new(bytes)))
     }
 
-    fn give(&self, bytes: usize) {
+    fn release(&self, bytes: usize) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) += bytes;
     }
 }
 
-impl Taken<'_> {
-    fn take(&mut self, bytes: usize) -> Result<(), CollectError> {
-        let mut left = self.room.0.lock().unwrap_or_else(PoisonError::into_inner);
+impl Reservation<'_> {
+    fn reserve(&mut self, bytes: usize) -> Result<(), CollectError> {
+        let mut left = self.budget.0.lock().unwrap_or_else(PoisonError::into_inner);
         *left = left.checked_sub(bytes).ok_or(CollectError::Busy)?;
         self.bytes += bytes;
         Ok(())
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.room.give(self.bytes);
+        self.budget.release(self.bytes);
     }
 }
 
@@ -75,30 +75,30 @@ impl Drop for Taken<'_> {
 ///
 /// # Errors
 /// Fails if the body is too long, too slow or truncated, or if the budget is exhausted.
-pub(crate) async fn collect<B>(body: B, limit_bytes: usize, room: &Room) -> Result<Bytes, CollectError>
+pub(crate) async fn collect<B>(body: B, limit_bytes: usize, budget: &MemoryBudget) -> Result<Bytes, CollectError>
 where
     B: http_body::Body<Data = Bytes>,
 {
-    let most = DISCARD_LIMIT_BYTES.max(limit_bytes);
+    let max_read = DISCARD_LIMIT_BYTES.max(limit_bytes);
     // A body this long would not be read to its end anyway, so reject it at once.
-    if body.size_hint().lower() > most as u64 {
+    if body.size_hint().lower() > max_read as u64 {
         return Err(CollectError::TooLong(limit_bytes));
     }
     let mut body = pin!(body);
-    let deadline = Instant::now() + WITHIN;
-    let mut taken = Taken { room, bytes: 0 };
+    let deadline = Instant::now() + BODY_TIMEOUT;
+    let mut reservation = Reservation { budget, bytes: 0 };
     let mut collected = BytesMut::new();
     let mut seen = 0usize;
     loop {
-        let next = timeout_at(deadline.min(Instant::now() + PAUSE), body.frame());
+        let next = timeout_at(deadline.min(Instant::now() + CHUNK_TIMEOUT), body.frame());
         let Some(frame) = next.await.map_err(|_| CollectError::Slow)? else { break };
-        let Ok(chunk) = frame.map_err(|_| CollectError::Cut)?.into_data() else { continue };
+        let Ok(chunk) = frame.map_err(|_| CollectError::Truncated)?.into_data() else { continue };
         seen = seen.saturating_add(chunk.len());
-        if seen > most {
+        if seen > max_read {
             break;
         }
         if seen <= limit_bytes {
-            taken.take(chunk.len())?;
+            reservation.reserve(chunk.len())?;
             collected.extend_from_slice(&chunk);
         }
     }
@@ -108,46 +108,46 @@ where
 /// Reads and drops the body of a request that has already been rejected.
 pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(body: B) {
     // The result does not matter, because the response is already decided.
-    let _ = collect(body, 0, &Room::new(0)).await;
+    let _ = collect(body, 0, &MemoryBudget::new(0)).await;
 }
 
 /// A streamed body must deliver `MIN_RATE_BYTES` within this time. Slower uploads would tie up resources.
-const DRIP: Duration = Duration::from_secs(60);
-const DRIP_BYTES: usize = 64 << 10;
+const MIN_RATE_WINDOW: Duration = Duration::from_secs(60);
+const MIN_RATE_BYTES: usize = 64 << 10;
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, StreamError>> + Send>>;
 
 /// A request body that is streamed to its consumer. If the consumer stops early, a bounded amount of the rest can be
 /// discarded, so that the client sees the response.
-pub(crate) struct Passing(Arc<Mutex<Chunks>>);
+pub(crate) struct StreamingBody(Arc<Mutex<Chunks>>);
 
-impl Passing {
+impl StreamingBody {
     pub(crate) fn new<B>(body: B) -> Self
     where
         B: http_body::Body<Data = Bytes, Error: Send> + Send + 'static,
     {
         let first = Some((Box::pin(body), Duration::ZERO, 0));
         let chunks = stream::unfold(first, |state| async move {
-            let (mut body, mut waited, mut came) = state?;
+            let (mut body, mut waited, mut received) = state?;
             loop {
                 let begun = Instant::now();
-                let next = timeout_at(begun + PAUSE, body.frame()).await;
+                let next = timeout_at(begun + CHUNK_TIMEOUT, body.frame()).await;
                 // Only time spent waiting for the client counts, not time spent writing to the disk.
                 waited += begun.elapsed();
                 let frame = match next {
                     Ok(Some(Ok(frame))) => frame,
                     Ok(None) => return None,
-                    Ok(Some(Err(_))) => return Some((Err(StreamError(Box::new(CollectError::Cut))), None)),
+                    Ok(Some(Err(_))) => return Some((Err(StreamError(Box::new(CollectError::Truncated))), None)),
                     Err(_) => return Some((Err(StreamError(Box::new(CollectError::Slow))), None)),
                 };
                 let Ok(chunk) = frame.into_data() else { continue };
-                came += chunk.len();
-                if came >= DRIP_BYTES {
-                    (waited, came) = (Duration::ZERO, 0);
-                } else if waited >= DRIP {
+                received += chunk.len();
+                if received >= MIN_RATE_BYTES {
+                    (waited, received) = (Duration::ZERO, 0);
+                } else if waited >= MIN_RATE_WINDOW {
                     return Some((Err(StreamError(Box::new(CollectError::Slow))), None));
                 }
-                return Some((Ok(chunk), Some((body, waited, came))));
+                return Some((Ok(chunk), Some((body, waited, received))));
             }
         });
         Self(Arc::new(Mutex::new(Box::pin(chunks.fuse()))))
@@ -190,27 +190,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_pauses_or_drips_is_given_up() {
-        let room = Room::new(100);
+    async fn a_stalled_or_trickling_body_times_out() {
+        let budget = MemoryBudget::new(100);
         let start = Instant::now();
         let silent = body(stream::iter([&b"a"[..]]).chain(stream::pending()));
-        assert!(matches!(collect(silent, 10, &room).await, Err(CollectError::Slow)));
-        assert_eq!(start.elapsed(), PAUSE);
+        assert!(matches!(collect(silent, 10, &budget).await, Err(CollectError::Slow)));
+        assert_eq!(start.elapsed(), CHUNK_TIMEOUT);
 
         let start = Instant::now();
         let dripping = body(stream::unfold((), |()| async {
             tokio::time::sleep(Duration::from_secs(9)).await;
             Some((&b"a"[..], ()))
         }));
-        assert!(matches!(collect(dripping, 100, &room).await, Err(CollectError::Slow)));
-        assert_eq!(start.elapsed(), WITHIN);
-        assert_eq!(*room.0.lock().unwrap(), 100);
+        assert!(matches!(collect(dripping, 100, &budget).await, Err(CollectError::Slow)));
+        assert_eq!(start.elapsed(), BODY_TIMEOUT);
+        assert_eq!(*budget.0.lock().unwrap(), 100);
     }
 
-    /// Of which a length is known, and no byte comes.
-    struct Announced(u64);
+    /// A body that declares a length but never sends a byte.
+    struct NeverSentBody(u64);
 
-    impl http_body::Body for Announced {
+    impl http_body::Body for NeverSentBody {
         type Data = Bytes;
         type Error = std::convert::Infallible;
 
@@ -224,55 +224,55 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_announces_more_than_is_ever_read_is_told_at_once() {
+    async fn a_huge_declared_length_is_rejected_immediately() {
         let start = Instant::now();
-        let collected = collect(Announced(1 << 40), 10, &Room::new(100)).await;
+        let collected = collect(NeverSentBody(1 << 40), 10, &MemoryBudget::new(100)).await;
         assert!(matches!(collected, Err(CollectError::TooLong(10))));
         assert_eq!(start.elapsed(), Duration::ZERO);
-        // As much may be on its way, and is read first.
-        assert!(matches!(collect(Announced(1 << 20), 10, &Room::new(100)).await, Err(CollectError::Slow)));
-        assert_eq!(start.elapsed(), PAUSE);
+        // A body this small may already be in transit, so the server reads it before responding.
+        assert!(matches!(collect(NeverSentBody(1 << 20), 10, &MemoryBudget::new(100)).await, Err(CollectError::Slow)));
+        assert_eq!(start.elapsed(), CHUNK_TIMEOUT);
     }
 
     #[tokio::test]
-    async fn bodies_are_bounded_each_and_together() {
-        let room = Room::new(10);
+    async fn bodies_are_limited_individually_and_in_total() {
+        let budget = MemoryBudget::new(10);
         let of = |chunks: Chunks| body(stream::iter(chunks));
-        assert_eq!(collect(of(vec![b"abc", b"de"]), 5, &room).await.unwrap(), "abcde");
-        assert!(matches!(collect(of(vec![b"abc", b"def"]), 5, &room).await, Err(CollectError::TooLong(5))));
-        let mut held = Box::pin(collect(body(stream::iter([&b"abcdefgh"[..]]).chain(stream::pending())), 10, &room));
+        assert_eq!(collect(of(vec![b"abc", b"de"]), 5, &budget).await.unwrap(), "abcde");
+        assert!(matches!(collect(of(vec![b"abc", b"def"]), 5, &budget).await, Err(CollectError::TooLong(5))));
+        let mut held = Box::pin(collect(body(stream::iter([&b"abcdefgh"[..]]).chain(stream::pending())), 10, &budget));
         assert!(futures_util::poll!(&mut held).is_pending());
-        assert!(matches!(collect(of(vec![b"abc"]), 5, &room).await, Err(CollectError::Busy)));
-        assert_eq!(collect(of(vec![b"ab"]), 5, &room).await.unwrap(), "ab");
+        assert!(matches!(collect(of(vec![b"abc"]), 5, &budget).await, Err(CollectError::Busy)));
+        assert_eq!(collect(of(vec![b"ab"]), 5, &budget).await.unwrap(), "ab");
         drop(held);
-        assert_eq!(collect(of(vec![b"abc"]), 5, &room).await.unwrap(), "abc");
+        assert_eq!(collect(of(vec![b"abc"]), 5, &budget).await.unwrap(), "abc");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_is_passed_on_may_take_long_and_not_be_slow() {
-        const CHUNK: &[u8] = &[7; DRIP_BYTES];
+    async fn a_streamed_body_has_a_minimum_rate_but_no_total_timeout() {
+        const CHUNK: &[u8] = &[7; MIN_RATE_BYTES];
         let every_nine_seconds = |chunk: &'static [u8]| {
             let chunks = stream::unfold((), move |()| async move {
                 tokio::time::sleep(Duration::from_secs(9)).await;
                 Some((chunk, ()))
             });
-            Passing::new(body(chunks.take(20)))
+            StreamingBody::new(body(chunks.take(20)))
         };
-        let came = async |passing: &Passing| {
-            let (mut stream, mut came) = (passing.stream(), 0);
+        let received = async |passing: &StreamingBody| {
+            let (mut stream, mut received) = (passing.stream(), 0);
             while let Some(chunk) = stream.chunk().await {
                 match chunk {
-                    Ok(_) => came += 1,
-                    Err(_) => return Err(came),
+                    Ok(_) => received += 1,
+                    Err(_) => return Err(received),
                 }
             }
-            Ok(came)
+            Ok(received)
         };
-        assert_eq!(came(&every_nine_seconds(CHUNK)).await, Ok(20), "for three minutes");
-        assert_eq!(came(&every_nine_seconds(b"a")).await, Err(6), "a byte at a time, for one");
-        let silent = Passing::new(body(stream::iter([&b"a"[..]]).chain(stream::pending())));
+        assert_eq!(received(&every_nine_seconds(CHUNK)).await, Ok(20), "for three minutes");
+        assert_eq!(received(&every_nine_seconds(b"a")).await, Err(6), "a byte at a time, for one");
+        let silent = StreamingBody::new(body(stream::iter([&b"a"[..]]).chain(stream::pending())));
         let start = Instant::now();
-        assert_eq!(came(&silent).await, Err(1));
-        assert_eq!(start.elapsed(), PAUSE);
+        assert_eq!(received(&silent).await, Err(1));
+        assert_eq!(start.elapsed(), CHUNK_TIMEOUT);
     }
 }

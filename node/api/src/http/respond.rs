@@ -5,18 +5,18 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, heade
 use hyper::body::Incoming;
 
 use super::{
-    Answer, Arrival, Body,
-    forwarded::Sender,
-    live::Live,
+    Body, RequestContext, RequestHandler,
     ns::Ns,
     observe::{Observation, ObservedBody},
     origin::{HostPolicy, HostRefused},
-    shared::{Peer, Shared},
+    proxy::forwarded::ClientInfo,
+    reloadable::ReloadableSettings,
+    shared::{ConnectionInfo, ServerState},
 };
 
 /// Security headers for every response. The node serves third-party content under its own name, so browsers must not
 /// sniff its type, execute it, frame it or send a referrer.
-const SECURITY: [(HeaderName, &str); 4] = [
+const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
     (header::X_FRAME_OPTIONS, "DENY"),
@@ -36,22 +36,22 @@ pub(super) fn restore_host(request: &mut Request<Incoming>) {
     }
 }
 
-pub(super) async fn respond<A: Answer>(
-    shared: &Shared<A>,
-    live: &Live,
-    peer: Peer,
-    sender: Sender,
+pub(super) async fn respond<A: RequestHandler>(
+    shared: &ServerState<A>,
+    settings: &ReloadableSettings,
+    peer: ConnectionInfo,
+    sender: ClientInfo,
     observation: &Observation,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let refuse = |reason, status, text: &'static str| {
-        shared.observer.metrics.refuse(reason);
-        observation.record.note(|facts| facts.api = "http");
+        shared.observer.metrics.count_refused(reason);
+        observation.record.update(|fields| fields.api = "http");
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = status;
         response
     };
-    if request.uri().path_and_query().is_some_and(|target| target.as_str().len() > live.max_uri_bytes) {
+    if request.uri().path_and_query().is_some_and(|target| target.as_str().len() > settings.max_uri_bytes) {
         let text = "the request's target is longer than http.max_uri_bytes\n";
         return refuse("uri_too_long", StatusCode::URI_TOO_LONG, text);
     }
@@ -62,7 +62,7 @@ pub(super) async fn respond<A: Answer>(
         return refuse("head_too_large", StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text);
     }
     let host = HostPolicy::host(request.uri(), request.headers())
-        .and_then(|host| live.hosts.admit(&host, peer.local).map(|()| host));
+        .and_then(|host| settings.hosts.admit(&host, peer.local).map(|()| host));
     let host = match host {
         Ok(host) => host,
         Err(HostRefused::Malformed) => {
@@ -73,22 +73,22 @@ pub(super) async fn respond<A: Answer>(
             return refuse("host", StatusCode::MISDIRECTED_REQUEST, text);
         }
     };
-    let entrance = live.hosts.entrance(&host, peer.listener);
-    let beside = peer.local.ip().to_canonical().is_loopback() && sender.client.is_loopback();
-    let origin = live.hosts.origin(Some(&host), peer.local, sender.tls.unwrap_or(peer.tls), entrance);
-    let arrival = Arrival {
-        entrance,
-        has_mirror_hosts: live.hosts.has_mirror(),
-        ns: Ns::read(request.uri(), &live.hosts, &host, peer.local),
+    let listener_kind = settings.hosts.listener_kind(&host, peer.listener_kind);
+    let is_local = peer.local.ip().to_canonical().is_loopback() && sender.client.is_loopback();
+    let origin = settings.hosts.origin(Some(&host), peer.local, sender.tls.unwrap_or(peer.tls), listener_kind);
+    let context = RequestContext {
+        listener_kind,
+        has_mirror_hosts: settings.hosts.has_mirror(),
+        ns: Ns::read(request.uri(), &settings.hosts, &host, peer.local),
         client: sender.client,
-        private: sender.tls.unwrap_or(peer.tls || beside),
-        request: observation.request,
-        ecr_hosts: live.hosts.ecr_hosts.clone(),
+        private: sender.tls.unwrap_or(peer.tls || is_local),
+        request_id: observation.request,
+        ecr_hosts: settings.hosts.ecr_hosts.clone(),
         origin,
-        record: observation.record.clone(),
+        log: observation.record.clone(),
     };
     let head_only = request.method() == Method::HEAD;
-    let mut response = shared.door.answer(arrival, request).await;
+    let mut response = shared.app.handle(context, request).await;
     if head_only {
         *response.body_mut() = Body::Empty;
     }
@@ -103,13 +103,13 @@ pub(super) fn finish(
     tls: bool,
     mut observation: Observation,
 ) -> Response<ObservedBody> {
-    observation.answered(response.status());
+    observation.set_status(response.status());
     let bodiless = response.status() == StatusCode::NO_CONTENT || response.status() == StatusCode::NOT_MODIFIED;
     let len = match response.body() {
         Body::Empty => 0,
         _ if bodiless => 0,
         Body::Full(bytes) => bytes.len() as u64,
-        Body::Blob(_) | Body::Stream(_) | Body::Multipart(_) => announced(&response),
+        Body::Blob(_) | Body::Stream(_) | Body::Multipart(_) => content_length(&response),
     };
     let headers = response.headers_mut();
     if !bodiless && !headers.contains_key(header::CONTENT_LENGTH) {
@@ -119,7 +119,7 @@ pub(super) fn finish(
         headers.insert("x-amzn-requestid", value.clone());
         headers.insert("x-request-id", value);
     }
-    for (name, value) in SECURITY {
+    for (name, value) in SECURITY_HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
     }
     if tls {
@@ -128,7 +128,7 @@ pub(super) fn finish(
     response.map(|body| ObservedBody::new(body, len, multiplexed, observation))
 }
 
-fn announced(response: &Response<Body>) -> u64 {
+fn content_length(response: &Response<Body>) -> u64 {
     let header = response.headers().get(header::CONTENT_LENGTH);
     header.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
 }

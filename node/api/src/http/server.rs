@@ -18,11 +18,12 @@ use tokio::{
 };
 
 use super::{
-    Answer, BindError, Bound, DoorsConfig, Entrance, gate,
-    listener::Listening,
-    live::Live,
+    BindError, BoundListeners, ListenerKind, ListenersConfig, RequestHandler,
+    listener::BoundListener,
     observe::Observer,
-    shared::{ACCEPT_PAUSE, Shared, Stage, reached},
+    reloadable::ReloadableSettings,
+    serve_connection,
+    shared::{ACCEPT_PAUSE, ServerState, ShutdownStage, wait_for_stage},
     socket,
     tls::Certificates,
 };
@@ -31,19 +32,19 @@ use super::{
 /// connection.
 const MAX_STREAMS: u32 = 32;
 /// Ping interval of an idle HTTP/2 connection, to detect a peer that has vanished.
-const PING_AFTER: Duration = Duration::from_secs(30);
-const PONG_WITHIN: Duration = Duration::from_secs(20);
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes buffered per HTTP/2 stream while the client is not reading. The body is polled again as soon as there is
 /// space.
 const H2_SEND_BUFFER: usize = 64 << 10;
 /// The smallest read buffer that hyper accepts.
 const MIN_HEAD_BYTES: usize = 8 << 10;
 /// Separate connection limit of the `[admin]` listeners, so that load on the registry cannot lock operators out.
-const ADMIN_CONNECTIONS: usize = 64;
+const MAX_ADMIN_CONNECTIONS: usize = 64;
 
 /// The running HTTP server. Dropping it does not stop it; call [`Server::drain`].
 pub struct Server {
-    stage: watch::Sender<Stage>,
+    stage: watch::Sender<ShutdownStage>,
     ended: watch::Receiver<bool>,
     drain: Box<dyn Fn() + Send + Sync>,
     /// Duplicate descriptors of the listeners. While they are open, the kernel keeps queueing connections, even after
@@ -52,7 +53,7 @@ pub struct Server {
     addresses: Vec<SocketAddr>,
     mirror_addresses: Vec<SocketAddr>,
     admin_addresses: Vec<SocketAddr>,
-    live: Publisher<Live>,
+    settings: Publisher<ReloadableSettings>,
     certificates: Option<Arc<Certificates>>,
     host: Host,
     delay: Duration,
@@ -61,43 +62,48 @@ pub struct Server {
 
 impl Server {
     /// Starts accepting connections on all bound listeners.
-    pub(crate) fn start<A: Answer>(bound: Bound, door: Arc<A>, host: Host, observer: Arc<Observer>) -> Self {
+    pub(crate) fn start<A: RequestHandler>(
+        bound: BoundListeners,
+        app: Arc<A>,
+        host: Host,
+        observer: Arc<Observer>,
+    ) -> Self {
         let addresses = bound.addresses();
         let (mirror_addresses, admin_addresses) =
-            (bound.addresses_of(Entrance::Mirror), bound.addresses_of(Entrance::Admin));
-        let Bound { config, live, tls, issuer, listeners, socket } = bound;
+            (bound.addresses_of(ListenerKind::Mirror), bound.addresses_of(ListenerKind::Admin));
+        let BoundListeners { config, settings, tls, issuer, listeners, socket } = bound;
         // If a descriptor cannot be duplicated, its port is merely closed for a moment during a hand-over.
         let sockets = listeners.iter().filter_map(|one| one.listener.as_fd().try_clone_to_owned().ok());
         let sockets = Mutex::new(sockets.map(TcpListener::from).collect());
-        let (stage, watch_stage) = watch::channel(Stage::Open);
-        let (publisher, live) = Publisher::new(live);
+        let (stage, watch_stage) = watch::channel(ShutdownStage::Open);
+        let (publisher, settings) = Publisher::new(settings);
         let (certificates, tls) = tls.unzip();
         if let Some(certificates) = &certificates {
             host.tasks.spawn("certificates", certificates.clone().watch(host.clone(), observer.metrics.clone()));
         }
         if let Some(issuer) = issuer {
-            host.tasks.spawn("issuer", issuer.keep(live.clone()));
+            host.tasks.spawn("issuer", issuer.run(settings.clone()));
         }
-        let shared = Arc::new(Shared {
-            door: door.clone(),
+        let shared = Arc::new(ServerState {
+            app: app.clone(),
             host: host.clone(),
             observer,
-            live,
+            settings,
             tls,
             proxy_protocol: config.proxy_protocol,
             max_header_bytes: config.max_header_bytes.max(MIN_HEAD_BYTES),
-            places: Arc::default(),
+            client_connections: Arc::default(),
             http1: protocol(config.max_header_bytes, config.max_headers).http1_only(),
             http2: protocol(config.max_header_bytes, config.max_headers).http2_only(),
             stage: watch_stage,
         });
         let permits = Arc::new(Semaphore::new(config.max_connections()));
-        let admin_permits = Arc::new(Semaphore::new(ADMIN_CONNECTIONS + admin_addresses.len()));
+        let admin_permits = Arc::new(Semaphore::new(MAX_ADMIN_CONNECTIONS + admin_addresses.len()));
         let (running, ended) = watch::channel(false);
         host.tasks.spawn("http", async move {
             let mut accepting = JoinSet::new();
             for listener in listeners {
-                let permits = if listener.entrance == Entrance::Admin { &admin_permits } else { &permits };
+                let permits = if listener.listener_kind == ListenerKind::Admin { &admin_permits } else { &permits };
                 accepting.spawn(accept(shared.clone(), listener, permits.clone()));
             }
             if let Some(socket) = socket {
@@ -109,12 +115,12 @@ impl Server {
         Self {
             stage,
             ended,
-            drain: Box::new(move || door.drain()),
+            drain: Box::new(move || app.drain()),
             sockets,
             addresses,
             mirror_addresses,
             admin_addresses,
-            live: publisher,
+            settings: publisher,
             certificates,
             host,
             delay: config.drain_delay(),
@@ -142,14 +148,14 @@ impl Server {
     ///
     /// # Errors
     /// Fails without changing anything if the new configuration is invalid.
-    pub async fn reload(&self, config: &DoorsConfig) -> Result<(), BindError> {
-        let live = Live::new(config)?;
+    pub async fn reload(&self, config: &ListenersConfig) -> Result<(), BindError> {
+        let settings = ReloadableSettings::new(config)?;
         match (&self.certificates, &config.http.tls) {
             (Some(certificates), Some(wanted)) => certificates.replace(wanted, &self.host).await?,
             (None, None) => {}
             _ => return Err(BindError::TlsSwitched),
         }
-        self.live.publish(live);
+        self.settings.publish(settings);
         Ok(())
     }
 
@@ -178,11 +184,11 @@ impl Server {
     /// aborted.
     async fn finish(&self, within: Duration) -> bool {
         let mut all = self.ended.clone();
-        self.stage.send_replace(Stage::Finishing);
+        self.stage.send_replace(ShutdownStage::Finishing);
         let finished = tokio::time::timeout(within, ended(&mut all)).await.is_ok();
         if !finished {
             tracing::warn!(timeout_seconds = within.as_secs(), "aborting responses that did not finish in time");
-            self.stage.send_replace(Stage::Cutting);
+            self.stage.send_replace(ShutdownStage::Aborting);
             ended(&mut all).await;
         }
         finished
@@ -206,13 +212,13 @@ fn protocol(max_header_bytes: usize, max_headers: usize) -> auto::Builder<TokioE
         .max_header_list_size(u32::try_from(head).unwrap_or(u32::MAX))
         .max_concurrent_streams(MAX_STREAMS)
         .max_send_buf_size(H2_SEND_BUFFER)
-        .keep_alive_interval(PING_AFTER)
-        .keep_alive_timeout(PONG_WITHIN);
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT);
     builder
 }
 
-async fn accept<A: Answer>(shared: Arc<Shared<A>>, listening: Listening, permits: Arc<Semaphore>) {
-    let Listening { listener, entrance, .. } = listening;
+async fn accept<A: RequestHandler>(shared: Arc<ServerState<A>>, listening: BoundListener, permits: Arc<Semaphore>) {
+    let BoundListener { listener, listener_kind, .. } = listening;
     let mut connections = JoinSet::new();
     let mut stage = shared.stage.clone();
     loop {
@@ -223,14 +229,14 @@ async fn accept<A: Answer>(shared: Arc<Shared<A>>, listening: Listening, permits
         };
         tokio::select! {
             biased;
-            () = reached(&mut stage, Stage::Finishing) => break,
+            () = wait_for_stage(&mut stage, ShutdownStage::Finishing) => break,
             Some(_) = connections.join_next() => {}
             (accepted, permit) = next => match accepted {
                 Ok((stream, client)) => {
                     let shared = shared.clone();
                     connections.spawn(async move {
                         shared.observer.metrics.connections.inc();
-                        gate::connection(&shared, stream, client, entrance).await;
+                        serve_connection::connection(&shared, stream, client, listener_kind).await;
                         shared.observer.metrics.connections.dec();
                         drop(permit);
                     });
@@ -245,6 +251,6 @@ async fn accept<A: Answer>(shared: Arc<Shared<A>>, listening: Listening, permits
     drop(listener);
     tokio::select! {
         () = async { while connections.join_next().await.is_some() {} } => {}
-        () = reached(&mut stage, Stage::Cutting) => connections.shutdown().await,
+        () = wait_for_stage(&mut stage, ShutdownStage::Aborting) => connections.shutdown().await,
     }
 }

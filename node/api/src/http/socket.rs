@@ -13,13 +13,13 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::{net::UnixListener, task::JoinSet};
 
 use super::{
-    Answer, Entrance,
-    gate::serve,
-    shared::{ACCEPT_PAUSE, Peer, Shared, Stage, reached},
+    ListenerKind, RequestHandler,
+    serve_connection::serve,
+    shared::{ACCEPT_PAUSE, ConnectionInfo, ServerState, ShutdownStage, wait_for_stage},
 };
 
 /// Maximum concurrent connections. One operator needs only a few.
-const MOST: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 
 /// Binds the socket at `path`, replacing one left by an earlier run.
 pub(super) fn listen(path: &Path) -> io::Result<UnixListener> {
@@ -33,7 +33,7 @@ pub(super) fn listen(path: &Path) -> io::Result<UnixListener> {
     socket.bind(&address)?;
     // Restrict the permissions before listening, so that no other user can connect in between.
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-    socket.listen(i32::try_from(MOST).unwrap_or(i32::MAX))?;
+    socket.listen(i32::try_from(MAX_CONNECTIONS).unwrap_or(i32::MAX))?;
     UnixListener::from_std(socket.into())
 }
 
@@ -48,23 +48,28 @@ fn address(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
     Ok((SockAddr::unix(short.join(path.file_name().unwrap_or_default()))?, Some(folder)))
 }
 
-pub(super) async fn accept<A: Answer>(shared: Arc<Shared<A>>, listener: UnixListener) {
+pub(super) async fn accept<A: RequestHandler>(shared: Arc<ServerState<A>>, listener: UnixListener) {
     let local = Ipv4Addr::LOCALHOST;
-    let peer = Peer { client: local.into(), local: (local, 0).into(), tls: false, listener: Entrance::Socket };
+    let peer = ConnectionInfo {
+        client: local.into(),
+        local: (local, 0).into(),
+        tls: false,
+        listener_kind: ListenerKind::Socket,
+    };
     let mut connections = JoinSet::new();
     let mut stage = shared.stage.clone();
     loop {
-        let has_room = connections.len() < MOST;
+        let has_capacity = connections.len() < MAX_CONNECTIONS;
         tokio::select! {
             biased;
-            () = reached(&mut stage, Stage::Finishing) => break,
+            () = wait_for_stage(&mut stage, ShutdownStage::Finishing) => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if has_room => match accepted {
+            accepted = listener.accept(), if has_capacity => match accepted {
                 Ok((stream, _)) => {
                     let shared = shared.clone();
                     connections.spawn(async move {
-                        let live = shared.live.load();
-                        serve(&shared, &live, stream, peer, false).await;
+                        let settings = shared.settings.load();
+                        serve(&shared, &settings, stream, peer, false).await;
                     });
                 }
                 Err(error) => {
@@ -77,7 +82,7 @@ pub(super) async fn accept<A: Answer>(shared: Arc<Shared<A>>, listener: UnixList
     drop(listener);
     tokio::select! {
         () = async { while connections.join_next().await.is_some() {} } => {}
-        () = reached(&mut stage, Stage::Cutting) => connections.shutdown().await,
+        () = wait_for_stage(&mut stage, ShutdownStage::Aborting) => connections.shutdown().await,
     }
 }
 
@@ -86,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_whose_folder_has_a_long_path_has_a_socket_too() {
+    async fn the_socket_can_be_bound_in_a_folder_with_a_long_path() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("d".repeat(120));
         fs::create_dir(&folder).unwrap();

@@ -1,4 +1,4 @@
-//! A client that shows what is on the wire.
+//! A minimal HTTP/1.1 client that lets tests see responses exactly as they were sent.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -10,7 +10,7 @@ use tokio::{
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
-    /// Names in lower case.
+    /// The response headers, with names in lower case.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: Vec<u8>,
 }
@@ -25,8 +25,9 @@ impl Reply {
     }
 }
 
-/// Sends one request on a connection of its own and reads until the server closes. `lines` are header lines; Host and
-/// `Connection: close` are added, Content-Length when there is a body.
+/// Sends one request on a new connection and reads until the server closes it.
+///
+/// `lines` are header lines. `Host` and `Connection: close` are added, and so is `Content-Length` if there is a body.
 pub(crate) async fn send(to: SocketAddr, method: &str, target: &str, lines: &[&str], body: &[u8]) -> Reply {
     let mut stream = TcpStream::connect(to).await.unwrap();
     let mut head = format!("{method} {target} HTTP/1.1\r\nConnection: close\r\n");
@@ -50,7 +51,7 @@ pub(crate) async fn get(to: SocketAddr, target: &str, lines: &[&str]) -> Reply {
     send(to, "GET", target, lines, b"").await
 }
 
-/// To the end of the stream, which must not be a reset.
+/// Reads a response to the end of the stream. Panics if the connection is reset.
 pub(crate) async fn read(mut stream: TcpStream) -> Reply {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();

@@ -23,6 +23,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::{
+    proxy::proxy_protocol,
     test_client::{Reply, get, read, send},
     *,
 };
@@ -30,24 +31,25 @@ use crate::metrics::ApiMetrics;
 
 const MIB: usize = 1 << 20;
 
-/// Answers by path.
+/// A request handler that picks a canned response by path.
 #[derive(Default)]
 struct Stub {
     draining: AtomicBool,
     release: Arc<Notify>,
 }
 
-impl Answer for Stub {
-    async fn answer(&self, arrival: Arrival, request: Request<Incoming>) -> Response<Body> {
+impl RequestHandler for Stub {
+    async fn handle(&self, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         let announced = |len: usize, body| Response::builder().header(header::CONTENT_LENGTH, len).body(body).unwrap();
         let chunk = || Ok(Bytes::from(vec![7; MIB]));
         match request.uri().path() {
-            "/origin" => Response::new(Body::from(arrival.origin.to_string())),
+            "/origin" => Response::new(Body::from(context.origin.to_string())),
             "/who" => {
-                Response::new(Body::from(format!("{} {} {}", arrival.client, arrival.private, arrival.origin.scheme)))
+                Response::new(Body::from(format!("{} {} {}", context.client, context.private, context.origin.scheme)))
             }
             "/whole" => announced(4 * MIB, Body::Stream(ByteStream::new(stream::iter((0..4).map(move |_| chunk()))))),
-            // hyper holds back what is small, so that a failure right behind it could overtake it.
+            // hyper buffers small chunks, so an error right after one could close the connection before the chunk is
+            // sent.
             "/error" => {
                 let small = Ok(Bytes::from_static(&[7; 100]));
                 let chunks = stream::iter([chunk(), small, Err(StreamError("disk on fire".into()))]);
@@ -93,15 +95,15 @@ fn start(config: HttpConfig) -> (SocketAddr, Arc<Stub>, Server) {
 }
 
 fn start_on(config: HttpConfig, host: Host) -> (SocketAddr, Arc<Stub>, Server) {
-    serve(Bound::bind(DoorsConfig { http: config, ..DoorsConfig::default() }).unwrap(), host)
+    serve(BoundListeners::bind(ListenersConfig { http: config, ..ListenersConfig::default() }).unwrap(), host)
 }
 
-fn serve(bound: Bound, host: Host) -> (SocketAddr, Arc<Stub>, Server) {
+fn serve(bound: BoundListeners, host: Host) -> (SocketAddr, Arc<Stub>, Server) {
     let address = bound.addresses()[0];
-    let door = Arc::new(Stub::default());
+    let app = Arc::new(Stub::default());
     let metrics = ApiMetrics::register(&mut Registry::default());
     let observer = Arc::new(observe::Observer { node: "n1".into(), region: "here".into(), metrics });
-    (address, door.clone(), Server::start(bound, door, host, observer))
+    (address, app.clone(), Server::start(bound, app, host, observer))
 }
 
 #[tokio::test]
@@ -136,7 +138,7 @@ async fn head_has_the_length_and_no_body() {
 }
 
 #[tokio::test]
-async fn a_failed_body_is_cut_by_fin_after_what_came_before_it() {
+async fn a_failed_body_delivers_earlier_chunks_and_closes_without_a_reset() {
     let (to, ..) = start(config());
     for (path, sent) in [("/error", MIB + 100), ("/at-once", 0), ("/short", MIB)] {
         let mut stream = TcpStream::connect(to).await.unwrap();
@@ -170,9 +172,9 @@ async fn without_tls_there_is_no_http2() {
 }
 
 #[tokio::test]
-async fn ipv6_is_a_way_like_any_other() {
+async fn requests_are_served_over_ipv6() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {
-        // Not of this machine.
+        // Skip the test if this machine has no IPv6.
         return;
     }
     let (to, ..) = start(HttpConfig { listen: vec!["[::1]:0".parse().unwrap()], ..config() });
@@ -183,13 +185,13 @@ async fn ipv6_is_a_way_like_any_other() {
     }
 }
 
-/// A configuration behind proxies on this machine.
+/// Returns `http` with loopback addresses configured as trusted proxies.
 fn proxied(http: HttpConfig) -> HttpConfig {
     HttpConfig { trusted_proxies: vec!["127.0.0.0/8".parse().unwrap()], ..http }
 }
 
 #[tokio::test]
-async fn only_trusted_proxies_say_who_the_client_is_and_how_it_came() {
+async fn forwarding_headers_are_honoured_only_from_trusted_proxies() {
     let forged = &["X-Forwarded-For: 192.0.2.1", "X-Forwarded-Proto: https", "X-Forwarded-Host: evil.example"][..];
     let (to, ..) = start(config());
     assert_eq!(get(to, "/who", forged).await.text(), "127.0.0.1 true http");
@@ -198,12 +200,12 @@ async fn only_trusted_proxies_say_who_the_client_is_and_how_it_came() {
     assert_eq!(reply.text(), "192.0.2.1 true https");
     assert_eq!(reply.header("strict-transport-security"), "max-age=31536000");
     assert_eq!(get(to, "/origin", forged).await.text(), format!("https://{to}"));
-    // Behind a proxy on this machine a client is not on it.
+    // A remote client does not count as local just because its proxy runs on this machine.
     assert_eq!(get(to, "/who", &forged[..1]).await.text(), "192.0.2.1 false http");
     assert_eq!(get(to, "/who", &[]).await.text(), "127.0.0.1 true http");
 }
 
-async fn after(to: SocketAddr, header: &[u8]) -> Option<Reply> {
+async fn request_after_header(to: SocketAddr, header: &[u8]) -> Option<Reply> {
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(header).await.unwrap();
     let request = format!("GET /who HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n");
@@ -216,23 +218,23 @@ async fn after(to: SocketAddr, header: &[u8]) -> Option<Reply> {
 }
 
 #[tokio::test]
-async fn a_proxy_header_is_needed_where_it_is_configured_and_from_proxies_only() {
+async fn the_proxy_header_is_required_if_configured_and_accepted_only_from_trusted_proxies() {
     let v4 = [192, 0, 2, 1, 10, 0, 0, 1, 1, 2, 3, 4];
     let named = proxy_protocol::tests::header(1, 0x11, &v4);
     let (to, ..) = start(proxied(HttpConfig { proxy_protocol: true, ..config() }));
-    assert_eq!(after(to, &named).await.unwrap().text(), "192.0.2.1 false http");
+    assert_eq!(request_after_header(to, &named).await.unwrap().text(), "192.0.2.1 false http");
     let itself = proxy_protocol::tests::header(0, 0, &[]);
-    assert_eq!(after(to, &itself).await.unwrap().text(), "127.0.0.1 true http");
-    assert!(after(to, b"").await.is_none(), "no header");
-    assert!(after(to, b"PROXY TCP4 192.0.2.1 10.0.0.1 1 2\r\n").await.is_none(), "version 1");
+    assert_eq!(request_after_header(to, &itself).await.unwrap().text(), "127.0.0.1 true http");
+    assert!(request_after_header(to, b"").await.is_none(), "no header");
+    assert!(request_after_header(to, b"PROXY TCP4 192.0.2.1 10.0.0.1 1 2\r\n").await.is_none(), "version 1");
     let (to, ..) = start(HttpConfig { proxy_protocol: true, ..config() });
-    assert!(after(to, &named).await.is_none(), "no trusted proxy");
+    assert!(request_after_header(to, &named).await.is_none(), "no trusted proxy");
     let (to, ..) = start(config());
-    assert_eq!(after(to, &named).await.unwrap().status, 400, "nobody expects it");
+    assert_eq!(request_after_header(to, &named).await.unwrap().status, 400, "nobody expects it");
 }
 
 #[tokio::test]
-async fn a_client_may_have_so_many_connections() {
+async fn connections_are_limited_per_client() {
     let named = proxy_protocol::tests::header(1, 0x11, &[192, 0, 2, 1, 10, 0, 0, 1, 1, 2, 3, 4]);
     let one = 1.try_into().unwrap();
     let http = HttpConfig { proxy_protocol: true, max_connections_per_client: one, ..config() };
@@ -241,30 +243,30 @@ async fn a_client_may_have_so_many_connections() {
     first.write_all(&named).await.unwrap();
     first.write_all(format!("GET /who HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await.unwrap();
     first.peek(&mut [0; 1]).await.unwrap();
-    assert!(after(to, &named).await.is_none());
+    assert!(request_after_header(to, &named).await.is_none());
     let other = proxy_protocol::tests::header(1, 0x11, &[192, 0, 2, 2, 10, 0, 0, 1, 1, 2, 3, 4]);
-    assert!(after(to, &other).await.is_some());
+    assert!(request_after_header(to, &other).await.is_some());
 }
 
 #[tokio::test]
-async fn names_proxies_and_certificates_change_while_the_doors_are_open() {
+async fn hosts_proxies_and_certificates_are_reloaded_while_serving() {
     let dir = tempfile::tempdir().unwrap();
     let first = certificate(dir.path(), "a");
     let http = HttpConfig { tls: Some(TlsConfig::Files(first.0.clone())), ..config() };
     let (to, _door, server) = start(http.clone());
-    assert_eq!(served(to).await, first.1);
+    assert_eq!(served_certificate(to).await, first.1);
     let mut second = certificate(dir.path(), "b");
     let (cert_file, key_file) = (first.0.cert_file.clone(), second.0.key_file.clone());
     let mixed = HttpConfig { tls: Some(TlsConfig::Files(TlsFiles { cert_file, key_file })), ..http.clone() };
-    let doors = |http| DoorsConfig { http, ..DoorsConfig::default() };
+    let doors = |http| ListenersConfig { http, ..ListenersConfig::default() };
     assert!(matches!(server.reload(&doors(mixed)).await, Err(BindError::Tls(_))));
-    assert_eq!(served(to).await, first.1, "what is no pair is not served");
+    assert_eq!(served_certificate(to).await, first.1, "what is no pair is not served");
     assert!(matches!(server.reload(&doors(config())).await, Err(BindError::TlsSwitched)));
     let internal = HttpConfig { tls: Some(TlsConfig::Internal), ..config() };
     assert!(matches!(server.reload(&doors(internal)).await, Err(BindError::TlsSwitched)));
     let new = HttpConfig { tls: Some(TlsConfig::Files(second.0.clone())), ..http };
     server.reload(&doors(new.clone())).await.unwrap();
-    assert_eq!(served(to).await, second.1);
+    assert_eq!(served_certificate(to).await, second.1);
     second.0.key_file.push("nothing");
     assert!(server.reload(&doors(HttpConfig { tls: Some(TlsConfig::Files(second.0)), ..new })).await.is_err());
 
@@ -280,7 +282,7 @@ async fn names_proxies_and_certificates_change_while_the_doors_are_open() {
     assert_eq!(get(to, "/origin", &["Host: new.example"]).await.status, 200);
 }
 
-/// A pair of files, and the certificate itself.
+/// Writes a self-signed certificate and its key into `dir`. Returns their paths and the certificate as DER.
 pub(super) fn certificate(dir: &std::path::Path, name: &str) -> (TlsFiles, Vec<u8>) {
     let issued = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let files =
@@ -290,11 +292,11 @@ pub(super) fn certificate(dir: &std::path::Path, name: &str) -> (TlsFiles, Vec<u
     (files, issued.cert.der().to_vec())
 }
 
-/// The certificate that a new connection is shown.
-async fn served(to: SocketAddr) -> Vec<u8> {
+/// Connects and returns the certificate that the server presents.
+async fn served_certificate(to: SocketAddr) -> Vec<u8> {
     #[derive(Debug)]
-    struct Anyone;
-    impl rustls::client::danger::ServerCertVerifier for Anyone {
+    struct AcceptAnyCertificate;
+    impl rustls::client::danger::ServerCertVerifier for AcceptAnyCertificate {
         fn verify_server_cert(
             &self,
             _: &CertificateDer<'_>,
@@ -329,7 +331,7 @@ async fn served(to: SocketAddr) -> Vec<u8> {
         .with_safe_default_protocol_versions()
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anyone))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
         .with_no_client_auth();
     let stream = TcpStream::connect(to).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
@@ -340,7 +342,7 @@ async fn served(to: SocketAddr) -> Vec<u8> {
 #[tokio::test]
 async fn a_drain_finishes_bodies_and_refuses_connections() {
     let host = Host::system();
-    let (to, door, server) = start_on(config(), host.clone());
+    let (to, app, server) = start_on(config(), host.clone());
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(format!("GET /slow HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await.unwrap();
     let mut first = [0; 1];
@@ -349,15 +351,15 @@ async fn a_drain_finishes_bodies_and_refuses_connections() {
     while TcpStream::connect(to).await.is_ok() {
         tokio::task::yield_now().await;
     }
-    assert!(door.draining.load(Ordering::Relaxed));
-    door.release.notify_one();
+    assert!(app.draining.load(Ordering::Relaxed));
+    app.release.notify_one();
     assert_eq!(read(stream).await.body.len(), 2 * MIB);
     assert!(stopping.await.unwrap());
     assert!(host.tasks.finish(Duration::from_secs(60)).await, "nothing is left behind");
 }
 
 #[tokio::test]
-async fn a_drain_cuts_what_does_not_end() {
+async fn a_drain_aborts_unfinished_responses_after_its_timeout() {
     let (to, _door, server) = start(HttpConfig { drain_timeout_seconds: 1, ..config() });
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(format!("GET /slow HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await.unwrap();
@@ -368,10 +370,10 @@ async fn a_drain_cuts_what_does_not_end() {
 }
 
 #[tokio::test]
-async fn who_connects_during_a_hand_over_is_served_by_the_successor() {
-    let (to, door, server) = start(HttpConfig { drain_delay_seconds: 3_600, ..config() });
+async fn a_connection_made_during_a_hand_over_is_served_by_the_successor() {
+    let (to, app, server) = start(HttpConfig { drain_delay_seconds: 3_600, ..config() });
     let sockets = server.hand_over(Duration::from_secs(60)).await;
-    assert!(!door.draining.load(Ordering::Relaxed), "load balancers need not turn away");
+    assert!(!app.draining.load(Ordering::Relaxed), "load balancers need not turn away");
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream
         .write_all(format!("GET /origin HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n").as_bytes())
@@ -379,9 +381,9 @@ async fn who_connects_during_a_hand_over_is_served_by_the_successor() {
         .unwrap();
 
     let http = HttpConfig { listen: vec![to], ..config() };
-    let bound = Bound::take_over(DoorsConfig { http, ..DoorsConfig::default() }, sockets).unwrap();
-    // As a start does it that has to look into its folder.
-    assert!(tokio::time::timeout(Duration::from_millis(50), bound.wait()).await.is_err());
+    let bound = BoundListeners::take_over(ListenersConfig { http, ..ListenersConfig::default() }, sockets).unwrap();
+    // Wait briefly, as a starting node does while it inspects its data folder. The queued request must stay unanswered.
+    assert!(tokio::time::timeout(Duration::from_millis(50), bound.serve_while_joining()).await.is_err());
     let _successor = serve(bound, Host::system());
     assert_eq!(read(stream).await.status, 200);
 }
@@ -420,14 +422,14 @@ async fn tls_prefers_http1_and_speaks_h2() {
             let response = sender.send_request(request).await.unwrap();
             let body = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
             assert_eq!(body, "https://localhost");
-            // A body that fails is a stream's error, not its end.
+            // A failed body must reach the client as a stream error, not as a normal end.
             let request = Request::get("https://localhost/error").body(http_body_util::Empty::<Bytes>::new()).unwrap();
             let response = sender.send_request(request).await.unwrap();
             assert!(http_body_util::BodyExt::collect(response.into_body()).await.is_err());
         } else {
             stream.write_all(b"GET /origin HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await.unwrap();
             let mut text = String::new();
-            // The server may end the connection without TLS's own goodbye.
+            // The server may close the connection without a TLS `close_notify`.
             let _ = stream.read_to_string(&mut text).await;
             assert!(text.ends_with("https://localhost"), "{text}");
         }
@@ -440,6 +442,6 @@ async fn a_bad_certificate_fails_before_any_port_is_taken() {
     let (cert_file, key_file) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
     std::fs::write(&cert_file, "").unwrap();
     let http = HttpConfig { tls: Some(TlsConfig::Files(TlsFiles { cert_file, key_file })), ..config() };
-    let error = Bound::bind(DoorsConfig { http, ..DoorsConfig::default() }).err().unwrap();
+    let error = BoundListeners::bind(ListenersConfig { http, ..ListenersConfig::default() }).err().unwrap();
     assert!(matches!(error, BindError::NoCertificate(_)), "{error}");
 }

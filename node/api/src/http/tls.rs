@@ -1,5 +1,9 @@
 //! Holds the server's TLS certificate, and replaces it without a restart.
 
+pub(super) mod config;
+pub(super) mod expiry;
+pub(super) mod issuer;
+
 use std::{
     fmt, fs, io,
     os::unix::fs::MetadataExt,
@@ -24,7 +28,7 @@ use rustls_pki_types::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{BindError, TlsConfig, TlsFiles, expiry};
+use super::{BindError, TlsConfig, TlsFiles};
 use crate::metrics::{ApiMetrics, CertificateLabels};
 
 /// Protocols in order of preference. HTTP/1.1 comes first because it needs half the CPU time of HTTP/2 to serve a blob.
@@ -32,7 +36,7 @@ use crate::metrics::{ApiMetrics, CertificateLabels};
 const ALPN: [&[u8]; 2] = [b"http/1.1", b"h2"];
 /// How often to check the certificate files for changes. Certificates are renewed days before they expire, so this can
 /// be slow.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The size limit of the certificate file and of the key file.
 const PEM_FILE_LIMIT: ByteLen = ByteLen::mib(4);
 
@@ -41,20 +45,20 @@ pub(super) struct Certificates {
     serving: Published<CertifiedKey>,
     publisher: Publisher<CertifiedKey>,
     /// `None` if the cluster's own authority issues the certificates.
-    files: Option<Mutex<Files>>,
+    files: Option<Mutex<WatchedFiles>>,
 }
 
 /// The paths of the certificate and key files, and their metadata for detecting changes.
 #[derive(Clone)]
-struct Files {
+struct WatchedFiles {
     config: TlsFiles,
     /// The files' metadata when they were last read.
-    seen: Stamps,
+    seen: FileStamps,
 }
 
 /// Inode, length, mtime and ctime of both files. All are compared, because a renewal may keep the length and a copy may
 /// keep the mtime.
-type Stamps = [Option<(u64, u64, i64, i64, i64, i64)>; 2];
+type FileStamps = [Option<(u64, u64, i64, i64, i64, i64)>; 2];
 
 impl Certificates {
     /// Loads the initial certificate and builds the TLS acceptor.
@@ -65,16 +69,16 @@ impl Certificates {
         let (first, files) = match config {
             TlsConfig::Files(config) => {
                 let seen = stamps(config);
-                (pair(config)?, Some(Mutex::new(Files { config: config.clone(), seen })))
+                (pair(config)?, Some(Mutex::new(WatchedFiles { config: config.clone(), seen })))
             }
-            TlsConfig::Internal => (untrusted()?, None),
+            TlsConfig::Internal => (placeholder_certificate()?, None),
         };
         let (publisher, serving) = Publisher::new(first);
         let mut server = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&version::TLS13, &version::TLS12])
             .map_err(BindError::Tls)?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Serving(serving.clone())));
+            .with_cert_resolver(Arc::new(CertResolver(serving.clone())));
         server.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
         Ok((Arc::new(Self { serving, publisher, files }), TlsAcceptor::from(Arc::new(server))))
     }
@@ -100,17 +104,17 @@ impl Certificates {
     /// then stays in use.
     pub(super) async fn replace(&self, config: &TlsConfig, host: &Host) -> Result<(), BindError> {
         match (config, &self.files) {
-            (TlsConfig::Files(config), Some(files)) => self.read_again(config, files, host).await,
+            (TlsConfig::Files(config), Some(files)) => self.reload_files(config, files, host).await,
             (TlsConfig::Internal, None) => Ok(()),
             _ => Err(BindError::TlsSwitched),
         }
     }
 
-    async fn read_again(&self, config: &TlsFiles, files: &Mutex<Files>, host: &Host) -> Result<(), BindError> {
+    async fn reload_files(&self, config: &TlsFiles, files: &Mutex<WatchedFiles>, host: &Host) -> Result<(), BindError> {
         let wanted = config.clone();
         let (seen, pair) = host.blocking.run(move || (stamps(&wanted), pair(&wanted))).await;
         let pair = pair?;
-        *lock(files) = Files { config: config.clone(), seen };
+        *lock(files) = WatchedFiles { config: config.clone(), seen };
         self.publisher.publish(pair);
         Ok(())
     }
@@ -121,30 +125,30 @@ impl Certificates {
         let mut served = self.serving.clone();
         // Mark the current certificate as seen, so that it is reported only once.
         let _ = served.wait_until(|_| true).await;
-        self.tell(&metrics);
+        self.report_expiry(&metrics);
         loop {
             tokio::select! {
                 () = drain.begun() => return,
-                _ = served.changed() => self.tell(&metrics),
-                () = tokio::time::sleep(LOOK_EVERY) => self.look(&host).await,
+                _ = served.changed() => self.report_expiry(&metrics),
+                () = tokio::time::sleep(CHECK_INTERVAL) => self.reload_if_changed(&host).await,
             }
         }
     }
 
-    async fn look(&self, host: &Host) {
+    async fn reload_if_changed(&self, host: &Host) {
         let Some(files) = &self.files else { return };
-        let held = lock(files).clone();
-        let (now, held) = host.blocking.run(move || (stamps(&held.config), held)).await;
-        if now == held.seen {
+        let current = lock(files).clone();
+        let (now, current) = host.blocking.run(move || (stamps(&current.config), current)).await;
+        if now == current.seen {
             return;
         }
-        if let Err(error) = self.read_again(&held.config, files, host).await {
+        if let Err(error) = self.reload_files(&current.config, files, host).await {
             tracing::warn!(error = causes(&error), "the new certificate cannot be used; still serving the old one");
             lock(files).seen = now;
         }
     }
 
-    fn tell(&self, metrics: &ApiMetrics) {
+    fn report_expiry(&self, metrics: &ApiMetrics) {
         let serving = self.serving.load();
         let ends = serving.cert.first().and_then(|certificate| expiry::not_after(certificate));
         if let Some(ends) = ends {
@@ -154,20 +158,20 @@ impl Certificates {
     }
 }
 
-fn lock(files: &Mutex<Files>) -> MutexGuard<'_, Files> {
+fn lock(files: &Mutex<WatchedFiles>) -> MutexGuard<'_, WatchedFiles> {
     // The value stays valid after a panic, because it is only ever replaced as a whole.
     files.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct Serving(Published<CertifiedKey>);
+struct CertResolver(Published<CertifiedKey>);
 
-impl fmt::Debug for Serving {
+impl fmt::Debug for CertResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Serving")
     }
 }
 
-impl ResolvesServerCert for Serving {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load())
     }
@@ -175,10 +179,11 @@ impl ResolvesServerCert for Serving {
 
 /// Creates a placeholder certificate to serve until the cluster's authority issues one. No client trusts it, but health
 /// probes that skip verification can connect.
-fn untrusted() -> Result<CertifiedKey, BindError> {
+fn placeholder_certificate() -> Result<CertifiedKey, BindError> {
     let long_ago = Timestamp::default();
-    let nobody = ServerAuthority::create(ClusterId::default(), long_ago).map_err(BindError::Certificate)?;
-    certified(&nobody.issue(Vec::new(), 1, long_ago).map_err(BindError::Certificate)?)
+    let throwaway_authority =
+        ServerAuthority::create(ClusterId::default(), long_ago).map_err(BindError::Certificate)?;
+    certified(&throwaway_authority.issue(Vec::new(), 1, long_ago).map_err(BindError::Certificate)?)
 }
 
 fn certified(issued: &ServerCertificate) -> Result<CertifiedKey, BindError> {
@@ -214,7 +219,7 @@ fn pem_text(path: &Path) -> Result<String, pem::Error> {
     fs::File::open(path).and_then(|file| text::read(file, PEM_FILE_LIMIT)).map_err(pem::Error::Io)
 }
 
-fn stamps(config: &TlsFiles) -> Stamps {
+fn stamps(config: &TlsFiles) -> FileStamps {
     let stamp = |path: &Path| -> io::Result<_> {
         let found = fs::metadata(path)?;
         Ok((found.ino(), found.len(), found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()))
@@ -231,7 +236,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, der) = certificate(dir.path(), "a");
         let marked = |path| format!("\u{feff}{}", fs::read_to_string(path).unwrap().replace('\n', "\r\n"));
-        // A chain that was joined from two files has a mark before each certificate.
+        // A chain concatenated from two files has a byte order mark before each certificate.
         fs::write(&files.cert_file, marked(&files.cert_file).repeat(2)).unwrap();
         let key: Vec<u8> = marked(&files.key_file).encode_utf16().flat_map(u16::to_le_bytes).collect();
         fs::write(&files.key_file, key).unwrap();
@@ -239,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_that_change_are_served_once_they_are_a_pair() {
+    async fn changed_files_are_served_once_certificate_and_key_match() {
         let dir = tempfile::tempdir().unwrap();
         let ((files, first), host) = (certificate(dir.path(), "a"), Host::system());
         let (certificates, _acceptor) = Certificates::read(&TlsConfig::Files(files.clone())).unwrap();
@@ -248,14 +253,14 @@ mod tests {
         let (other, second) = certificate(dir.path(), "b");
         fs::rename(&other.cert_file, &files.cert_file).unwrap();
         let before = seen();
-        certificates.look(&host).await;
+        certificates.reload_if_changed(&host).await;
         assert_eq!(serving(), first, "half of a renewal is not served");
         assert_ne!(seen(), before, "and told once");
         fs::rename(&other.key_file, &files.key_file).unwrap();
-        certificates.look(&host).await;
+        certificates.reload_if_changed(&host).await;
         assert_eq!(serving(), second);
         fs::remove_file(&files.key_file).unwrap();
-        certificates.look(&host).await;
+        certificates.reload_if_changed(&host).await;
         assert_eq!(serving(), second);
     }
 }

@@ -1,7 +1,7 @@
 use flotilla_base::{ByteLen, ByteRange};
 use flotilla_oci::{
     Digest, ErrorCode,
-    range::{self, Wanted},
+    range::{self, RangeRequest},
 };
 use flotilla_registry::cache_rule::Target;
 use flotilla_service::{Freshness, Permit, ServiceError, Source};
@@ -13,11 +13,13 @@ use super::{
     reply::{self, ETag},
 };
 use crate::{
-    Door,
+    AppState,
     http::{
-        Arrival, Body,
-        body::slice,
-        multipart::{Framing, Multipart, content_range},
+        Body, RequestContext,
+        body::{
+            multipart::{Framing, Multipart, content_range},
+            slice,
+        },
     },
 };
 
@@ -39,24 +41,24 @@ impl From<ServiceError> for BlobFailure {
 
 /// Answers a HEAD request with the blob's length, without fetching the blob.
 pub(super) async fn head(
-    door: &Door,
+    app: &AppState,
     permit: Permit<'_>,
     target: &Target,
     digest: &Digest,
     headers: &HeaderMap,
 ) -> Result<Response<Body>, ServiceError> {
-    let len = door.services.pull.blob_len(permit, target, digest).await?;
+    let len = app.services.pull.blob_len(permit, target, digest).await?;
     let etag = ETag::new(digest);
     let response = reply::content(&etag, Freshness::Hit);
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
         return Ok(reply::finish(response.status(StatusCode::NOT_MODIFIED), Body::Empty));
     }
-    Ok(reply::finish(whole(response, len), Body::Empty))
+    Ok(reply::finish(with_blob_headers(response, len), Body::Empty))
 }
 
 pub(super) async fn get(
-    door: &Door,
-    arrival: &Arrival,
+    app: &AppState,
+    context: &RequestContext,
     permit: Permit<'_>,
     target: &Target,
     digest: &Digest,
@@ -65,37 +67,37 @@ pub(super) async fn get(
     let etag = ETag::new(digest);
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
         // The client already has the blob. Still check that it exists in this repository before answering 304.
-        door.services.pull.blob_len(permit, target, digest).await?;
+        app.services.pull.blob_len(permit, target, digest).await?;
         let response = reply::content(&etag, Freshness::Hit).status(StatusCode::NOT_MODIFIED);
         return Ok(reply::finish(response, Body::Empty));
     }
-    let served = door.services.pull.blob(permit, target, digest).await?;
-    arrival.record.note(|facts| {
-        facts.source = Some(served.source.as_str());
+    let served = app.services.pull.blob(permit, target, digest).await?;
+    context.log.update(|fields| {
+        fields.source = Some(served.source.as_str());
         // Bytes that are streaming from the upstream imply that it answered 200.
-        facts.upstream_status = matches!(served.source, Source::Upstream | Source::Passthrough).then_some(200);
+        fields.upstream_status = matches!(served.source, Source::Upstream | Source::Passthrough).then_some(200);
     });
     let len = served.len;
     let response = reply::content(&etag, served.freshness);
     let wanted = match headers.get(header::RANGE).map(HeaderValue::to_str) {
         Some(Ok(text)) if etag.allows_range(headers) => range::parse(text, len.0),
-        _ => Wanted::Whole,
+        _ => RangeRequest::FullBody,
     };
     match (wanted, served.blob) {
-        (Wanted::Unsatisfiable, _) => Err(BlobFailure::Request(OciError::unsatisfiable(len.0))),
-        (Wanted::TooMany, _) => {
+        (RangeRequest::Unsatisfiable, _) => Err(BlobFailure::Request(OciError::unsatisfiable(len.0))),
+        (RangeRequest::TooMany, _) => {
             let text = "too many ranges in one request";
             Err(BlobFailure::Request(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::RangeInvalid, text)))
         }
-        (Wanted::Ranges(ranges), blob) => match (ranges.as_slice(), blob) {
+        (RangeRequest::Ranges(ranges), blob) => match (ranges.as_slice(), blob) {
             ([single], Blob::Local(reader)) => {
                 Ok(reply::finish(partial(response, *single, len), Body::Blob(Box::new(reader.range(*single)))))
             }
-            ([single], Blob::Through { body, .. }) => {
+            ([single], Blob::PassThrough { body, .. }) => {
                 Ok(reply::finish(partial(response, *single, len), Body::Stream(slice(body, *single))))
             }
             (_, Blob::Local(reader)) => {
-                let framing = Framing::new(door.host.entropy.u128(), MEDIA_TYPE, len);
+                let framing = Framing::new(app.host.entropy.u128(), MEDIA_TYPE, len);
                 let response = response
                     .status(StatusCode::PARTIAL_CONTENT)
                     .header(header::CONTENT_TYPE, framing.media_type())
@@ -105,10 +107,16 @@ pub(super) async fn get(
                 Ok(reply::finish(response, Body::Multipart(Box::new(parts))))
             }
             // A pass-through stream cannot seek. HTTP allows answering a multi-range request with the entire blob.
-            (_, Blob::Through { body, .. }) => Ok(reply::finish(whole(response, len), Body::Stream(body))),
+            (_, Blob::PassThrough { body, .. }) => {
+                Ok(reply::finish(with_blob_headers(response, len), Body::Stream(body)))
+            }
         },
-        (Wanted::Whole, Blob::Local(reader)) => Ok(reply::finish(whole(response, len), Body::Blob(Box::new(reader)))),
-        (Wanted::Whole, Blob::Through { body, .. }) => Ok(reply::finish(whole(response, len), Body::Stream(body))),
+        (RangeRequest::FullBody, Blob::Local(reader)) => {
+            Ok(reply::finish(with_blob_headers(response, len), Body::Blob(Box::new(reader))))
+        }
+        (RangeRequest::FullBody, Blob::PassThrough { body, .. }) => {
+            Ok(reply::finish(with_blob_headers(response, len), Body::Stream(body)))
+        }
     }
 }
 
@@ -122,7 +130,7 @@ pub(super) fn with_location(mut response: Response<Body>, uri: &Uri) -> Response
     response
 }
 
-fn whole(response: response::Builder, len: ByteLen) -> response::Builder {
+fn with_blob_headers(response: response::Builder, len: ByteLen) -> response::Builder {
     response
         .header(header::CONTENT_TYPE, MEDIA_TYPE)
         .header(header::CONTENT_LENGTH, len.0)
@@ -130,7 +138,7 @@ fn whole(response: response::Builder, len: ByteLen) -> response::Builder {
 }
 
 fn partial(response: response::Builder, range: ByteRange, len: ByteLen) -> response::Builder {
-    whole(response, ByteLen(range.len()))
+    with_blob_headers(response, ByteLen(range.len()))
         .status(StatusCode::PARTIAL_CONTENT)
         .header(header::CONTENT_RANGE, content_range(range, len))
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use flotilla_oci::{Digest, ErrorCode, InvalidDigest, Name, Reference};
 use flotilla_registry::access::Action;
-use flotilla_service::{Sought, Wanted};
+use flotilla_service::{RequestedContent, RequiredScope};
 use http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
 
@@ -44,7 +44,7 @@ pub(crate) enum Endpoint {
     Upload {
         name: Name,
         upload: String,
-        step: Step,
+        step: UploadStep,
     },
     PutManifest {
         name: Name,
@@ -62,14 +62,14 @@ pub(crate) enum Endpoint {
 
 /// The operation on an existing upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    Look,
+pub(crate) enum UploadStep {
+    Status,
     Append,
     Finish,
     Cancel,
 }
 
-pub(crate) const SEE_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
+pub(crate) const LIST_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
 
 /// The actions for pulling a manifest through a cache rule: the read, then the import and repository creation that a
 /// first pull may cause.
@@ -81,7 +81,7 @@ const LIST_TAGS: [Action; 3] =
 const PULL_BLOB: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 /// A HEAD request can create a repository too: if the upstream confirms the blob, it is linked to the repository.
-const LOOK_AT_BLOB: [Action; 3] =
+const HEAD_BLOB: [Action; 3] =
     [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
 /// Finishing needs both actions, because the final request may carry the last bytes.
@@ -109,16 +109,16 @@ impl Endpoint {
             return only(read, Self::Tags { name: name(raw)? });
         }
         let (rest, last) = path.rsplit_once('/').ok_or_else(unknown)?;
-        let begun = path.strip_suffix('/').unwrap_or(path);
-        if let Some(raw) = begun.strip_suffix("/blobs/uploads") {
+        let trimmed = path.strip_suffix('/').unwrap_or(path);
+        if let Some(raw) = trimmed.strip_suffix("/blobs/uploads") {
             return only(*method == Method::POST, Self::BeginUpload { name: name(raw)? });
         }
         if let Some(raw) = rest.strip_suffix("/blobs/uploads") {
             let step = match *method {
-                Method::GET | Method::HEAD => Step::Look,
-                Method::PATCH => Step::Append,
-                Method::PUT => Step::Finish,
-                Method::DELETE => Step::Cancel,
+                Method::GET | Method::HEAD => UploadStep::Status,
+                Method::PATCH => UploadStep::Append,
+                Method::PUT => UploadStep::Finish,
+                Method::DELETE => UploadStep::Cancel,
                 _ => return Err(method_not_allowed()),
             };
             return Ok(Self::Upload { name: name(raw)?, upload: last.to_owned(), step });
@@ -158,30 +158,30 @@ impl Endpoint {
             // These endpoints need only authentication.
             Self::Ping | Self::Token => &[],
             Self::BeginUpload { .. } => &[Action("ecr:InitiateLayerUpload")],
-            Self::Upload { step: Step::Finish, .. } => &FINISH_UPLOAD,
+            Self::Upload { step: UploadStep::Finish, .. } => &FINISH_UPLOAD,
             Self::Upload { .. } => &[Action("ecr:UploadLayerPart")],
             Self::PutManifest { .. } => &[Action("ecr:PutImage")],
             Self::DeleteManifest { .. } | Self::DeleteBlob { .. } => &[Action("ecr:BatchDeleteImage")],
-            Self::Catalog => &[SEE_REPOSITORIES],
+            Self::Catalog => &[LIST_REPOSITORIES],
             Self::Tags { .. } => pull(&LIST_TAGS, covered),
             Self::Manifest { .. } | Self::Referrers { .. } => pull(&PULL_MANIFEST, covered),
             Self::Blob { .. } => pull(&PULL_BLOB, covered),
-            Self::BlobHead { .. } => pull(&LOOK_AT_BLOB, covered),
+            Self::BlobHead { .. } => pull(&HEAD_BLOB, covered),
         }
     }
 
     /// Returns the content that the request asks for, which the import permission check needs.
-    pub(crate) const fn sought(&self) -> Sought<'_> {
+    pub(crate) const fn requested_content(&self) -> RequestedContent<'_> {
         match self {
-            Self::Manifest { reference, .. } => Sought::Manifest(reference),
-            Self::Blob { digest, .. } | Self::BlobHead { digest, .. } => Sought::Blob(digest),
-            Self::Tags { .. } | Self::Referrers { .. } => Sought::List,
-            _ => Sought::Nothing,
+            Self::Manifest { reference, .. } => RequestedContent::Manifest(reference),
+            Self::Blob { digest, .. } | Self::BlobHead { digest, .. } => RequestedContent::Blob(digest),
+            Self::Tags { .. } | Self::Referrers { .. } => RequestedContent::List,
+            _ => RequestedContent::Nothing,
         }
     }
 
     /// Returns the `kind` label for pull metrics, or `None` if the request is not counted as a pull.
-    pub(crate) const fn pulled(&self) -> Option<&'static str> {
+    pub(crate) const fn pull_kind(&self) -> Option<&'static str> {
         match self {
             Self::Manifest { .. } => Some("manifest"),
             Self::Blob { .. } => Some("blob"),
@@ -218,12 +218,12 @@ impl Endpoint {
     }
 
     /// Returns the scope that a token must cover for this request.
-    pub(crate) const fn wanted(&self) -> Wanted<'_> {
+    pub(crate) const fn required_scope(&self) -> RequiredScope<'_> {
         match (self, self.name()) {
-            (Self::Catalog, _) => Wanted::Catalog,
-            (_, Some(name)) if self.is_write() => Wanted::Push(name),
-            (_, Some(name)) => Wanted::Pull(name),
-            (_, None) => Wanted::SignIn,
+            (Self::Catalog, _) => RequiredScope::Catalog,
+            (_, Some(name)) if self.is_write() => RequiredScope::Push(name),
+            (_, Some(name)) => RequiredScope::Pull(name),
+            (_, None) => RequiredScope::SignIn,
         }
     }
 
@@ -274,8 +274,7 @@ fn reference(text: &str) -> Result<Reference, OciError> {
         return digest(text).map(Reference::Digest);
     }
     text.parse().map_err(|_| {
-        let why =
-            "a tag has at most 128 characters of A-Z, a-z, 0-9, '_', '.' and '-', and must not begin with \
+        let why = "a tag has at most 128 characters of A-Z, a-z, 0-9, '_', '.' and '-', and must not begin with \
              '.' or '-'";
         OciError::new(StatusCode::BAD_REQUEST, ErrorCode::TagInvalid, why)
     })

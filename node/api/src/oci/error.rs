@@ -8,15 +8,15 @@ use flotilla_registry::access::PrincipalArn;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
-use crate::http::{Arrival, Body};
+use crate::http::{Body, RequestContext};
 
 /// An error response of the distribution API. `reason` is a stable identifier for programs. The reason and the hint are
 /// shown only to signed-in callers.
 #[derive(Debug)]
-pub(crate) struct OciError(Box<Told>);
+pub(crate) struct OciError(Box<ErrorDetails>);
 
 #[derive(Debug)]
-struct Told {
+struct ErrorDetails {
     status: StatusCode,
     code: ErrorCode,
     message: String,
@@ -35,7 +35,7 @@ struct Told {
 
 impl OciError {
     pub(super) fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> Self {
-        Self(Box::new(Told {
+        Self(Box::new(ErrorDetails {
             status,
             code,
             message: message.into(),
@@ -99,17 +99,17 @@ impl OciError {
         self
     }
 
-    pub(super) fn into_response(self, arrival: &Arrival, principal: Option<&PrincipalArn>) -> Response<Body> {
-        let told = *self.0;
-        let mut error = json!({ "code": told.code.as_str(), "message": told.message });
+    pub(super) fn into_response(self, context: &RequestContext, principal: Option<&PrincipalArn>) -> Response<Body> {
+        let details = *self.0;
+        let mut error = json!({ "code": details.code.as_str(), "message": details.message });
         if principal.is_some_and(|principal| !principal.is_anonymous()) {
             error["detail"] =
-                json!({ "requestId": arrival.request.to_string(), "reason": told.reason, "hint": told.hint });
-            if let Some(action) = told.action {
+                json!({ "requestId": context.request_id.to_string(), "reason": details.reason, "hint": details.hint });
+            if let Some(action) = details.action {
                 error["detail"]["action"] = action.into();
             }
         }
-        let missing = told.missing.iter().map(|digest| {
+        let missing = details.missing.iter().map(|digest| {
             let mut error = error.clone();
             error["message"] = format!("{digest} is not in this repository").into();
             if error["detail"].is_object() {
@@ -122,28 +122,28 @@ impl OciError {
             errors.push(error);
         }
         let mut response = Response::new(Body::from(json!({ "errors": errors }).to_string()));
-        *response.status_mut() = told.status;
+        *response.status_mut() = details.status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        if let Some(after) = told.retry_after {
+        if let Some(after) = details.retry_after {
             // Round up to whole seconds, and to at least 1, because 0 would mean "retry at once".
             headers.insert(header::RETRY_AFTER, HeaderValue::from(after.as_secs_f64().ceil().max(1.0) as u64));
         }
-        let challenge = told.challenge.map(|challenge| (header::WWW_AUTHENTICATE, challenge));
-        for (name, value) in told.headers.into_iter().chain(challenge) {
+        let challenge = details.challenge.map(|challenge| (header::WWW_AUTHENTICATE, challenge));
+        for (name, value) in details.headers.into_iter().chain(challenge) {
             if let Ok(value) = HeaderValue::from_str(&value) {
                 headers.insert(name, value);
             }
         }
-        arrival.record.note(|facts| {
-            facts.upstream_status = told.upstream_status;
-            facts.error = Some(told.cause.unwrap_or(told.message));
+        context.log.update(|fields| {
+            fields.upstream_status = details.upstream_status;
+            fields.error = Some(details.cause.unwrap_or(details.message));
         });
         response
     }
 }
 
 /// Formats the `Range` header that reports how many bytes of an upload have arrived.
-pub(super) fn received(len: ByteLen) -> String {
+pub(super) fn received_range(len: ByteLen) -> String {
     format!("0-{}", len.0.saturating_sub(1))
 }

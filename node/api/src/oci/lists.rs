@@ -10,35 +10,35 @@ use http::{HeaderValue, Response, StatusCode, Uri, header};
 use serde_json::json;
 
 use super::{OciError, reply::cache_status};
-use crate::{Door, http::Body};
+use crate::{AppState, http::Body};
 
 /// The default and maximum number of entries per page. Pages are built in memory.
-const PAGE: usize = 1000;
+const MAX_PAGE_SIZE: usize = 1000;
 
 /// Referrers per page. Kept small, because each referrer's manifest is read for its annotations.
-const REFERRERS: usize = 100;
+const REFERRERS_PER_PAGE: usize = 100;
 
 const CATALOG: &str = "/v2/_catalog";
 
 /// Prefix that marks a `last` parameter as an encrypted token. No repository name begins with it.
-const SEALED: char = '~';
+const TOKEN_PREFIX: char = '~';
 
 /// The paging parameters `?n=` and `?last=`.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Page {
+pub(super) struct PageParams {
     limit: usize,
     last: Option<String>,
     /// The request's `ns` parameter, repeated in the link to the next page.
     ns: Option<String>,
 }
 
-impl Page {
+impl PageParams {
     /// Parses the paging parameters of `uri`.
     ///
     /// # Errors
     /// Fails with 400 if `n` is not a number.
     pub(super) fn read(uri: &Uri) -> Result<Self, OciError> {
-        let mut page = Self { limit: PAGE, last: None, ns: None };
+        let mut page = Self { limit: MAX_PAGE_SIZE, last: None, ns: None };
         for (name, value) in url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
             match name.as_ref() {
                 "n" => {
@@ -49,7 +49,7 @@ impl Page {
                         return Err(OciError::new(StatusCode::BAD_REQUEST, code, text));
                     }
                     // A number that overflows is treated as the maximum page size.
-                    page.limit = value.parse().unwrap_or(usize::MAX).min(PAGE);
+                    page.limit = value.parse().unwrap_or(usize::MAX).min(MAX_PAGE_SIZE);
                 }
                 "ns" => page.ns = Some(value.into_owned()),
                 "last" if !value.is_empty() => page.last = Some(value.into_owned()),
@@ -61,7 +61,7 @@ impl Page {
 
     /// Returns how many entries to fetch: one more than the page size, to detect a next page. `n=0` lists nothing
     /// (distribution spec, "Listing Tags").
-    fn fetch(&self) -> usize {
+    fn fetch_count(&self) -> usize {
         if self.limit == 0 { 0 } else { self.limit + 1 }
     }
 
@@ -76,31 +76,31 @@ impl Page {
     }
 
     /// Truncates `entries` to the page size, and returns the `Link` header for the next page if there were more.
-    fn cut(&self, entries: &mut Vec<String>, path: &str) -> Option<HeaderValue> {
+    fn truncate(&self, entries: &mut Vec<String>, path: &str) -> Option<HeaderValue> {
         let more = entries.len() > self.limit;
         entries.truncate(self.limit);
         entries.last().filter(|_| more).and_then(|last| self.link(path, last))
     }
 
     pub(super) fn last<T: std::str::FromStr>(&self, what: &str) -> Result<Option<T>, OciError> {
-        let parse = |text: &String| text.parse().map_err(|_| no_position(format!("last is not a {what}")));
+        let parse = |text: &String| text.parse().map_err(|_| invalid_cursor(format!("last is not a {what}")));
         self.last.as_ref().map(parse).transpose()
     }
 }
 
 pub(super) async fn tags(
-    door: &Door,
+    app: &AppState,
     permit: Permit<'_>,
     target: &Target,
-    page: &Page,
+    page: &PageParams,
     after: Option<&Tag>,
 ) -> Result<Response<Body>, ServiceError> {
     let name = &target.repository;
     // Query even for `n=0`, so that an unknown repository always gets 404.
-    let found = door.services.pull.tag_list(permit, target, after, page.fetch().max(1)).await?;
+    let found = app.services.pull.tag_list(permit, target, after, page.fetch_count().max(1)).await?;
     let mut tags: Vec<String> = found.tags.iter().map(ToString::to_string).collect();
-    let link = page.cut(&mut tags, &format!("/v2/{name}/tags/list"));
-    let mut response = listed(&json!({ "name": name.as_str(), "tags": tags }), link);
+    let link = page.truncate(&mut tags, &format!("/v2/{name}/tags/list"));
+    let mut response = list_response(&json!({ "name": name.as_str(), "tags": tags }), link);
     response.headers_mut().insert("x-flotilla-cache", cache_status(found.freshness));
     Ok(response)
 }
@@ -108,42 +108,43 @@ pub(super) async fn tags(
 /// Lists repositories. The next page's cursor is a plain name if that name is the last one on this page. Otherwise it
 /// is encrypted, because it may name a repository that the caller may not see.
 pub(super) async fn catalog(
-    door: &Door,
+    app: &AppState,
     permit: Permit<'_>,
     caller: &Caller,
-    page: &Page,
+    page: &PageParams,
 ) -> Result<Response<Body>, OciError> {
-    let access = &door.services.access;
-    let after: Option<Name> = match page.last.as_deref().and_then(|last| last.strip_prefix(SEALED)) {
+    let access = &app.services.access;
+    let after: Option<Name> = match page.last.as_deref().and_then(|last| last.strip_prefix(TOKEN_PREFIX)) {
         Some(token) => {
             let name = access.open_page_token(caller, CATALOG, token).and_then(|name| name.parse().ok());
-            Some(name.ok_or_else(|| no_position("last is not a token that this registry issued"))?)
+            Some(name.ok_or_else(|| invalid_cursor("last is not a token that this registry issued"))?)
         }
         None => page.last("repository name")?,
     };
     if page.limit == 0 {
-        return Ok(listed(&json!({ "repositories": [] }), None));
+        return Ok(list_response(&json!({ "repositories": [] }), None));
     }
-    let found = door.services.repositories.list(permit, after.as_ref(), page.limit).await;
-    let (found, next) = found.map_err(|error| told(door, &error))?;
+    let found = app.services.repositories.list(permit, after.as_ref(), page.limit).await;
+    let (found, next) = found.map_err(|error| service_error(app, &error))?;
     let names: Vec<&str> = found.iter().map(|repository| repository.name.as_str()).collect();
     let link = match next {
         Some(next) if names.last() == Some(&next.as_str()) => page.link(CATALOG, next.as_str()),
         Some(next) => {
-            let token = access.page_token(caller, CATALOG, next.as_str()).map_err(|error| told(door, &error))?;
-            page.link(CATALOG, &format!("{SEALED}{token}"))
+            let token =
+                access.page_token(caller, CATALOG, next.as_str()).map_err(|error| service_error(app, &error))?;
+            page.link(CATALOG, &format!("{TOKEN_PREFIX}{token}"))
         }
         None => None,
     };
-    Ok(listed(&json!({ "repositories": names }), link))
+    Ok(list_response(&json!({ "repositories": names }), link))
 }
 
-fn no_position(text: impl Into<String>) -> OciError {
+fn invalid_cursor(text: impl Into<String>) -> OciError {
     OciError::new(StatusCode::BAD_REQUEST, ErrorCode::PaginationNumberInvalid, text)
 }
 
 pub(super) async fn referrers(
-    door: &Door,
+    app: &AppState,
     permit: Permit<'_>,
     target: &Target,
     digest: &Digest,
@@ -157,16 +158,16 @@ pub(super) async fn referrers(
     let types = artifact_type.iter().map(ToString::to_string).collect();
     // Include archived referrers, so that they can be removed from the upstream's list too.
     let filter = ReferrerFilter { types, archived: None };
-    let (images, repository) = (&door.services.images, &target.repository);
+    let (images, repository) = (&app.services.images, &target.repository);
     // The upstream's referrers are added to the first page.
     let (index, freshness) = match last {
-        None => door.services.pull.referrers(permit, target, digest).await.map(|list| (list.index, list.freshness))?,
+        None => app.services.pull.referrers(permit, target, digest).await.map(|list| (list.index, list.freshness))?,
         Some(_) => (Bytes::new(), Freshness::Hit),
     };
-    let (held, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), REFERRERS)?;
+    let (local, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), REFERRERS_PER_PAGE)?;
     let comes_later =
         |other: &Digest| next.is_some_and(|end| images.is_later_referrer(repository, digest, other, &end));
-    let index = if held.is_empty() && last.is_none() { index } else { joined(&index, &held, comes_later) };
+    let index = if local.is_empty() && last.is_none() { index } else { merge_referrers(&index, &local, comes_later) };
     // The upstream's list contains all artifact types, so filter it here.
     let filtered = artifact_type.and_then(|wanted| filtered(&index, &wanted));
     let is_filtered = filtered.is_some();
@@ -192,9 +193,9 @@ pub(super) async fn referrers(
 
 /// Builds an index of the local referrers that are not archived, plus the entries of the upstream's `index` that are
 /// neither in `local` nor on a later page.
-fn joined(index: &[u8], held: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
-    let mut seen: BTreeSet<String> = held.iter().map(|referrer| referrer.digest.to_string()).collect();
-    let active = held.iter().filter(|referrer| !referrer.is_archived);
+fn merge_referrers(index: &[u8], local: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
+    let mut seen: BTreeSet<String> = local.iter().map(|referrer| referrer.digest.to_string()).collect();
+    let active = local.iter().filter(|referrer| !referrer.is_archived);
     let mut manifests: Vec<serde_json::Value> = active.map(Referrer::descriptor).collect();
     let index: serde_json::Value = serde_json::from_slice(index).unwrap_or_default();
     for other in index["manifests"].as_array().into_iter().flatten() {
@@ -215,11 +216,11 @@ fn filtered(index: &[u8], artifact_type: &str) -> Option<Vec<u8>> {
     serde_json::to_vec(&index).ok()
 }
 
-fn told(door: &Door, error: &ServiceError) -> OciError {
-    OciError::from_service(error, &door.account_id())
+fn service_error(app: &AppState, error: &ServiceError) -> OciError {
+    OciError::from_service(error, &app.account_id())
 }
 
-fn listed(list: &serde_json::Value, link: Option<HeaderValue>) -> Response<Body> {
+fn list_response(list: &serde_json::Value, link: Option<HeaderValue>) -> Response<Body> {
     let mut response = super::json(list);
     if let Some(link) = link {
         response.headers_mut().insert(header::LINK, link);
@@ -231,16 +232,16 @@ fn listed(list: &serde_json::Value, link: Option<HeaderValue>) -> Response<Body>
 mod tests {
     use super::*;
 
-    fn read(query: &str) -> Result<Page, OciError> {
-        Page::read(&format!("/v2/a/tags/list?{query}").parse().unwrap())
+    fn read(query: &str) -> Result<PageParams, OciError> {
+        PageParams::read(&format!("/v2/a/tags/list?{query}").parse().unwrap())
     }
 
     #[test]
-    fn pages_are_read_and_bounded() {
-        assert_eq!(read("").unwrap(), Page { limit: PAGE, last: None, ns: None });
-        assert_eq!(read("n=3&last=v1").unwrap(), Page { limit: 3, last: Some("v1".into()), ns: None });
-        assert_eq!(read("n=99999999999999999999999").unwrap().limit, PAGE);
-        assert_eq!(read("n=0").unwrap().fetch(), 0);
+    fn page_parameters_are_parsed_and_capped() {
+        assert_eq!(read("").unwrap(), PageParams { limit: MAX_PAGE_SIZE, last: None, ns: None });
+        assert_eq!(read("n=3&last=v1").unwrap(), PageParams { limit: 3, last: Some("v1".into()), ns: None });
+        assert_eq!(read("n=99999999999999999999999").unwrap().limit, MAX_PAGE_SIZE);
+        assert_eq!(read("n=0").unwrap().fetch_count(), 0);
         for bad in ["n=-1", "n=", "n=x", "n=1.5"] {
             assert_eq!(read(bad).unwrap_err().status(), 400, "{bad}");
         }
@@ -248,18 +249,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_full_page_with_more_behind_it_has_a_link() {
+    fn a_page_has_a_next_link_only_if_more_entries_follow() {
         let entries = |n: usize| (0..n).map(|i| format!("t/{i}")).collect::<Vec<_>>();
         let page = read("n=2").unwrap();
         let mut found = entries(3);
-        let link = page.cut(&mut found, "/v2/a/tags/list").unwrap();
+        let link = page.truncate(&mut found, "/v2/a/tags/list").unwrap();
         assert_eq!(link, "</v2/a/tags/list?n=2&last=t%2F1>; rel=\"next\"");
         assert_eq!(found, entries(2));
-        assert_eq!(page.cut(&mut entries(2), "/x"), None);
-        let link = read("n=1&ns=quay.io").unwrap().cut(&mut entries(2), "/v2/quay/a/tags/list").unwrap();
+        assert_eq!(page.truncate(&mut entries(2), "/x"), None);
+        let link = read("n=1&ns=quay.io").unwrap().truncate(&mut entries(2), "/v2/quay/a/tags/list").unwrap();
         assert_eq!(link, "</v2/quay/a/tags/list?n=1&last=t%2F0&ns=quay.io>; rel=\"next\"");
         let none = read("n=0").unwrap();
         let mut found = entries(1);
-        assert_eq!((none.cut(&mut found, "/x"), found.len()), (None, 0));
+        assert_eq!((none.truncate(&mut found, "/x"), found.len()), (None, 0));
     }
 }

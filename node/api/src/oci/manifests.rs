@@ -5,24 +5,24 @@ use http::{HeaderMap, Response, StatusCode, header};
 
 use super::reply::{self, ETag};
 use crate::{
-    Door,
-    http::{Arrival, Body},
+    AppState,
+    http::{Body, RequestContext},
 };
 
 /// Serves a manifest exactly as it is stored. `Accept` is ignored, because a converted manifest would have a different
 /// digest.
 pub(super) async fn get(
-    door: &Door,
-    arrival: &Arrival,
+    app: &AppState,
+    context: &RequestContext,
     permit: Permit<'_>,
     target: &Target,
     reference: &Reference,
     headers: &HeaderMap,
 ) -> Result<Response<Body>, ServiceError> {
-    let manifest = door.services.pull.manifest(permit, target, reference).await?;
-    arrival.record.note(|facts| {
-        facts.source = Some(manifest.source.as_str());
-        facts.upstream_status = manifest.upstream_status;
+    let manifest = app.services.pull.manifest(permit, target, reference).await?;
+    context.log.update(|fields| {
+        fields.source = Some(manifest.source.as_str());
+        fields.upstream_status = manifest.upstream_status;
     });
     let etag = ETag::new(&manifest.digest);
     let response = reply::content(&etag, manifest.freshness);

@@ -9,31 +9,31 @@ use hyper::body::Incoming;
 
 use super::{OciError, endpoint::Endpoint, reply};
 use crate::{
-    Door,
+    AppState,
     http::{
-        Arrival, Body,
+        Body, RequestContext,
         request_body::{CollectError, collect, discard},
     },
 };
 
 /// Maximum number of `?tag=` parameters, in addition to the tag in the path.
-const TAGS_MOST: usize = 16;
+const MAX_TAGS: usize = 16;
 
 /// A write request whose caller is authenticated and whose token scope covers it.
-pub(super) struct Request<'a> {
-    pub(super) door: &'a Door,
-    pub(super) arrival: &'a Arrival,
+pub(super) struct WriteRequest<'a> {
+    pub(super) app: &'a AppState,
+    pub(super) context: &'a RequestContext,
     pub(super) caller: &'a Caller,
     pub(super) scope: &'a Scope,
     pub(super) head: &'a request::Parts,
 }
 
-impl Request<'_> {
+impl WriteRequest<'_> {
     pub(super) async fn serve(&self, endpoint: &Endpoint, body: Incoming) -> Result<Response<Body>, OciError> {
         let name = endpoint.name().ok_or_else(|| unsupported("this endpoint does not accept writes"))?;
-        let target = self.door.services.pull.map(Namespace::Own, name);
-        let name = target.map_err(|error| self.told(&error))?.repository;
-        self.arrival.record.note(|facts| facts.repository = Some(name.to_string()));
+        let target = self.app.services.pull.map(Namespace::Own, name);
+        let name = target.map_err(|error| self.service_error(&error))?.repository;
+        self.context.log.update(|fields| fields.repository = Some(name.to_string()));
         let permit = match self.allow(endpoint, &name).await {
             Ok(permit) => permit,
             Err(error) => {
@@ -53,11 +53,11 @@ impl Request<'_> {
 
     pub(super) async fn allow(&self, endpoint: &Endpoint, name: &Name) -> Result<Permit<'_>, OciError> {
         let resource = Resource::Repository(name.clone());
-        super::allow_write(self.door, self.arrival, self.caller, endpoint, &resource).await
+        super::allow_write(self.app, self.context, self.caller, endpoint, &resource).await
     }
 
-    pub(super) fn told(&self, error: &flotilla_service::ServiceError) -> OciError {
-        OciError::from_service(error, &self.door.account_id())
+    pub(super) fn service_error(&self, error: &flotilla_service::ServiceError) -> OciError {
+        OciError::from_service(error, &self.app.account_id())
     }
 
     /// Returns all values of the query parameter `wanted`.
@@ -75,17 +75,17 @@ impl Request<'_> {
         body: Incoming,
     ) -> Result<Response<Body>, OciError> {
         let limit_bytes = usize::try_from(MANIFEST_LIMIT.0).unwrap_or(usize::MAX);
-        let bytes = collect(body, limit_bytes, &self.door.manifests).await.map_err(|error| {
+        let bytes = collect(body, limit_bytes, &self.app.manifest_budget).await.map_err(|error| {
             let (status, code) = match error {
                 CollectError::TooLong(_) => (StatusCode::PAYLOAD_TOO_LARGE, ErrorCode::SizeInvalid),
                 CollectError::Busy => (StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests),
-                CollectError::Slow | CollectError::Cut => (StatusCode::BAD_REQUEST, ErrorCode::SizeInvalid),
+                CollectError::Slow | CollectError::Truncated => (StatusCode::BAD_REQUEST, ErrorCode::SizeInvalid),
             };
             OciError::new(status, code, error.to_string())
         })?;
         let tags: Result<Vec<Tag>, _> = self.query("tag").iter().map(|tag| tag.parse()).collect();
-        let tags = tags.ok().filter(|tags| tags.len() <= TAGS_MOST).ok_or_else(|| {
-            let text = format!("the tag parameter must be a valid tag, and may be given at most {TAGS_MOST} times");
+        let tags = tags.ok().filter(|tags| tags.len() <= MAX_TAGS).ok_or_else(|| {
+            let text = format!("the tag parameter must be a valid tag, and may be given at most {MAX_TAGS} times");
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::TagInvalid, text)
         })?;
         let media_type = self.head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
@@ -95,8 +95,8 @@ impl Request<'_> {
             media_type: media_type.map(str::to_owned),
             bytes,
         };
-        let pushed = self.door.services.push.put_manifest(permit, name, new).await;
-        let pushed = pushed.map_err(|error| self.told(&error))?;
+        let pushed = self.app.services.push.put_manifest(permit, name, new).await;
+        let pushed = pushed.map_err(|error| self.service_error(&error))?;
         let mut response = Response::builder()
             .status(StatusCode::CREATED)
             .header(header::LOCATION, format!("/v2/{name}/manifests/{}", pushed.digest))
@@ -116,8 +116,8 @@ impl Request<'_> {
         name: &Name,
         reference: &Reference,
     ) -> Result<Response<Body>, OciError> {
-        let deleted = self.door.services.images.delete_reference(permit, name, reference).await;
-        match deleted.map_err(|error| self.told(&error))? {
+        let deleted = self.app.services.images.delete_reference(permit, name, reference).await;
+        match deleted.map_err(|error| self.service_error(&error))? {
             ImageDeletion::Deleted { .. } => Ok(accepted()),
             ImageDeletion::ReferencedByList => {
                 let text = "a manifest list in this repository refers to the image: delete the list first";
@@ -131,8 +131,8 @@ impl Request<'_> {
     }
 
     async fn delete_blob(&self, permit: Permit<'_>, name: &Name, digest: &Digest) -> Result<Response<Body>, OciError> {
-        let deleted = self.door.services.push.delete_blob(permit, name, digest).await;
-        deleted.map(|()| accepted()).map_err(|error| self.told(&error))
+        let deleted = self.app.services.push.delete_blob(permit, name, digest).await;
+        deleted.map(|()| accepted()).map_err(|error| self.service_error(&error))
     }
 }
 

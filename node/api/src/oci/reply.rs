@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_compare_digests() {
+    fn conditional_headers_are_compared_with_the_digest() {
         let digest: Digest = format!("sha256:{}", "ab".repeat(32)).parse().unwrap();
         let etag = ETag::new(&digest);
         let matches = |values: &[&str]| {

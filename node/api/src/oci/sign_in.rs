@@ -6,16 +6,16 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_oci::ErrorCode;
-use flotilla_service::{Credential, Grant, IssuedToken, SignInError, SignInFailure, SignedIn, Wanted};
+use flotilla_service::{Credential, Grant, IssuedToken, RequiredScope, SignInError, SignInFailure, SignedIn};
 use http::{HeaderMap, Method, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 use serde_json::json;
 
 use super::OciError;
 use crate::{
-    Door,
+    AppState,
     http::{
-        Arrival, Body, Entrance,
+        Body, ListenerKind, RequestContext,
         request_body::{CollectError, collect},
     },
 };
@@ -24,7 +24,7 @@ use crate::{
 const FORM_LIMIT_BYTES: usize = 16 << 10;
 
 /// The credentials of a request. They must never be printed.
-pub(super) enum Sent {
+pub(super) enum RequestCredentials {
     None,
     Basic {
         user: String,
@@ -35,7 +35,7 @@ pub(super) enum Sent {
     Unusable,
 }
 
-impl Sent {
+impl RequestCredentials {
     pub(super) fn read(headers: &HeaderMap) -> Self {
         let Some(value) = headers.get(header::AUTHORIZATION) else { return Self::None };
         let Some((scheme, rest)) = value.to_str().ok().and_then(|text| text.split_once(' ')) else {
@@ -67,34 +67,29 @@ impl Sent {
     }
 }
 
-/// The scope that a request needs. Challenges include it, so that clients request the right token.
-#[derive(Clone, Copy)]
-pub(super) struct Wish<'a>(pub(super) Wanted<'a>);
-
-impl Wish<'_> {
-    /// Formats the scope as clients send it to the token endpoint.
-    fn scope(self) -> Option<String> {
-        match self.0 {
-            Wanted::SignIn => None,
-            Wanted::Catalog => Some("registry:catalog:*".to_owned()),
-            Wanted::Pull(name) => Some(format!("repository:{name}:pull")),
-            Wanted::Push(name) => Some(format!("repository:{name}:pull,push")),
-        }
+/// Formats a scope as clients send it to the token endpoint. Challenges include it, so that clients request the right
+/// token.
+fn format_scope(required: RequiredScope<'_>) -> Option<String> {
+    match required {
+        RequiredScope::SignIn => None,
+        RequiredScope::Catalog => Some("registry:catalog:*".to_owned()),
+        RequiredScope::Pull(name) => Some(format!("repository:{name}:pull")),
+        RequiredScope::Push(name) => Some(format!("repository:{name}:pull,push")),
     }
 }
 
-pub(super) fn challenge(door: &Door, arrival: &Arrival, wish: Wish<'_>) -> String {
-    let origin = &arrival.origin;
-    if !door.services.access.serves_anonymous(arrival.client) {
+pub(super) fn challenge(app: &AppState, context: &RequestContext, required: RequiredScope<'_>) -> String {
+    let origin = &context.origin;
+    if !app.services.access.serves_anonymous(context.client) {
         return format!("Basic realm=\"{origin}/\",service=\"{}\"", origin.authority);
     }
-    bearer_challenge(arrival, wish)
+    bearer_challenge(context, required)
 }
 
-fn bearer_challenge(arrival: &Arrival, wish: Wish<'_>) -> String {
-    let origin = &arrival.origin;
+fn bearer_challenge(context: &RequestContext, required: RequiredScope<'_>) -> String {
+    let origin = &context.origin;
     let mut challenge = format!("Bearer realm=\"{origin}/v2/token\",service=\"{}\"", origin.authority);
-    if let Some(scope) = wish.scope() {
+    if let Some(scope) = format_scope(required) {
         challenge.push_str(&format!(",scope=\"{scope}\""));
     }
     challenge
@@ -102,8 +97,8 @@ fn bearer_challenge(arrival: &Arrival, wish: Wish<'_>) -> String {
 
 /// Returns the error for a valid token with the wrong scope, upon which clients request a new token (RFC 6750, section
 /// 3.1). The challenge is always Bearer, because a client would take a Basic challenge to mean a wrong password.
-pub(super) fn insufficient_scope(arrival: &Arrival, wish: Wish<'_>) -> OciError {
-    let challenge = format!("{},error=\"insufficient_scope\"", bearer_challenge(arrival, wish));
+pub(super) fn insufficient_scope(context: &RequestContext, required: RequiredScope<'_>) -> OciError {
+    let challenge = format!("{},error=\"insufficient_scope\"", bearer_challenge(context, required));
     OciError::unauthorized("the token's scope does not cover this request", challenge)
 }
 
@@ -112,43 +107,56 @@ pub(super) fn insufficient_scope(arrival: &Arrival, wish: Wish<'_>) -> OciError 
 ///
 /// # Errors
 /// Fails if the node cannot determine whether the user name is one of this cluster's keys.
-pub(super) async fn without_foreign(door: &Door, arrival: &Arrival, sent: Sent) -> Result<Sent, OciError> {
-    let Sent::Basic { user, .. } = &sent else { return Ok(sent) };
-    if arrival.entrance != Entrance::Mirror {
-        return Ok(sent);
+pub(super) async fn drop_foreign_credentials(
+    app: &AppState,
+    context: &RequestContext,
+    credentials: RequestCredentials,
+) -> Result<RequestCredentials, OciError> {
+    let RequestCredentials::Basic { user, .. } = &credentials else { return Ok(credentials) };
+    if context.listener_kind != ListenerKind::Mirror {
+        return Ok(credentials);
     }
-    let foreign = door.services.access.is_foreign(user).await;
-    let foreign = foreign.map_err(|error| OciError::from_service(&error, &door.account_id()))?;
-    Ok(if foreign { Sent::None } else { sent })
+    let foreign = app.services.access.is_foreign(user).await;
+    let foreign = foreign.map_err(|error| OciError::from_service(&error, &app.account_id()))?;
+    Ok(if foreign { RequestCredentials::None } else { credentials })
 }
 
 /// Authenticates the caller.
 ///
 /// # Errors
 /// Fails with 401 and a challenge for missing, wrong or expired credentials.
-pub(super) async fn sign_in(door: &Door, arrival: &Arrival, sent: &Sent, wish: Wish<'_>) -> Result<SignedIn, OciError> {
-    let refuse = |why: &str| OciError::unauthorized(why, challenge(door, arrival, wish));
-    may_send(door, arrival, sent)?;
-    let credential = sent.credential().ok_or_else(|| refuse("these credentials cannot be read"))?;
-    door.services.access.sign_in(credential, Some(arrival.client)).await.map_err(|failure| match failure {
+pub(super) async fn sign_in(
+    app: &AppState,
+    context: &RequestContext,
+    credentials: &RequestCredentials,
+    required: RequiredScope<'_>,
+) -> Result<SignedIn, OciError> {
+    let refuse = |why: &str| OciError::unauthorized(why, challenge(app, context, required));
+    reject_plaintext(app, context, credentials)?;
+    let credential = credentials.credential().ok_or_else(|| refuse("these credentials cannot be read"))?;
+    app.services.access.sign_in(credential, Some(context.client)).await.map_err(|failure| match failure {
         SignInFailure::Refused(refused) => {
-            note_wrong_key(door, arrival, sent, &refused);
+            audit_wrong_key(app, context, credentials, &refused);
             refuse(&refused.to_string())
         }
-        SignInFailure::Service(error) => OciError::from_service(&error, &door.account_id()),
+        SignInFailure::Service(error) => OciError::from_service(&error, &app.account_id()),
     })
 }
 
 /// Records wrong credentials in the audit log. Expired and missing credentials are normal, and are not recorded.
-fn note_wrong_key(door: &Door, arrival: &Arrival, sent: &Sent, refused: &SignInError) {
+fn audit_wrong_key(app: &AppState, context: &RequestContext, credentials: &RequestCredentials, refused: &SignInError) {
     if *refused == SignInError::Wrong {
-        let key = if let Sent::Basic { user, .. } = sent { Some(user.as_str()) } else { None };
-        door.services.audit.wrong_key(key, arrival.client, arrival.request);
+        let key = if let RequestCredentials::Basic { user, .. } = credentials { Some(user.as_str()) } else { None };
+        app.services.audit.record_wrong_key(key, context.client, context.request_id);
     }
 }
 
-fn may_send(door: &Door, arrival: &Arrival, sent: &Sent) -> Result<(), OciError> {
-    if matches!(sent, Sent::None) || !door.refuses_credentials(arrival) {
+fn reject_plaintext(
+    app: &AppState,
+    context: &RequestContext,
+    credentials: &RequestCredentials,
+) -> Result<(), OciError> {
+    if matches!(credentials, RequestCredentials::None) || !app.refuses_credentials(context) {
         return Ok(());
     }
     let text = "credentials are not accepted over plain HTTP; use TLS, or set http.allow_plaintext";
@@ -158,60 +166,60 @@ fn may_send(door: &Door, arrival: &Arrival, sent: &Sent) -> Result<(), OciError>
 /// Issues a token for `GET /v2/token`, or for the form that OAuth2 clients post. The scope only restricts the token;
 /// permissions are checked when it is used.
 pub(super) async fn token(
-    door: &Door,
-    arrival: &Arrival,
+    app: &AppState,
+    context: &RequestContext,
     head: &request::Parts,
     body: Incoming,
 ) -> Result<Response<Body>, OciError> {
-    let mut sent = Sent::read(&head.headers);
-    let mut asked = Asked::read(head.uri.query().unwrap_or_default().as_bytes());
+    let mut credentials = RequestCredentials::read(&head.headers);
+    let mut params = TokenRequest::read(head.uri.query().unwrap_or_default().as_bytes());
     if head.method == Method::POST {
-        let form = collect(body, FORM_LIMIT_BYTES, &door.forms).await.map_err(|error| {
+        let form = collect(body, FORM_LIMIT_BYTES, &app.form_budget).await.map_err(|error| {
             let (status, code) = match error {
                 CollectError::TooLong(_) => (StatusCode::PAYLOAD_TOO_LARGE, ErrorCode::Unsupported),
                 CollectError::Slow => (StatusCode::REQUEST_TIMEOUT, ErrorCode::Unsupported),
                 CollectError::Busy => (StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests),
-                CollectError::Cut => (StatusCode::BAD_REQUEST, ErrorCode::Unsupported),
+                CollectError::Truncated => (StatusCode::BAD_REQUEST, ErrorCode::Unsupported),
             };
             OciError::new(status, code, error.to_string())
         })?;
-        let posted = Asked::read(&form);
-        match posted.credential(arrival.entrance)? {
-            Posted::Credential(posted) => sent = posted,
-            Posted::Foreign => {
-                door.services.access.count_foreign();
-                sent = Sent::None;
+        let posted = TokenRequest::read(&form);
+        match posted.credential(context.listener_kind)? {
+            FormCredentials::Credential(posted) => credentials = posted,
+            FormCredentials::Foreign => {
+                app.services.access.count_foreign();
+                credentials = RequestCredentials::None;
             }
-            Posted::None => {}
+            FormCredentials::None => {}
         }
-        asked.scopes.extend(posted.scopes);
+        params.scopes.extend(posted.scopes);
     }
-    let grants = Grant::parse(asked.scopes.iter().map(String::as_str))
+    let grants = Grant::parse(params.scopes.iter().map(String::as_str))
         .map_err(|error| OciError::new(StatusCode::BAD_REQUEST, ErrorCode::Unsupported, error.to_string()))?;
-    let sent = without_foreign(door, arrival, sent).await?;
-    may_send(door, arrival, &sent)?;
+    let credentials = drop_foreign_credentials(app, context, credentials).await?;
+    reject_plaintext(app, context, &credentials)?;
     // The client is already at the token endpoint, so challenge it for a login.
-    let refuse = |why: &str| OciError::unauthorized(why, format!("Basic realm=\"{}/v2/token\"", arrival.origin));
+    let refuse = |why: &str| OciError::unauthorized(why, format!("Basic realm=\"{}/v2/token\"", context.origin));
     // A token cannot be used to obtain another token, or it could be renewed forever.
-    let credential = sent.credential().filter(|credential| !matches!(credential, Credential::Bearer(_)));
+    let credential = credentials.credential().filter(|credential| !matches!(credential, Credential::Bearer(_)));
     let credential = credential.ok_or_else(|| refuse("a user name and a password are needed here"))?;
-    let of_service = |error| OciError::from_service(&error, &door.account_id());
-    let access = &door.services.access;
-    let signed_in = access.sign_in(credential, Some(arrival.client)).await.map_err(|failure| match failure {
+    let service_error = |error| OciError::from_service(&error, &app.account_id());
+    let access = &app.services.access;
+    let signed_in = access.sign_in(credential, Some(context.client)).await.map_err(|failure| match failure {
         SignInFailure::Refused(refused) => {
-            note_wrong_key(door, arrival, &sent, &refused);
+            audit_wrong_key(app, context, &credentials, &refused);
             refuse(&refused.to_string())
         }
-        SignInFailure::Service(error) => of_service(error),
+        SignInFailure::Service(error) => service_error(error),
     })?;
-    arrival.record.note(|facts| facts.principal = Some(signed_in.principal.to_string()));
-    let issued = access.bearer_token(signed_in, grants).map_err(of_service)?;
+    context.log.update(|fields| fields.principal = Some(signed_in.principal.to_string()));
+    let issued = access.bearer_token(signed_in, grants).map_err(service_error)?;
     Ok(super::json(&token_reply(&issued)))
 }
 
 /// The parameters of a token request, from its query or its form.
 #[derive(Default)]
-struct Asked {
+struct TokenRequest {
     grant: String,
     user: Option<String>,
     password: Option<String>,
@@ -219,37 +227,38 @@ struct Asked {
 }
 
 /// The credentials in a posted form.
-enum Posted {
-    Credential(Sent),
+enum FormCredentials {
+    Credential(RequestCredentials),
     /// Another registry's refresh token, sent to a mirror.
     Foreign,
     None,
 }
 
-impl Asked {
+impl TokenRequest {
     fn read(encoded: &[u8]) -> Self {
-        let mut asked = Self::default();
+        let mut params = Self::default();
         for (name, value) in url::form_urlencoded::parse(encoded) {
             match name.as_ref() {
-                "grant_type" => asked.grant = value.into_owned(),
-                "username" => asked.user = Some(value.into_owned()),
-                "password" => asked.password = Some(value.into_owned()),
-                "scope" => asked.scopes.push(value.into_owned()),
+                "grant_type" => params.grant = value.into_owned(),
+                "username" => params.user = Some(value.into_owned()),
+                "password" => params.password = Some(value.into_owned()),
+                "scope" => params.scopes.push(value.into_owned()),
                 _ => {}
             }
         }
-        asked
+        params
     }
 
     /// Returns the form's credentials. Only the password grant is supported. dockerd sends its Docker Hub refresh token
     /// to mirrors, which does not count as a login.
-    fn credential(&self, entrance: Entrance) -> Result<Posted, OciError> {
+    fn credential(&self, listener_kind: ListenerKind) -> Result<FormCredentials, OciError> {
         match (self.grant.as_str(), &self.user, &self.password) {
-            ("password", Some(user), Some(password)) => {
-                Ok(Posted::Credential(Sent::Basic { user: user.clone(), password: password.clone() }))
-            }
-            ("" | "password", ..) => Ok(Posted::None),
-            ("refresh_token", ..) if entrance == Entrance::Mirror => Ok(Posted::Foreign),
+            ("password", Some(user), Some(password)) => Ok(FormCredentials::Credential(RequestCredentials::Basic {
+                user: user.clone(),
+                password: password.clone(),
+            })),
+            ("" | "password", ..) => Ok(FormCredentials::None),
+            ("refresh_token", ..) if listener_kind == ListenerKind::Mirror => Ok(FormCredentials::Foreign),
             _ => {
                 let text = "only grant_type=password is served; refresh tokens are not issued here";
                 Err(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::Unsupported, text))
@@ -272,34 +281,36 @@ fn token_reply(issued: &IssuedToken) -> serde_json::Value {
 mod tests {
     use super::*;
 
-    fn read(value: &str) -> Sent {
-        Sent::read(&HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]))
+    fn read(value: &str) -> RequestCredentials {
+        RequestCredentials::read(&HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]))
     }
 
     #[test]
-    fn authorization_is_read_as_clients_write_it() {
+    fn authorization_headers_are_parsed() {
         let basic = |text: &str| read(&format!("Basic {}", BASE64_STANDARD.encode(text)));
-        assert!(matches!(basic("AWS:a:b"), Sent::Basic { user, password } if user == "AWS" && password == "a:b"));
-        assert!(matches!(basic(":"), Sent::None));
-        assert!(matches!(read("bearer x.y"), Sent::Bearer(token) if token == "x.y"));
+        assert!(
+            matches!(basic("AWS:a:b"), RequestCredentials::Basic { user, password } if user == "AWS" && password == "a:b")
+        );
+        assert!(matches!(basic(":"), RequestCredentials::None));
+        assert!(matches!(read("bearer x.y"), RequestCredentials::Bearer(token) if token == "x.y"));
         for bad in ["Basic", "Basic !!!", "Basic dXNlcg==", "Negotiate abc", "AWS4-HMAC-SHA256 Credential=x"] {
-            assert!(matches!(read(bad), Sent::Unusable), "{bad}");
+            assert!(matches!(read(bad), RequestCredentials::Unusable), "{bad}");
         }
-        assert!(matches!(Sent::read(&HeaderMap::new()), Sent::None));
+        assert!(matches!(RequestCredentials::read(&HeaderMap::new()), RequestCredentials::None));
     }
 
     #[test]
-    fn forms_carry_the_password_grant_and_no_other() {
-        let posted = |form: &[u8], entrance| Asked::read(form).credential(entrance);
+    fn token_forms_support_only_the_password_grant() {
+        let posted = |form: &[u8], listener_kind| TokenRequest::read(form).credential(listener_kind);
         let form = b"grant_type=password&username=AWS&password=a%2Bb&service=x&scope=repository%3Aa%3Apull";
-        let sent = posted(form, Entrance::Registry).ok().unwrap();
+        let credentials = posted(form, ListenerKind::Registry).ok().unwrap();
         assert!(
-            matches!(sent, Posted::Credential(Sent::Basic { user, password }) if user == "AWS" && password == "a+b")
+            matches!(credentials, FormCredentials::Credential(RequestCredentials::Basic { user, password }) if user == "AWS" && password == "a+b")
         );
-        assert_eq!(Asked::read(form).scopes, ["repository:a:pull"]);
-        assert!(matches!(posted(b"service=x", Entrance::Registry), Ok(Posted::None)));
+        assert_eq!(TokenRequest::read(form).scopes, ["repository:a:pull"]);
+        assert!(matches!(posted(b"service=x", ListenerKind::Registry), Ok(FormCredentials::None)));
         let refresh = b"grant_type=refresh_token&refresh_token=x";
-        assert!(posted(refresh, Entrance::Registry).is_err());
-        assert!(matches!(posted(refresh, Entrance::Mirror), Ok(Posted::Foreign)));
+        assert!(posted(refresh, ListenerKind::Registry).is_err());
+        assert!(matches!(posted(refresh, ListenerKind::Mirror), Ok(FormCredentials::Foreign)));
     }
 }

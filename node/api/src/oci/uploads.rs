@@ -2,23 +2,23 @@
 
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, ErrorCode, Name, range};
-use flotilla_service::{Permit, PushError, ServiceError, Wanted};
+use flotilla_service::{Permit, PushError, RequiredScope, ServiceError};
 use http::{Response, StatusCode, header, response};
 use hyper::body::Incoming;
 
 use super::{
     OciError,
-    endpoint::{Endpoint, Step},
-    error::received,
-    pushes::Request,
+    endpoint::{Endpoint, UploadStep},
+    error::received_range,
+    pushes::WriteRequest,
     reply,
 };
-use crate::http::{Body, request_body::Passing};
+use crate::http::{Body, request_body::StreamingBody};
 
 /// The minimum chunk size advertised to clients. Smaller chunks are accepted, but each chunk costs a disk sync.
-const CHUNK_BYTES: u64 = 1 << 20;
+const MIN_CHUNK_BYTES: u64 = 1 << 20;
 
-impl Request<'_> {
+impl WriteRequest<'_> {
     /// Handles `POST .../blobs/uploads/`, which mounts a blob from another repository, uploads a complete blob, or
     /// starts an upload.
     pub(super) async fn begin_upload(
@@ -27,22 +27,22 @@ impl Request<'_> {
         name: &Name,
         body: Incoming,
     ) -> Result<Response<Body>, OciError> {
-        let push = &self.door.services.push;
+        let push = &self.app.services.push;
         if let Some(digest) = self.query("mount").first() {
-            let digest = digest_of(digest)?;
+            let digest = parse_digest(digest)?;
             let from: Option<Name> = self.query("from").first().and_then(|from| from.parse().ok());
             // Ignore the source repository unless the token's scope allows pulling from it.
-            let from = from.filter(|from| self.scope.covers(Wanted::Pull(from)));
+            let from = from.filter(|from| self.scope.covers(RequiredScope::Pull(from)));
             let mounted = push.mount_blob(permit, name, &digest, from.as_ref()).await;
-            if mounted.map_err(|error| self.told(&error))? {
+            if mounted.map_err(|error| self.service_error(&error))? {
                 return Ok(created(name, &digest));
             }
         }
-        let digest = self.query("digest").first().map(|digest| digest_of(digest)).transpose()?;
+        let digest = self.query("digest").first().map(|digest| parse_digest(digest)).transpose()?;
         if let Some(digest) = &digest {
-            let finish = Endpoint::Upload { name: name.clone(), upload: String::new(), step: Step::Finish };
+            let finish = Endpoint::Upload { name: name.clone(), upload: String::new(), step: UploadStep::Finish };
             self.allow(&finish, name).await?;
-            let upload = push.begin(permit, name).await.map_err(|error| self.told(&error))?;
+            let upload = push.begin(permit, name).await.map_err(|error| self.service_error(&error))?;
             let finished = self.finish(permit, name, &upload, digest, body).await;
             if finished.as_ref().is_err_and(|error| error.status() != StatusCode::RANGE_NOT_SATISFIABLE) {
                 // The client never learned the upload's id and cannot resume it, so cancel it.
@@ -50,9 +50,9 @@ impl Request<'_> {
             }
             return finished;
         }
-        let upload = push.begin(permit, name).await.map_err(|error| self.told(&error))?;
-        let response = stands(name, &upload, ByteLen(0)).status(StatusCode::ACCEPTED);
-        Ok(reply::finish(response.header("OCI-Chunk-Min-Length", CHUNK_BYTES), Body::Empty))
+        let upload = push.begin(permit, name).await.map_err(|error| self.service_error(&error))?;
+        let response = upload_status(name, &upload, ByteLen(0)).status(StatusCode::ACCEPTED);
+        Ok(reply::finish(response.header("OCI-Chunk-Min-Length", MIN_CHUNK_BYTES), Body::Empty))
     }
 
     pub(super) async fn upload(
@@ -60,33 +60,33 @@ impl Request<'_> {
         permit: Permit<'_>,
         name: &Name,
         upload: &str,
-        step: Step,
+        step: UploadStep,
         body: Incoming,
     ) -> Result<Response<Body>, OciError> {
-        let push = &self.door.services.push;
+        let push = &self.app.services.push;
         let (at, status) = match step {
-            Step::Look => (push.status(permit, name, upload).await, StatusCode::NO_CONTENT),
-            Step::Append => {
-                let from = self.begins_at()?;
-                let body = Passing::new(body);
+            UploadStep::Status => (push.status(permit, name, upload).await, StatusCode::NO_CONTENT),
+            UploadStep::Append => {
+                let from = self.start_offset()?;
+                let body = StreamingBody::new(body);
                 let appended = push.append(permit, name, upload, from, body.stream()).await;
                 if appended.is_err() {
                     body.discard().await;
                 }
                 (appended, StatusCode::ACCEPTED)
             }
-            Step::Finish => {
+            UploadStep::Finish => {
                 let digest =
-                    self.query("digest").first().map_or_else(|| Err(no_digest()), |digest| digest_of(digest))?;
+                    self.query("digest").first().map_or_else(|| Err(no_digest()), |digest| parse_digest(digest))?;
                 return self.finish(permit, name, upload, &digest, body).await;
             }
-            Step::Cancel => {
-                push.cancel(permit, name, upload).await.map_err(|error| self.told(&error))?;
+            UploadStep::Cancel => {
+                push.cancel(permit, name, upload).await.map_err(|error| self.service_error(&error))?;
                 return Ok(reply::finish(Response::builder().status(StatusCode::NO_CONTENT), Body::Empty));
             }
         };
-        let at = at.map_err(|error| self.of_upload(&error, name, upload))?;
-        Ok(reply::finish(stands(name, upload, at).status(status), Body::Empty))
+        let at = at.map_err(|error| self.upload_error(&error, name, upload))?;
+        Ok(reply::finish(upload_status(name, upload, at).status(status), Body::Empty))
     }
 
     async fn finish(
@@ -97,29 +97,29 @@ impl Request<'_> {
         digest: &Digest,
         body: Incoming,
     ) -> Result<Response<Body>, OciError> {
-        let from = self.begins_at()?;
-        let body = Passing::new(body);
-        match self.door.services.push.finish(permit, name, upload, digest, from, body.stream()).await {
+        let from = self.start_offset()?;
+        let body = StreamingBody::new(body);
+        match self.app.services.push.finish(permit, name, upload, digest, from, body.stream()).await {
             Ok(_) => Ok(created(name, digest)),
             Err(error) => {
                 body.discard().await;
-                Err(self.of_upload(&error, name, upload))
+                Err(self.upload_error(&error, name, upload))
             }
         }
     }
 
     /// Converts an upload error. An out-of-order chunk also gets the `Location` at which to continue.
-    fn of_upload(&self, error: &ServiceError, name: &Name, upload: &str) -> OciError {
-        let told = self.told(error);
+    fn upload_error(&self, error: &ServiceError, name: &Name, upload: &str) -> OciError {
+        let mapped = self.service_error(error);
         match error {
-            ServiceError::Push(PushError::OutOfOrder { .. }) => told.with(header::LOCATION, location(name, upload)),
-            _ => told,
+            ServiceError::Push(PushError::OutOfOrder { .. }) => mapped.with(header::LOCATION, location(name, upload)),
+            _ => mapped,
         }
     }
 
     /// Returns the offset at which the body starts, from `Content-Range: <first>-<last>`. The standard HTTP form of the
     /// header is accepted too.
-    fn begins_at(&self) -> Result<Option<u64>, OciError> {
+    fn start_offset(&self) -> Result<Option<u64>, OciError> {
         let headers = &self.head.headers;
         let Some(content_range) = headers.get(header::CONTENT_RANGE) else { return Ok(None) };
         let (first, last) = range::parse_chunk(content_range.to_str().unwrap_or_default()).ok_or_else(|| {
@@ -127,7 +127,7 @@ impl Request<'_> {
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::BlobUploadInvalid, text)
         })?;
         let len = headers.get(header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse::<u64>().ok());
-        if len.is_some_and(|len| len > 0 && last.checked_sub(first).is_none_or(|most| most.saturating_add(1) != len)) {
+        if len.is_some_and(|len| len > 0 && last.checked_sub(first).is_none_or(|span| span.saturating_add(1) != len)) {
             let text = "Content-Range and Content-Length disagree";
             return Err(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::SizeInvalid, text));
         }
@@ -139,10 +139,10 @@ fn location(name: &Name, upload: &str) -> String {
     format!("/v2/{name}/blobs/uploads/{upload}")
 }
 
-fn stands(name: &Name, upload: &str, at: ByteLen) -> response::Builder {
+fn upload_status(name: &Name, upload: &str, at: ByteLen) -> response::Builder {
     Response::builder()
         .header(header::LOCATION, location(name, upload))
-        .header(header::RANGE, received(at))
+        .header(header::RANGE, received_range(at))
         .header("Docker-Upload-UUID", upload)
 }
 
@@ -154,7 +154,7 @@ fn created(name: &Name, digest: &Digest) -> Response<Body> {
     reply::finish(response, Body::Empty)
 }
 
-fn digest_of(text: &str) -> Result<Digest, OciError> {
+fn parse_digest(text: &str) -> Result<Digest, OciError> {
     text.parse().map_err(|error: flotilla_oci::InvalidDigest| {
         OciError::new(StatusCode::BAD_REQUEST, ErrorCode::DigestInvalid, error.to_string())
     })

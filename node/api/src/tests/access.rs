@@ -1,4 +1,4 @@
-//! Robots, scopes, and what is closed to callers without credentials.
+//! Tests of robots, token scopes and restrictions on anonymous callers.
 
 use std::sync::{
     Arc,
@@ -20,7 +20,7 @@ use flotilla_aws::{
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Algorithm, Digest, MediaType};
 use flotilla_registry::{
-    Sealed,
+    Encrypted,
     access::PrincipalArn,
     cache_rule::{CacheRule, CacheRuleOptions, Origin},
     secret::{self, SecretVersion},
@@ -110,7 +110,7 @@ async fn a_robot_pulls_its_repositories_and_does_nothing_else() {
     let foreign = world.call_as::<BatchGetImage>(ci.pair(), &image("quay/c/d")).await.unwrap_err();
     assert_eq!(foreign.code, "AccessDeniedException");
 
-    // What its pulls may bring about it may not ask for by itself.
+    // The robot's pulls may create a repository, but the robot may not create one directly.
     let create = CreateRepositoryInput { repository_name: "quay/a/new".into(), ..CreateRepositoryInput::default() };
     for code in [
         world.call_as::<CreateRepository>(ci.pair(), &create).await.unwrap_err().code,
@@ -127,7 +127,7 @@ async fn a_robot_pulls_its_repositories_and_does_nothing_else() {
 }
 
 #[tokio::test]
-async fn tokens_end_with_their_key_and_their_robot() {
+async fn tokens_are_revoked_with_their_key_or_robot() {
     let world = World::new(false).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     let ci = robot(&world, "ci", &[], None).await;
@@ -181,7 +181,7 @@ async fn tokens_end_with_their_key_and_their_robot() {
 }
 
 #[tokio::test]
-async fn a_robot_that_has_ended_is_refused_with_its_tokens() {
+async fn an_expired_robot_and_its_tokens_are_rejected() {
     let clock = Arc::new(AtomicU64::new(Host::system().clock.now().0));
     let host = Host { clock: Clock::Simulated(clock.clone()), ..Host::system() };
     let world = World::open(host, AccessConfig::default(), |doors| doors).await;
@@ -201,7 +201,7 @@ async fn a_robot_that_has_ended_is_refused_with_its_tokens() {
 }
 
 #[tokio::test]
-async fn a_token_is_good_for_its_scope_alone() {
+async fn a_token_is_valid_only_for_its_scope() {
     for anonymous in [true, false] {
         let world = World::new(anonymous).await;
         world.upstream.put_image("a/b", "v1", b"layer");
@@ -224,7 +224,7 @@ async fn a_token_is_good_for_its_scope_alone() {
         assert_eq!(world.get("/v2/", &[&login]).await.status, 200);
         refused(world.get(MANIFEST, &[&login]).await, "repository:quay/a/b:pull");
 
-        // docker repeats the parameter, OAuth2 clients send one with spaces.
+        // docker repeats the `scope` parameter; OAuth2 clients send it once, with spaces between scopes.
         for both in [
             "repository:quay/a/b:pull&scope=repository:quay/c/d:pull",
             "repository:quay/a/b:pull+repository:quay/c/d:*",
@@ -239,7 +239,7 @@ async fn a_token_is_good_for_its_scope_alone() {
     }
 }
 
-/// A mirror's client, and the door beside it.
+/// Starts a node that acts as a mirror for the host `mirror.example` and as a normal registry otherwise.
 async fn with_mirror(anonymous: bool) -> World {
     World::with(anonymous, |mut doors| {
         doors.mirror.hosts = vec!["mirror.example".into()];
@@ -255,7 +255,7 @@ async fn a_mirrors_client_may_send_the_login_of_another_registry() {
     let hub = basic("somebody", "the password of Docker Hub");
     let foreign = basic("AKIAAAAAAAAAAAAAAAAA", "a key of AWS");
     for login in [&hub, &foreign] {
-        // Past the sign-in, a mirror has no catalog.
+        // The 404 shows that sign-in succeeded: a mirror has no catalog.
         for (path, status) in [("/v2/token?scope=repository:library/x:pull", 200), ("/v2/_catalog", 404)] {
             assert_eq!(world.get(path, &[at, login]).await.status, status, "{path}");
             assert_eq!(world.get(path, &[login]).await.status, 401, "{path}: elsewhere it is wrong");
@@ -266,7 +266,7 @@ async fn a_mirrors_client_may_send_the_login_of_another_registry() {
     let refresh = b"grant_type=refresh_token&refresh_token=x&service=y";
     assert_eq!(send(world.to, "POST", "/v2/token", &[at, form_type], refresh).await.status, 200);
     assert_eq!(send(world.to, "POST", "/v2/token", &[form_type], refresh).await.status, 400);
-    // Our own keys are looked at.
+    // Credentials that look like this cluster's own are still verified.
     for wrong in [basic(KEY_ID, "wrong"), basic("AWS", "wrong"), "Authorization: Bearer wrong".to_owned()] {
         for path in ["/v2/token", "/v2/", "/v2/_catalog"] {
             assert_eq!(world.get(path, &[at, &wrong]).await.status, 401, "{path} {wrong}");
@@ -284,9 +284,9 @@ async fn a_mirrors_client_may_send_the_login_of_another_registry() {
 }
 
 #[tokio::test]
-async fn strangers_from_elsewhere_are_told_basic() {
+async fn anonymous_callers_from_other_networks_get_a_basic_challenge() {
     let anonymous = Anonymous { pull: true, ..Anonymous::default() };
-    let world = World::open_to(anonymous, |mut doors| {
+    let world = World::with_anonymous(anonymous, |mut doors| {
         doors.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
         doors.http.allow_plaintext = true;
         doors
@@ -309,9 +309,9 @@ async fn strangers_from_elsewhere_are_told_basic() {
 }
 
 #[tokio::test]
-async fn anonymous_callers_keep_to_their_rules_and_make_no_repositories_where_they_may_not() {
+async fn anonymous_callers_can_be_limited_to_rules_and_to_existing_repositories() {
     let rules = Some(vec!["quay/a".parse().unwrap()]);
-    let world = World::open_to(Anonymous { pull: true, rules, ..Anonymous::default() }, |doors| doors).await;
+    let world = World::with_anonymous(Anonymous { pull: true, rules, ..Anonymous::default() }, |doors| doors).await;
     let input = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
         ecr_repository_prefix: "quay/a".into(),
         upstream_registry_url: super::world::UPSTREAM.into(),
@@ -326,7 +326,7 @@ async fn anonymous_callers_keep_to_their_rules_and_make_no_repositories_where_th
     assert_eq!(world.get("/v2/_catalog", &[]).await.text(), r#"{"repositories":["quay/a/b"]}"#);
 
     let closed = Anonymous { pull: true, create_repositories: false, ..Anonymous::default() };
-    let world = World::open_to(closed, |doors| doors).await;
+    let world = World::with_anonymous(closed, |doors| doors).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     let blob = format!("/v2/quay/a/b/blobs/{}", digest_of(b"layer"));
     for target in [MANIFEST, &blob] {
@@ -342,14 +342,14 @@ async fn anonymous_callers_keep_to_their_rules_and_make_no_repositories_where_th
     assert_eq!(world.get(MANIFEST, &[]).await.status, 200, "somebody has made it");
 }
 
-/// Makes the rule `team` with a credential, and an image that came through it.
+/// Creates the cache rule `team` with an upstream credential, and imports `team/app:v1` through it.
 async fn with_private_image(world: &World) {
     let now = world.host.clock.now();
     let propose = async |op| world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
     let version = SecretVersion {
         id: "v1".into(),
         stages: [secret::CURRENT.to_owned()].into(),
-        value: Sealed { key_id: 1, bytes: vec![1] },
+        value: Encrypted { key_id: 1, bytes: vec![1] },
         created_at: now,
     };
     let secret = secret::Secret {
@@ -404,7 +404,7 @@ async fn with_private_image(world: &World) {
 }
 
 #[tokio::test]
-async fn what_came_through_a_credential_is_closed_to_anonymous_callers() {
+async fn images_imported_with_a_credential_are_denied_to_anonymous_callers() {
     let world = World::new(true).await;
     with_private_image(&world).await;
     let private = "/v2/team/app/manifests/v1";
@@ -436,7 +436,7 @@ async fn what_came_through_a_credential_is_closed_to_anonymous_callers() {
     propose(options(false)).await;
     is_closed().await;
 
-    // A longer rule, the end of the rule, and another in its place open nothing.
+    // The image stays private after adding a more specific rule, deleting the rule, or replacing it.
     for (prefix, url) in [("team/app", "quay.io"), ("team", "quay.io")] {
         if prefix == "team" {
             propose(Op::DeleteCacheRule { prefix: "team".parse().unwrap() }).await;
@@ -455,7 +455,7 @@ async fn what_came_through_a_credential_is_closed_to_anonymous_callers() {
 }
 
 #[tokio::test]
-async fn page_tokens_are_sealed_for_one_caller_and_operation() {
+async fn page_tokens_are_bound_to_one_caller_and_operation() {
     let world = World::new(true).await;
     for name in ["aa", "bb", "cc"] {
         let input = CreateRepositoryInput { repository_name: name.into(), ..CreateRepositoryInput::default() };
@@ -477,7 +477,7 @@ async fn page_tokens_are_sealed_for_one_caller_and_operation() {
     let own = world.call_as::<DescribeRepositories>(ci.pair(), &page(None)).await.unwrap();
     assert_eq!(own.repositories[0].repository_name, "cc");
 
-    // The catalog goes on from what was shown, or from a place that is not told.
+    // The catalog's `last` parameter is either a name that was returned or an opaque token starting with `~`.
     let link = world.get("/v2/_catalog?n=2", &[]).await;
     assert_eq!(link.text(), r#"{"repositories":["aa","bb"]}"#);
     assert_eq!(link.header("link"), "</v2/_catalog?n=2&last=bb>; rel=\"next\"");

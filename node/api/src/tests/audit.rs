@@ -1,4 +1,4 @@
-//! What is noted of callers, and that nothing is that should not.
+//! Tests that the audit log records callers' actions and never their secrets.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -18,7 +18,7 @@ async fn records(world: &World, input: ListAuditRecordsInput) -> Vec<AuditRecord
 }
 
 #[tokio::test]
-async fn changes_denials_and_wrong_keys_are_noted_and_secrets_are_not() {
+async fn changes_denials_and_wrong_keys_are_audited_without_secrets() {
     let world = World::new(false).await;
     let robot = CreateRobotInput { robot_name: "ci".into(), ..CreateRobotInput::default() };
     let made = world.call::<CreateRobot>(&robot).await.unwrap().access_key;
@@ -39,7 +39,7 @@ async fn changes_denials_and_wrong_keys_are_noted_and_secrets_are_not() {
 
     let all = records(&world, ListAuditRecordsInput::default()).await;
     assert!(all.iter().all(|record| record.source_ip.as_deref() == Some("127.0.0.1") && record.request_id.is_some()));
-    let told = |record: &AuditRecord| {
+    let summarize = |record: &AuditRecord| {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         (record.outcome.clone(), text(&record.access_key_id), text(&record.action), text(&record.resource))
     };
@@ -47,7 +47,7 @@ async fn changes_denials_and_wrong_keys_are_noted_and_secrets_are_not() {
         (outcome.to_owned(), key.to_owned(), action.to_owned(), resource.to_owned())
     };
     assert_eq!(
-        all.iter().map(told).collect::<Vec<_>>(),
+        all.iter().map(summarize).collect::<Vec<_>>(),
         [
             row("DONE", KEY_ID, "flotilla:PutEventRule", "event-rule/ops"),
             row("WRONG_KEY", key.0, "", ""),
@@ -76,7 +76,7 @@ async fn changes_denials_and_wrong_keys_are_noted_and_secrets_are_not() {
 }
 
 #[tokio::test]
-async fn pages_go_on_by_their_token_and_a_robot_sees_none() {
+async fn audit_records_are_paginated_and_denied_to_robots() {
     let world = World::new(false).await;
     let robot = |name: &str| CreateRobotInput { robot_name: name.into(), ..CreateRobotInput::default() };
     let made = world.call::<CreateRobot>(&robot("a")).await.unwrap().access_key;

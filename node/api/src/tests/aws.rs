@@ -15,32 +15,32 @@ use super::{
 };
 use crate::http::test_client::send;
 
-fn named<T: Default>(fill: impl FnOnce(&mut T)) -> T {
+fn default_with<T: Default>(fill: impl FnOnce(&mut T)) -> T {
     let mut input = T::default();
     fill(&mut input);
     input
 }
 
 fn rule(prefix: &str, upstream: &str) -> CreatePullThroughCacheRuleInput {
-    named(|input: &mut CreatePullThroughCacheRuleInput| {
+    default_with(|input: &mut CreatePullThroughCacheRuleInput| {
         input.ecr_repository_prefix = prefix.into();
         input.upstream_registry_url = upstream.into();
     })
 }
 
-/// The code of a call that must fail.
-async fn code<O: Operation>(world: &World, input: &O::Input) -> String {
+/// Makes a call that is expected to fail and returns its error code, or `"success"`.
+async fn error_code<O: Operation>(world: &World, input: &O::Input) -> String {
     world.call::<O>(input).await.err().map_or_else(|| "success".to_owned(), |failure| failure.code)
 }
 
 #[tokio::test]
-async fn a_rule_lives_from_create_to_delete() {
+async fn a_cache_rule_is_created_listed_updated_and_deleted() {
     let world = World::new(false).await;
     let created = world.call::<CreatePullThroughCacheRule>(&rule("hub", "registry-1.docker.io")).await.unwrap();
     assert_eq!((created.registry_id.as_str(), created.upstream_registry.as_deref()), (ACCOUNT, Some("docker-hub")));
     assert_eq!(created.upstream_repository_prefix, None);
     for prefix in ["hub", "hub/"] {
-        let again = code::<CreatePullThroughCacheRule>(&world, &rule(prefix, "quay.io")).await;
+        let again = error_code::<CreatePullThroughCacheRule>(&world, &rule(prefix, "quay.io")).await;
         assert_eq!(again, "PullThroughCacheRuleAlreadyExistsException");
     }
     let failure = world.call::<CreatePullThroughCacheRule>(&rule("evil", "evil.example")).await.unwrap_err();
@@ -59,12 +59,12 @@ async fn a_rule_lives_from_create_to_delete() {
     let second = world.call::<DescribePullThroughCacheRules>(&page(first.next_token.clone())).await.unwrap();
     assert_eq!(second.pull_through_cache_rules[0].ecr_repository_prefix, "quay");
     assert_eq!(second.next_token, None);
-    let garbage = code::<DescribePullThroughCacheRules>(&world, &page(Some("TOK1".into()))).await;
+    let garbage = error_code::<DescribePullThroughCacheRules>(&world, &page(Some("TOK1".into()))).await;
     assert_eq!(garbage, "InvalidParameterException");
     let other = DescribeRepositoriesInput { next_token: first.next_token, ..Default::default() };
-    assert_eq!(code::<DescribeRepositories>(&world, &other).await, "InvalidParameterException");
+    assert_eq!(error_code::<DescribeRepositories>(&world, &other).await, "InvalidParameterException");
 
-    let update = named(|i: &mut UpdatePullThroughCacheRuleInput| i.ecr_repository_prefix = "hub".into());
+    let update = default_with(|i: &mut UpdatePullThroughCacheRuleInput| i.ecr_repository_prefix = "hub".into());
     assert_eq!(world.call::<UpdatePullThroughCacheRule>(&update).await.unwrap().ecr_repository_prefix, "hub");
     let options = PutCacheRuleOptionsInput {
         ecr_repository_prefix: "hub".into(),
@@ -74,15 +74,15 @@ async fn a_rule_lives_from_create_to_delete() {
     assert_eq!((set.revalidate_after_seconds, set.mirror), (Some(60), true));
 
     let mut create = CreateCacheRuleInput {
-        rule: named(|i: &mut CreatePullThroughCacheRuleInput| {
+        rule: default_with(|i: &mut CreatePullThroughCacheRuleInput| {
             i.ecr_repository_prefix = "filtered".into();
             i.upstream_registry_url = "ghcr.io".into();
         }),
         options: OptionsToSet { deny: Some(vec!["UPPER".into()]), ..Default::default() },
     };
-    assert_eq!(code::<CreateCacheRule>(&world, &create).await, "InvalidParameterException");
-    let gone = named(|i: &mut DeletePullThroughCacheRuleInput| i.ecr_repository_prefix = "filtered".into());
-    assert_eq!(code::<DeletePullThroughCacheRule>(&world, &gone).await, "PullThroughCacheRuleNotFoundException");
+    assert_eq!(error_code::<CreateCacheRule>(&world, &create).await, "InvalidParameterException");
+    let gone = default_with(|i: &mut DeletePullThroughCacheRuleInput| i.ecr_repository_prefix = "filtered".into());
+    assert_eq!(error_code::<DeletePullThroughCacheRule>(&world, &gone).await, "PullThroughCacheRuleNotFoundException");
     create.options = OptionsToSet { deny: Some(vec!["secret/*".into()]), max_bytes: Some(300), ..Default::default() };
     assert_eq!(world.call::<CreateCacheRule>(&create).await.unwrap().upstream_registry_url, "ghcr.io");
     let prefixes = Some(vec!["filtered".to_owned()]);
@@ -94,14 +94,17 @@ async fn a_rule_lives_from_create_to_delete() {
     assert!(notes.iter().any(|note| note.contains("filters")), "{notes:?}");
     world.call::<DeletePullThroughCacheRule>(&gone).await.unwrap();
 
-    let delete = named(|i: &mut DeletePullThroughCacheRuleInput| i.ecr_repository_prefix = "hub".into());
+    let delete = default_with(|i: &mut DeletePullThroughCacheRuleInput| i.ecr_repository_prefix = "hub".into());
     let deleted = world.call::<DeletePullThroughCacheRule>(&delete).await.unwrap();
     assert_eq!(deleted.upstream_registry_url, "registry-1.docker.io");
-    assert_eq!(code::<DeletePullThroughCacheRule>(&world, &delete).await, "PullThroughCacheRuleNotFoundException");
+    assert_eq!(
+        error_code::<DeletePullThroughCacheRule>(&world, &delete).await,
+        "PullThroughCacheRuleNotFoundException"
+    );
 }
 
 #[tokio::test]
-async fn options_that_are_set_at_once_all_count() {
+async fn concurrent_option_updates_all_take_effect() {
     let world = World::new(false).await;
     let set = async |options| {
         let input = PutCacheRuleOptionsInput { ecr_repository_prefix: "quay".into(), options };
@@ -114,7 +117,7 @@ async fn options_that_are_set_at_once_all_count() {
         set(OptionsToSet { allow: globs("a/*"), ..Default::default() }),
         set(OptionsToSet { deny: globs("b/*"), ..Default::default() }),
     );
-    // A call with the mark of a client's retries, of more than one thing.
+    // Send a call that sets several options twice with the same invocation id, as an SDK does when it retries.
     let body = br#"{"ecrRepositoryPrefix": "quay", "revalidateAfterSeconds": 60, "deny": ["c/*"]}"#;
     for _ in 0..2 {
         let extra = [("amz-sdk-invocation-id", "one")];
@@ -128,9 +131,9 @@ async fn options_that_are_set_at_once_all_count() {
 }
 
 #[tokio::test]
-async fn validation_asks_the_upstream_and_a_bad_outcome_is_no_error() {
+async fn rule_validation_reports_a_failing_upstream_as_invalid() {
     let world = World::new(false).await;
-    let input = named(|i: &mut ValidatePullThroughCacheRuleInput| i.ecr_repository_prefix = "quay".into());
+    let input = default_with(|i: &mut ValidatePullThroughCacheRuleInput| i.ecr_repository_prefix = "quay".into());
     world.upstream.fail();
     let validated = world.call::<ValidatePullThroughCacheRule>(&input).await.unwrap();
     assert_eq!((validated.is_valid, validated.failure.is_some()), (false, true));
@@ -138,9 +141,9 @@ async fn validation_asks_the_upstream_and_a_bad_outcome_is_no_error() {
 }
 
 #[tokio::test]
-async fn templates_shape_what_a_pull_creates() {
+async fn templates_apply_to_repositories_created_by_a_pull() {
     let world = World::new(true).await;
-    let create = named(|i: &mut CreateRepositoryCreationTemplateInput| {
+    let create = default_with(|i: &mut CreateRepositoryCreationTemplateInput| {
         i.prefix = "quay/team".into();
         i.description = Some("of the team".into());
         i.applied_for = Some(vec!["PULL_THROUGH_CACHE".into(), "PULL_THROUGH_CACHE".into()]);
@@ -151,7 +154,7 @@ async fn templates_shape_what_a_pull_creates() {
     let template = created.repository_creation_template;
     assert_eq!((created.registry_id.as_str(), template.applied_for.len()), (ACCOUNT, 1));
     assert!(template.created_at > 0.0);
-    assert_eq!(code::<CreateRepositoryCreationTemplate>(&world, &create).await, "TemplateAlreadyExistsException");
+    assert_eq!(error_code::<CreateRepositoryCreationTemplate>(&world, &create).await, "TemplateAlreadyExistsException");
 
     world.upstream.put_image("team/app", "v1", b"layer");
     assert_eq!(world.get("/v2/quay/team/app/manifests/v1", &[]).await.status, 200);
@@ -161,8 +164,8 @@ async fn templates_shape_what_a_pull_creates() {
     let mut bad = create.clone();
     bad.prefix = "other".into();
     bad.lifecycle_policy = Some("{}".into());
-    assert_eq!(code::<CreateRepositoryCreationTemplate>(&world, &bad).await, "InvalidParameterException");
-    let update = named(|i: &mut UpdateRepositoryCreationTemplateInput| {
+    assert_eq!(error_code::<CreateRepositoryCreationTemplate>(&world, &bad).await, "InvalidParameterException");
+    let update = default_with(|i: &mut UpdateRepositoryCreationTemplateInput| {
         i.prefix = "quay/team".into();
         i.description = Some(String::new());
         i.image_tag_mutability = Some("MUTABLE".into());
@@ -175,17 +178,17 @@ async fn templates_shape_what_a_pull_creates() {
     assert!(described.repository_creation_templates.is_empty());
     let delete = DeleteRepositoryCreationTemplateInput { prefix: "quay/team".into() };
     world.call::<DeleteRepositoryCreationTemplate>(&delete).await.unwrap();
-    assert_eq!(code::<DeleteRepositoryCreationTemplate>(&world, &delete).await, "TemplateNotFoundException");
+    assert_eq!(error_code::<DeleteRepositoryCreationTemplate>(&world, &delete).await, "TemplateNotFoundException");
 }
 
 #[tokio::test]
 async fn repositories_carry_the_callers_region_and_our_host() {
     let world = World::new(false).await;
-    let create = named(|i: &mut CreateRepositoryInput| i.repository_name = "team/app".into());
+    let create = default_with(|i: &mut CreateRepositoryInput| i.repository_name = "team/app".into());
     let repository = world.call::<CreateRepository>(&create).await.unwrap().repository;
     assert_eq!(repository.repository_arn, format!("arn:aws:ecr:us-west-2:{ACCOUNT}:repository/team/app"));
     assert_eq!(repository.repository_uri, format!("{}/team/app", world.to));
-    assert_eq!(code::<CreateRepository>(&world, &create).await, "RepositoryAlreadyExistsException");
+    assert_eq!(error_code::<CreateRepository>(&world, &create).await, "RepositoryAlreadyExistsException");
 
     let tag = |key: &str| Tag { key: key.into(), value: "v".into() };
     let arn = repository.repository_arn.replace("us-west-2", "anywhere-1");
@@ -197,11 +200,11 @@ async fn repositories_carry_the_callers_region_and_our_host() {
     assert_eq!(world.call::<ListTagsForResource>(&list).await.unwrap().tags, [tag("b")]);
     let many: Vec<Tag> = (0..50).map(|i| tag(&format!("k{i}"))).collect();
     let many = TagResourceInput { resource_arn: arn.clone(), tags: Some(many) };
-    assert_eq!(code::<TagResource>(&world, &many).await, "TooManyTagsException");
+    assert_eq!(error_code::<TagResource>(&world, &many).await, "TooManyTagsException");
     let foreign = ListTagsForResourceInput { resource_arn: arn.replace(ACCOUNT, "000000000001") };
-    assert_eq!(code::<ListTagsForResource>(&world, &foreign).await, "RepositoryNotFoundException");
+    assert_eq!(error_code::<ListTagsForResource>(&world, &foreign).await, "RepositoryNotFoundException");
 
-    let put = named(|i: &mut PutImageTagMutabilityInput| {
+    let put = default_with(|i: &mut PutImageTagMutabilityInput| {
         i.repository_name = "team/app".into();
         i.image_tag_mutability = "IMMUTABLE".into();
     });
@@ -213,9 +216,9 @@ async fn repositories_carry_the_callers_region_and_our_host() {
     let failure = world.call::<DescribeRepositories>(&unknown).await.unwrap_err();
     let text = format!("The repository with name 'zz/zz' does not exist in the registry with id '{ACCOUNT}'");
     assert_eq!((failure.code.as_str(), failure.message), ("RepositoryNotFoundException", text));
-    let delete = named(|i: &mut DeleteRepositoryInput| i.repository_name = "team/app".into());
+    let delete = default_with(|i: &mut DeleteRepositoryInput| i.repository_name = "team/app".into());
     world.call::<DeleteRepository>(&delete).await.unwrap();
-    assert_eq!(code::<DeleteRepository>(&world, &delete).await, "RepositoryNotFoundException");
+    assert_eq!(error_code::<DeleteRepository>(&world, &delete).await, "RepositoryNotFoundException");
 }
 
 #[tokio::test]
@@ -294,8 +297,8 @@ async fn images_are_listed_described_fetched_and_deleted() {
     assert_eq!(codes, ["InvalidImageDigest", "ImageNotFound"]);
     let left = world.call::<DescribeImages>(&describe(None)).await.unwrap().image_details;
     assert_eq!(left.len(), 1);
-    let keep = named(|i: &mut DeleteRepositoryInput| i.repository_name = repository());
-    assert_eq!(code::<DeleteRepository>(&world, &keep).await, "RepositoryNotEmptyException");
+    let keep = default_with(|i: &mut DeleteRepositoryInput| i.repository_name = repository());
+    assert_eq!(error_code::<DeleteRepository>(&world, &keep).await, "RepositoryNotEmptyException");
 }
 
 #[tokio::test]
@@ -315,7 +318,7 @@ async fn a_reply_with_manifests_is_bounded() {
 }
 
 #[tokio::test]
-async fn our_own_operations_tell_status_and_refresh() {
+async fn status_refresh_reference_check_and_account_settings_work() {
     let world = World::new(true).await;
     let (old, _) = world.upstream.put_image("x/y", "latest", b"old");
     world.get("/v2/quay/x/y/manifests/latest", &[]).await;
@@ -351,7 +354,7 @@ async fn our_own_operations_tell_status_and_refresh() {
 }
 
 #[tokio::test]
-async fn sts_is_spoken_in_query_and_xml() {
+async fn sts_uses_the_query_protocol_and_xml() {
     let world = World::new(false).await;
     let form = [("content-type", "application/x-www-form-urlencoded; charset=utf-8")];
     let body = b"Action=GetCallerIdentity&Version=2011-06-15";
@@ -395,9 +398,9 @@ async fn a_signature_is_checked_before_anything_else() {
 }
 
 #[tokio::test]
-async fn a_retry_of_one_call_has_the_same_success() {
+async fn a_retried_call_returns_the_original_result() {
     let world = World::new(false).await;
-    let create = named(|i: &mut CreateRepositoryInput| i.repository_name = "team/app".into());
+    let create = default_with(|i: &mut CreateRepositoryInput| i.repository_name = "team/app".into());
     let body = json::encode(&create);
     let attempt = |id: &'static str| {
         let body = body.clone();

@@ -1,4 +1,4 @@
-//! What a backup is made of: one moment of the state, every blob by its digest, the keys under a passphrase.
+//! Tests of the calls that a backup uses: a state snapshot, blobs by digest, and keys encrypted with a passphrase.
 
 use flotilla_aws::{
     flotilla::{
@@ -11,7 +11,7 @@ use flotilla_base::Secret;
 use flotilla_consensus::StateRows;
 use flotilla_oci::Digest;
 use flotilla_service::ACCESS_KEY_PURPOSE;
-use flotilla_state::KnownRow;
+use flotilla_state::BackupRow;
 use flotilla_storage::ExportedKeys;
 use serde_json::json;
 
@@ -22,7 +22,7 @@ use super::{
 
 const PASSPHRASE: &str = "correct horse";
 
-/// Its bytes, as many calls as that takes.
+/// Reads the backup's state snapshot part by part and returns its bytes.
 async fn state(world: &World, backup_id: &str, size_in_bytes: u64) -> Vec<u8> {
     let mut state = Vec::new();
     loop {
@@ -37,9 +37,9 @@ async fn state(world: &World, backup_id: &str, size_in_bytes: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn the_state_of_one_moment_its_blobs_and_the_keys_are_read_in_parts() {
+async fn a_backup_exports_a_state_snapshot_blobs_and_encrypted_keys() {
     let world = World::for_pushes().await;
-    // Longer than a part.
+    // The layer is larger than one part of a read.
     let layer = vec![7; 5 << 19];
     for blob in [&b"{}"[..], &layer] {
         world.push_blob("own/app", blob).await;
@@ -58,8 +58,8 @@ async fn the_state_of_one_moment_its_blobs_and_the_keys_are_read_in_parts() {
     let mut blobs: Vec<Digest> = Vec::new();
     while let Some(page) = rows.page().unwrap() {
         for (table, key, row) in page {
-            if let KnownRow::Blob(digest, record) = KnownRow::read(table, &key, &row).unwrap() {
-                assert!(record.is_promised() && record.is_held());
+            if let BackupRow::Blob(digest, record) = BackupRow::read(table, &key, &row).unwrap() {
+                assert!(record.is_durable() && record.is_referenced());
                 blobs.push(digest);
             }
         }
@@ -70,10 +70,10 @@ async fn the_state_of_one_moment_its_blobs_and_the_keys_are_read_in_parts() {
 
     let keys = made.keys.unwrap().0;
     let passphrase = |text: &str| Secret::from(text.to_owned());
-    assert!(ExportedKeys::open_wrapped(&keys, &passphrase("another passphrase")).is_none());
-    let keys = ExportedKeys::open_wrapped(&keys, &passphrase(PASSPHRASE)).unwrap();
+    assert!(ExportedKeys::from_wrapped(&keys, &passphrase("another passphrase")).is_none());
+    let keys = ExportedKeys::from_wrapped(&keys, &passphrase(PASSPHRASE)).unwrap();
     let root = world.consensus.view().load().tables().access_key(KEY_ID).unwrap().unwrap();
-    assert!(keys.open(ACCESS_KEY_PURPOSE, &root.secret));
+    assert!(keys.can_decrypt(ACCESS_KEY_PURPOSE, &root.secret));
 
     let read = async |digest: String, first_byte| {
         let input = ReadBackupBlobInput { layer_digest: digest, first_byte };
@@ -88,7 +88,7 @@ async fn the_state_of_one_moment_its_blobs_and_the_keys_are_read_in_parts() {
 }
 
 #[tokio::test]
-async fn it_is_nobodys_business_and_is_noted() {
+async fn backups_are_denied_to_robots_and_audited() {
     let world = World::new(true).await;
     let robot = CreateRobotInput { robot_name: "ci".into(), ..CreateRobotInput::default() };
     let robot = world.call::<CreateRobot>(&robot).await.unwrap().access_key;
@@ -110,9 +110,9 @@ async fn it_is_nobodys_business_and_is_noted() {
     let input = CreateBackupInput { passphrase: Some(Sensitive(PASSPHRASE.into())) };
     world.call::<CreateBackup>(&input).await.unwrap();
     let input = ListAuditRecordsInput { resource: Some("backup".into()), ..ListAuditRecordsInput::default() };
-    let noted = world.call::<ListAuditRecords>(&input).await.unwrap().audit_records;
-    let noted: Vec<_> = noted.into_iter().filter_map(|record| record.resource).collect();
-    assert_eq!(noted, ["backup/with-keys", "backup"]);
+    let audited = world.call::<ListAuditRecords>(&input).await.unwrap().audit_records;
+    let audited: Vec<_> = audited.into_iter().filter_map(|record| record.resource).collect();
+    assert_eq!(audited, ["backup/with-keys", "backup"]);
     for file in std::fs::read_dir(world.dir().join("audit")).unwrap().map(Result::unwrap) {
         let text = std::fs::read_to_string(file.path()).unwrap();
         assert!(!text.contains(PASSPHRASE) && !text.contains(SECRET));

@@ -1,4 +1,4 @@
-//! Blocked images, as clients of every door meet them.
+//! Tests of blocked images through the OCI and AWS APIs.
 
 use flotilla_aws::{
     ecr::{
@@ -19,7 +19,7 @@ use super::{
 };
 
 #[tokio::test]
-async fn a_blocked_image_is_denied_at_every_door_until_it_is_let_go() {
+async fn a_blocked_image_is_denied_by_every_api_until_it_is_unblocked() {
     let world = World::for_pushes().await;
     let image = manifest(&[b"{}", b"layer"], json!({}));
     let digest = sha256(&image);
@@ -89,17 +89,17 @@ async fn a_blocked_image_is_denied_at_every_door_until_it_is_let_go() {
     assert_eq!(world.call::<UnblockImage>(&unblock).await.unwrap_err().code, "ResourceNotFoundException");
 
     let events = world.call::<ListEvents>(&ListEventsInput::default()).await.unwrap().events;
-    let told = events.iter().filter(|event| event.event["detail-type"] == "Flotilla Image Block");
-    let told: Vec<_> = told.map(|event| event.event["detail"]["action-type"].clone()).collect();
-    assert_eq!(told, ["BLOCK", "UNBLOCK"]);
-    let noted = world.call::<ListAuditRecords>(&ListAuditRecordsInput::default()).await.unwrap().audit_records;
-    let noted = noted.iter().filter(|record| record.access_key_id.as_deref() == Some(KEY_ID));
-    let noted: Vec<_> = noted.filter_map(|record| record.action.as_deref()).take(2).collect();
-    assert_eq!(noted, ["flotilla:UnblockImage", "flotilla:BlockImage"]);
+    let block_events = events.iter().filter(|event| event.event["detail-type"] == "Flotilla Image Block");
+    let block_events: Vec<_> = block_events.map(|event| event.event["detail"]["action-type"].clone()).collect();
+    assert_eq!(block_events, ["BLOCK", "UNBLOCK"]);
+    let audited = world.call::<ListAuditRecords>(&ListAuditRecordsInput::default()).await.unwrap().audit_records;
+    let audited = audited.iter().filter(|record| record.access_key_id.as_deref() == Some(KEY_ID));
+    let audited: Vec<_> = audited.filter_map(|record| record.action.as_deref()).take(2).collect();
+    assert_eq!(audited, ["flotilla:UnblockImage", "flotilla:BlockImage"]);
 }
 
 #[tokio::test]
-async fn a_tag_and_a_repository_are_blocked_by_who_may() {
+async fn tags_and_repositories_can_be_blocked_but_not_by_robots() {
     let world = World::for_pushes().await;
     world.push_blob("own/app", b"{}").await;
     let image = |n: u32| manifest(&[b"{}"], json!({ "annotations": { "n": n.to_string() } }));

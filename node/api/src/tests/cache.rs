@@ -1,4 +1,4 @@
-//! Images fetched before they are pulled, what a node holds of them, and its eviction.
+//! Tests of cache warming, cache statistics and eviction.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::{
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// As `flotilla cache warm` does it.
+/// Calls `WarmImage` until the image is cached, as `flotilla cache warm` does.
 async fn warm(world: &World, image: &str, platforms: &[&str]) -> Result<WarmImageOutput, AwsFailure> {
     let platforms = platforms.iter().map(|platform| (*platform).to_owned()).collect();
     let input = WarmImageInput { image: image.into(), platforms, all_nodes: true };
@@ -33,15 +33,15 @@ async fn warm(world: &World, image: &str, platforms: &[&str]) -> Result<WarmImag
     tokio::time::timeout(DEADLINE, warmed).await.expect("the image to be held")
 }
 
-fn everything() -> EvictCacheInput {
+fn evict_all_input() -> EvictCacheInput {
     EvictCacheInput { node: "n1".into(), ecr_repository_prefix: Some("quay".into()), ..Default::default() }
 }
 
-/// Has all go that came through the rule. What came just now stays for some seconds.
+/// Evicts every blob of the rule `quay`. Retries because new blobs are protected from eviction for a few seconds.
 async fn evict(world: &World) {
     let evicted = async {
         loop {
-            let output = world.call::<EvictCache>(&everything()).await.unwrap();
+            let output = world.call::<EvictCache>(&evict_all_input()).await.unwrap();
             assert_eq!(output.end, EvictionEnd::Reached);
             let cache = world.call::<DescribeCache>(&DescribeCacheInput::default()).await.unwrap();
             if cache.nodes[0].replicas.blobs == 0 {
@@ -54,7 +54,7 @@ async fn evict(world: &World) {
 }
 
 #[tokio::test]
-async fn a_warm_image_is_held_counted_evicted_and_fetched_again() {
+async fn a_warmed_image_is_cached_counted_evicted_and_fetched_again() {
     let world = World::new(false).await;
     let layer = vec![7; 100_000];
     let (digest, _) = world.upstream.put_image("a/b", "v1", &layer);
@@ -66,7 +66,7 @@ async fn a_warm_image_is_held_counted_evicted_and_fetched_again() {
     let holds = async |blobs| {
         let node = world.call::<DescribeCache>(&DescribeCacheInput { by_rule: true }).await.unwrap().nodes.remove(0);
         assert_eq!((node.node_name.as_str(), node.pushed.blobs, node.edge_copies.blobs), ("n1", 0, 0));
-        // Links follow their blobs.
+        // A blob's link is recorded after the blob, so the rule's count may lag behind.
         assert!(
             node.rules[0].held.blobs <= node.replicas.blobs && node.rules[0].max_bytes == Some(1 << 30),
             "{node:?}"
@@ -81,17 +81,17 @@ async fn a_warm_image_is_held_counted_evicted_and_fetched_again() {
     assert!(holds(0).await);
     assert_eq!(world.pull(&layer_path, &[]).await.body, layer, "the next pull fetches it again");
 
-    let other = EvictCacheInput { ecr_repository_prefix: Some("other".into()), ..everything() };
+    let other = EvictCacheInput { ecr_repository_prefix: Some("other".into()), ..evict_all_input() };
     assert_eq!(world.call::<EvictCache>(&other).await.unwrap_err().code, "PullThroughCacheRuleNotFoundException");
-    let nobody = EvictCacheInput { node: "n9".into(), ..everything() };
+    let nobody = EvictCacheInput { node: "n9".into(), ..evict_all_input() };
     assert_eq!(world.call::<EvictCache>(&nobody).await.unwrap_err().code, "ResourceNotFoundException");
-    let both = EvictCacheInput { to_percent: Some(1), bytes: Some(1), ..everything() };
+    let both = EvictCacheInput { to_percent: Some(1), bytes: Some(1), ..evict_all_input() };
     assert_eq!(world.call::<EvictCache>(&both).await.unwrap_err().code, "InvalidParameterException");
 }
 
-/// As somebody pushes whose image begins with a cached one: clients do not send layers that the repository says it has.
+/// Simulates pushing an image built on a cached one. Clients skip layers that the repository reports as present.
 #[tokio::test]
-async fn what_was_evicted_comes_again_for_a_push_that_counts_on_it() {
+async fn an_evicted_layer_is_fetched_again_for_a_push_that_references_it() {
     let world = World::for_pushes().await;
     let options = OptionsToSet { allow_push: Some(true), ..OptionsToSet::default() };
     let input = PutCacheRuleOptionsInput { ecr_repository_prefix: "quay".into(), options };
@@ -111,7 +111,7 @@ async fn what_was_evicted_comes_again_for_a_push_that_counts_on_it() {
 }
 
 #[tokio::test]
-async fn a_status_names_what_has_the_most_content_when_it_is_asked_to() {
+async fn status_lists_the_largest_repositories_and_rules_on_request() {
     let world = World::for_pushes().await;
     let options = OptionsToSet { allow_push: Some(true), ..OptionsToSet::default() };
     let input = PutCacheRuleOptionsInput { ecr_repository_prefix: "quay".into(), options };
@@ -130,7 +130,7 @@ async fn a_status_names_what_has_the_most_content_when_it_is_asked_to() {
 }
 
 #[tokio::test]
-async fn of_an_index_only_the_wanted_platforms_come() {
+async fn warming_an_index_fetches_only_the_requested_platforms() {
     let world = World::new(false).await;
     let (amd, arm) = (vec![1; 3_000], vec![2; 50_000]);
     let child = |tag: &str, layer: &[u8], architecture: &str| {

@@ -1,6 +1,6 @@
-//! The cluster's own operations, on a cluster of one: the doors are the same for more.
+//! Tests of the cluster administration operations. One node is enough, because the API is the same for larger clusters.
 
-use flotilla_admin::{EnrolAnswer, EnrolRequest, JoinAsk};
+use flotilla_admin::{EnrolAnswer, EnrolRequest, JoinParams};
 use flotilla_aws::{
     ecr::{CreateRepository, CreateRepositoryInput, GetAuthorizationToken, GetAuthorizationTokenInput},
     flotilla::{
@@ -18,7 +18,7 @@ use flotilla_aws::{
     secretsmanager::{CreateSecret, CreateSecretInput, GetSecretValue, GetSecretValueInput, Sensitive},
 };
 use flotilla_base::NodeId;
-use flotilla_peer::{Enrol, NodeKey, Proven, fingerprint};
+use flotilla_peer::{Enrol, NodeKey, ProvenIdentity, fingerprint};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_state::{CLUSTER_VERSION, Op};
 use serde_json::json;
@@ -28,7 +28,7 @@ use super::{push::manifest, world::World};
 const ID: &str = "0000000000000007";
 
 #[tokio::test]
-async fn a_node_alone_shows_itself_with_its_own_word() {
+async fn a_single_node_lists_itself_as_leader_with_its_report() {
     let world = World::new(false).await;
     let nodes = world.call::<ListNodes>(&ListNodesInput::default()).await.unwrap().nodes;
     let [node] = nodes.as_slice() else { panic!("{nodes:?}") };
@@ -46,7 +46,7 @@ async fn a_node_alone_shows_itself_with_its_own_word() {
 }
 
 #[tokio::test]
-async fn nodes_are_named_by_name_or_id_and_unknown_ones_are_said() {
+async fn nodes_are_found_by_name_or_id_and_unknown_ones_are_rejected() {
     let world = World::new(false).await;
     let weight = |node: &str, weight| ReweightNodeInput { node: node.into(), weight: Some(weight) };
     for (node, w) in [("n1", 3), (ID, 2)] {
@@ -61,7 +61,7 @@ async fn nodes_are_named_by_name_or_id_and_unknown_ones_are_said() {
 }
 
 #[tokio::test]
-async fn maintenance_has_an_end() {
+async fn maintenance_has_a_deadline_and_can_be_ended_early() {
     let world = World::new(false).await;
     let input = |for_seconds| SetMaintenanceInput { node: "n1".into(), for_seconds };
     let begun = world.call::<SetMaintenance>(&input(Some(1800))).await.unwrap().node;
@@ -74,7 +74,7 @@ async fn maintenance_has_an_end() {
 }
 
 #[tokio::test]
-async fn the_last_node_neither_drains_nor_goes() {
+async fn the_last_node_cannot_be_drained_or_removed() {
     let world = World::new(false).await;
     let failure = world.call::<DrainNode>(&DrainNodeInput { node: "n1".into() }).await.unwrap_err();
     assert_eq!((failure.status, failure.code.as_str()), (400, "ConflictException"), "{failure:?}");
@@ -89,7 +89,7 @@ async fn the_last_node_neither_drains_nor_goes() {
 }
 
 #[tokio::test]
-async fn levels_are_shown_and_raised_no_further_than_all_speak() {
+async fn finalizing_an_upgrade_at_the_highest_level_changes_nothing() {
     let world = World::new(false).await;
     let status = world.call::<GetUpgradeStatus>(&GetUpgradeStatusInput {}).await.unwrap();
     let level = u64::from(CLUSTER_VERSION);
@@ -100,7 +100,7 @@ async fn levels_are_shown_and_raised_no_further_than_all_speak() {
 }
 
 #[tokio::test]
-async fn a_node_alone_is_safe_and_nobody_promotes_it_or_replays_from_afar() {
+async fn a_single_node_is_safe_and_promotion_and_replay_require_the_admin_socket() {
     let world = World::new(false).await;
     let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
     assert!(status.has_leader && status.complete, "{status:?}");
@@ -122,7 +122,7 @@ async fn a_node_alone_is_safe_and_nobody_promotes_it_or_replays_from_afar() {
 }
 
 #[tokio::test]
-async fn nothing_of_the_cluster_is_a_robots_business() {
+async fn cluster_operations_are_denied_to_robots() {
     let world = World::new(true).await;
     let input = CreateRobotInput { robot_name: "ci".into(), ..CreateRobotInput::default() };
     let made = world.call::<CreateRobot>(&input).await.unwrap().access_key;
@@ -158,7 +158,7 @@ async fn nothing_of_the_cluster_is_a_robots_business() {
 }
 
 #[tokio::test]
-async fn without_a_peer_port_there_is_nothing_to_join() {
+async fn join_tokens_require_a_peer_port() {
     let world = World::new(false).await;
     let failure = world.call::<CreateJoinToken>(&CreateJoinTokenInput::default()).await.unwrap_err();
     assert_eq!(failure.code, "ConflictException");
@@ -168,9 +168,9 @@ async fn without_a_peer_port_there_is_nothing_to_join() {
     assert_eq!(failure.code, "ResourceNotFoundException");
 }
 
-/// As a node does that was given a peer port.
+/// Creates the cluster's certificate authority and certifies this node, as a node with a peer port does at startup.
 async fn found_authority(world: &World) {
-    world.admin.authorities.found().await.unwrap();
+    world.admin.authorities.create_first().await.unwrap();
     let node = world.admin.cluster.node().node;
     let (peer_addresses, http_addresses) = (vec!["n1.example:7000".to_owned()], Vec::new());
     let announce = Op::Announce { node, peer_addresses, http_addresses, speaks: CLUSTER_VERSION };
@@ -180,7 +180,7 @@ async fn found_authority(world: &World) {
 }
 
 #[tokio::test]
-async fn the_end_of_a_nodes_certificate_can_be_watched() {
+async fn peer_certificate_expiry_is_exported_as_a_metric() {
     let world = World::new(false).await;
     let shown = async || {
         let metrics = world.get("/metrics", &[]).await;
@@ -196,14 +196,14 @@ async fn the_end_of_a_nodes_certificate_can_be_watched() {
     assert_eq!(shown().await, Some(ends_at.0 / 1000));
 }
 
-/// What a new node asks, and how it is answered.
+/// Sends a join request as a new node and returns the response.
 async fn join(world: &World, key: &NodeKey, name: &str, node: u64, token: &JoinTokenText) -> EnrolAnswer {
     join_for(world, key, name, node, token, false).await
 }
 
-/// As [`join`]; `dr`: in a region for disaster recovery.
+/// Like [`join`], but `dr` says whether the new node is in a disaster recovery region.
 async fn join_for(world: &World, key: &NodeKey, name: &str, node: u64, token: &JoinTokenText, dr: bool) -> EnrolAnswer {
-    let ask = JoinAsk {
+    let ask = JoinParams {
         secret: token.secret().expose().to_vec().into(),
         node: NodeId(node),
         name: name.into(),
@@ -217,7 +217,7 @@ async fn join_for(world: &World, key: &NodeKey, name: &str, node: u64, token: &J
         dr,
     };
     let request = EnrolRequest::Join(Box::new(ask)).encode().unwrap();
-    let proven = Proven { node: None, spki: key.pin() };
+    let proven = ProvenIdentity { node: None, spki: key.pin() };
     let answer = world.admin.enrolment.enrol("10.0.0.9:4000".parse().unwrap(), proven, request).await.unwrap();
     EnrolAnswer::decode(&answer).unwrap()
 }
@@ -235,7 +235,7 @@ async fn token(world: &World, approve: bool) -> (JoinTokenText, String) {
 }
 
 #[tokio::test]
-async fn a_token_from_the_api_lets_a_node_in() {
+async fn a_join_token_from_the_api_admits_a_node() {
     let world = World::new(false).await;
     found_authority(&world).await;
     let (text, id) = token(&world, false).await;
@@ -265,7 +265,7 @@ async fn a_token_from_the_api_lets_a_node_in() {
 }
 
 #[tokio::test]
-async fn waiting_nodes_are_let_in_or_sent_away_by_their_fingerprint() {
+async fn join_requests_are_approved_or_refused_by_fingerprint() {
     let world = World::new(false).await;
     found_authority(&world).await;
     let keys = [NodeKey::generate().unwrap(), NodeKey::generate().unwrap()];
@@ -295,7 +295,7 @@ async fn waiting_nodes_are_let_in_or_sent_away_by_their_fingerprint() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_key_ends_tokens_and_leaves_keys_and_secrets_good() {
+async fn rotating_the_cluster_key_revokes_tokens_but_keeps_access_keys_and_secrets() {
     let world = World::new(false).await;
     found_authority(&world).await;
     let secret = CreateSecretInput {
@@ -307,29 +307,30 @@ async fn a_new_cluster_key_ends_tokens_and_leaves_keys_and_secrets_good() {
     let before = login(&world).await;
     assert_eq!(world.get("/v2/", &[&before]).await.status, 200);
     let done = world.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await.unwrap();
-    // Root's key and the secret's value.
+    // Two values were re-encrypted: root's access key and the secret.
     assert_eq!((done.key_id > 1, done.resealed, done.nodes_without.len()), (true, 2, 0));
     assert_eq!(world.get("/v2/", &[&before]).await.status, 401, "sealed under a key that is forgotten");
     assert_eq!(world.get("/v2/", &[&login(&world).await]).await.status, 200);
     let value = GetSecretValueInput { secret_id: "ecr-pullthroughcache/x".into(), ..Default::default() };
     world.call::<GetSecretValue>(&value).await.unwrap();
-    // The old authority's key cannot be opened any more: there is a new one, and the node has to renew.
+    // The old authority's key can no longer be decrypted, so a new authority exists and the node must renew its
+    // certificate.
     let rotated = world.call::<RotateAuthority>(&RotateAuthorityInput {}).await.unwrap();
     assert_eq!((rotated.retired, rotated.nodes_to_renew.as_slice()), (0, ["n1".to_owned()].as_slice()));
     let warnings = world.call::<GetStatus>(&GetStatusInput::default()).await.unwrap().warnings;
     assert_eq!(warnings, ["certificates of an old authority are still in use, by n1"]);
     let key = NodeKey::generate().unwrap();
     let node = world.admin.cluster.node().node;
-    let papers = world.admin.authorities.certify(node, &key.request().unwrap()).await.unwrap();
-    assert_eq!(hex::encode(fingerprint(&papers.authorities[0])), rotated.fingerprint);
+    let credentials = world.admin.authorities.certify(node, &key.request().unwrap()).await.unwrap();
+    assert_eq!(hex::encode(fingerprint(&credentials.authorities[0])), rotated.fingerprint);
     let rotated = world.call::<RotateAuthority>(&RotateAuthorityInput {}).await.unwrap();
     assert_eq!((rotated.retired, rotated.nodes_to_renew.len()), (1, 0));
     assert_eq!(world.consensus.view().load().cluster.trusted().count(), 1);
 }
 
-/// Of its two nodes the second one joined and was never heard of again.
+/// The region has two nodes, but the second one joins and then never responds.
 #[tokio::test]
-async fn a_region_with_one_copy_of_everything_lacks_all_bytes_and_is_not_safe() {
+async fn a_region_with_one_copy_of_each_blob_is_reported_as_behind_and_unsafe() {
     let world = World::for_pushes().await;
     for blob in [&b"{}"[..], b"layer"] {
         world.push_blob("own/app", blob).await;
@@ -348,9 +349,9 @@ async fn a_region_with_one_copy_of_everything_lacks_all_bytes_and_is_not_safe() 
     assert_eq!((region.blobs_behind, region.bytes_behind, region.safe), (2, 7, false), "{region:?}");
 }
 
-/// The region is a node that joined and was never heard of again.
+/// The disaster recovery region consists of one node, which joins and then never responds.
 #[tokio::test]
-async fn changes_that_wait_for_a_region_say_so() {
+async fn fenced_changes_fail_with_an_explanation_while_the_recovery_region_is_silent() {
     let world = World::new(false).await;
     let put = |fence, lease_seconds| PutRecoverySettingsInput {
         fence: Some(fence),

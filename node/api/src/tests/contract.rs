@@ -12,7 +12,7 @@ const INVALID: &str = "InvalidParameterException";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Returns the body of the reply, which may be an error.
-async fn ask(world: &World, target: &str, service: &str, input: &Value, more: &[(&str, &str)]) -> Value {
+async fn call_raw(world: &World, target: &str, service: &str, input: &Value, more: &[(&str, &str)]) -> Value {
     let headers = [&[("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target)], more].concat();
     serde_json::from_slice(&world.post(input.to_string().as_bytes(), SECRET, service, &headers).await.body).unwrap()
 }
@@ -20,7 +20,7 @@ async fn ask(world: &World, target: &str, service: &str, input: &Value, more: &[
 /// Calls an operation of ECR, on [`APP`] unless the input names another repository.
 async fn try_ecr(world: &World, operation: &str, mut input: Value) -> Value {
     input.as_object_mut().unwrap().entry("repositoryName").or_insert(APP.into());
-    ask(world, &format!("AmazonEC2ContainerRegistry_V20150921.{operation}"), "ecr", &input, &[]).await
+    call_raw(world, &format!("AmazonEC2ContainerRegistry_V20150921.{operation}"), "ecr", &input, &[]).await
 }
 
 async fn ecr(world: &World, operation: &str, input: Value) -> Value {
@@ -30,7 +30,7 @@ async fn ecr(world: &World, operation: &str, input: Value) -> Value {
 }
 
 async fn secrets(world: &World, operation: &str, input: Value) -> Value {
-    ask(world, &format!("secretsmanager.{operation}"), "secretsmanager", &input, &[]).await
+    call_raw(world, &format!("secretsmanager.{operation}"), "secretsmanager", &input, &[]).await
 }
 
 #[track_caller]
@@ -66,7 +66,7 @@ async fn the_tag_of_a_child_of_an_index_is_deleted_and_the_child_stays() {
 }
 
 #[tokio::test]
-async fn uploads_end_with_their_repository() {
+async fn deleting_a_repository_invalidates_its_uploads() {
     for is_created_again in [false, true] {
         let world = World::for_pushes().await;
         let mut requests = Vec::new();
@@ -128,7 +128,7 @@ async fn a_rule_takes_only_a_well_formed_secret_of_its_own_account() {
 }
 
 #[tokio::test]
-async fn what_a_request_names_twice_is_described_once() {
+async fn duplicate_ids_in_a_request_are_returned_once() {
     let world = World::for_pushes().await;
     let digest = sha256(push_image(&world, "v1").await.as_bytes());
     let (by_tag, layer) = (json!({"imageTag": "v1"}), sha256(b"v1"));
@@ -199,7 +199,7 @@ async fn a_signed_content_hash_must_be_that_of_the_body() {
     let world = World::new(false).await;
     let with_hash = async |hash: &str| {
         let target = "AmazonEC2ContainerRegistry_V20150921.DescribeRegistry";
-        ask(&world, target, "ecr", &json!({}), &[("x-amz-content-sha256", hash)]).await
+        call_raw(&world, target, "ecr", &json!({}), &[("x-amz-content-sha256", hash)]).await
     };
     assert_eq!(with_hash(&sha256(b"{}")["sha256:".len()..]).await["registryId"], ACCOUNT);
     for wrong in [&sha256(b"other")["sha256:".len()..], "UNSIGNED-PAYLOAD"] {
@@ -208,7 +208,7 @@ async fn a_signed_content_hash_must_be_that_of_the_body() {
 }
 
 #[tokio::test]
-async fn a_layer_is_archived_while_all_its_images_are() {
+async fn a_layer_is_archived_only_while_all_its_images_are_archived() {
     let world = World::for_pushes().await;
     let old = push_image(&world, "old").await;
     push_image(&world, "new").await;
@@ -241,13 +241,13 @@ async fn an_empty_text_removes_the_role_of_a_template() {
 }
 
 #[tokio::test]
-async fn input_outside_the_model_is_refused_with_its_member() {
+async fn invalid_input_is_rejected_and_the_error_names_the_member() {
     let world = World::for_pushes().await;
     let subject = json!({"imageDigest": sha256(push_image(&world, "v1").await.as_bytes())});
     let long_tag = json!({"imageIds": [{"imageTag": "a".repeat(301)}]});
     let replication = |rules: Value| json!({"replicationConfiguration": {"rules": rules}});
     let filters = vec![json!({"filter": "a".repeat(250), "filterType": "PREFIX_MATCH"}); 100];
-    // One byte more than 20 MiB, which takes no more characters than 20 MiB do.
+    // The part decodes to one byte more than 20 MiB, but its base64 text is no longer than that of 20 MiB.
     let part = "A".repeat((20 << 20) / 3 * 4 + 4);
     for (operation, input, names) in [
         ("BatchGetImage", long_tag.clone(), "imageTag"),
@@ -275,7 +275,7 @@ async fn input_outside_the_model_is_refused_with_its_member() {
 }
 
 #[tokio::test]
-async fn a_digest_that_no_content_can_have_gets_the_error_of_its_operation() {
+async fn an_impossible_digest_gets_the_operation_specific_error() {
     let world = World::for_pushes().await;
     let image = push_image(&world, "v1").await;
     let short = "sha256:aa";

@@ -1,4 +1,4 @@
-//! Deleted images, until somebody wants them back.
+//! Tests of listing and restoring deleted images.
 
 use flotilla_aws::{
     ecr::{

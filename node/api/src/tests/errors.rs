@@ -1,5 +1,5 @@
-//! Every error that AWS documents for an operation of ECR: it is what the operation answers when things are so, or it cannot
-//! happen here, and the tables below say why.
+//! Checks every error that AWS documents for an ECR operation. Each error is either provoked by the test or listed in a
+//! table below with the reason why it cannot occur.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,11 @@ use super::{
 
 const MODEL: &str = include_str!("../../../aws/src/ecr/model.json");
 
-/// Of all operations: trouble of ours, and what `InvalidParameterException` says as well.
-const ANYWHERE: [&str; 2] = ["ServerException", "ValidationException"];
+/// Errors that need not be provoked for any operation: internal failures, and `ValidationException`, whose cases
+/// `InvalidParameterException` covers.
+const GENERIC_ERRORS: [&str; 2] = ["ServerException", "ValidationException"];
 
-const NOWHERE: [(&str, &str); 5] = [
+const IMPOSSIBLE_ERRORS: [(&str, &str); 5] = [
     ("BlockedByOrganizationPolicyException", "there are no organizations"),
     ("KmsException", "keys are kept and returned, and seal nothing"),
     ("LayerInaccessibleException", "a layer can be had before an image names it"),
@@ -29,7 +30,7 @@ const NOWHERE: [(&str, &str); 5] = [
     ("UnsupportedImageTypeException", "nothing is scanned"),
 ];
 
-const NOT_OF: [(&str, &str, &str); 15] = [
+const IMPOSSIBLE_FOR_OPERATION: [(&str, &str, &str); 15] = [
     ("BatchGetImage", "LimitExceededException", "told of the image that finds no room"),
     ("BatchGetImage", "UnableToGetUpstreamImageException", "told of the image"),
     ("BatchGetRepositoryScanningConfiguration", "RepositoryNotFoundException", "told of the repository"),
@@ -47,13 +48,14 @@ const NOT_OF: [(&str, &str, &str); 15] = [
     ("UploadLayerPart", "LimitExceededException", "it takes 4,200 parts, which the service's own test counts"),
 ];
 
-/// Members that no operation takes as they are; those that it does not have it ignores.
-fn bad() -> Value {
+/// Returns input that every operation rejects. An operation ignores the members that it does not have.
+fn invalid_input() -> Value {
     json!({ "maxResults": 0, "registryIds": [], "scanType": "NONE" })
 }
 
-/// What every operation asks of a repository and of an image in it, which has no tag `none`.
-fn about(repository: &str) -> Value {
+/// Returns input with every member that operations need to name `repository` and an image in it. The image's tag,
+/// `none`, does not exist.
+fn input_for(repository: &str) -> Value {
     let digest = sha256(b"nothing");
     let statement = r#"{"Effect":"Allow","Principal":"*","Action":"ecr:BatchGetImage"}"#;
     let lifecycle = r#"{"rules":[{"rulePriority":1,"selection":{"tagStatus":"any","countType":"imageCountMoreThan","countNumber":9},"action":{"type":"expire"}}]}"#;
@@ -70,14 +72,14 @@ fn about(repository: &str) -> Value {
     })
 }
 
-struct Calls<'a> {
+struct ErrorRecorder<'a> {
     world: &'a World,
-    /// Operations, and what they refused a call with.
-    met: BTreeSet<(String, String)>,
+    /// The pairs of operation and error code seen so far.
+    seen: BTreeSet<(String, String)>,
 }
 
-impl Calls<'_> {
-    /// The answer; nothing when the call is refused.
+impl ErrorRecorder<'_> {
+    /// Calls an operation and returns its response. On failure, records the error code and returns null.
     async fn call(&mut self, operation: &str, input: Value) -> Value {
         let target = format!("AmazonEC2ContainerRegistry_V20150921.{operation}");
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target.as_str())];
@@ -86,11 +88,11 @@ impl Calls<'_> {
         if reply.status == 200 {
             return answer;
         }
-        self.met.insert((operation.to_owned(), answer["__type"].as_str().unwrap().to_owned()));
+        self.seen.insert((operation.to_owned(), answer["__type"].as_str().unwrap().to_owned()));
         Value::Null
     }
 
-    /// Of `parts`, a byte each.
+    /// Starts an upload, sends `parts` (one base64-encoded byte each) and returns the upload id.
     async fn upload(&mut self, parts: &[&str]) -> Value {
         let begun = self.call("InitiateLayerUpload", json!({"repositoryName": "own/app"})).await;
         for (at, blob) in parts.iter().enumerate() {
@@ -119,7 +121,7 @@ impl Calls<'_> {
         self.world.call::<PutQuota>(&PutQuotaInput { name: name.into(), value: Some(1) }).await.unwrap();
     }
 
-    async fn of_layers(&mut self) {
+    async fn provoke_layer_errors(&mut self) {
         let empty = self.upload(&[]).await;
         self.complete(&empty, b"x").await;
         let gap = json!({
@@ -136,7 +138,7 @@ impl Calls<'_> {
         }
     }
 
-    async fn of_images(&mut self) {
+    async fn provoke_image_errors(&mut self) {
         self.world.push_blob("own/app", b"{}").await;
         let image = manifest(&[b"{}"], json!({}));
         let list = |digest: String| {
@@ -154,7 +156,7 @@ impl Calls<'_> {
         self.call("DeleteRepository", json!({"repositoryName": "own/app"})).await;
         let tagged = |tag: &str| json!({"repositoryName": "own/app", "imageId": {"imageTag": tag}, "targetStorageClass": "ARCHIVE"});
         self.call("DescribeImageScanFindings", tagged("v1")).await;
-        // A part of a list, then the list.
+        // Archive a child of the index, which fails, and then the index itself.
         self.call("UpdateImageStorageClass", tagged("v1")).await;
         self.call("UpdateImageStorageClass", tagged("list")).await;
         self.call("StartImageScan", tagged("list")).await;
@@ -166,7 +168,7 @@ impl Calls<'_> {
         self.put_image(&other, json!({})).await;
     }
 
-    /// Returns the ARN of a secret whose value no key opens, as after a restore without the keys.
+    /// Returns the ARN of a secret whose value cannot be decrypted, as after a restore without the keys.
     async fn undecryptable_secret(&self) -> String {
         let name = "ecr-pullthroughcache/sealed";
         let secret_string = Some(Sensitive("value".to_owned()));
@@ -179,7 +181,7 @@ impl Calls<'_> {
         arn
     }
 
-    async fn of_rules(&mut self) {
+    async fn provoke_rule_errors(&mut self) {
         let rule = |prefix: &str, host: &str| json!({"ecrRepositoryPrefix": prefix, "upstreamRegistryUrl": host});
         let with = |mut input: Value, arn: &str| {
             input["credentialArn"] = arn.into();
@@ -196,7 +198,7 @@ impl Calls<'_> {
         self.call("CreatePullThroughCacheRule", rule("quay", "quay.io")).await;
         self.call("CreatePullThroughCacheRule", rule("evil", "evil.example")).await;
         self.call("CreatePullThroughCacheRule", with(rule("hub", "registry-1.docker.io"), &absent)).await;
-        // A secret is for one host.
+        // A secret is pinned to the first host that uses it.
         self.call("CreatePullThroughCacheRule", with(rule("hub", "registry-1.docker.io"), &secret)).await;
         self.call("CreatePullThroughCacheRule", with(rule("github", "ghcr.io"), &secret)).await;
         for arn in [&absent, &secret] {
@@ -219,7 +221,7 @@ impl Calls<'_> {
         self.call("CreateRepositoryCreationTemplate", template("b")).await;
     }
 
-    async fn of_the_registry(&mut self) {
+    async fn provoke_registry_errors(&mut self) {
         let of = |name: &str| json!({"principalArn": format!("arn:aws:iam::{ACCOUNT}:user/{name}")});
         self.call("DeregisterPullTimeUpdateExclusion", of("none")).await;
         for number in 0..=100 {
@@ -227,7 +229,7 @@ impl Calls<'_> {
         }
         self.call("RegisterPullTimeUpdateExclusion", of("0")).await;
 
-        // Where the node is; the calls are signed for another region.
+        // The destination is the node's region. The calls are signed for a different region.
         let destination = json!({"region": "eu-central-1", "registryId": ACCOUNT});
         let rules = json!({"replicationConfiguration": {"rules": [{"destinations": [destination]}]}});
         self.call("PutReplicationConfiguration", rules).await;
@@ -243,7 +245,7 @@ impl Calls<'_> {
         }
     }
 
-    async fn of_upstreams(&mut self) {
+    async fn provoke_upstream_errors(&mut self) {
         self.world.upstream.put_image("x/y", "v1", b"layer");
         assert_eq!(self.world.pull("/v2/quay/x/y/manifests/v1", &[]).await.status, 200);
         self.world.upstream.fail();
@@ -255,9 +257,9 @@ impl Calls<'_> {
 }
 
 #[tokio::test]
-async fn every_documented_error_is_met_or_cannot_be() {
+async fn every_documented_error_is_provoked_or_listed_as_impossible() {
     let world = World::new(false).await;
-    let mut calls = Calls { world: &world, met: BTreeSet::new() };
+    let mut calls = ErrorRecorder { world: &world, seen: BTreeSet::new() };
     let model: Value = serde_json::from_str(MODEL).unwrap();
     let documented: Vec<(&str, &str)> = model["operations"]
         .as_object()
@@ -274,19 +276,19 @@ async fn every_documented_error_is_met_or_cannot_be() {
     };
 
     for operation in with("ServerException") {
-        calls.call(operation, bad()).await;
+        calls.call(operation, invalid_input()).await;
     }
     for operation in with("RepositoryNotFoundException") {
-        calls.call(operation, about("no/where")).await;
+        calls.call(operation, input_for("no/where")).await;
     }
     for _ in 0..2 {
         calls.call("CreateRepository", json!({"repositoryName": "own/app"})).await;
     }
     for operation in with("ImageNotFoundException") {
-        calls.call(operation, about("own/app")).await;
+        calls.call(operation, input_for("own/app")).await;
     }
     for operation in ["UploadLayerPart", "CompleteLayerUpload", "GetDownloadUrlForLayer"] {
-        calls.call(operation, about("own/app")).await;
+        calls.call(operation, input_for("own/app")).await;
     }
     let named = [with("LifecyclePolicyNotFoundException"), with("RepositoryPolicyNotFoundException")].concat();
     for operation in named.into_iter().chain(["GetLifecyclePolicyPreview"]) {
@@ -295,30 +297,31 @@ async fn every_documented_error_is_met_or_cannot_be() {
     let many: Vec<Value> = (0..51).map(|n| json!({"Key": n.to_string(), "Value": ""})).collect();
     for tags in [json!([{"Key": "aws:x", "Value": ""}]), many.into()] {
         calls.call("CreateRepository", json!({"repositoryName": "own/new", "tags": tags})).await;
-        let arn = about("own/app")["resourceArn"].clone();
+        let arn = input_for("own/app")["resourceArn"].clone();
         calls.call("TagResource", json!({"resourceArn": arn, "tags": tags})).await;
         let keys: Vec<String> = (0..201).map(|n| n.to_string()).collect();
         calls.call("UntagResource", json!({"resourceArn": arn, "tagKeys": keys})).await;
     }
-    calls.of_layers().await;
-    calls.of_images().await;
-    calls.of_rules().await;
-    calls.of_the_registry().await;
+    calls.provoke_layer_errors().await;
+    calls.provoke_image_errors().await;
+    calls.provoke_rule_errors().await;
+    calls.provoke_registry_errors().await;
     calls.quota("repositories").await;
     calls.call("CreateRepository", json!({"repositoryName": "own/more"})).await;
-    calls.of_upstreams().await;
+    calls.provoke_upstream_errors().await;
 
-    let is_met = |operation: &str, error: &str| calls.met.contains(&(operation.to_owned(), error.to_owned()));
+    let is_seen = |operation: &str, error: &str| calls.seen.contains(&(operation.to_owned(), error.to_owned()));
     let is_explained = |operation: &str, error: &str| {
-        ANYWHERE.contains(&error)
-            || NOWHERE.iter().any(|(name, _)| *name == error)
-            || NOT_OF.iter().any(|(of, name, _)| (*of, *name) == (operation, error))
+        GENERIC_ERRORS.contains(&error)
+            || IMPOSSIBLE_ERRORS.iter().any(|(name, _)| *name == error)
+            || IMPOSSIBLE_FOR_OPERATION.iter().any(|(of, name, _)| (*of, *name) == (operation, error))
     };
     let open: Vec<_> = documented
         .iter()
-        .filter(|(operation, error)| !is_met(operation, error) && !is_explained(operation, error))
+        .filter(|(operation, error)| !is_seen(operation, error) && !is_explained(operation, error))
         .collect();
     assert!(open.is_empty(), "{open:#?}");
-    let wrong: Vec<_> = NOT_OF.iter().filter(|(operation, error, _)| is_met(operation, error)).collect();
+    let wrong: Vec<_> =
+        IMPOSSIBLE_FOR_OPERATION.iter().filter(|(operation, error, _)| is_seen(operation, error)).collect();
     assert!(wrong.is_empty(), "these happen all the same: {wrong:#?}");
 }

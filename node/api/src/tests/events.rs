@@ -1,4 +1,4 @@
-//! Rules for webhooks, and what happened.
+//! Tests of webhook rules and of listing events.
 
 use flotilla_aws::{
     Operation,
@@ -17,7 +17,7 @@ fn rule(url: &str) -> PutEventRuleInput {
 }
 
 #[tokio::test]
-async fn a_rule_lives_from_its_secret_to_its_end() {
+async fn an_event_rule_is_created_updated_tested_and_deleted() {
     let world = World::new(true).await;
     let made = world.call::<PutEventRule>(&rule("https://127.0.0.1:9/hush")).await.unwrap();
     assert_eq!(made.signing_secret.map(|secret| secret.0.len()), Some(64));
@@ -49,7 +49,7 @@ async fn a_rule_lives_from_its_secret_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_webhook_is_no_way_into_the_network() {
+async fn unsafe_webhook_urls_are_rejected_and_robots_cannot_use_event_operations() {
     let world = World::new(false).await;
     for url in ["http://hooks.example/", "ftp://hooks.example/", "https://u:p@hooks.example/", "hooks.example"] {
         let failure = world.call::<PutEventRule>(&rule(url)).await.unwrap_err();
@@ -97,6 +97,6 @@ async fn events_are_read_by_their_numbers() {
     assert_eq!((rest.events.len(), rest.next_number), (1, 3));
     let none = list(Some(rest.next_number), None).await;
     assert_eq!((none.events.len(), none.next_number, none.missed), (0, 3, 0));
-    // Numbers of a cluster as it was before it was restored.
+    // A client may ask for a number from before a restore, which is beyond the newest event.
     assert_eq!(list(Some(1000), None).await.next_number, 3);
 }

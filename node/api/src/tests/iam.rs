@@ -1,4 +1,4 @@
-//! Users, roles and policies, from their making to their end.
+//! Tests of creating, changing and deleting IAM users, roles and policies.
 
 use flotilla_aws::{
     ecr::{DescribeRepositories, DescribeRepositoriesInput, Tag},
@@ -27,7 +27,7 @@ fn code<T: std::fmt::Debug>(outcome: Result<T, AwsFailure>) -> String {
 }
 
 #[tokio::test]
-async fn a_user_lives_from_create_to_delete() {
+async fn a_user_is_created_given_keys_and_policies_and_deleted() {
     let world = World::new(false).await;
     let input = iam::CreateUserInput {
         user_name: "dev".into(),
@@ -65,7 +65,7 @@ async fn a_user_lives_from_create_to_delete() {
     assert_eq!(code(refused), "UnrecognizedClientException");
     world.call::<iam::UpdateAccessKey>(&disable(iam::ACTIVE)).await.unwrap();
     assert!(world.call_as::<GetCallerIdentity>(pair, &GetCallerIdentityInput {}).await.is_ok());
-    // Under another's name nobody's key is changed.
+    // Without a user name the call refers to the caller, so another user's key is not found.
     let foreign = iam::DeleteAccessKeyInput { user_name: None, access_key_id: id.clone() };
     assert_eq!(code(world.call::<iam::DeleteAccessKey>(&foreign).await), "NoSuchEntityException");
 
@@ -89,7 +89,7 @@ async fn a_user_lives_from_create_to_delete() {
 }
 
 #[tokio::test]
-async fn a_managed_policy_has_versions_and_stays_while_it_is_attached() {
+async fn a_managed_policy_has_versions_and_cannot_be_deleted_while_attached() {
     let world = World::new(false).await;
     user(&world, "dev").await;
     let input = iam::CreatePolicyInput { policy_name: "p".into(), policy_document: PULL.into(), ..Default::default() };
@@ -129,7 +129,7 @@ async fn a_managed_policy_has_versions_and_stays_while_it_is_attached() {
 }
 
 #[tokio::test]
-async fn documents_that_are_none_are_refused_and_nothing_changes() {
+async fn malformed_trust_policies_are_rejected_and_create_no_role() {
     let world = World::new(false).await;
     for bad in ["", "{", "[]", "{}", r#"{"Statement":[]}"#] {
         let role = iam::CreateRoleInput {
@@ -147,7 +147,7 @@ async fn documents_that_are_none_are_refused_and_nothing_changes() {
 }
 
 #[tokio::test]
-async fn iam_is_spoken_in_query_and_xml() {
+async fn iam_uses_the_query_protocol_and_xml() {
     let world = World::new(false).await;
     let form = [("content-type", "application/x-www-form-urlencoded; charset=utf-8")];
     let post = async |body: &str| world.post(body.as_bytes(), SECRET, "iam", &form).await;

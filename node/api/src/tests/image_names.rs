@@ -1,4 +1,4 @@
-//! `explain`, `cache warm` and `rule check` with the names that images have at their own registries.
+//! Tests that `explain`, `cache warm` and `rule check` accept an image's original name, such as `quay.io/a/b`.
 
 use flotilla_aws::{
     ecr::{CreateRepository, CreateRepositoryInput},
@@ -27,7 +27,7 @@ fn warm(image: &str) -> WarmImageInput {
 }
 
 #[tokio::test]
-async fn a_name_of_another_registry_leads_through_its_mirror_rule() {
+async fn a_name_of_another_registry_resolves_through_its_mirror_rule() {
     let world = World::new(false).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     set_mirror(&world, true).await;
@@ -45,7 +45,7 @@ async fn a_name_of_another_registry_leads_through_its_mirror_rule() {
 async fn a_registry_without_a_mirror_rule_is_named_in_the_error() {
     let world = World::new(false).await;
     set_mirror(&world, false).await;
-    // A repository of the same name must not stand in for the image of a public registry.
+    // A local repository with the same name must not be mistaken for the public registry's image.
     let own = CreateRepositoryInput { repository_name: "library/nginx".into(), ..Default::default() };
     world.call::<CreateRepository>(&own).await.unwrap();
     for (image, host) in [
@@ -69,7 +69,7 @@ async fn a_registry_without_a_mirror_rule_is_named_in_the_error() {
 }
 
 #[tokio::test]
-async fn any_name_of_the_cluster_may_stand_before_a_repository() {
+async fn any_host_name_of_the_cluster_may_prefix_a_repository() {
     let world = World::new(false).await;
     let own = CreateRepositoryInput { repository_name: "team/app".into(), ..Default::default() };
     world.call::<CreateRepository>(&own).await.unwrap();

@@ -1,4 +1,4 @@
-//! Lifecycle policies and the archive, through the doors.
+//! Tests of lifecycle policies and archived images through the API.
 
 use flotilla_aws::{
     Operation,
@@ -45,7 +45,7 @@ async fn failure<O: Operation>(world: &World, input: &O::Input) -> AwsFailure {
     }
 }
 
-/// With the images `v1` to `v5` and `latest`.
+/// Starts a node that has cached the images `v1` to `v5` and `latest`.
 async fn with_images() -> World {
     let world = World::new(true).await;
     for tag in ["v1", "v2", "v3", "v4", "v5", "latest"] {
@@ -65,7 +65,7 @@ async fn listed(world: &World, image_status: Option<&str>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_policy_is_kept_tried_and_obeyed() {
+async fn a_policy_is_stored_previewed_and_applied() {
     let world = with_images().await;
     assert_eq!(failure::<GetLifecyclePolicy>(&world, &named()).await.code, "LifecyclePolicyNotFoundException");
     let start = StartLifecyclePolicyPreviewInput { repository_name: REPOSITORY.into(), ..Default::default() };
@@ -85,7 +85,7 @@ async fn a_policy_is_kept_tried_and_obeyed() {
     assert_eq!((kept.registry_id.as_str(), kept.lifecycle_policy_text), (ACCOUNT, keep(2)));
     assert!(world.call::<GetLifecyclePolicy>(&named()).await.unwrap().last_evaluated_at.abs() < f64::EPSILON);
 
-    // Another policy is tried, in pages, while an image of them goes.
+    // Preview another policy page by page, and delete one of the listed images between pages.
     let other = StartLifecyclePolicyPreviewInput { lifecycle_policy_text: Some(keep(1)), ..start.clone() };
     assert_eq!(world.call::<StartLifecyclePolicyPreview>(&other).await.unwrap().status, "IN_PROGRESS");
     let first = GetLifecyclePolicyPreviewInput { max_results: Some(2), ..preview.clone() };
@@ -119,7 +119,7 @@ async fn a_policy_is_kept_tried_and_obeyed() {
 }
 
 #[tokio::test]
-async fn the_job_obeys_policies_that_templates_gave() {
+async fn the_job_applies_policies_that_came_from_templates() {
     let world = World::new(true).await;
     let template = CreateRepositoryCreationTemplateInput {
         prefix: "quay".into(),
@@ -137,7 +137,7 @@ async fn the_job_obeys_policies_that_templates_gave() {
 }
 
 #[tokio::test]
-async fn a_policy_has_as_many_rules_as_the_quota_says() {
+async fn the_quota_limits_the_number_of_rules_in_a_policy() {
     let world = with_images().await;
     let quota = PutQuotaInput { name: "lifecycle-rules".into(), value: Some(1) };
     world.call::<PutQuota>(&quota).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_policy_has_as_many_rules_as_the_quota_says() {
 }
 
 #[tokio::test]
-async fn an_archived_image_is_out_of_the_way_until_it_is_restored() {
+async fn an_archived_image_is_hidden_until_it_is_restored() {
     let world = with_images().await;
     let update = |id: ImageIdentifier, class: &str| UpdateImageStorageClassInput {
         repository_name: REPOSITORY.into(),
@@ -193,7 +193,7 @@ async fn an_archived_image_is_out_of_the_way_until_it_is_restored() {
     let missing = failure::<UpdateImageStorageClass>(&world, &update(tagged("zz"), "ARCHIVE")).await;
     assert_eq!(missing.code, "ImageNotFoundException");
 
-    // A part of a list that is pulled needs the list to go first.
+    // A child of an active index can be archived only after the index.
     let (child, manifest) = world.upstream.put_image("x/y", "v1", b"layer");
     let index = serde_json::json!({"schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": [
         {"mediaType": MediaType::OCI_MANIFEST, "digest": child.to_string(), "size": manifest.len()}

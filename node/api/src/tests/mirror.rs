@@ -1,4 +1,4 @@
-//! Plain names of another registry, which lead through the rule that mirrors it.
+//! Tests of mirror rules, which serve another registry's images under their unprefixed names.
 
 use flotilla_aws::{
     ecr::{CreatePullThroughCacheRule, CreatePullThroughCacheRuleInput},
@@ -14,7 +14,8 @@ use flotilla_state::Op;
 
 use super::world::{UPSTREAM, World};
 
-/// As `flotilla dev` makes them: it mirrors its upstream host, and gives way to a caller's.
+/// Creates a default rule, as `flotilla dev` does. It mirrors its upstream host, and a user's rule with the same prefix
+/// replaces it.
 async fn default_rule(world: &World, prefix: &str) {
     let quay: Prefix = "quay".parse().unwrap();
     let quay = world.consensus.view().load().rules.get(&quay).unwrap().clone();
@@ -33,7 +34,7 @@ fn rule(prefix: &str, host: &str) -> CreatePullThroughCacheRuleInput {
 }
 
 #[tokio::test]
-async fn a_rule_with_a_credential_mirrors_on_for_a_default_one_and_is_shut_to_anonymous_callers() {
+async fn a_credentialed_rule_replacing_a_default_keeps_mirroring_but_denies_anonymous_callers() {
     const PLAIN: &str = "/v2/a/b/manifests/v1?ns=quay.io";
     let world = World::new(true).await;
     world.upstream.put_image("a/b", "v1", b"layer");
@@ -54,7 +55,7 @@ async fn a_rule_with_a_credential_mirrors_on_for_a_default_one_and_is_shut_to_an
 }
 
 #[tokio::test]
-async fn a_rule_for_another_host_or_that_shall_not_mirror_takes_nothing_over() {
+async fn mirroring_is_not_inherited_for_another_host_or_if_switched_off() {
     let world = World::new(false).await;
     for (prefix, host, mirror, mirrors) in
         [("one", UPSTREAM, None, true), ("two", "ghcr.io", None, false), ("three", UPSTREAM, Some(false), false)]

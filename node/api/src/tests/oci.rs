@@ -1,4 +1,4 @@
-//! Sign-in and content discovery.
+//! Tests of sign-in and content discovery (catalog, tags and referrers) in the OCI API.
 
 use flotilla_aws::ecr::{
     CreateRepository, CreateRepositoryInput, GetAuthorizationToken, GetAuthorizationTokenInput, ImageIdentifier,
@@ -34,8 +34,8 @@ async fn login(world: &World) -> (String, String) {
 }
 
 #[tokio::test]
-async fn images_go_by_the_name_of_an_ecr_registry_that_leads_here() {
-    // The calls are signed for the second region.
+async fn image_uris_use_the_configured_ecr_host_of_the_callers_region() {
+    // The calls are signed for the second region, so its host is the one that responses should use.
     let [other, host] = ["eu-west-1", "us-west-2"].map(|region| format!("{ACCOUNT}.dkr.ecr.{region}.amazonaws.com"));
     let world = World::with(false, |mut doors| {
         doors.http.ecr_hosts = vec![other, host.clone()];
@@ -54,7 +54,7 @@ async fn images_go_by_the_name_of_an_ecr_registry_that_leads_here() {
 }
 
 #[tokio::test]
-async fn with_anonymous_pull_clients_are_sent_for_a_token() {
+async fn with_anonymous_pull_clients_get_a_bearer_challenge() {
     let world = World::new(true).await;
     let ping = world.get("/v2/", &[]).await;
     assert_eq!(ping.status, 401);
@@ -126,7 +126,7 @@ async fn oauth_clients_post_their_login() {
 }
 
 #[tokio::test]
-async fn nobody_pushes_without_a_login() {
+async fn pushes_require_a_login() {
     let world = World::new(true).await;
     for (method, target) in [("POST", "/v2/a/b/blobs/uploads/"), ("PUT", "/v2/a/b/manifests/v1")] {
         let reply = send(world.to, method, target, &[], b"").await;
@@ -168,9 +168,9 @@ async fn referrers_are_an_index_even_when_there_are_none() {
     assert_eq!((&index["schemaVersion"], &index["manifests"]), (&serde_json::json!(2), &serde_json::json!([])));
 }
 
-/// As clients keep them where a registry has no list of referrers.
+/// If a registry has no referrers API, clients store the list of referrers under a tag derived from the digest.
 #[tokio::test]
-async fn referrers_are_found_under_the_tag_that_an_older_upstream_has_for_them() {
+async fn referrers_are_read_from_the_fallback_tag_of_an_older_upstream() {
     let world = World::new(true).await;
     let (digest, _) = world.upstream.put_image("x/y", "v1", b"layer");
     world.get("/v2/quay/x/y/manifests/v1", &[]).await;
@@ -187,9 +187,9 @@ async fn referrers_are_found_under_the_tag_that_an_older_upstream_has_for_them()
     }
 }
 
-/// Nobody can pull it here.
+/// An archived image cannot be pulled from this registry, so it must not be listed.
 #[tokio::test]
-async fn what_is_archived_is_no_referrer_though_its_upstream_lists_it() {
+async fn archived_referrers_are_hidden_even_if_the_upstream_lists_them() {
     let world = World::new(true).await;
     let (subject, _) = world.upstream.put_image("x/y", "v1", b"layer");
     let refers = serde_json::json!({ "mediaType": MediaType::OCI_MANIFEST, "digest": subject.to_string(), "size": 1 });

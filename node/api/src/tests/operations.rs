@@ -17,7 +17,7 @@ async fn health_readiness_and_metrics_need_no_credentials() {
 }
 
 #[tokio::test]
-async fn pulls_are_counted_by_door_and_source() {
+async fn pulls_are_counted_by_api_and_source() {
     let world = World::new(true).await;
     let (_, manifest) = world.upstream.put_image("a/b", "v1", b"layer");
     for _ in 0..3 {
@@ -37,7 +37,7 @@ async fn pulls_are_counted_by_door_and_source() {
 }
 
 #[tokio::test]
-async fn denied_pulls_are_counted_and_the_way_to_a_login_is_none() {
+async fn denied_pulls_are_counted_but_login_challenges_are_not() {
     let world = World::new(false).await;
     let wrong = basic(KEY_ID, "wrong");
     let blob = format!("/v2/quay/a/b/blobs/sha256:{}", "ab".repeat(32));
@@ -56,10 +56,10 @@ async fn denied_pulls_are_counted_and_the_way_to_a_login_is_none() {
 }
 
 #[tokio::test]
-async fn a_stopping_node_is_not_ready() {
+async fn a_drained_node_refuses_connections() {
     let world = World::new(true).await;
     let to = world.to;
-    // The connection is there before the listener is closed.
+    // The node is ready before the drain closes the listener.
     let asked = get(to, "/readyz", &[]).await;
     assert_eq!(asked.status, 200);
     assert!(world.server.drain().await);
@@ -67,7 +67,7 @@ async fn a_stopping_node_is_not_ready() {
 }
 
 #[tokio::test]
-async fn a_mirror_and_an_admin_listener_are_nothing_else() {
+async fn mirror_and_admin_listeners_serve_only_their_own_paths() {
     let any: std::net::SocketAddr = "127.0.0.1:0".parse().unwrap();
     let world = World::with(true, |mut doors| {
         doors.mirror.listen.push(any);
@@ -105,13 +105,13 @@ async fn a_mirror_and_an_admin_listener_are_nothing_else() {
     for elsewhere in [mirror, admin] {
         assert_eq!(send(elsewhere, "POST", "/", call, b"{}").await.status, 404);
     }
-    // A mirror's clients are sent for tokens to where they are.
+    // The challenge points a mirror's client at the token endpoint on the host that it used.
     let challenge = get(registry, "/v2/", by_host).await;
     assert!(challenge.header("www-authenticate").contains("realm=\"http://mirror.example/v2/token\""), "{challenge:?}");
 }
 
 #[tokio::test]
-async fn credentials_on_an_open_wire_are_refused_before_they_are_looked_at() {
+async fn credentials_over_plain_http_are_rejected_before_they_are_verified() {
     let proxied = |plaintext: bool| {
         World::with(true, move |mut doors| {
             doors.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
@@ -156,7 +156,7 @@ async fn credentials_on_an_open_wire_are_refused_before_they_are_looked_at() {
 }
 
 #[tokio::test]
-async fn a_request_that_came_through_this_cluster_is_refused() {
+async fn a_request_that_loops_back_to_this_cluster_is_rejected() {
     let world = World::new(true).await;
     let own = format!("flotilla-hop: other, {}", flotilla_base::ClusterId(1));
     let refused = world.get("/v2/quay/a/b/manifests/v1", &[&own]).await;
@@ -167,9 +167,9 @@ async fn a_request_that_came_through_this_cluster_is_refused() {
     assert_eq!(world.get("/v2/", &["flotilla-hop: 1,2,3,4", "flotilla-hop: 5,6,7,8,9"]).await.status, 508);
 }
 
-/// The client of a mirror then asks the registry itself.
+/// After a 404, a mirror's client falls back to the upstream registry.
 #[tokio::test]
-async fn what_cannot_be_told_without_a_leader_is_unavailable_and_not_there_for_a_mirror() {
+async fn without_a_leader_a_miss_gets_503_or_404_on_a_mirror() {
     let world = World::new(false).await;
     let options = PutCacheRuleOptionsInput {
         ecr_repository_prefix: "quay".into(),

@@ -1,4 +1,4 @@
-//! Lists that change while they are read.
+//! Tests of paginating lists that change between pages.
 
 use serde_json::{Value, json};
 
@@ -7,11 +7,11 @@ use super::{
     world::{ACCOUNT, SECRET, World},
 };
 
-/// A list, and how its entries come and go.
+/// A list operation, with the operations that create and delete its entries.
 struct List {
     operation: &'static str,
     input: fn() -> Value,
-    /// Where its entries stand in the answer, and in each of them what names it.
+    /// The response member that holds the entries. `name` is the JSON pointer to the name within an entry.
     entries: &'static str,
     name: &'static str,
     make: (&'static str, fn(&str) -> Value),
@@ -92,7 +92,7 @@ async fn call(world: &World, operation: &str, input: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn what_is_there_all_the_time_is_listed_once_whatever_comes_and_goes() {
+async fn entries_are_listed_exactly_once_despite_changes_between_pages() {
     let world = World::new(false).await;
     for repository in ["own/one", "own/two"] {
         call(&world, "CreateRepository", &json!({ "repositoryName": repository })).await;
@@ -110,7 +110,7 @@ async fn what_is_there_all_the_time_is_listed_once_whatever_comes_and_goes() {
             let found: Vec<&str> = found.filter_map(|entry| entry.pointer(name)?.as_str()).collect();
             seen.extend(found.iter().map(|&name| name.to_owned()));
             if input["nextToken"].is_null() {
-                // The entry where the next page begins goes, and another one comes.
+                // Delete the entry that the page token points to, and add a new entry.
                 let last = NAMES.into_iter().find(|name| found.last().unwrap().ends_with(name)).unwrap();
                 call(&world, delete.0, &delete.1(last)).await;
                 call(&world, make.0, &make.1("n0")).await;

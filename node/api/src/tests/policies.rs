@@ -1,4 +1,4 @@
-//! Policies at every door.
+//! Tests of policy enforcement in the OCI and AWS APIs.
 
 use flotilla_aws::{
     Service,
@@ -9,7 +9,7 @@ use flotilla_aws::{
 use flotilla_base::RequestId;
 use flotilla_registry::{
     access::{Action, PrincipalArn, Resource},
-    document::{Document, PolicySet, Role, User},
+    document::{Document, IdentityPolicies, Role, User},
     policy::managed,
 };
 use flotilla_service::{Caller, ServiceError};
@@ -18,13 +18,13 @@ use serde_json::{Value, json};
 
 use super::{
     upstream::digest_of,
-    world::{ACCOUNT, World, basic, lasting},
+    world::{ACCOUNT, World, basic, long_term_credentials},
 };
 use crate::http::test_client::{Reply, send};
 
 const MANIFEST: &str = "/v2/quay/a/b/manifests/v1";
-/// What a machine needs to pull, and no more.
-const FOUR_READS: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Pull","Effect":"Allow","Action":["ecr:GetAuthorizationToken","ecr:BatchCheckLayerAvailability","ecr:GetDownloadUrlForLayer","ecr:BatchGetImage"],"Resource":"*"}]}"#;
+/// A policy with the minimum permissions needed to pull.
+const PULL_ONLY_POLICY: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Pull","Effect":"Allow","Action":["ecr:GetAuthorizationToken","ecr:BatchCheckLayerAvailability","ecr:GetDownloadUrlForLayer","ecr:BatchGetImage"],"Resource":"*"}]}"#;
 
 struct Key {
     id: String,
@@ -46,13 +46,13 @@ async fn put(world: &World, document: impl Into<Document>) {
     world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
 }
 
-fn with(inline: &str, attached: &[&str]) -> PolicySet {
+fn policy_set(inline: &str, attached: &[&str]) -> IdentityPolicies {
     let inline = (!inline.is_empty()).then(|| ("own".to_owned(), inline.to_owned()));
     let arn = |name: &&str| format!("arn:aws:iam::aws:policy/{name}");
-    PolicySet { inline: inline.into_iter().collect(), attached: attached.iter().map(arn).collect() }
+    IdentityPolicies { inline: inline.into_iter().collect(), attached: attached.iter().map(arn).collect() }
 }
 
-async fn user(world: &World, name: &str, policies: PolicySet) -> Key {
+async fn user(world: &World, name: &str, policies: IdentityPolicies) -> Key {
     put(world, User { name: name.into(), path: "/".into(), id: "AIDAEXAMPLE".into(), policies, ..User::default() })
         .await;
     let input = CreateAccessKeyInput { robot_name: Some(name.into()) };
@@ -82,9 +82,9 @@ fn error(reply: &Reply) -> (u16, String, Value) {
 }
 
 #[tokio::test]
-async fn four_read_actions_pull_what_is_here_and_import_nothing() {
+async fn a_pull_only_policy_allows_cached_images_but_no_imports() {
     let world = World::new(false).await;
-    let node = user(&world, "node", with(FOUR_READS, &[])).await;
+    let node = user(&world, "node", policy_set(PULL_ONLY_POLICY, &[])).await;
     let login = node.basic();
     world.upstream.put_image("a/b", "v1", b"layer");
     world.upstream.put_image("a/b", "v2", b"other");
@@ -111,7 +111,7 @@ async fn four_read_actions_pull_what_is_here_and_import_nothing() {
     assert_eq!(missing.failures[0].failure_code, "ImageNotFound");
     assert_eq!(create(&world, node.pair(), "own/app").await, Err("AccessDeniedException".into()));
 
-    // Where the rule is enough, who may read may import.
+    // With the import permission set to `RULE`, any caller that may read may also import.
     let by_rule = PutAccountSettingInput { name: "PULL_THROUGH_IMPORT_PERMISSION".into(), value: "RULE".into() };
     world.call::<PutAccountSetting>(&by_rule).await.unwrap();
     assert_eq!(world.get("/v2/quay/a/b/manifests/v2", &[&login]).await.status, 200);
@@ -119,10 +119,10 @@ async fn four_read_actions_pull_what_is_here_and_import_nothing() {
 }
 
 #[tokio::test]
-async fn only_devops_creates_repositories_and_root_can_take_that_back() {
+async fn a_registry_policy_limits_repository_creation_to_a_role_and_root_can_delete_it() {
     let world = World::new(true).await;
-    let admin = user(&world, "admin", with("", &["AdministratorAccess"])).await;
-    let policies = with("", &[]);
+    let admin = user(&world, "admin", policy_set("", &["AdministratorAccess"])).await;
+    let policies = policy_set("", &[]);
     put(&world, Role { name: "devops-role".into(), path: "/".into(), policies, ..Role::default() }).await;
     let role = format!("arn:aws:iam::{ACCOUNT}:role/devops-role");
     let actions = r#"["ecr:CreateRepository","ecr:DeleteRepository"]"#;
@@ -137,17 +137,17 @@ async fn only_devops_creates_repositories_and_root_can_take_that_back() {
     let root = (super::world::KEY_ID, super::world::SECRET);
     assert_eq!(create(&world, root, "own/two").await, Err("AccessDeniedException".into()));
     let session =
-        Caller::within(PrincipalArn(format!("arn:aws:sts::{ACCOUNT}:assumed-role/devops-role/alice")), RequestId(1));
+        Caller::internal(PrincipalArn(format!("arn:aws:sts::{ACCOUNT}:assumed-role/devops-role/alice")), RequestId(1));
     let on = Resource::Repository("own/two".parse().unwrap());
     let allow = async |caller: &Caller, action| world.services.access.allow(caller, Action(action), &on).await.is_ok();
     assert!(allow(&session, "ecr:CreateRepository").await);
     assert!(!allow(&session, "ecr:BatchGetImage").await);
-    // What the session was not given it does not have.
+    // A session policy limits the session to the actions that it allows.
     let reads = r#"{"Statement":{"Effect":"Allow","Action":"ecr:BatchGetImage","Resource":"*"}}"#;
     let narrow = Caller { session_policy: Some(reads.into()), ..session };
     assert!(!allow(&narrow, "ecr:CreateRepository").await);
 
-    // The first pull of an image makes a repository, also for those who did not sign in.
+    // The first pull of an image creates a repository, so the policy denies it too, even for anonymous callers.
     world.upstream.put_image("a/b", "v1", b"layer");
     assert_eq!(world.get(MANIFEST, &[]).await.status, 401);
     let denied = error(&world.pull(MANIFEST, &[]).await);
@@ -177,11 +177,11 @@ async fn only_devops_creates_repositories_and_root_can_take_that_back() {
 }
 
 #[tokio::test]
-async fn a_repository_policy_shuts_out_everybody_but_ci() {
+async fn a_repository_policy_can_deny_all_users_but_one() {
     let world = World::new(true).await;
     let (ci, other) = (
-        user(&world, "ci", with(managed::ALL[4].1, &[])).await,
-        user(&world, "other", with("", &["AdministratorAccess"])).await,
+        user(&world, "ci", policy_set(managed::ALL[4].1, &[])).await,
+        user(&world, "other", policy_set("", &["AdministratorAccess"])).await,
     );
     world.upstream.put_image("a/b", "v1", b"layer");
     for lines in [&[][..], &[&*ci.basic()], &[&*other.basic()]] {
@@ -204,7 +204,7 @@ async fn a_repository_policy_shuts_out_everybody_but_ci() {
     assert_eq!(world.get("/v2/_catalog", &[&other.basic()]).await.text(), r#"{"repositories":[]}"#);
     assert_eq!(world.get("/v2/_catalog", &[&ci.basic()]).await.text(), r#"{"repositories":["quay/a/b"]}"#);
     assert!(world.call_as::<SetRepositoryPolicy>(other.pair(), &forced).await.is_err());
-    // Root mends even what shuts it out.
+    // Root can delete a policy even if that policy denies root.
     let nobody = on_repository("quay/a/b", r#"{"Effect":"Deny","Principal":"*","Action":"ecr:*"}"#);
     world.call::<SetRepositoryPolicy>(&nobody).await.unwrap();
     assert_eq!(world.pull(MANIFEST, &[]).await.status, 403);
@@ -218,7 +218,7 @@ async fn a_repository_policy_shuts_out_everybody_but_ci() {
 }
 
 #[tokio::test]
-async fn lists_show_what_the_caller_may_see() {
+async fn lists_contain_only_repositories_the_caller_may_see() {
     let world = World::new(false).await;
     let root = (super::world::KEY_ID, super::world::SECRET);
     for name in ["red/a", "red/b", "blue/a"] {
@@ -231,10 +231,10 @@ async fn lists_show_what_the_caller_may_see() {
     world.call::<TagResource>(&tag).await.unwrap();
     let see =
         |more: &str| format!(r#"{{"Statement":{{"Effect":"Allow","Action":"ecr:DescribeRepositories",{more}}}}}"#);
-    let by_name = user(&world, "name", with(&see(r#""Resource":"arn:aws:ecr:*:*:repository/red/*""#), &[])).await;
+    let by_name = user(&world, "name", policy_set(&see(r#""Resource":"arn:aws:ecr:*:*:repository/red/*""#), &[])).await;
     let by_tag = r#""Resource":"*","Condition":{"StringEquals":{"ecr:ResourceTag/team":"red"}}"#;
-    let by_tag = user(&world, "tag", with(&see(by_tag), &[])).await;
-    let nobody = user(&world, "nobody", with("", &[])).await;
+    let by_tag = user(&world, "tag", policy_set(&see(by_tag), &[])).await;
+    let nobody = user(&world, "nobody", policy_set("", &[])).await;
     for (key, seen) in [(&by_name, vec!["red/a", "red/b"]), (&by_tag, vec!["blue/a"])] {
         let catalog: Value = serde_json::from_slice(&world.get("/v2/_catalog", &[&key.basic()]).await.body).unwrap();
         assert_eq!(catalog, json!({ "repositories": seen }));
@@ -246,7 +246,7 @@ async fn lists_show_what_the_caller_may_see() {
 }
 
 #[tokio::test]
-async fn conditions_know_the_request() {
+async fn conditions_match_source_ip_and_request_tags() {
     let world = World::with(false, |mut doors| {
         doors.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
         doors.http.allow_plaintext = true;
@@ -256,21 +256,21 @@ async fn conditions_know_the_request() {
     let office = r#"{"Version":"2012-10-17","Statement":[
         {"Effect":"Allow","Action":"ecr:*","Resource":"*","Condition":{"IpAddress":{"aws:SourceIp":"192.0.2.0/24"}}},
         {"Effect":"Deny","Action":"ecr:CreateRepository","Resource":"*","Condition":{"Null":{"aws:RequestTag/team":"true"}}}]}"#;
-    let key = user(&world, "office", with(office, &[])).await;
+    let key = user(&world, "office", policy_set(office, &[])).await;
     for (from, status) in [("192.0.2.1", 200), ("192.0.3.1", 403)] {
         let forwarded = format!("Forwarded: for={from}");
         assert_eq!(world.get("/v2/_catalog", &[&forwarded, &key.basic()]).await.status, status, "{from}");
     }
     let anywhere = office.replace("192.0.2.0/24", "127.0.0.0/8");
-    let key = user(&world, "here", with(&anywhere, &[])).await;
+    let key = user(&world, "here", policy_set(&anywhere, &[])).await;
     assert_eq!(create(&world, key.pair(), "own/app").await, Err("AccessDeniedException".into()));
     let tags = Some(vec![Tag { key: "team".into(), value: "red".into() }]);
     let input = CreateRepositoryInput { repository_name: "own/app".into(), tags, ..CreateRepositoryInput::default() };
     world.call_as::<CreateRepository>(key.pair(), &input).await.unwrap();
 }
 
-/// What every operation asks for, more or less; members that it does not know it ignores.
-fn everything() -> Value {
+/// Returns input that has the required members of most operations. An operation ignores members that it does not know.
+fn universal_input() -> Value {
     let of_iam = json!({
         "UserName": "nobody", "RoleName": "role", "PolicyName": "policy", "PolicyDocument": "{}", "Status": "Active",
         "AssumeRolePolicyDocument": "{}", "PolicyArn": format!("arn:aws:iam::{ACCOUNT}:policy/policy"), "VersionId": "v1",
@@ -304,14 +304,14 @@ fn everything() -> Value {
 }
 
 #[tokio::test]
-async fn every_operation_is_denied_to_who_lacks_its_permission() {
+async fn every_operation_fails_without_its_permission() {
     let world = World::new(false).await;
-    let key = user(&world, "nobody", with("", &[])).await;
-    let caller = Caller::within(PrincipalArn::user(ACCOUNT, "nobody"), RequestId(1));
-    let body = everything().to_string();
+    let key = user(&world, "nobody", policy_set("", &[])).await;
+    let caller = Caller::internal(PrincipalArn::user(ACCOUNT, "nobody"), RequestId(1));
+    let body = universal_input().to_string();
     let (mut denied, mut rows) = (0, 0);
     for (service, name, action) in crate::aws::operations() {
-        // AWS asks no permission for these.
+        // AWS requires no permission for these two operations.
         if [("sts", "GetCallerIdentity"), ("sts", "GetSessionToken")].contains(&(service.signing_name(), name)) {
             continue;
         }
@@ -327,7 +327,8 @@ async fn every_operation_is_denied_to_who_lacks_its_permission() {
         }
         let target = format!("{}.{name}", service.target_prefix());
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target.as_str())];
-        let reply = world.post_as(&lasting(key.pair()), body.as_bytes(), service.signing_name(), &headers).await;
+        let reply =
+            world.post_as(&long_term_credentials(key.pair()), body.as_bytes(), service.signing_name(), &headers).await;
         assert_ne!(reply.status, 200, "{name}: {}", reply.text());
         denied += usize::from(reply.text().contains("AccessDenied"));
     }
@@ -336,11 +337,11 @@ async fn every_operation_is_denied_to_who_lacks_its_permission() {
     assert!(crate::aws::operations().any(|(service, ..)| service == Service::Ecr));
 }
 
-/// The operation has no permission of its own, and asks for that by itself.
+/// `ListImageReferrers` has no action of its own; its handler checks `ecr:BatchGetImage` instead.
 #[tokio::test]
-async fn who_may_not_read_an_image_is_told_what_he_lacks_to_see_what_refers_to_it() {
+async fn denied_referrer_listing_names_the_missing_action() {
     let world = World::new(false).await;
-    let key = user(&world, "nobody", with("", &[])).await;
+    let key = user(&world, "nobody", policy_set("", &[])).await;
     let subject_id = SubjectIdentifier { image_digest: digest_of(b"image").to_string() };
     let input = ListImageReferrersInput { repository_name: "own/app".into(), subject_id, ..Default::default() };
     let refused = world.call_as::<ListImageReferrers>(key.pair(), &input).await.unwrap_err();
@@ -352,9 +353,9 @@ async fn who_may_not_read_an_image_is_told_what_he_lacks_to_see_what_refers_to_i
 }
 
 #[tokio::test]
-async fn every_endpoint_of_the_registry_is_denied_to_who_lacks_its_permission() {
+async fn every_oci_endpoint_is_denied_without_its_permission() {
     let world = World::new(false).await;
-    let login = user(&world, "nobody", with("", &[])).await.basic();
+    let login = user(&world, "nobody", policy_set("", &[])).await.basic();
     world.upstream.put_image("a/b", "v1", b"layer");
     assert_eq!(world.pull(MANIFEST, &[]).await.status, 200);
     let digest = digest_of(b"layer");
@@ -386,7 +387,7 @@ async fn every_endpoint_of_the_registry_is_denied_to_who_lacks_its_permission() 
 #[tokio::test]
 async fn only_a_caller_who_may_import_is_shown_the_upstreams_lists() {
     let world = World::new(false).await;
-    let reader = user(&world, "reader", with("", &["AmazonEC2ContainerRegistryReadOnly"])).await.basic();
+    let reader = user(&world, "reader", policy_set("", &["AmazonEC2ContainerRegistryReadOnly"])).await.basic();
     let (image, _) = world.upstream.put_image("a/b", "v1", b"layer");
     assert_eq!(world.pull(MANIFEST, &[]).await.status, 200);
     let signature = digest_of(b"signature").to_string();
@@ -402,9 +403,9 @@ async fn only_a_caller_who_may_import_is_shown_the_upstreams_lists() {
     }
 }
 
-/// A mount hands out a blob as a pull does (6).
+/// A mount gives access to a blob just as a pull does, so it needs the same permission (invariant 6).
 #[tokio::test]
-async fn a_blob_is_mounted_from_where_its_pusher_may_pull_and_from_nowhere_else() {
+async fn mounting_a_blob_requires_pull_permission_on_the_source() {
     let world = World::for_pushes().await;
     let on = PutAccountSettingInput { name: "BLOB_MOUNTING".into(), value: "ENABLED".into() };
     world.call::<PutAccountSetting>(&on).await.unwrap();
@@ -413,7 +414,7 @@ async fn a_blob_is_mounted_from_where_its_pusher_may_pull_and_from_nowhere_else(
     let of = |names: &str| format!(r#"{{"Statement":{{"Effect":"Allow","Action":"ecr:*","Resource":[{names}]}}}}"#);
     let (app, closed) = (r#""arn:aws:ecr:*:*:repository/own/app""#, r#""arn:aws:ecr:*:*:repository/own/closed""#);
     for (name, policy, status) in [("one", of(app), 202), ("other", of(&format!("{app},{closed}")), 201)] {
-        let key = user(&world, name, with(&policy, &[])).await;
+        let key = user(&world, name, policy_set(&policy, &[])).await;
         let mounted = send(world.to, "POST", &mount, &[&key.basic()], b"").await;
         assert_eq!(mounted.status, status, "{name}: {}", mounted.text());
         let got = world.pull(&format!("/v2/own/app/blobs/{digest}"), &[]).await.status;
@@ -422,7 +423,7 @@ async fn a_blob_is_mounted_from_where_its_pusher_may_pull_and_from_nowhere_else(
 }
 
 #[tokio::test]
-async fn what_is_no_policy_changes_nothing() {
+async fn an_invalid_policy_is_rejected_and_the_old_one_stays() {
     let world = World::new(false).await;
     create(&world, (super::world::KEY_ID, super::world::SECRET), "own/app").await.unwrap();
     let good = r#"{"Effect":"Deny","Principal":{"AWS":"000000000000"},"Action":"ecr:PutImage","Resource":"*"}"#;
@@ -464,7 +465,7 @@ async fn what_is_no_policy_changes_nothing() {
     let input = GetRepositoryPolicyInput { repository_name: "own/none".into(), ..input };
     assert_eq!(world.call::<GetRepositoryPolicy>(&input).await.unwrap_err().code, "RepositoryNotFoundException");
 
-    // The older scope knows three actions.
+    // With the older scope `V1`, a registry policy may contain only three actions, and `PutImage` is not one of them.
     let scope = PutAccountSettingInput { name: "REGISTRY_POLICY_SCOPE".into(), value: "V1".into() };
     world.call::<PutAccountSetting>(&scope).await.unwrap();
     let policy_text = Some(format!(r#"{{"Statement":{good}}}"#));

@@ -1,4 +1,4 @@
-//! Content, as a client sees it.
+//! Tests of pulling manifests and blobs, from the client's point of view.
 
 use flotilla_aws::ecr::{
     BatchGetImage, BatchGetImageInput, GetDownloadUrlForLayer, GetDownloadUrlForLayerInput, ImageIdentifier,
@@ -39,13 +39,13 @@ async fn a_manifest_is_served_verbatim_by_tag_and_digest() {
 }
 
 #[tokio::test]
-async fn a_blob_is_served_whole_and_in_parts() {
+async fn a_blob_is_served_in_full_and_by_range() {
     let world = World::new(true).await;
     let layer = layer();
     world.upstream.put_image("library/app", "v1", &layer);
     world.get("/v2/quay/library/app/manifests/v1", &[]).await;
     let path = format!("/v2/quay/library/app/blobs/{}", digest_of(&layer));
-    // Cold, then from disk.
+    // The first request is a cache miss; the second is served from disk.
     for _ in 0..2 {
         let reply = world.get(&path, &[]).await;
         assert_eq!((reply.status, reply.body == layer), (200, true));
@@ -76,7 +76,7 @@ async fn a_blob_is_served_whole_and_in_parts() {
 }
 
 #[tokio::test]
-async fn several_ranges_are_parts_in_the_order_of_the_request() {
+async fn several_ranges_are_served_as_multipart_in_request_order() {
     let world = World::new(true).await;
     let layer = layer();
     world.upstream.put_image("library/app", "v1", &layer);
@@ -108,9 +108,9 @@ async fn a_blob_that_is_lost_is_fetched_again_for_one_range_and_for_several() {
         world.upstream.put_image("library/app", "v1", &layer);
         world.get("/v2/quay/library/app/manifests/v1", &[]).await;
         let path = format!("/v2/quay/library/app/blobs/{}", digest_of(&layer));
-        // The first client has the last byte a moment before the blob is sealed.
+        // The first client receives the last byte just before the blob is marked complete, so wait for a cache hit.
         while world.get(&path, &[]).await.header("x-flotilla-cache") != "hit" {}
-        world.empty_blob(layer.len());
+        world.truncate_blob(layer.len());
         let reply = world.get(&path, &[&format!("Range: {range}")]).await;
         let announced: usize = reply.header("content-length").parse().unwrap();
         assert_eq!((reply.status, reply.body.len() == announced), (206, true), "{range}");
@@ -127,7 +127,8 @@ async fn wrong_bytes_never_look_complete() {
     world.upstream.put_blob("library/app", digest_of(&layer), &wrong);
     world.get("/v2/quay/library/app/manifests/v1", &[]).await;
     let reply = world.get(&format!("/v2/quay/library/app/blobs/{}", digest_of(&layer)), &[]).await;
-    // Either told before the head has left, or cut short of what it announced; the client saw an end, not a reset.
+    // Either the error is reported before the headers are sent, or the body is shorter than announced. In both cases
+    // the connection closes without a reset.
     if reply.status == 200 {
         assert_eq!(reply.header("content-length"), layer.len().to_string());
         assert!(reply.body.len() < layer.len());
@@ -137,7 +138,7 @@ async fn wrong_bytes_never_look_complete() {
 }
 
 #[tokio::test]
-async fn what_is_held_is_served_when_upstream_fails_and_the_rest_is_told() {
+async fn when_the_upstream_fails_cached_images_are_served_and_misses_get_an_error() {
     let world = World::new(true).await;
     let layer = layer();
     let (_, manifest) = world.upstream.put_image("library/app", "v1", &layer);
@@ -157,7 +158,7 @@ async fn what_is_held_is_served_when_upstream_fails_and_the_rest_is_told() {
 }
 
 #[tokio::test]
-async fn absence_has_the_words_of_ecr() {
+async fn not_found_errors_use_ecr_wording() {
     let world = World::new(true).await;
     let reply = world.get("/v2/quay/library/app/manifests/v1", &[]).await;
     assert_eq!(reply.status, 404);
@@ -167,9 +168,9 @@ async fn absence_has_the_words_of_ecr() {
     assert_eq!((reply.status, reply.text()), (404, text));
 }
 
-/// As scripts and resolvers pull that know ECR's calls and no `/v2`: nobody else has asked for a layer before.
+/// Some scripts and resolvers pull with ECR calls only and never use `/v2`. The layer is not cached beforehand.
 #[tokio::test]
-async fn an_image_is_pulled_through_a_rule_by_calls_of_ecr() {
+async fn an_image_is_pulled_through_a_rule_with_ecr_calls_only() {
     let world = World::new(false).await;
     let layer = layer();
     let (digest, manifest) = world.upstream.put_image("library/app", "v1", &layer);
@@ -187,7 +188,7 @@ async fn an_image_is_pulled_through_a_rule_by_calls_of_ecr() {
     assert!(world.get(target, &[]).await.body == layer, "without a login");
     assert_eq!(url(digest_of(b"of nobody").to_string()).await, Err("LayersNotFoundException".to_owned()));
 
-    // What its upstream knows to refer to it.
+    // Referrers known to the upstream are listed too.
     let signature = digest_of(b"a signature").to_string();
     let entry = json!({
         "mediaType": MediaType::OCI_MANIFEST, "digest": signature, "size": 11, "artifactType": "a/signature",

@@ -1,4 +1,4 @@
-//! The push workflows of the distribution spec, and what must be refused.
+//! Tests of the push workflows in the OCI distribution specification, and of invalid pushes.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ impl World {
         send(self.to, method, target, &lines, body).await
     }
 
-    /// Makes repositories of whatever is pushed.
+    /// Starts a node with a template that creates repositories on push.
     pub(super) async fn for_pushes() -> Self {
         let world = Self::new(true).await;
         let template = CreateRepositoryCreationTemplateInput {
@@ -45,7 +45,7 @@ impl World {
         world
     }
 
-    /// POST, then PUT.
+    /// Uploads a blob with a POST followed by a PUT, and returns its digest.
     pub(super) async fn push_blob(&self, repository: &str, bytes: &[u8]) -> String {
         let begun = self.push("POST", &format!("/v2/{repository}/blobs/uploads/"), &[], b"").await;
         assert_eq!((begun.status, begun.header("range")), (202, "0-0"), "{}", begun.text());
@@ -64,7 +64,8 @@ impl World {
     }
 }
 
-/// An image of `blobs`, the first of which is its config.
+/// Builds an image manifest whose config is the first of `blobs` and whose layers are the rest. Adds the members of
+/// `more`.
 pub(super) fn manifest(blobs: &[&[u8]], more: Value) -> Vec<u8> {
     let descriptor = |bytes: &&[u8]| json!({ "mediaType": "a/b", "digest": sha256(bytes), "size": bytes.len() });
     let mut manifest = json!({
@@ -101,8 +102,8 @@ async fn an_image_is_pushed_in_every_way_and_pulled() {
     let wrong = world.push("PATCH", begun.header("location"), &["Content-Range: 20-22"], b"xxx").await;
     assert_eq!((wrong.status, wrong.header("range")), (416, "0-7"), "{}", wrong.text());
     assert_eq!(wrong.header("location"), begun.header("location"));
-    let stands = world.push("GET", begun.header("location"), &[], b"").await;
-    assert_eq!((stands.status, stands.header("range")), (204, "0-7"));
+    let progress = world.push("GET", begun.header("location"), &[], b"").await;
+    assert_eq!((progress.status, progress.header("range")), (204, "0-7"));
     let target = format!("{}?digest={}", begun.header("location"), sha256(chunked));
     assert_eq!(world.push("PUT", &target, &["Content-Range: 8-12"], &chunked[8..]).await.status, 201);
     let target = format!("/v2/own/app/blobs/uploads/?digest={}", sha256(single));
@@ -139,7 +140,7 @@ async fn an_image_is_pushed_in_every_way_and_pulled() {
 }
 
 #[tokio::test]
-async fn digests_may_be_of_sha512_and_a_manifest_comes_with_several_tags() {
+async fn pushes_support_sha512_digests_and_several_tags() {
     let world = World::for_pushes().await;
     let sha512 = |bytes: &[u8]| format!("sha512:{}", hex::encode(digest::digest(&digest::SHA512, bytes)));
     let descriptor = |bytes: &[u8]| json!({ "mediaType": "a/b", "digest": sha512(bytes), "size": bytes.len() });
@@ -163,7 +164,7 @@ async fn digests_may_be_of_sha512_and_a_manifest_comes_with_several_tags() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_refused_and_nothing_is_kept() {
+async fn invalid_pushes_are_rejected_and_create_no_tag() {
     let world = World::for_pushes().await;
     let begun = world.push("POST", "/v2/own/app/blobs/uploads/", &[], b"").await;
     let location = begun.header("location");
@@ -198,7 +199,7 @@ async fn what_is_wrong_is_refused_and_nothing_is_kept() {
 }
 
 #[tokio::test]
-async fn a_blob_that_is_sent_at_once_and_refused_leaves_no_upload() {
+async fn a_rejected_single_request_upload_leaves_no_file() {
     let world = World::for_pushes().await;
     let target = format!("/v2/own/app/blobs/uploads/?digest={}", sha256(b"body"));
     for (range, code) in [("Content-Range: x", "BLOB_UPLOAD_INVALID"), ("Content-Range: 0-9", "SIZE_INVALID")] {
@@ -209,7 +210,7 @@ async fn a_blob_that_is_sent_at_once_and_refused_leaves_no_upload() {
 }
 
 #[tokio::test]
-async fn who_pushes_where_nobody_made_a_repository_is_told_so_in_the_words_of_ecr() {
+async fn a_push_to_a_missing_repository_gets_the_ecr_error() {
     let world = World::new(true).await;
     let refused = world.push("POST", "/v2/own/app/blobs/uploads/", &[], b"").await;
     assert_eq!((refused.status, codes(&refused)), (404, vec!["NAME_UNKNOWN".to_owned()]));
@@ -218,7 +219,7 @@ async fn who_pushes_where_nobody_made_a_repository_is_told_so_in_the_words_of_ec
 }
 
 #[tokio::test]
-async fn one_of_ten_gets_an_immutable_tag_and_the_others_are_told() {
+async fn only_one_concurrent_push_wins_an_immutable_tag() {
     let world = World::new(true).await;
     let input = CreateRepositoryInput {
         repository_name: "own/app".into(),
@@ -261,7 +262,7 @@ async fn a_blob_is_mounted_where_the_account_allows_it() {
 }
 
 #[tokio::test]
-async fn a_cache_rule_takes_pushes_when_it_says_so() {
+async fn a_cache_rule_accepts_pushes_only_with_allow_push() {
     let world = World::for_pushes().await;
     let begin = "/v2/quay/own/blobs/uploads/";
     assert_eq!(codes(&world.push("POST", begin, &[], b"").await), ["DENIED"]);
@@ -273,7 +274,7 @@ async fn a_cache_rule_takes_pushes_when_it_says_so() {
     world.push_blob("quay/own", b"{}").await;
     let image = manifest(&[b"{}"], json!({}));
     assert_eq!(world.push_manifest("quay/own", "v1", &image).await.status, 201);
-    // Upstream has another image under this name, and no say in it.
+    // The upstream has a different image under this name, which must not replace the pushed one.
     world.upstream.put_image("own", "v1", b"layer");
     let refresh = RefreshImageInput { repository_name: "quay/own".into(), image_tag: Some("v1".into()) };
     world.call::<RefreshImage>(&refresh).await.unwrap();
@@ -281,7 +282,7 @@ async fn a_cache_rule_takes_pushes_when_it_says_so() {
 }
 
 #[tokio::test]
-async fn an_image_comes_layer_by_layer_through_the_aws_api() {
+async fn an_image_is_pushed_layer_by_layer_through_the_aws_api() {
     let world = World::new(false).await;
     let name = || "own/app".to_owned();
     let input = CreateRepositoryInput { repository_name: name(), ..Default::default() };
@@ -338,7 +339,7 @@ async fn an_image_comes_layer_by_layer_through_the_aws_api() {
          '{ACCOUNT}'"
     );
     assert_eq!((unknown.code.as_str(), unknown.message), ("UploadNotFoundException", text));
-    // As after an attempt that had sealed the layer and could not record it.
+    // Unlink the layer to simulate an earlier attempt that completed the blob but failed to record it.
     let blob = format!("/v2/own/app/blobs/{}", sha256(&layer));
     assert_eq!(world.push("DELETE", &blob, &[], b"").await.status, 202);
     assert_eq!(complete(&upload).await.unwrap().layer_digest, sha256(&layer));
@@ -376,7 +377,7 @@ async fn an_image_comes_layer_by_layer_through_the_aws_api() {
 }
 
 #[tokio::test]
-async fn referrers_are_listed_by_type_and_from_the_tag_of_older_clients() {
+async fn referrers_are_filtered_by_type_and_include_the_fallback_tag() {
     let world = World::for_pushes().await;
     world.push_blob("own/app", b"{}").await;
     let subject = manifest(&[b"{}"], json!({}));
@@ -419,7 +420,7 @@ async fn referrers_are_listed_by_type_and_from_the_tag_of_older_clients() {
     assert_eq!(index["manifests"][0]["digest"], sha256(&signature("a/sbom")));
     assert_eq!(index["manifests"][0]["annotations"]["made"], "here");
 
-    // What is archived nobody can pull: it is listed for who asks for it.
+    // An archived referrer cannot be pulled, so it is listed only if the caller filters for archived ones.
     let image_id = ImageIdentifier { image_digest: Some(sha256(&signature("a/sbom"))), image_tag: None };
     let archive = UpdateImageStorageClassInput {
         repository_name: "own/app".into(),
@@ -448,7 +449,7 @@ async fn referrers_are_listed_by_type_and_from_the_tag_of_older_clients() {
 async fn referrers_come_in_pages() {
     let world = World::for_pushes().await;
     world.push_blob("own/app", b"{}").await;
-    // The subject may come later.
+    // A referrer may be pushed before its subject.
     let subject = sha256(b"an image");
     let refers = json!({ "mediaType": MANIFEST, "digest": subject, "size": 8 });
     for n in 0..=100 {
@@ -467,7 +468,7 @@ async fn referrers_come_in_pages() {
         let found = index["manifests"].as_array().unwrap();
         pages.push(found.len());
         seen.extend(found.iter().map(|entry| entry["digest"].as_str().unwrap().to_owned()));
-        // `<PATH>; rel="next"`
+        // The header has the form `<PATH>; rel="next"`.
         let link = reply.header("link").strip_prefix('<').and_then(|link| link.split_once('>'));
         next = link.map_or_else(String::new, |(path, _)| path.to_owned());
     }

@@ -1,4 +1,4 @@
-//! Images that go while somebody pulls or pushes.
+//! Tests of deleting images during concurrent pulls and pushes.
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -8,7 +8,7 @@ use super::{
     world::World,
 };
 
-/// Whoever has the manifest gets the layer, too.
+/// Pulls the manifest and, if it still exists, asserts that its layer can be pulled too.
 async fn pull(world: &World, image: &[u8], layer: &[u8]) {
     let found = world.pull(&format!("/v2/own/app/manifests/{}", sha256(image)), &[]).await;
     if found.status == 404 {

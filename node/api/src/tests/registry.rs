@@ -1,4 +1,4 @@
-//! What is said once for the whole registry, and what it comes to for one image.
+//! Tests of registry-wide settings (replication, scanning, signing, quotas) and their effect on single images.
 
 use flotilla_aws::{
     Operation,
@@ -15,10 +15,10 @@ use flotilla_state::{BackfillPage, Op, ReplicationOutcome, ReplicationReport};
 use super::world::{ACCOUNT, AwsFailure, SECRET, World};
 
 const REPOSITORY: &str = "quay/x/y";
-/// Of the calls in these tests.
+/// The region that the calls in these tests are signed for.
 const REGION: &str = "us-west-2";
-/// Of the node.
-const HERE: &str = "eu-central-1";
+/// The region of the node.
+const NODE_REGION: &str = "eu-central-1";
 
 async fn failure<O: Operation>(world: &World, input: &O::Input) -> AwsFailure {
     match world.call::<O>(input).await {
@@ -46,7 +46,7 @@ fn input<O: Operation>(json: &str) -> O::Input {
     json::decode(json.as_bytes()).unwrap()
 }
 
-/// Replication of what begins with `quay/`; region and registry of each destination.
+/// Builds a rule that replicates repositories below `quay/`. Each destination is a region and a registry id.
 fn rules(destinations: &[(&str, &str)]) -> PutReplicationConfigurationInput {
     let to = |(region, registry): &(&str, &str)| format!(r#"{{"region": "{region}", "registryId": "{registry}"}}"#);
     let destinations: Vec<String> = destinations.iter().map(to).collect();
@@ -58,15 +58,15 @@ fn rules(destinations: &[(&str, &str)]) -> PutReplicationConfigurationInput {
     ))
 }
 
-/// Region, status and failure of each place where an image is to be.
-async fn places(world: &World, tag: &str) -> Vec<(String, String, Option<String>)> {
+/// Returns the region, status and failure code for each replication destination of the image.
+async fn replication_statuses(world: &World, tag: &str) -> Vec<(String, String, Option<String>)> {
     let status = world.call::<DescribeImageReplicationStatus>(&image(tag)).await.unwrap();
     assert!(status.image_id.image_digest.is_some());
     status.replication_statuses.into_iter().map(|one| (one.region, one.status, one.failure_code)).collect()
 }
 
-/// As the nodes of the region do it.
-async fn replicated(world: &World, region: &str) {
+/// Reports the images queued for `region` as replicated, as that region's nodes would.
+async fn mark_replicated(world: &World, region: &str) {
     let view = world.consensus.view().load();
     let incarnation = view.tables().repository(&REPOSITORY.parse().unwrap()).unwrap().unwrap().incarnation;
     let waiting = view.tables().waiting_page(region, None, 10).unwrap().into_iter();
@@ -86,7 +86,7 @@ async fn propose(world: &World, op: Op) {
 }
 
 #[tokio::test]
-async fn images_that_come_after_a_rule_are_brought_where_it_says() {
+async fn images_added_after_a_rule_are_queued_for_its_destinations() {
     let world = with_image().await;
     let none = world.call::<DescribeRegistry>(&NoInput {}).await.unwrap();
     assert_eq!((none.registry_id.as_str(), none.replication_configuration.rules.len()), (ACCOUNT, 0));
@@ -94,53 +94,53 @@ async fn images_that_come_after_a_rule_are_brought_where_it_says() {
     let text = "Invalid parameter at 'replicationConfiguration' failed to satisfy constraint: 'Replication destination \
                 cannot be the same as the source registry'";
     assert_eq!((own.code.as_str(), own.message.as_str()), ("InvalidParameterException", text));
-    let wish = rules(&[(HERE, ACCOUNT), ("eu-west-1", ACCOUNT), ("us-east-1", "999999999999")]);
-    let put = world.call::<PutReplicationConfiguration>(&wish).await.unwrap();
-    assert_eq!(Some(&put.replication_configuration), wish.replication_configuration.as_ref());
+    let configuration = rules(&[(NODE_REGION, ACCOUNT), ("eu-west-1", ACCOUNT), ("us-east-1", "999999999999")]);
+    let put = world.call::<PutReplicationConfiguration>(&configuration).await.unwrap();
+    assert_eq!(Some(&put.replication_configuration), configuration.replication_configuration.as_ref());
     let described = world.call::<DescribeRegistry>(&NoInput {}).await.unwrap();
     assert_eq!(described.replication_configuration, put.replication_configuration);
 
     let failed = |region: &str, code: &str| (region.to_owned(), "FAILED".to_owned(), Some(code.to_owned()));
     let foreign = failed("us-east-1", "DESTINATION_REGISTRY_NOT_SERVED");
-    assert_eq!(places(&world, "v1").await, std::slice::from_ref(&foreign), "it came before the rule");
+    assert_eq!(replication_statuses(&world, "v1").await, std::slice::from_ref(&foreign), "it came before the rule");
     world.upstream.put_image("x/y", "v2", b"another layer");
     assert_eq!(world.get(&format!("/v2/{REPOSITORY}/manifests/v2"), &[]).await.status, 200);
     let lost = failed("eu-west-1", "DESTINATION_REGION_WITHOUT_NODES");
-    let waits = (HERE.to_owned(), "IN_PROGRESS".to_owned(), None);
-    assert_eq!(places(&world, "v2").await, [waits, lost.clone(), foreign.clone()]);
+    let waits = (NODE_REGION.to_owned(), "IN_PROGRESS".to_owned(), None);
+    assert_eq!(replication_statuses(&world, "v2").await, [waits, lost.clone(), foreign.clone()]);
     let backlog = world.call::<DescribeReplication>(&DescribeReplicationInput {}).await.unwrap().regions;
     let waiting: Vec<_> = backlog.iter().map(|region| (region.region.as_str(), region.waiting_images)).collect();
-    assert_eq!(waiting, [(HERE, 1), ("eu-west-1", 1)]);
+    assert_eq!(waiting, [(NODE_REGION, 1), ("eu-west-1", 1)]);
     let recovery = async || world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
     assert!(recovery().await.regions[0].oldest_at.is_some(), "it is on its way there");
-    replicated(&world, HERE).await;
+    mark_replicated(&world, NODE_REGION).await;
     assert_eq!(recovery().await.regions[0].oldest_at, None);
-    let complete = (HERE.to_owned(), "COMPLETE".to_owned(), None);
-    assert_eq!(places(&world, "v2").await, [complete, lost, foreign]);
+    let complete = (NODE_REGION.to_owned(), "COMPLETE".to_owned(), None);
+    assert_eq!(replication_statuses(&world, "v2").await, [complete, lost, foreign]);
 
     let missing = failure::<DescribeImageReplicationStatus>(&world, &image("zz")).await;
     assert_eq!(missing.code, "ImageNotFoundException");
     let off = input::<PutReplicationConfiguration>(r#"{"replicationConfiguration": {"rules": []}}"#);
     world.call::<PutReplicationConfiguration>(&off).await.unwrap();
-    assert!(places(&world, "v2").await.is_empty());
+    assert!(replication_statuses(&world, "v2").await.is_empty());
 }
 
 #[tokio::test]
-async fn a_backfill_brings_what_was_there_before() {
+async fn a_backfill_replicates_existing_images() {
     let world = with_image().await;
     let start = |region: &str| {
         let destination = ReplicationDestination { region: region.into(), registry_id: ACCOUNT.into() };
         StartReplicationBackfillInput { destination: Some(destination), registry_id: None }
     };
-    let refused = failure::<StartReplicationBackfill>(&world, &start(HERE)).await;
+    let refused = failure::<StartReplicationBackfill>(&world, &start(NODE_REGION)).await;
     assert_eq!(refused.code, "InvalidParameterException", "no rule names it");
-    world.call::<PutReplicationConfiguration>(&rules(&[(HERE, ACCOUNT), ("eu-west-1", ACCOUNT)])).await.unwrap();
+    world.call::<PutReplicationConfiguration>(&rules(&[(NODE_REGION, ACCOUNT), ("eu-west-1", ACCOUNT)])).await.unwrap();
     let refused = failure::<StartReplicationBackfill>(&world, &start("eu-west-1")).await;
     assert_eq!(refused.code, "InvalidParameterException", "it has no nodes");
 
-    let started = world.call::<StartReplicationBackfill>(&start(HERE)).await.unwrap();
-    assert_eq!((started.status.as_str(), started.destination.region.as_str()), ("PREPARING", HERE));
-    let again = failure::<StartReplicationBackfill>(&world, &start(HERE)).await;
+    let started = world.call::<StartReplicationBackfill>(&start(NODE_REGION)).await.unwrap();
+    assert_eq!((started.status.as_str(), started.destination.region.as_str()), ("PREPARING", NODE_REGION));
+    let again = failure::<StartReplicationBackfill>(&world, &start(NODE_REGION)).await;
     assert_eq!(again.code, "ReplicationBackfillInProgressException");
     let describe = |filter: Option<&str>| DescribeReplicationBackfillResultsInput {
         replication_backfill_id: started.replication_backfill_id.clone(),
@@ -150,7 +150,7 @@ async fn a_backfill_brings_what_was_there_before() {
     let described = world.call::<DescribeReplicationBackfillResults>(&describe(None)).await.unwrap();
     assert_eq!((described.progress, described.ended_at), (None, None));
 
-    // What the leader does.
+    // Add the repository's images to the backfill, as the leader's background job would.
     let view = world.consensus.view().load();
     let number = view.tables().backfills().unwrap()[0].number;
     let repository: flotilla_oci::Name = REPOSITORY.parse().unwrap();
@@ -160,7 +160,7 @@ async fn a_backfill_brings_what_was_there_before() {
     let described = world.call::<DescribeReplicationBackfillResults>(&describe(None)).await.unwrap();
     let progress = described.progress.unwrap();
     assert_eq!((described.status.as_str(), progress.total_replication_count), ("IN_PROGRESS", 1));
-    replicated(&world, HERE).await;
+    mark_replicated(&world, NODE_REGION).await;
     let over = world.call::<DescribeReplicationBackfillResults>(&describe(None)).await.unwrap();
     assert_eq!((over.status.as_str(), over.results.len(), over.ended_at.is_some()), ("COMPLETE", 1, true));
     assert_eq!((over.results[0].repository_name.as_str(), over.results[0].status.as_str()), (REPOSITORY, "COMPLETE"));
@@ -172,7 +172,7 @@ async fn a_backfill_brings_what_was_there_before() {
     assert_eq!(late.code, "ReplicationBackfillInvalidStatusException");
     let unknown = failure::<StopReplicationBackfill>(&world, &stop("01234567-89ab-cdef-0123-456789abcdef")).await;
     assert_eq!(unknown.code, "ReplicationBackfillNotFoundException");
-    let second = world.call::<StartReplicationBackfill>(&start(HERE)).await.unwrap();
+    let second = world.call::<StartReplicationBackfill>(&start(NODE_REGION)).await.unwrap();
     let stopped = world.call::<StopReplicationBackfill>(&stop(&second.replication_backfill_id)).await.unwrap();
     assert_eq!(stopped.status, "STOPPED", "it had found nothing yet");
     let page = |next_token| ListReplicationBackfillsInput { max_results: Some(1), next_token, registry_id: None };
@@ -184,7 +184,7 @@ async fn a_backfill_brings_what_was_there_before() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_scan_that_nobody_makes() {
+async fn scanning_is_configurable_but_scans_are_reported_as_failed() {
     let world = with_image().await;
     let started = failure::<StartImageScan>(&world, &image("v1")).await;
     assert_eq!(started.code, "ValidationException");
@@ -218,7 +218,7 @@ async fn nobody_waits_for_a_scan_that_nobody_makes() {
 }
 
 #[tokio::test]
-async fn signing_is_configured_and_its_status_is_honest() {
+async fn signing_is_configurable_but_reported_as_failed() {
     let world = with_image().await;
     for code in [
         failure::<GetSigningConfiguration>(&world, &NoInput {}).await.code,
@@ -240,7 +240,7 @@ async fn signing_is_configured_and_its_status_is_honest() {
 }
 
 #[tokio::test]
-async fn exclusions_are_listed_in_pages_and_made_once() {
+async fn exclusions_are_paginated_and_duplicates_are_rejected() {
     let world = World::new(false).await;
     let of = |name: &str| PullTimeUpdateExclusionInput { principal_arn: format!("arn:aws:iam::{ACCOUNT}:user/{name}") };
     for name in ["a", "b", "c", "d"] {
@@ -252,7 +252,7 @@ async fn exclusions_are_listed_in_pages_and_made_once() {
     let page = |next_token| ListPullTimeUpdateExclusionsInput { max_results: Some(2), next_token };
     let first = world.call::<ListPullTimeUpdateExclusions>(&page(None)).await.unwrap();
     assert_eq!(first.pull_time_update_exclusions, [of("a").principal_arn, of("b").principal_arn]);
-    // What the next page begins after is gone by then.
+    // Delete the entry that the page token points to before fetching the next page.
     for name in ["b", "c"] {
         world.call::<DeregisterPullTimeUpdateExclusion>(&of(name)).await.unwrap();
     }
@@ -262,7 +262,7 @@ async fn exclusions_are_listed_in_pages_and_made_once() {
 }
 
 #[tokio::test]
-async fn a_retry_meets_the_success_of_the_first_attempt() {
+async fn retried_exclusion_changes_succeed() {
     let world = World::new(false).await;
     let body =
         json::encode(&PullTimeUpdateExclusionInput { principal_arn: format!("arn:aws:iam::{ACCOUNT}:role/scanner") });
@@ -282,7 +282,7 @@ async fn a_retry_meets_the_success_of_the_first_attempt() {
 }
 
 #[tokio::test]
-async fn quotas_are_set_and_obeyed() {
+async fn quotas_are_set_and_enforced() {
     let world = World::new(false).await;
     let put = |name: &str, value| PutQuotaInput { name: name.into(), value };
     assert_eq!(failure::<PutQuota>(&world, &put("nonsense", Some(1))).await.code, "InvalidParameterException");

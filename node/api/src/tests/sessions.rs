@@ -1,4 +1,4 @@
-//! Keys for a while: whom they are given to, what they are good for, and what ends them.
+//! Tests of temporary STS credentials: how they are obtained, used and revoked.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn keys_of(credentials: &sts::Credentials) -> Credentials {
     }
 }
 
-/// Trust in one principal, with a condition.
+/// Builds a trust policy for one principal, with a condition.
 fn trust(principal: &str, action: &str, condition: &str) -> String {
     format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{principal},"Action":"{action}","Condition":{condition}}}]}}"#
@@ -60,29 +60,30 @@ fn assume(role: &iam::Role) -> AssumeRoleInput {
     AssumeRoleInput { role_arn: role.arn.clone(), role_session_name: "me".into(), ..AssumeRoleInput::default() }
 }
 
-async fn who(world: &World, keys: &Credentials) -> Result<String, String> {
+async fn caller_arn(world: &World, keys: &Credentials) -> Result<String, String> {
     let identity = world.call_with::<GetCallerIdentity>(keys, &GetCallerIdentityInput {}).await;
     identity.map(|identity| identity.arn).map_err(|failure| failure.code)
 }
 
-/// A user who may take a role, and the role's keys.
-async fn taken(world: &World) -> ((String, String), iam::Role, Credentials) {
+/// Creates a user and a role, and assumes the role. Returns the user's access key, the role and the session
+/// credentials.
+async fn assumed_role(world: &World) -> ((String, String), iam::Role, Credentials) {
     let dev = user(world, "dev").await;
     let pair = key(world, "dev").await;
     let role = role(world, "ci", trust(&format!(r#"{{"AWS":"{}"}}"#, dev.arn), "sts:AssumeRole", "{}")).await;
-    let taken = world.call_as::<AssumeRole>((&pair.0, &pair.1), &assume(&role)).await.unwrap();
+    let assumed_role = world.call_as::<AssumeRole>((&pair.0, &pair.1), &assume(&role)).await.unwrap();
     let arn = format!("arn:aws:sts::{ACCOUNT}:assumed-role/ci/me");
-    assert_eq!(taken.assumed_role_user.arn, arn);
-    assert_eq!(taken.assumed_role_user.assumed_role_id, format!("{}:me", role.role_id));
-    let keys = keys_of(&taken.credentials);
-    assert_eq!(who(world, &keys).await, Ok(arn));
+    assert_eq!(assumed_role.assumed_role_user.arn, arn);
+    assert_eq!(assumed_role.assumed_role_user.assumed_role_id, format!("{}:me", role.role_id));
+    let keys = keys_of(&assumed_role.credentials);
+    assert_eq!(caller_arn(world, &keys).await, Ok(arn));
     (pair, role, keys)
 }
 
 #[tokio::test]
-async fn whom_a_role_trusts_may_take_it_and_nobody_else() {
+async fn only_trusted_principals_can_assume_a_role() {
     let world = World::new(false).await;
-    let (_, role, keys) = taken(&world).await;
+    let (_, role, keys) = assumed_role(&world).await;
     user(&world, "eve").await;
     let eve = key(&world, "eve").await;
     let refused = world.call_as::<AssumeRole>((&eve.0, &eve.1), &assume(&role)).await.unwrap_err();
@@ -112,12 +113,12 @@ async fn whom_a_role_trusts_may_take_it_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_session_ends_with_its_key_and_with_its_role() {
+async fn a_session_is_revoked_with_its_key_or_role() {
     let world = World::new(false).await;
-    let (pair, role, keys) = taken(&world).await;
+    let (pair, role, keys) = assumed_role(&world).await;
     let own = world.call_as::<GetSessionToken>((&pair.0, &pair.1), &GetSessionTokenInput::default()).await.unwrap();
     let own = keys_of(&own.credentials);
-    assert_eq!(who(&world, &own).await, Ok(format!("arn:aws:iam::{ACCOUNT}:user/dev")));
+    assert_eq!(caller_arn(&world, &own).await, Ok(format!("arn:aws:iam::{ACCOUNT}:user/dev")));
     let again = world.call_with::<GetSessionToken>(&own, &GetSessionTokenInput::default()).await.unwrap_err();
     assert_eq!(again.code, "AccessDeniedException", "a session has no sessions of its own");
 
@@ -128,21 +129,21 @@ async fn a_session_ends_with_its_key_and_with_its_role() {
         status: iam::INACTIVE.into(),
     };
     world.call::<iam::UpdateAccessKey>(&update).await.unwrap();
-    assert_eq!((who(&world, &keys).await, who(&world, &own).await), (gone(), gone()));
+    assert_eq!((caller_arn(&world, &keys).await, caller_arn(&world, &own).await), (gone(), gone()));
 
-    let taken = world.call::<AssumeRole>(&AssumeRoleInput { ..assume(&role) }).await;
-    assert_eq!(taken.unwrap_err().code, "AccessDeniedException", "root is not whom it trusts");
+    let assumed_role = world.call::<AssumeRole>(&AssumeRoleInput { ..assume(&role) }).await;
+    assert_eq!(assumed_role.unwrap_err().code, "AccessDeniedException", "root is not whom it trusts");
     let open = self::role(&world, "open", trust(r#""*""#, "sts:AssumeRole", "{}")).await;
-    let taken = keys_of(&world.call::<AssumeRole>(&assume(&open)).await.unwrap().credentials);
-    assert!(who(&world, &taken).await.is_ok());
+    let assumed_role = keys_of(&world.call::<AssumeRole>(&assume(&open)).await.unwrap().credentials);
+    assert!(caller_arn(&world, &assumed_role).await.is_ok());
     world.call::<iam::DeleteRole>(&iam::RoleInput { role_name: "open".into() }).await.unwrap();
-    assert_eq!(who(&world, &taken).await, gone());
+    assert_eq!(caller_arn(&world, &assumed_role).await, gone());
     self::role(&world, "open", trust(r#""*""#, "sts:AssumeRole", "{}")).await;
-    assert_eq!(who(&world, &taken).await, gone(), "one that is made again is another role");
+    assert_eq!(caller_arn(&world, &assumed_role).await, gone(), "one that is made again is another role");
 }
 
 #[tokio::test]
-async fn a_login_of_a_session_ends_with_it() {
+async fn a_registry_login_is_revoked_with_its_session() {
     let world = World::new(false).await;
     let root = world.call::<GetSessionToken>(&GetSessionTokenInput::default()).await.unwrap();
     let keys = keys_of(&root.credentials);
@@ -159,7 +160,7 @@ async fn a_login_of_a_session_ends_with_it() {
     let bearer = format!("Authorization: Bearer {}", reply["token"].as_str().unwrap());
     assert_eq!(world.get("/v2/quay/a/b/manifests/v1", &[&bearer]).await.status, 200);
 
-    // Another of root's keys, to end the one that all rests on.
+    // Create a second root key, and use it to disable the key that the session was derived from.
     let second = world.call::<iam::CreateAccessKey>(&iam::CreateAccessKeyInput::default()).await.unwrap().access_key;
     let pair = (second.access_key_id.as_str(), second.secret_access_key.0.as_str());
     let update =
@@ -171,45 +172,53 @@ async fn a_login_of_a_session_ends_with_it() {
 }
 
 #[tokio::test]
-async fn keys_of_a_session_are_worth_nothing_without_their_token() {
+async fn session_keys_are_rejected_without_their_valid_token() {
     let world = World::new(false).await;
-    let (_, _, keys) = taken(&world).await;
+    let (_, _, keys) = assumed_role(&world).await;
     let unknown = || Err("UnrecognizedClientException".to_owned());
-    assert_eq!(who(&world, &Credentials { session_token: None, ..keys.clone() }).await, unknown());
+    assert_eq!(caller_arn(&world, &Credentials { session_token: None, ..keys.clone() }).await, unknown());
     let token = keys.session_token.as_ref().and_then(Secret::expose_str).unwrap().to_owned();
     for at in [0, token.len() / 2, token.len() - 2] {
         let mut letters = token.clone().into_bytes();
         letters[at] = if letters[at] == b'A' { b'B' } else { b'A' };
         let forged = Some(Secret::new(letters));
-        assert_eq!(who(&world, &Credentials { session_token: forged, ..keys.clone() }).await, unknown(), "{at}");
+        assert_eq!(caller_arn(&world, &Credentials { session_token: forged, ..keys.clone() }).await, unknown(), "{at}");
     }
-    // Under another session's id, with another's secret, and with a lasting key.
+    // The token is rejected with another session's key id, a wrong secret, or a long-term key.
     let other = Credentials { access_key_id: "ASIA0000000000000000".into(), ..keys.clone() };
-    assert_eq!(who(&world, &other).await, unknown());
+    assert_eq!(caller_arn(&world, &other).await, unknown());
     let other = Credentials { secret_access_key: Secret::from(SECRET.to_owned()), ..keys.clone() };
-    assert_eq!(who(&world, &other).await, Err("InvalidSignatureException".into()));
+    assert_eq!(caller_arn(&world, &other).await, Err("InvalidSignatureException".into()));
     let other = Credentials { access_key_id: KEY_ID.into(), ..other };
-    assert_eq!(who(&world, &other).await, unknown());
+    assert_eq!(caller_arn(&world, &other).await, unknown());
 
-    // Tokens of another purpose, and one that has ended.
+    // A login token is not accepted as a session token, and neither is an expired session token.
     let login = world.call::<GetAuthorizationToken>(&GetAuthorizationTokenInput::default()).await.unwrap();
     let login = BASE64_STANDARD.decode(&login.authorization_data[0].authorization_token).unwrap();
     let login = String::from_utf8(login).unwrap().split_off(4);
-    assert_eq!(who(&world, &Credentials { session_token: Some(Secret::from(login)), ..keys.clone() }).await, unknown());
+    assert_eq!(
+        caller_arn(&world, &Credentials { session_token: Some(Secret::from(login)), ..keys.clone() }).await,
+        unknown()
+    );
     let caller =
-        Caller { access_key: Some(KEY_ID.into()), ..Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1)) };
-    let permit = world.services.access.admit(&caller, Action("sts:GetSessionToken"));
+        Caller { access_key: Some(KEY_ID.into()), ..Caller::internal(PrincipalArn::root(ACCOUNT), RequestId(1)) };
+    let permit = world.services.access.allow_unchecked(&caller, Action("sts:GetSessionToken"));
     let ended = world.services.sessions.session_token(permit, Some(Duration::ZERO)).await.unwrap();
     let ended = Credentials {
         access_key_id: ended.id,
         secret_access_key: ended.secret,
         session_token: Some(Secret::from(ended.token)),
     };
-    assert_eq!(who(&world, &ended).await, Err("ExpiredTokenException".into()));
+    assert_eq!(caller_arn(&world, &ended).await, Err("ExpiredTokenException".into()));
 }
 
-/// Signs as the clients do, then changes the head.
-async fn with_head(world: &World, keys: &Credentials, service: &str, change: impl FnOnce(&mut Vec<String>)) -> String {
+/// Signs a request as a client would, applies `change` to its header lines, sends it and returns the error code.
+async fn error_with_changed_headers(
+    world: &World,
+    keys: &Credentials,
+    service: &str,
+    change: impl FnOnce(&mut Vec<String>),
+) -> String {
     let body = json::encode(&GetCallerIdentityInput {});
     let request = Request::post("/")
         .header("host", world.to.to_string())
@@ -227,20 +236,20 @@ async fn with_head(world: &World, keys: &Credentials, service: &str, change: imp
 }
 
 #[tokio::test]
-async fn a_session_token_must_be_signed_and_there_once() {
+async fn a_session_token_must_be_signed_and_sent_only_once() {
     let world = World::new(false).await;
-    let (_, _, keys) = taken(&world).await;
+    let (_, _, keys) = assumed_role(&world).await;
     let token = keys.session_token.as_ref().and_then(Secret::expose_str).unwrap().to_owned();
     let line = format!("x-amz-security-token: {token}");
     let without = Credentials { session_token: None, ..keys.clone() };
-    let unsigned = with_head(&world, &without, "sts", |lines| lines.push(line.clone())).await;
+    let unsigned = error_with_changed_headers(&world, &without, "sts", |lines| lines.push(line.clone())).await;
     assert_eq!(unsigned, "IncompleteSignatureException");
-    let twice = with_head(&world, &keys, "sts", |lines| lines.push(line.clone())).await;
+    let twice = error_with_changed_headers(&world, &keys, "sts", |lines| lines.push(line.clone())).await;
     assert_eq!(twice, "IncompleteSignatureException");
-    assert_eq!(with_head(&world, &keys, "ecr", |_| {}).await, "InvalidSignatureException");
+    assert_eq!(error_with_changed_headers(&world, &keys, "ecr", |_| {}).await, "InvalidSignatureException");
 }
 
-/// An issuer of identity tokens whose keys are in a file.
+/// An OIDC token issuer whose public keys are in a JWKS file.
 struct Issuer {
     pair: EcdsaKeyPair,
     folder: tempfile::TempDir,
@@ -281,7 +290,7 @@ impl Issuer {
 }
 
 #[tokio::test]
-async fn an_identity_token_stands_for_the_role_that_trusts_its_subject() {
+async fn a_web_identity_token_assumes_a_role_that_trusts_its_subject() {
     let issuer = Issuer::new();
     let access = AccessConfig { oidc: vec![issuer.config()], ..AccessConfig::default() };
     let world = World::open(Host::system(), access, |doors| doors).await;
@@ -314,7 +323,7 @@ async fn an_identity_token_stands_for_the_role_that_trusts_its_subject() {
         secret_access_key: Secret::from(member("SecretAccessKey")),
         session_token: Some(Secret::from(member("SessionToken"))),
     };
-    assert_eq!(who(&world, &keys).await, Ok(format!("arn:aws:sts::{ACCOUNT}:assumed-role/builder/pod")));
+    assert_eq!(caller_arn(&world, &keys).await, Ok(format!("arn:aws:sts::{ACCOUNT}:assumed-role/builder/pod")));
 
     let other = Issuer::new();
     let good_claims = claims(subject, "flotilla", now + 600.0);
@@ -333,7 +342,7 @@ async fn an_identity_token_stands_for_the_role_that_trusts_its_subject() {
         let reply = reply.text();
         assert!(reply.contains(&format!("<Code>{code}</Code>")), "{code}: {reply}");
     }
-    // Nothing else is done for who signs nothing.
+    // Other STS operations still require a signature.
     let form = "Content-Type: application/x-www-form-urlencoded";
     let unsigned = send(world.to, "POST", "/", &[form], b"Action=GetCallerIdentity&Version=2011-06-15").await;
     assert!(unsigned.text().contains("<Code>MissingAuthenticationToken</Code>"), "{}", unsigned.text());

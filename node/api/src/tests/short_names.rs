@@ -1,4 +1,4 @@
-//! `hub/app` and `hub/library/app` stand in for each other while Docker Hub cannot be asked.
+//! Tests that `hub/app` and `hub/library/app` serve each other's cached content while Docker Hub is unavailable.
 
 use flotilla_aws::ecr::*;
 use flotilla_oci::{Digest, MediaType, Name, Reference};
@@ -20,7 +20,7 @@ const SHORT: &str = "hub/app";
 const LONG: &str = "hub/library/app";
 
 /// Returns a node that has cached the image `v1` and its referrers under the name `held`.
-async fn holding(held: &str) -> (World, Digest) {
+async fn node_with_cached_image(held: &str) -> (World, Digest) {
     let world = World::new(true).await;
     let rule = CreatePullThroughCacheRuleInput {
         ecr_repository_prefix: "hub".into(),
@@ -60,7 +60,7 @@ async fn propose(world: &World, op: Op) {
 #[tokio::test]
 async fn either_name_is_served_from_the_other_in_an_outage_and_offline() {
     for (held, asked, is_offline) in [(LONG, SHORT, false), (SHORT, LONG, false), (LONG, SHORT, true)] {
-        let (world, image) = holding(held).await;
+        let (world, image) = node_with_cached_image(held).await;
         world.upstream.fail();
         if is_offline {
             propose(&world, Op::PutAccountSetting { name: Settings::OFFLINE.into(), value: "ENABLED".into() }).await;
@@ -77,9 +77,9 @@ async fn either_name_is_served_from_the_other_in_an_outage_and_offline() {
 }
 
 #[tokio::test]
-async fn a_policy_of_either_repository_keeps_the_other_name_closed() {
+async fn a_deny_policy_on_either_name_prevents_the_fallback() {
     for denied in [SHORT, LONG] {
-        let (world, image) = holding(LONG).await;
+        let (world, image) = node_with_cached_image(LONG).await;
         let resource = format!("arn:aws:ecr:*:*:repository/{denied}");
         let actions = ["BatchGetImage", "GetDownloadUrlForLayer", "ListImages"].map(|action| format!("ecr:{action}"));
         let statement = json!({ "Effect": "Deny", "Principal": "*", "Action": actions, "Resource": resource });
@@ -94,9 +94,9 @@ async fn a_policy_of_either_repository_keeps_the_other_name_closed() {
 }
 
 #[tokio::test]
-async fn a_block_of_either_name_holds() {
+async fn a_block_on_either_name_prevents_the_fallback() {
     for (blocked, tag) in [(SHORT, None), (LONG, None), (SHORT, Some("v1")), (LONG, Some("v1"))] {
-        let (world, image) = holding(LONG).await;
+        let (world, image) = node_with_cached_image(LONG).await;
         let repository: Name = blocked.parse().unwrap();
         let what = Block::name_of(&repository, tag.map(|tag| tag.parse::<Reference>().unwrap()).as_ref());
         let block = Block { what, repository, reason: "CVE".into(), by: PrincipalArn::system() };

@@ -1,4 +1,4 @@
-//! What `flotilla apply` asks a node for.
+//! Tests of the operations that `flotilla apply` uses.
 
 use flotilla_aws::{
     ecr::{CreateRepository, CreateRepositoryInput, Tag},
@@ -31,14 +31,14 @@ async fn put(world: &World, name: &str, version: u64, resources: Vec<StackResour
 }
 
 #[tokio::test]
-async fn stacks_are_remembered_whole_and_changed_from_what_was_read() {
+async fn stacks_are_stored_completely_and_changes_require_the_current_version() {
     let world = World::new(false).await;
     assert_eq!(get(&world, "cache").await, GetStackOutput::default());
-    // More than one document holds.
+    // Use more resources than fit into one document.
     let resources: Vec<_> = (0..600).map(resource).collect();
     let version = put(&world, "cache", 0, resources.clone()).await.unwrap();
     assert_eq!(get(&world, "cache").await, GetStackOutput { version, resources: resources.clone() });
-    // Beside one whose name begins like it.
+    // A second stack whose name starts with the first one's name must stay unaffected.
     put(&world, "cache-2", 0, vec![resource(1)]).await.unwrap();
 
     assert_eq!(put(&world, "cache", 0, Vec::new()).await, Err("ConflictException".into()));
@@ -57,7 +57,7 @@ async fn stacks_are_remembered_whole_and_changed_from_what_was_read() {
 }
 
 #[tokio::test]
-async fn one_listing_tells_all_that_is_set_on_repositories() {
+async fn repository_settings_are_listed_in_pages_with_their_tags() {
     let world = World::new(false).await;
     for name in ["own/a", "own/b"] {
         let tags = Some(vec![Tag { key: "team".into(), value: name.into() }]);

@@ -1,4 +1,4 @@
-//! `http.tls = "internal"`, as a client sees it that trusts what `flotilla ca export` gave it, and nobody else.
+//! Tests of `http.tls = "internal"` with a client that trusts only the certificate from `flotilla ca export`.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -13,27 +13,28 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::world::World;
-use crate::{Bound, Door, DoorsConfig, HttpConfig, Server, TlsConfig};
+use crate::{AppState, BoundListeners, HttpConfig, ListenersConfig, Server, TlsConfig};
 
-/// Never reached unless something is broken.
+/// A timeout that is only reached if something is broken.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-fn doors(name: &str) -> DoorsConfig {
+fn tls_listeners(name: &str) -> ListenersConfig {
     let http = HttpConfig {
         listen: vec!["127.0.0.1:0".parse().unwrap()],
         tls: Some(TlsConfig::Internal),
         allowed_hosts: vec![name.to_owned()],
         ..HttpConfig::default()
     };
-    DoorsConfig { http, ..DoorsConfig::default() }
+    ListenersConfig { http, ..ListenersConfig::default() }
 }
 
-/// Further doors of the world's node, as after a start.
+/// Starts another listener for the test node, with internal TLS and `name` as an allowed host.
 async fn open(world: &World, name: &str) -> (SocketAddr, Server) {
-    let config = doors(name);
-    let bound = Bound::bind(config.clone()).unwrap();
-    let door = Door::new(world.services.clone(), world.admin.clone(), world.host.clone(), config, Registry::default());
-    let server = bound.serve(door).await;
+    let config = tls_listeners(name);
+    let bound = BoundListeners::bind(config.clone()).unwrap();
+    let app =
+        AppState::new(world.services.clone(), world.admin.clone(), world.host.clone(), config, Registry::default());
+    let server = bound.serve(app).await;
     (server.addresses()[0], server)
 }
 
@@ -41,7 +42,8 @@ async fn export(world: &World) -> String {
     world.call::<ExportHttpAuthority>(&ExportHttpAuthorityInput {}).await.unwrap().certificate
 }
 
-/// Whether a client that calls the node `name` believes it, and is answered.
+/// Returns whether a client that connects to `name` accepts the node's certificate. If so, asserts that a request
+/// succeeds.
 async fn is_served(to: SocketAddr, name: &str, authority: &str) -> bool {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).unwrap()).unwrap();
@@ -56,13 +58,13 @@ async fn is_served(to: SocketAddr, name: &str, authority: &str) -> bool {
     let request = format!("GET /healthz HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    // The server may end the connection without TLS's own goodbye.
+    // The server may close the connection without a TLS `close_notify`.
     let _ = stream.read_to_string(&mut answer).await;
     assert!(answer.starts_with("HTTP/1.1 200 "), "{name}: {answer}");
     true
 }
 
-/// A busy machine may take several attempts to certify itself.
+/// Waits until the node serves a certificate for `name`. On a busy machine, issuing it may take several attempts.
 async fn until_served(to: SocketAddr, name: &str, authority: &str) {
     let served = async {
         while !is_served(to, name, authority).await {
@@ -73,7 +75,7 @@ async fn until_served(to: SocketAddr, name: &str, authority: &str) {
 }
 
 #[tokio::test]
-async fn who_trusts_the_clusters_authority_is_served_by_every_name_of_the_node() {
+async fn the_internal_certificate_is_valid_for_every_name_of_the_node() {
     let world = World::new(false).await;
     let (to, server) = open(&world, "registry.example").await;
     let authority = export(&world).await;
@@ -83,12 +85,12 @@ async fn who_trusts_the_clusters_authority_is_served_by_every_name_of_the_node()
     {
         assert_eq!(is_served(to, name, &authority).await, served, "{name}");
     }
-    server.reload(&doors("new.example")).await.unwrap();
+    server.reload(&tls_listeners("new.example")).await.unwrap();
     until_served(to, "new.example", &authority).await;
 }
 
 #[tokio::test]
-async fn the_authority_of_clients_outlives_the_clusters_key() {
+async fn the_http_authority_survives_cluster_key_rotation() {
     let world = World::new(false).await;
     let before = export(&world).await;
     let done = world.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await.unwrap();

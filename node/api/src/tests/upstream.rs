@@ -1,4 +1,4 @@
-//! A registry that answers what a test has put into it.
+//! A mock upstream registry that serves the content that a test has put into it.
 
 use std::{
     collections::HashMap,
@@ -15,7 +15,7 @@ use tokio::{
 #[derive(Clone)]
 pub(super) struct Upstream {
     pub(super) port: u16,
-    /// By path: content type and bytes. `None` once everything fails.
+    /// The content type and bytes for each path. `None` makes every request fail.
     content: Arc<Mutex<Option<Content>>>,
 }
 
@@ -46,7 +46,7 @@ impl Upstream {
         content.as_mut().unwrap().insert(path, (media_type.to_owned(), Bytes::copy_from_slice(bytes)));
     }
 
-    /// An image of one layer, under its tag and its digest.
+    /// Adds an image with one layer under its tag and its digest. Returns the digest and the manifest.
     pub(super) fn put_image(&self, name: &str, tag: &str, layer: &[u8]) -> (Digest, Vec<u8>) {
         let config = format!("{{\"tag\":\"{tag}\"}}");
         let descriptor = |media_type: &str, bytes: &[u8]| serde_json::json!({"mediaType": media_type, "digest": digest_of(bytes).to_string(), "size": bytes.len()});
@@ -56,7 +56,7 @@ impl Upstream {
             "config": descriptor("application/vnd.oci.image.config.v1+json", config.as_bytes()),
             "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", layer)],
         });
-        // Not as any serializer would write it again.
+        // The extra whitespace would be lost if the node re-serialised the manifest.
         let manifest = format!(" {manifest}\n").into_bytes();
         let digest = digest_of(&manifest);
         for reference in [tag, &digest.to_string()] {
@@ -68,7 +68,7 @@ impl Upstream {
         (digest, manifest)
     }
 
-    /// Under a digest that may be another one's.
+    /// Adds a blob under `digest`, which need not match `bytes`.
     pub(super) fn put_blob(&self, name: &str, digest: Digest, bytes: &[u8]) {
         self.put(format!("/v2/{name}/blobs/{digest}"), "application/octet-stream", bytes);
     }

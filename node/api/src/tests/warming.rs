@@ -1,4 +1,4 @@
-//! Images that the cluster fetches by itself, as who asked for them.
+//! Tests of background warming jobs, which fetch images with the permissions of the caller that started them.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use flotilla_aws::{
         StartWarming, StartWarmingInput, Warming, WarmingStatus,
     },
 };
-use flotilla_registry::document::{self, DocumentId, Filed};
+use flotilla_registry::document::{self, DocumentId, DocumentType};
 
 use super::world::{ACCOUNT, World};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-fn of(image: &str) -> StartWarmingInput {
+fn warming_input(image: &str) -> StartWarmingInput {
     StartWarmingInput { images: vec![image.to_owned()], ..StartWarmingInput::default() }
 }
 
 async fn start(world: &World, image: &str) -> Warming {
-    world.call::<StartWarming>(&of(image)).await.unwrap().warming
+    world.call::<StartWarming>(&warming_input(image)).await.unwrap().warming
 }
 
 async fn described(world: &World, id: Option<&str>) -> Vec<Warming> {
@@ -33,7 +33,7 @@ async fn cancel(world: &World, id: &str) -> Warming {
 }
 
 #[tokio::test]
-async fn a_job_goes_on_without_who_asked_for_it() {
+async fn a_warming_job_completes_in_the_background() {
     let world = World::new(false).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     world.upstream.put_image("c/d", "v1", b"other");
@@ -44,7 +44,7 @@ async fn a_job_goes_on_without_who_asked_for_it() {
     assert_eq!(started.started_by, format!("arn:aws:iam::{ACCOUNT}:root"));
     let ended = async {
         loop {
-            // As the leader does it.
+            // Run one round of the job, as the leader would.
             world.services.warmings.work().await.unwrap();
             let job = described(&world, Some(&started.warming_id)).await.remove(0);
             if job.status != WarmingStatus::InProgress {
@@ -61,16 +61,19 @@ async fn a_job_goes_on_without_who_asked_for_it() {
     assert_eq!(cancel(&world, &started.warming_id).await, ended, "it has ended already");
 }
 
-/// Denied is denied at once, also to what somebody asked for before (10).
+/// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).
 #[tokio::test]
-async fn a_job_may_what_its_asker_may_now() {
+async fn a_warming_job_uses_its_requesters_current_permissions() {
     let world = World::new(false).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     let started = start(&world, "quay/a/b:v1").await;
     let statement = r#"{"Effect":"Deny","Principal":"*","Action":"ecr:BatchGetImage","Resource":"*"}"#;
     let policy_text = Some(format!(r#"{{"Version":"2012-10-17","Statement":[{statement}]}}"#));
     world.call::<PutRegistryPolicy>(&PutRegistryPolicyInput { policy_text }).await.unwrap();
-    assert_eq!(world.call::<StartWarming>(&of("quay/a/b:v1")).await.unwrap_err().code, "AccessDeniedException");
+    assert_eq!(
+        world.call::<StartWarming>(&warming_input("quay/a/b:v1")).await.unwrap_err().code,
+        "AccessDeniedException"
+    );
 
     world.services.warmings.work().await.unwrap();
     let view = world.consensus.view().load();
@@ -84,7 +87,7 @@ async fn a_job_may_what_its_asker_may_now() {
 }
 
 #[tokio::test]
-async fn a_new_job_takes_the_place_of_one_that_has_ended() {
+async fn at_the_limit_a_new_job_replaces_a_finished_one() {
     let world = World::new(false).await;
     let first = start(&world, "quay/a/b:v1").await.warming_id;
     cancel(&world, &first).await;
@@ -94,5 +97,8 @@ async fn a_new_job_takes_the_place_of_one_that_has_ended() {
     assert_eq!(described(&world, None).await.len(), 100);
     let missing = DescribeWarmingsInput { warming_id: Some(first) };
     assert_eq!(world.call::<DescribeWarmings>(&missing).await.unwrap_err().code, "ResourceNotFoundException");
-    assert_eq!(world.call::<StartWarming>(&of("quay/a/b:v1")).await.unwrap_err().code, "LimitExceededException");
+    assert_eq!(
+        world.call::<StartWarming>(&warming_input("quay/a/b:v1")).await.unwrap_err().code,
+        "LimitExceededException"
+    );
 }

@@ -13,7 +13,7 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, MemoryDisk, Publisher};
 use flotilla_service::{ACCESS_KEY_PURPOSE, AccessConfig, Anonymous, NodeIdentity, Services, ServicesConfig};
 use flotilla_state::{CLUSTER_VERSION, Founding};
-use flotilla_storage::{BlobConfig, BlobStore, Everything, Keyring, Watermarks};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Keyring, Watermarks};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
 use http::Request;
@@ -21,20 +21,21 @@ use prometheus_client::registry::Registry;
 
 use super::upstream::Upstream;
 use crate::{
-    Bound, Door, DoorsConfig, HttpConfig, Server,
+    AppState, BoundListeners, HttpConfig, ListenersConfig, Server,
     http::test_client::{Reply, send},
 };
 
 pub(super) const ACCOUNT: &str = "123456789012";
 pub(super) const KEY_ID: &str = "AKIA0000000000000000";
 pub(super) const SECRET: &str = "a secret of any length";
-/// A host that needs no entry of the operator's.
+/// A built-in upstream host, which need not be listed in `rules.allowed_upstreams`.
 pub(super) const UPSTREAM: &str = "quay.io";
 pub(super) const DOCKER_HUB: &str = "registry-1.docker.io";
-/// The network of somebody who is not on this machine.
-const FAR: &str = "192.0.2.0/24";
+/// The network that tests use for remote clients.
+const REMOTE_NETWORK: &str = "192.0.2.0/24";
 const NODE: NodeId = NodeId(7);
 
+/// The test fixture: one running node and its mock upstream.
 pub(super) struct World {
     pub(super) to: SocketAddr,
     pub(super) upstream: Upstream,
@@ -46,7 +47,7 @@ pub(super) struct World {
     dir: tempfile::TempDir,
 }
 
-/// A reply of the AWS door that is an error.
+/// An error response of the AWS API.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct AwsFailure {
     pub(super) status: u16,
@@ -55,30 +56,42 @@ pub(super) struct AwsFailure {
 }
 
 impl World {
-    /// A node with the rule `quay`.
+    /// Starts a node with the cache rule `quay`.
     pub(super) async fn new(anonymous_pull: bool) -> Self {
         Self::with(anonymous_pull, |doors| doors).await
     }
 
-    /// As [`World::new`], with doors that differ.
-    pub(super) async fn with(anonymous_pull: bool, doors: impl FnOnce(DoorsConfig) -> DoorsConfig) -> Self {
-        // Somebody from far away, where a test says that he is.
-        let networks = [Anonymous::default().networks, vec![FAR.parse().unwrap()]].concat();
-        Self::open_to(Anonymous { pull: anonymous_pull, networks, ..Anonymous::default() }, doors).await
+    /// Like [`World::new`], but lets the test change the listener configuration.
+    pub(super) async fn with(anonymous_pull: bool, doors: impl FnOnce(ListenersConfig) -> ListenersConfig) -> Self {
+        // Also allow anonymous pulls from the network that tests use for remote clients.
+        let networks = [Anonymous::default().networks, vec![REMOTE_NETWORK.parse().unwrap()]].concat();
+        Self::with_anonymous(Anonymous { pull: anonymous_pull, networks, ..Anonymous::default() }, doors).await
     }
 
-    pub(super) async fn open_to(anonymous: Anonymous, doors: impl FnOnce(DoorsConfig) -> DoorsConfig) -> Self {
+    pub(super) async fn with_anonymous(
+        anonymous: Anonymous,
+        doors: impl FnOnce(ListenersConfig) -> ListenersConfig,
+    ) -> Self {
         Self::open(Host::system(), AccessConfig { anonymous, ..AccessConfig::default() }, doors).await
     }
 
-    pub(super) async fn open(host: Host, access: AccessConfig, doors: impl FnOnce(DoorsConfig) -> DoorsConfig) -> Self {
+    pub(super) async fn open(
+        host: Host,
+        access: AccessConfig,
+        doors: impl FnOnce(ListenersConfig) -> ListenersConfig,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let upstream = Upstream::start().await;
         let mut registry = Registry::default();
-        // A busy machine takes seconds to sync its disk, and a proposal has five.
+        // Keep the Raft log in memory: a busy machine can take seconds to sync its disk, and a proposal times out after
+        // five.
         let in_memory = Host { disk: Arc::new(MemoryDisk::default()), ..host.clone() };
-        let parts =
-            flotilla_consensus::Parts::alone(NODE, in_memory, dir.path().join("consensus"), ConsensusConfig::default());
+        let parts = flotilla_consensus::ConsensusParts::alone(
+            NODE,
+            in_memory,
+            dir.path().join("consensus"),
+            ConsensusConfig::default(),
+        );
         let consensus = Consensus::start(parts, &mut registry).await.unwrap();
         let keyring = Arc::new(Keyring::open_or_create(&host, &dir.path().join("keys")).unwrap());
         consensus.found(founding(&host, &keyring)).await.unwrap();
@@ -90,7 +103,7 @@ impl World {
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::default(),
         };
-        let blobs = BlobStore::open(host.clone(), blobs, Arc::new(Everything), &mut registry).await.unwrap();
+        let blobs = BlobStore::open(host.clone(), blobs, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let base_url = Some(format!("http://127.0.0.1:{}", upstream.port).parse().unwrap());
         let local = HostConfig { base_url, ..HostConfig::default() };
         let hosts = BTreeMap::from([UPSTREAM, DOCKER_HUB].map(|host| (host.to_owned(), local.clone())));
@@ -98,7 +111,8 @@ impl World {
         let upstreams = Upstreams::new(host.clone(), upstreams, &mut registry).unwrap();
         let view = consensus.view();
         let origins = Arc::new(Origins::new(view.clone(), upstreams.clone(), keyring.clone()));
-        let parts = flotilla_transfer::Parts::alone(NODE, host.clone(), blobs.clone(), origins.clone(), view.clone());
+        let parts =
+            flotilla_transfer::TransferParts::alone(NODE, host.clone(), blobs.clone(), origins.clone(), view.clone());
         let transfer = Transfer::new(parts, &mut registry);
         let node = NodeIdentity {
             node: NODE,
@@ -130,9 +144,9 @@ impl World {
             drain_timeout_seconds: 60,
             ..HttpConfig::default()
         };
-        let config = doors(DoorsConfig { http, ..DoorsConfig::default() });
-        let bound = Bound::bind(config.clone()).unwrap();
-        let server = bound.serve(Door::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
+        let config = doors(ListenersConfig { http, ..ListenersConfig::default() });
+        let bound = BoundListeners::bind(config.clone()).unwrap();
+        let server = bound.serve(AppState::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
         let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, admin, dir };
         let rule = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
             ecr_repository_prefix: "quay".into(),
@@ -143,13 +157,13 @@ impl World {
         world
     }
 
-    /// What the node keeps.
+    /// Returns the node's data folder.
     pub(super) fn dir(&self) -> &std::path::Path {
         self.dir.path()
     }
 
-    /// Takes its bytes away from a blob, the only one of `len` bytes.
-    pub(super) fn empty_blob(&self, len: usize) {
+    /// Truncates the file of the only blob that is `len` bytes long.
+    pub(super) fn truncate_blob(&self, len: usize) {
         let mut folders = vec![self.dir.path().join("blobs")];
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
@@ -168,28 +182,28 @@ impl World {
         send(self.to, "GET", target, lines, b"").await
     }
 
-    /// GET as root.
+    /// Sends a GET request as root.
     pub(super) async fn pull(&self, target: &str, lines: &[&str]) -> Reply {
         let root = basic(KEY_ID, SECRET);
         let lines: Vec<&str> = lines.iter().copied().chain([root.as_str()]).collect();
         self.get(target, &lines).await
     }
 
-    /// A call as root, by JSON.
+    /// Calls an AWS operation as root, using the JSON protocol.
     pub(super) async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, AwsFailure> {
         self.call_as::<O>((KEY_ID, SECRET), input).await
     }
 
-    /// A call with another key.
+    /// Calls an AWS operation with the given access key id and secret.
     pub(super) async fn call_as<O: Operation>(
         &self,
         key: (&str, &str),
         input: &O::Input,
     ) -> Result<O::Output, AwsFailure> {
-        self.call_with::<O>(&lasting(key), input).await
+        self.call_with::<O>(&long_term_credentials(key), input).await
     }
 
-    /// A call with keys that may be a session's.
+    /// Calls an AWS operation with the given credentials, which may include a session token.
     pub(super) async fn call_with<O: Operation>(
         &self,
         keys: &sigv4::Credentials,
@@ -220,7 +234,7 @@ impl World {
     }
 
     pub(super) async fn post(&self, body: &[u8], secret: &str, service: &str, headers: &[(&str, &str)]) -> Reply {
-        self.post_as(&lasting((KEY_ID, secret)), body, service, headers).await
+        self.post_as(&long_term_credentials((KEY_ID, secret)), body, service, headers).await
     }
 
     pub(super) async fn post_as(
@@ -243,7 +257,7 @@ impl World {
     }
 }
 
-pub(super) fn lasting((id, secret): (&str, &str)) -> sigv4::Credentials {
+pub(super) fn long_term_credentials((id, secret): (&str, &str)) -> sigv4::Credentials {
     sigv4::Credentials {
         access_key_id: id.into(),
         secret_access_key: Secret::from(secret.to_owned()),
@@ -273,7 +287,7 @@ fn founding(host: &Host, keyring: &Keyring) -> Founding {
         root_key: AccessKey {
             id: KEY_ID.into(),
             principal: PrincipalArn::root(ACCOUNT),
-            secret: keyring.seal(ACCESS_KEY_PURPOSE, SECRET.as_bytes()),
+            secret: keyring.encrypt(ACCESS_KEY_PURPOSE, SECRET.as_bytes()),
             generation: 1,
             enabled: true,
             created_at: now,

@@ -1,34 +1,35 @@
-//! Holds every shape against AWS's own model: `model.json` is an extract of botocore's `ecr/2015-09-21/service-2.json`,
-//! made by `extract-model.py`.
+//! Checks every shape against AWS's own model. `model.json` is an extract of botocore's
+//! `ecr/2015-09-21/service-2.json`, made by `extract-model.py`.
 
 use serde::de::DeserializeOwned;
 
 use super::*;
 use crate::{
     Operation, Service,
-    model::{Model, hold_required, members, refusal},
+    model::{Model, assert_required, members, refusal},
 };
 
 fn model() -> Model {
     serde_json::from_str(include_str!("model.json")).unwrap()
 }
 
-fn hold_shape<T: DeserializeOwned>(model: &Model, shape: &str) {
+fn assert_shape<T: DeserializeOwned>(model: &Model, shape: &str) {
     assert_eq!(members::<T>(), model.shapes[shape].members, "{shape}");
 }
 
-/// Shapes as in the model, and a request without its required members refused for the first of them.
-fn hold<O: Operation>(model: &Model, held: &mut Vec<&'static str>) {
+/// Checks that the operation's shapes match the model, and that a request without its required members is rejected for
+/// the first of them.
+fn assert_operation<O: Operation>(model: &Model, checked: &mut Vec<&'static str>) {
     assert_eq!(O::SERVICE, Service::Ecr);
     let operation = &model.operations[O::NAME];
-    hold_shape::<O::Input>(model, &operation.input);
-    hold_shape::<O::Output>(model, &operation.output);
-    hold_required::<O>(model);
-    held.push(O::NAME);
+    assert_shape::<O::Input>(model, &operation.input);
+    assert_shape::<O::Output>(model, &operation.output);
+    assert_required::<O>(model);
+    checked.push(O::NAME);
 }
 
-/// Operations of the model that may be without shapes of ours.
-const OPEN: &[&str] = &[
+/// Operations of the model that this crate is not required to define.
+const OPTIONAL_OPERATIONS: &[&str] = &[
     "BatchCheckLayerAvailability",
     "CompleteLayerUpload",
     "GetDownloadUrlForLayer",
@@ -41,11 +42,11 @@ const OPEN: &[&str] = &[
 #[test]
 fn operations_have_the_members_of_the_model() {
     let model = model();
-    let mut held = Vec::new();
-    macro_rules! hold_all {
-        ($($operation:ident)*) => { $(hold::<$operation>(&model, &mut held);)* };
+    let mut checked = Vec::new();
+    macro_rules! assert_all {
+        ($($operation:ident)*) => { $(assert_operation::<$operation>(&model, &mut checked);)* };
     }
-    hold_all! {
+    assert_all! {
         CreatePullThroughCacheRule DescribePullThroughCacheRules UpdatePullThroughCacheRule DeletePullThroughCacheRule
         ValidatePullThroughCacheRule CreateRepositoryCreationTemplate DescribeRepositoryCreationTemplates
         UpdateRepositoryCreationTemplate DeleteRepositoryCreationTemplate CreateRepository DescribeRepositories
@@ -63,17 +64,18 @@ fn operations_have_the_members_of_the_model() {
         InitiateLayerUpload UploadLayerPart CompleteLayerUpload BatchCheckLayerAvailability
         GetDownloadUrlForLayer PutImage ListImageReferrers
     }
-    let is_missing = |name: &&String| !held.contains(&name.as_str()) && !OPEN.contains(&name.as_str());
+    let is_missing =
+        |name: &&String| !checked.contains(&name.as_str()) && !OPTIONAL_OPERATIONS.contains(&name.as_str());
     assert_eq!(model.operations.keys().filter(is_missing).collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
 #[test]
-fn shapes_within_have_the_members_of_the_model() {
+fn nested_shapes_have_the_members_of_the_model() {
     let model = model();
-    macro_rules! hold_all {
-        ($($shape:ident: $type:ty,)*) => { $(hold_shape::<$type>(&model, stringify!($shape));)* };
+    macro_rules! assert_all {
+        ($($shape:ident: $type:ty,)*) => { $(assert_shape::<$type>(&model, stringify!($shape));)* };
     }
-    hold_all! {
+    assert_all! {
         AuthorizationData: AuthorizationData,
         DescribeImagesFilter: ImagesFilter,
         EncryptionConfiguration: EncryptionConfiguration,
@@ -126,7 +128,7 @@ fn shapes_within_have_the_members_of_the_model() {
 }
 
 #[test]
-fn checks_pass_what_the_clients_send() {
+fn checks_accept_typical_client_requests() {
     let rule = r#"{"ecrRepositoryPrefix": "docker-hub", "upstreamRegistryUrl": "registry-1.docker.io", "upstreamRegistry": "docker-hub", "credentialArn": "arn:aws:secretsmanager:us-east-1:012345678910:secret:ecr-pullthroughcache/dh-abc"}"#;
     assert_eq!(refusal::<CreatePullThroughCacheRule>(rule), None);
     let template = r#"{"prefix": "ROOT", "encryptionConfiguration": {"encryptionType": "AES256"}, "resourceTags": [{"Key": "a", "Value": "b"}], "imageTagMutability": "IMMUTABLE_WITH_EXCLUSION", "imageTagMutabilityExclusionFilters": [{"filterType": "WILDCARD", "filter": "latest*"}], "appliedFor": ["PULL_THROUGH_CACHE", "REPLICATION"]}"#;
@@ -256,7 +258,7 @@ fn checks_name_the_member_that_breaks_a_constraint() {
 }
 
 #[test]
-fn tags_obey_the_rules_for_tags() {
+fn invalid_resource_tags_are_rejected() {
     let tag = |key: &str, value: &str| Tag { key: key.into(), value: value.into() };
     assert_eq!(check_tags(&[tag("a", ""), tag("b", "é")]), Ok(()));
     let bad = [

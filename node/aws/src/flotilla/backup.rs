@@ -13,15 +13,15 @@ use crate::{
 };
 
 /// Minimum passphrase length. An attacker who has the backup can try passphrases offline without limit.
-const PASSPHRASE_LEAST: usize = 12;
-const PASSPHRASE_MOST: usize = 1024;
+const MIN_PASSPHRASE_LEN: usize = 12;
+const MAX_PASSPHRASE_LEN: usize = 1024;
 
 operation!(
     /// Takes a snapshot of the entire state, which must be read within minutes. With a passphrase, the output also
     /// contains the cluster's keys, encrypted under that passphrase. The backup and its passphrase together give full
     /// access.
     Flotilla::CreateBackup(CreateBackupInput) -> CreateBackupOutput, check = |input| match &input.passphrase {
-        Some(passphrase) => validate::length("passphrase", &passphrase.0, PASSPHRASE_LEAST, PASSPHRASE_MOST),
+        Some(passphrase) => validate::length("passphrase", &passphrase.0, MIN_PASSPHRASE_LEN, MAX_PASSPHRASE_LEN),
         None => Ok(()),
     }
 );
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passphrase_that_is_soon_found_is_refused() {
+    fn a_short_passphrase_is_rejected() {
         let input = |text: &str| CreateBackupInput { passphrase: Some(Sensitive(text.to_owned())) };
         assert!(CreateBackup::check(&CreateBackupInput::default()).is_ok());
         assert!(CreateBackup::check(&input("correct horse")).is_ok());

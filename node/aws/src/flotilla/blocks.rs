@@ -98,7 +98,7 @@ mod tests {
     use crate::Operation;
 
     #[test]
-    fn a_block_names_one_thing_and_says_why() {
+    fn a_block_needs_one_target_and_a_one_line_reason() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let input = |tag: Option<&str>, digest: Option<&str>, reason: &str| BlockImageInput {
             repository_name: "hub/a".into(),

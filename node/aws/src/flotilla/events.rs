@@ -194,7 +194,7 @@ mod tests {
     use crate::Operation;
 
     #[test]
-    fn rules_are_held_against_what_there_is() {
+    fn invalid_event_rule_members_are_rejected() {
         let good = PutEventRuleInput {
             rule_name: "ops".into(),
             url: "https://hooks.example/x".into(),

@@ -10,7 +10,7 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use flotilla_base::Secret;
 
 /// The prefix that identifies a join token and the version of its format.
-const MARK: &str = "flt1-";
+const PREFIX: &str = "flt1-";
 const AUTHORITY_BYTES: usize = 32;
 const SECRET_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
@@ -26,8 +26,8 @@ pub struct JoinTokenText {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidJoinToken {
-    #[error("a join token begins with {MARK}")]
-    NoMark,
+    #[error("a join token begins with {PREFIX}")]
+    MissingPrefix,
     #[error("the join token is truncated or has extra characters")]
     Length,
     #[error("the join token is mistyped")]
@@ -57,10 +57,10 @@ impl JoinTokenText {
     }
 
     /// Encodes the complete token, including the secret. It is shown only once, when the token is created.
-    pub fn tell(&self) -> String {
+    pub fn encode(&self) -> String {
         let body = [self.authority.as_slice(), self.secret.expose()].concat();
         let bytes = [body.as_slice(), &checksum(&body)].concat();
-        format!("{MARK}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+        format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
@@ -68,7 +68,7 @@ impl FromStr for JoinTokenText {
     type Err = InvalidJoinToken;
 
     fn from_str(text: &str) -> Result<Self, InvalidJoinToken> {
-        let body = text.trim().strip_prefix(MARK).ok_or(InvalidJoinToken::NoMark)?;
+        let body = text.trim().strip_prefix(PREFIX).ok_or(InvalidJoinToken::MissingPrefix)?;
         if body.len() != (BYTES * 8).div_ceil(6) {
             return Err(InvalidJoinToken::Length);
         }
@@ -90,7 +90,7 @@ impl fmt::Display for JoinTokenText {
 }
 
 fn checksum(body: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    let hash = digest(&SHA256, &[MARK.as_bytes(), body].concat());
+    let hash = digest(&SHA256, &[PREFIX.as_bytes(), body].concat());
     let mut sum = [0; CHECKSUM_BYTES];
     sum.copy_from_slice(&hash.as_ref()[..CHECKSUM_BYTES]);
     sum
@@ -107,19 +107,19 @@ mod tests {
     }
 
     #[test]
-    fn its_form_is_fixed() {
-        // Tokens outlive programs: this text must read for ever.
+    fn the_token_encoding_is_stable() {
+        // Tokens may be read by later releases, so this encoding must never change.
         let text = "flt1-BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwdzaXh0ZWVuIG9mIHRoZW0h";
-        assert!(token().tell().starts_with(text), "{}", token().tell());
-        let read: JoinTokenText = token().tell().parse().unwrap();
+        assert!(token().encode().starts_with(text), "{}", token().encode());
+        let read: JoinTokenText = token().encode().parse().unwrap();
         assert_eq!((read.authority, read.secret().expose()), ([7; 32], b"sixteen of them!".as_slice()));
         assert_eq!(read.hash(), JoinTokenText::hash_of(b"sixteen of them!"));
     }
 
     #[test]
-    fn every_mistyped_letter_and_every_cut_is_found() {
-        let text = token().tell();
-        for at in MARK.len()..text.len() {
+    fn typos_and_truncation_are_detected() {
+        let text = token().encode();
+        for at in PREFIX.len()..text.len() {
             let letter = if text.as_bytes()[at] == b'A' { "B" } else { "A" };
             let mut wrong = text.clone();
             wrong.replace_range(at..=at, letter);
@@ -127,21 +127,21 @@ mod tests {
             assert!(text[..at].parse::<JoinTokenText>().is_err());
         }
         assert_eq!(format!("{text}A").parse::<JoinTokenText>().err(), Some(InvalidJoinToken::Length));
-        assert_eq!("AKIA0000".parse::<JoinTokenText>().err(), Some(InvalidJoinToken::NoMark));
+        assert_eq!("AKIA0000".parse::<JoinTokenText>().err(), Some(InvalidJoinToken::MissingPrefix));
     }
 
     #[test]
-    fn nothing_but_tell_tells_the_secret() {
+    fn debug_and_display_hide_the_secret() {
         let secret = "sixteen of them!";
         let told = format!("{:?} {}", token(), token());
-        assert!(!told.contains(secret) && !told.contains(&token().tell()), "{told}");
+        assert!(!told.contains(secret) && !told.contains(&token().encode()), "{told}");
     }
 
     proptest! {
         #[test]
         fn tokens_round_trip(authority: [u8; 32], secret: [u8; 16]) {
             let token = JoinTokenText::new(authority, secret);
-            let read: JoinTokenText = format!(" {}\n", token.tell()).parse().unwrap();
+            let read: JoinTokenText = format!(" {}\n", token.encode()).parse().unwrap();
             prop_assert_eq!(read.authority, authority);
             prop_assert_eq!(read.secret().expose(), secret);
         }
@@ -149,7 +149,7 @@ mod tests {
         #[test]
         fn any_text_is_read_without_panic(text: String) {
             let _ = text.parse::<JoinTokenText>();
-            let _ = format!("{MARK}{text}").parse::<JoinTokenText>();
+            let _ = format!("{PREFIX}{text}").parse::<JoinTokenText>();
         }
     }
 }

@@ -200,9 +200,9 @@ fn check_network(network: &str) -> Checked {
     let wrong = || InvalidParameter::new("network", "must be a network such as 10.0.0.0/8 or fd00::/8");
     let (address, bits) = network.split_once('/').ok_or_else(wrong)?;
     let address: std::net::IpAddr = address.parse().map_err(|_| wrong())?;
-    let most = if address.is_ipv4() { 32 } else { 128 };
+    let max_bits = if address.is_ipv4() { 32 } else { 128 };
     match bits.parse::<u8>() {
-        Ok(bits) if bits <= most => Ok(()),
+        Ok(bits) if bits <= max_bits => Ok(()),
         _ => Err(wrong()),
     }
 }
@@ -221,7 +221,7 @@ mod tests {
     use crate::Operation;
 
     #[test]
-    fn tokens_are_bounded_and_their_networks_are_networks() {
+    fn token_lifetime_uses_and_network_are_validated() {
         let member = |input: &CreateJoinTokenInput| CreateJoinToken::check(input).map_err(|error| error.member);
         let plain = CreateJoinTokenInput::default();
         assert_eq!(member(&plain), Ok(()));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn fingerprints_are_lower_case_digits_and_long_enough() {
+    fn fingerprints_are_8_to_64_lower_case_hex_digits() {
         for (fingerprint, is_good) in [
             ("0123abcd", true),
             (&*"a".repeat(64), true),

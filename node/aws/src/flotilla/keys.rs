@@ -263,7 +263,7 @@ mod tests {
     use crate::Operation;
 
     #[test]
-    fn names_globs_and_ends_are_held_against_their_grammar() {
+    fn robot_names_globs_and_expiry_times_are_validated() {
         let robot = |name: &str, glob: &str, expires_at| {
             let repositories = vec![glob.to_owned()];
             let input = CreateRobotInput { robot_name: name.into(), repositories, expires_at };

@@ -8,13 +8,13 @@ use crate::{
 };
 
 /// Maximum number of layers in one `FindLayers` call, which queries all nodes.
-const LAYERS_MOST: usize = 1_000;
+const MAX_LAYERS: usize = 1_000;
 
 operation!(
     /// Checks which layers are on some node's disk and could be adopted. Available only through the node's admin
     /// socket.
     Flotilla::FindLayers(FindLayersInput) -> FindLayersOutput, check = |input| {
-        validate::count("layerDigests", &input.layer_digests, 1, LAYERS_MOST)?;
+        validate::count("layerDigests", &input.layer_digests, 1, MAX_LAYERS)?;
         input.layer_digests.iter().try_for_each(|digest| check_digest("layerDigests", digest))
     }
 );

@@ -240,7 +240,7 @@ mod tests {
     use crate::Operation;
 
     #[test]
-    fn nodes_times_and_weights_are_held_against_their_bounds() {
+    fn node_names_durations_and_weights_are_validated() {
         let maintenance = |node: &str, for_seconds| {
             let input = SetMaintenanceInput { node: node.into(), for_seconds };
             SetMaintenance::check(&input).map_err(|error| error.member)

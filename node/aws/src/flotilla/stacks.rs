@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_cloudformation() {
+    fn stack_names_are_validated() {
         for (name, is_good) in [
             ("Cache", true),
             ("image-cache-2", true),

@@ -167,7 +167,7 @@ mod tests {
     use crate::Operation;
 
     #[test]
-    fn a_job_has_some_images_and_not_too_many() {
+    fn a_job_needs_between_one_and_the_maximum_number_of_images() {
         let of = |count: usize, image: &str| StartWarmingInput {
             images: vec![image.to_owned(); count],
             ..StartWarmingInput::default()

@@ -1,20 +1,20 @@
-//! Holds the shapes against AWS's own model: `model.json` is an extract of botocore's `iam/2010-05-08/service-2.json`. A
-//! shape of ours has members of the model, not all of them.
+//! Checks the shapes against AWS's own model. `model.json` is an extract of botocore's `iam/2010-05-08/service-2.json`.
+//! A shape here may have only a subset of the model's members.
 
 use super::*;
 use crate::{
     Service,
-    model::{Model, hold, hold_shape, refusal},
+    model::{Model, assert_operation, assert_shape, refusal},
 };
 
 #[test]
 fn operations_have_members_of_the_model() {
     let model: Model = serde_json::from_str(include_str!("model.json")).unwrap();
-    let mut held = Vec::new();
-    macro_rules! hold_all {
-        ($($operation:path,)*) => { $(hold::<$operation>(Service::Iam, &model, &mut held);)* };
+    let mut checked = Vec::new();
+    macro_rules! assert_all {
+        ($($operation:path,)*) => { $(assert_operation::<$operation>(Service::Iam, &model, &mut checked);)* };
     }
-    hold_all! {
+    assert_all! {
         role::AttachRolePolicy, user::AttachUserPolicy, CreateAccessKey, CreatePolicy, CreatePolicyVersion, CreateRole,
         CreateUser, DeleteAccessKey, DeleteLoginProfile, DeletePolicy, DeletePolicyVersion, DeleteRole,
         role::DeleteRolePolicy, DeleteUser, user::DeleteUserPolicy, role::DetachRolePolicy, user::DetachUserPolicy,
@@ -27,21 +27,21 @@ fn operations_have_members_of_the_model() {
         role::TagRole, user::TagUser, UntagPolicy, role::UntagRole, user::UntagUser, UpdateAccessKey,
         UpdateAssumeRolePolicy, UpdateRole, UpdateRoleDescription, UpdateUser,
     }
-    assert_eq!(held, model.operations.keys().map(String::as_str).collect::<Vec<_>>());
-    hold_shape::<Role>(&model, "Role");
-    hold_shape::<User>(&model, "User");
-    hold_shape::<Policy>(&model, "Policy");
-    hold_shape::<PolicyVersion>(&model, "PolicyVersion");
-    hold_shape::<AttachedPolicy>(&model, "AttachedPolicy");
-    hold_shape::<PolicyUser>(&model, "PolicyUser");
-    hold_shape::<PolicyRole>(&model, "PolicyRole");
-    hold_shape::<AccessKey>(&model, "AccessKey");
-    hold_shape::<AccessKeyMetadata>(&model, "AccessKeyMetadata");
-    hold_shape::<AccessKeyLastUsed>(&model, "AccessKeyLastUsed");
+    assert_eq!(checked, model.operations.keys().map(String::as_str).collect::<Vec<_>>());
+    assert_shape::<Role>(&model, "Role");
+    assert_shape::<User>(&model, "User");
+    assert_shape::<Policy>(&model, "Policy");
+    assert_shape::<PolicyVersion>(&model, "PolicyVersion");
+    assert_shape::<AttachedPolicy>(&model, "AttachedPolicy");
+    assert_shape::<PolicyUser>(&model, "PolicyUser");
+    assert_shape::<PolicyRole>(&model, "PolicyRole");
+    assert_shape::<AccessKey>(&model, "AccessKey");
+    assert_shape::<AccessKeyMetadata>(&model, "AccessKeyMetadata");
+    assert_shape::<AccessKeyLastUsed>(&model, "AccessKeyLastUsed");
 }
 
 #[test]
-fn inputs_are_held_against_their_constraints() {
+fn inputs_are_checked_against_their_constraints() {
     let user = |more: &str| refusal::<CreateUser>(&format!(r#"{{"UserName": "ci.bot+1@x"{more}}}"#));
     for (more, member) in [
         ("", None),

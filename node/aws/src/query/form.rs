@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_call_of_the_cli_reads() {
+    fn a_request_from_the_aws_cli_is_parsed() {
         let request = parse(b"Action=GetCallerIdentity&Version=2011-06-15").unwrap();
         assert_eq!((request.action.as_str(), request.version.as_str()), ("GetCallerIdentity", "2011-06-15"));
         request.decode::<crate::sts::GetCallerIdentityInput>().unwrap();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_call_is_refused() {
+    fn malformed_and_oversized_forms_are_rejected() {
         for body in [&b""[..], b"Version=2011-06-15", b"Action=", b"{}"] {
             assert!(matches!(parse(body), Err(MalformedForm::NoAction)), "{body:?}");
         }

@@ -1,6 +1,9 @@
 use serde::{
     Deserializer,
-    de::{self, IntoDeserializer, Visitor, value::MapDeserializer, value::SeqDeserializer},
+    de::{
+        self, IntoDeserializer, Visitor,
+        value::{MapDeserializer, SeqDeserializer},
+    },
     forward_to_deserialize_any,
 };
 use serde_json::{Error, Value};
@@ -85,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_become_what_the_input_has() {
+    fn strings_are_converted_to_the_field_types() {
         let read = |value| Input::deserialize(Member(value));
         let input = read(serde_json::json!({"MaxItems": "7", "OnlyAttached": "true", "Keys": ["a"], "Name": "7"}));
         let expected =

@@ -21,7 +21,9 @@ impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<str>::deserialize(deserializer)?;
         let basic: String = text.chars().filter(|c| !matches!(c, '-' | ':')).collect();
-        time::parse(&basic).map(Self).ok_or_else(|| de::Error::custom("expected a timestamp such as 2026-12-19T18:22:37Z"))
+        time::parse(&basic)
+            .map(Self)
+            .ok_or_else(|| de::Error::custom("expected a timestamp such as 2026-12-19T18:22:37Z"))
     }
 }
 
@@ -49,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instants_and_documents_read_as_they_are_written() {
+    fn times_and_policy_documents_round_trip() {
         let time = Time(Timestamp(1_795_373_910_000));
         let text = serde_json::to_string(&time).unwrap();
         assert_eq!(text, r#""2026-11-22T18:58:30Z""#);

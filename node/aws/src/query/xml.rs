@@ -92,7 +92,7 @@ mod tests {
     use crate::sts::{GetCallerIdentity, GetCallerIdentityOutput};
 
     #[test]
-    fn the_reply_is_what_the_clients_parse() {
+    fn a_reply_has_the_xml_that_clients_expect() {
         let output = GetCallerIdentityOutput {
             arn: "arn:aws:iam::000000000000:root".into(),
             user_id: "000000000000".into(),

@@ -1,38 +1,38 @@
-//! Holds the shapes against AWS's own model: `model.json` is an extract of botocore's
-//! `secretsmanager/2017-10-17/service-2.json`. Rotation and replicas are left out here, so a shape of ours has members of
-//! the model, not all of them.
+//! Checks the shapes against AWS's own model. `model.json` is an extract of botocore's
+//! `secretsmanager/2017-10-17/service-2.json`. Rotation and replicas are not implemented, so a shape here may have only
+//! a subset of the model's members.
 
 use super::*;
 use crate::{
     Service,
     ecr::Tag,
     json,
-    model::{Model, hold, hold_shape, refusal},
+    model::{Model, assert_operation, assert_shape, refusal},
 };
 
 #[test]
 fn operations_have_members_of_the_model() {
     let model: Model = serde_json::from_str(include_str!("model.json")).unwrap();
-    let mut held = Vec::new();
-    macro_rules! hold_all {
-        ($($operation:ident)*) => { $(hold::<$operation>(Service::SecretsManager, &model, &mut held);)* };
+    let mut checked = Vec::new();
+    macro_rules! assert_all {
+        ($($operation:ident)*) => { $(assert_operation::<$operation>(Service::SecretsManager, &model, &mut checked);)* };
     }
-    hold_all! {
+    assert_all! {
         CreateSecret DeleteResourcePolicy DeleteSecret DescribeSecret GetResourcePolicy GetSecretValue
         ListSecretVersionIds ListSecrets PutResourcePolicy PutSecretValue RestoreSecret TagResource UntagResource
         UpdateSecret UpdateSecretVersionStage ValidateResourcePolicy
     }
-    assert_eq!(held, model.operations.keys().map(String::as_str).collect::<Vec<_>>());
-    hold_shape::<Filter>(&model, "Filter");
-    hold_shape::<ReplicaRegion>(&model, "ReplicaRegionType");
-    hold_shape::<SecretListEntry>(&model, "SecretListEntry");
-    hold_shape::<SecretVersionsListEntry>(&model, "SecretVersionsListEntry");
-    hold_shape::<Tag>(&model, "Tag");
-    hold_shape::<ValidationError>(&model, "ValidationErrorsEntry");
+    assert_eq!(checked, model.operations.keys().map(String::as_str).collect::<Vec<_>>());
+    assert_shape::<Filter>(&model, "Filter");
+    assert_shape::<ReplicaRegion>(&model, "ReplicaRegionType");
+    assert_shape::<SecretListEntry>(&model, "SecretListEntry");
+    assert_shape::<SecretVersionsListEntry>(&model, "SecretVersionsListEntry");
+    assert_shape::<Tag>(&model, "Tag");
+    assert_shape::<ValidationError>(&model, "ValidationErrorsEntry");
 }
 
 #[test]
-fn inputs_are_held_against_their_constraints() {
+fn inputs_are_checked_against_their_constraints() {
     let name = |rest: &str| refusal::<CreateSecret>(&format!(r#"{{"Name": "{rest}"}}"#));
     assert_eq!(name("ecr-pullthroughcache/hub"), None);
     for bad in ["hub", "ecr-pullthroughcache/", "ecr-pullthroughcache/a b", "ecr-pullthroughcache/a:b", ""] {

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lose_dots_and_gain_one_encoding() {
+    fn paths_are_normalized_and_percent_encoded() {
         for (raw, canonical) in [
             ("", "/"),
             ("/", "/"),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_sort_and_settle_on_one_encoding() {
+    fn queries_are_sorted_and_encoded_canonically() {
         for (raw, canonical) in [
             ("", ""),
             ("b=2&a=1", "a=1&b=2"),

@@ -47,7 +47,7 @@ impl Scope {
 /// # Errors
 /// Fails if the signature is missing or malformed, or if a header that must be signed is not.
 pub fn claim(head: &request::Parts) -> Result<Claim, SignatureError> {
-    let Some(authorization) = only(&head.headers, header::AUTHORIZATION.as_str())? else {
+    let Some(authorization) = single_header(&head.headers, header::AUTHORIZATION.as_str())? else {
         return Err(if in_query(head.uri.query().unwrap_or_default()) {
             SignatureError::QueryString
         } else {
@@ -68,14 +68,15 @@ pub fn claim(head: &request::Parts) -> Result<Claim, SignatureError> {
     hex::decode_to_slice(fields.signature, &mut signature)
         .map_err(|_| SignatureError::Incomplete("the Signature is not 64 hexadecimal digits"))?;
 
-    let amz_date = only(&head.headers, "x-amz-date")?.ok_or(SignatureError::Incomplete("X-Amz-Date is missing"))?;
+    let amz_date =
+        single_header(&head.headers, "x-amz-date")?.ok_or(SignatureError::Incomplete("X-Amz-Date is missing"))?;
     let signed_at =
         time::parse(amz_date).ok_or(SignatureError::Incomplete("X-Amz-Date is not of the form YYYYMMDDTHHMMSSZ"))?;
     if !amz_date.starts_with(&scope.date) {
         return Err(SignatureError::Scope("date: that of X-Amz-Date"));
     }
-    let session_token = only(&head.headers, "x-amz-security-token")?;
-    let target = only(&head.headers, "x-amz-target")?;
+    let session_token = single_header(&head.headers, "x-amz-security-token")?;
+    let target = single_header(&head.headers, "x-amz-target")?;
     for (name, given) in [
         ("host", true),
         ("x-amz-date", true),
@@ -115,7 +116,7 @@ impl Claim {
             return Err(SignatureError::Skew { signed: self.amz_date.clone(), now: time::format(now) });
         }
         if self.signed_headers.iter().any(|name| name == CONTENT_HASH)
-            && let Some(stated) = only(&head.headers, CONTENT_HASH)?
+            && let Some(stated) = single_header(&head.headers, CONTENT_HASH)?
             && !stated.eq_ignore_ascii_case(&canonical::sha256_hex(body))
         {
             return Err(SignatureError::ContentHash);
@@ -130,7 +131,7 @@ impl Claim {
 
 /// Returns the value of a header that may occur at most once. With duplicates, the signer and the server could use
 /// different values.
-fn only<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, SignatureError> {
+fn single_header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, SignatureError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {

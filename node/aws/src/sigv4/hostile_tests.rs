@@ -1,4 +1,4 @@
-//! What an attacker may try: every part tampered with, every rule broken, any bytes.
+//! Tests of signature verification against tampered, malformed and random requests.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::{
     *,
 };
 
-fn verdict(head: &request::Parts, body: &[u8], key: &str, now: Timestamp) -> Result<(), SignatureError> {
+fn verify_request(head: &request::Parts, body: &[u8], key: &str, now: Timestamp) -> Result<(), SignatureError> {
     claim(head)?.verify(head, body, &secret(key), now)
 }
 
@@ -21,14 +21,14 @@ fn good() -> request::Parts {
     signed(&credentials, b"{}", BOTOCORE_NOW)
 }
 
-fn with(change: impl FnOnce(&mut request::Parts)) -> Result<(), SignatureError> {
+fn verify_changed(change: impl FnOnce(&mut request::Parts)) -> Result<(), SignatureError> {
     let mut head = good();
     change(&mut head);
-    verdict(&head, b"{}", "s", BOTOCORE_NOW)
+    verify_request(&head, b"{}", "s", BOTOCORE_NOW)
 }
 
 fn authorization(change: impl FnOnce(&str) -> String) -> Result<(), SignatureError> {
-    with(|head| {
+    verify_changed(|head| {
         let text = change(head.headers["authorization"].to_str().unwrap());
         head.headers.insert("authorization", text.parse().unwrap());
     })
@@ -36,27 +36,30 @@ fn authorization(change: impl FnOnce(&str) -> String) -> Result<(), SignatureErr
 
 #[test]
 fn tampering_with_any_signed_part_fails() {
-    assert_eq!(with(|_| {}), Ok(()));
+    assert_eq!(verify_changed(|_| {}), Ok(()));
     let mismatch = Err(SignatureError::Mismatch);
-    assert_eq!(verdict(&good(), b"{ }", "s", BOTOCORE_NOW), mismatch);
-    assert_eq!(verdict(&good(), b"{}", "S", BOTOCORE_NOW), mismatch);
-    assert_eq!(with(|head| head.method = "PUT".parse().unwrap()), mismatch);
-    assert_eq!(with(|head| head.uri = "/x".parse().unwrap()), mismatch);
-    assert_eq!(with(|head| head.uri = "/?a".parse().unwrap()), mismatch);
+    assert_eq!(verify_request(&good(), b"{ }", "s", BOTOCORE_NOW), mismatch);
+    assert_eq!(verify_request(&good(), b"{}", "S", BOTOCORE_NOW), mismatch);
+    assert_eq!(verify_changed(|head| head.method = "PUT".parse().unwrap()), mismatch);
+    assert_eq!(verify_changed(|head| head.uri = "/x".parse().unwrap()), mismatch);
+    assert_eq!(verify_changed(|head| head.uri = "/?a".parse().unwrap()), mismatch);
     for name in ["host", "content-type", "x-amz-target", "x-amz-security-token"] {
-        let changed = with(|head| drop(head.headers.insert(name, HeaderValue::from_static("other"))));
+        let changed = verify_changed(|head| drop(head.headers.insert(name, HeaderValue::from_static("other"))));
         assert_eq!(changed, mismatch, "{name}");
-        let gone = with(|head| drop(head.headers.remove(name)));
+        let gone = verify_changed(|head| drop(head.headers.remove(name)));
         assert!(matches!(gone, Err(SignatureError::Incomplete(_))), "{name}: {gone:?}");
     }
-    assert_eq!(with(|head| drop(head.headers.insert("x-amz-date", "20261122T185831Z".parse().unwrap()))), mismatch);
+    assert_eq!(
+        verify_changed(|head| drop(head.headers.insert("x-amz-date", "20261122T185831Z".parse().unwrap()))),
+        mismatch
+    );
     assert_eq!(authorization(|text| text.replace("us-east-1", "us-east-2")), mismatch);
     assert_eq!(authorization(|text| text.replace("/ecr/", "/sts/")), mismatch);
-    assert_eq!(with(|head| drop(head.headers.insert("user-agent", "other".parse().unwrap()))), Ok(()));
+    assert_eq!(verify_changed(|head| drop(head.headers.insert("user-agent", "other".parse().unwrap()))), Ok(()));
 }
 
 #[test]
-fn every_bit_of_the_signature_counts() {
+fn changing_any_digit_of_the_signature_fails() {
     let head = good();
     let text = head.headers["authorization"].to_str().unwrap().to_owned();
     let (front, signature) = text.split_at(text.len() - 64);
@@ -69,7 +72,7 @@ fn every_bit_of_the_signature_counts() {
 }
 
 #[test]
-fn what_decides_the_meaning_must_be_signed() {
+fn security_relevant_headers_must_be_signed() {
     for name in ["host", "x-amz-date", "x-amz-security-token", "x-amz-target"] {
         let unsigned = authorization(|text| {
             let (front, rest) = text.split_once("SignedHeaders=").unwrap();
@@ -79,7 +82,7 @@ fn what_decides_the_meaning_must_be_signed() {
         });
         assert_eq!(unsigned, Err(SignatureError::Unsigned(name)));
     }
-    let twice = with(|head| {
+    let twice = verify_changed(|head| {
         head.headers.append("x-amz-target", HeaderValue::from_static("other"));
     });
     assert!(matches!(twice, Err(SignatureError::Incomplete(_))));
@@ -93,17 +96,17 @@ fn clocks_may_differ_by_fifteen_minutes() {
         let later = BOTOCORE_NOW.plus(offset);
         let earlier = Timestamp(BOTOCORE_NOW.0 - u64::try_from(offset.as_millis()).unwrap());
         for now in [later, earlier] {
-            let verdict = verdict(&head, b"{}", "s", now);
-            assert_eq!(verdict.is_ok(), good, "{offset:?}: {verdict:?}");
+            let result = verify_request(&head, b"{}", "s", now);
+            assert_eq!(result.is_ok(), good, "{offset:?}: {result:?}");
         }
     }
-    let error = verdict(&head, b"{}", "s", Timestamp(0)).unwrap_err();
+    let error = verify_request(&head, b"{}", "s", Timestamp(0)).unwrap_err();
     assert_eq!(error.code(), ErrorCode::INVALID_SIGNATURE);
     assert!(error.to_string().contains("20261122T185830Z") && error.to_string().contains("19700101T000000Z"));
 }
 
 #[test]
-fn the_scope_is_of_the_day_that_was_signed() {
+fn the_scope_needs_the_signing_date_and_a_valid_region() {
     let other_day = authorization(|text| text.replace("20261122/", "20261121/"));
     assert!(matches!(other_day, Err(SignatureError::Scope(_))));
     for region in ["US-EAST-1", "a%20b", "a region", &"a".repeat(26)] {
@@ -113,7 +116,7 @@ fn the_scope_is_of_the_day_that_was_signed() {
 }
 
 #[test]
-fn requests_that_are_not_signed_are_told_so() {
+fn missing_and_unsupported_signatures_get_their_error_codes() {
     let cases: &[(&str, Option<&str>, ErrorCode)] = &[
         ("/", None, ErrorCode::MISSING_AUTHENTICATION_TOKEN),
         ("/", Some("Basic QVdTOng="), ErrorCode::MISSING_AUTHENTICATION_TOKEN),
@@ -150,17 +153,18 @@ fn malformed_fields_are_incomplete() {
         ("Signature=", "Extra=1, Signature="),
     ];
     for (from, to) in replacements {
-        let verdict = authorization(|text| text.replace(from, to));
-        assert_eq!(verdict.clone().unwrap_err().code(), ErrorCode::INCOMPLETE_SIGNATURE, "{to}: {verdict:?}");
+        let result = authorization(|text| text.replace(from, to));
+        assert_eq!(result.clone().unwrap_err().code(), ErrorCode::INCOMPLETE_SIGNATURE, "{to}: {result:?}");
     }
     let many: Vec<String> = (10..99).map(|n| format!("x{n}")).collect();
-    let verdict = authorization(|text| text.replace("content-type;", &format!("{};", many.join(";"))));
-    assert!(matches!(verdict, Err(SignatureError::Incomplete(_))));
-    let verdict = with(|head| drop(head.headers.insert("x-amz-date", HeaderValue::from_static("today"))));
-    assert!(matches!(verdict, Err(SignatureError::Incomplete(_))));
-    let verdict =
-        with(|head| drop(head.headers.insert("x-amz-security-token", HeaderValue::from_bytes(b"\xff").unwrap())));
-    assert!(matches!(verdict, Err(SignatureError::Incomplete(_))));
+    let result = authorization(|text| text.replace("content-type;", &format!("{};", many.join(";"))));
+    assert!(matches!(result, Err(SignatureError::Incomplete(_))));
+    let result = verify_changed(|head| drop(head.headers.insert("x-amz-date", HeaderValue::from_static("today"))));
+    assert!(matches!(result, Err(SignatureError::Incomplete(_))));
+    let result = verify_changed(|head| {
+        drop(head.headers.insert("x-amz-security-token", HeaderValue::from_bytes(b"\xff").unwrap()))
+    });
+    assert!(matches!(result, Err(SignatureError::Incomplete(_))));
 }
 
 proptest! {
@@ -179,11 +183,11 @@ proptest! {
                 }
             }
             let head = request.body(()).unwrap().into_parts().0;
-            prop_assert!(verdict(&head, &body, "s", BOTOCORE_NOW).is_err());
+            prop_assert!(verify_request(&head, &body, "s", BOTOCORE_NOW).is_err());
         }
     }
 
-    /// One byte of one header changed: never accepted unless the header is not signed, and never a panic.
+    /// Changing one byte of a signed header must make verification fail, without a panic.
     #[test]
     fn changed_bytes_of_signed_requests_are_refused(
         which in 0usize..10, header in 0usize..12, at in 0usize..300, byte in 0x21u8..0x7f,
@@ -200,12 +204,12 @@ proptest! {
         value[at] = byte;
         head.headers.insert(name, HeaderValue::from_bytes(&value).unwrap());
         let unsigned = ["user-agent", "amz-sdk-invocation-id", "amz-sdk-request", "content-length"];
-        let verdict = verdict(&head, fixture.body.as_bytes(), &fixture.secret, BOTOCORE_NOW);
+        let result = verify_request(&head, fixture.body.as_bytes(), &fixture.secret, BOTOCORE_NOW);
         if unsigned.contains(&name.as_str()) {
             return Ok(());
         }
-        // The key id is not signed: it selects the secret, and here the secret is given.
+        // The key id is not signed. It only selects the secret, which this test supplies directly.
         let key_only = claim(&head).is_ok_and(|claim| claim.access_key_id != "AKIDEXAMPLE");
-        prop_assert!(verdict.is_err() || key_only, "{}: {}", fixture.name, name);
+        prop_assert!(result.is_err() || key_only, "{}: {}", fixture.name, name);
     }
 }

@@ -78,7 +78,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_reads_back(seconds in 0u64..253_402_300_800) {
+        fn timestamps_round_trip(seconds in 0u64..253_402_300_800) {
             let time = Timestamp(seconds * 1000);
             prop_assert_eq!(parse(&format(time)), Some(time));
         }

@@ -1,4 +1,5 @@
-//! Vectors of others: AWS's published suite, requests signed by botocore, and the key derivation AWS documents.
+//! Tests with external vectors: AWS's published suite, requests signed by botocore, and the key derivation in AWS's
+//! documentation.
 
 use flotilla_base::{Secret, Timestamp};
 use http::{Request, request};
@@ -38,7 +39,7 @@ impl Fixture {
     }
 }
 
-/// 2026-11-22T18:58:30Z.
+/// The time at which the botocore requests were signed: 2026-11-22T18:58:30Z.
 pub(super) const BOTOCORE_NOW: Timestamp = Timestamp(1_795_373_910_000);
 
 #[test]
@@ -129,7 +130,7 @@ fn the_suite_of_aws_verifies() {
 fn the_derived_key_is_that_of_the_documentation() {
     let scope = Scope { date: "20120215".into(), region: "us-east-1".into(), service: "iam".into() };
     let key = signing_key(&secret(SECRET), &scope);
-    // The documented key itself is not readable from `hmac::Key`; a MAC under it is.
+    // An `hmac::Key` does not expose its bytes, so compare MACs computed with each key instead.
     let documented = hex::decode("f4780e2d9f65fa895f9c67b32ce1baf0b0d8a43505a000a1a9e090d414db404d").unwrap();
     let expected = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &documented), b"x");
     assert_eq!(hmac::sign(&key, b"x").as_ref(), expected.as_ref());
@@ -152,7 +153,7 @@ pub(super) fn signed(credentials: &Credentials, body: &[u8], now: Timestamp) -> 
 }
 
 #[test]
-fn what_we_sign_verifies() {
+fn requests_signed_by_this_crate_verify() {
     for session_token in [None, Some(secret("token=="))] {
         let credentials =
             Credentials { access_key_id: "AKID/with/slashes".into(), secret_access_key: secret("s"), session_token };

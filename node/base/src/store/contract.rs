@@ -17,7 +17,7 @@ pub fn check_contract(store: &dyn Store) -> Result<(), StoreError> {
     batch.put(Table(6), *b"z", "below");
     batch.put(Table(8), *b"a", "above");
     store.write(batch)?;
-    store.durable()?;
+    store.make_durable()?;
     assert_eq!(store.get(T, &[99])?.map(|v| v.len()), Some(99 * 700), "a large value is returned completely");
     assert_eq!(store.get(T, &[0])?, Some(Bytes::new()), "an empty value is not an absent one");
     assert_eq!(store.get(T, &[100])?, None);

@@ -11,11 +11,11 @@ use super::{Batch, Page, Row, Rows, Store, StoreError, Table};
 
 /// An in-memory [`Store`]. Clones share the same rows.
 #[derive(Clone, Debug, Default)]
-pub struct Memory(Arc<RwLock<Map>>);
+pub struct InMemoryStore(Arc<RwLock<Map>>);
 
 type Map = BTreeMap<(Table, Vec<u8>), Bytes>;
 
-impl Memory {
+impl InMemoryStore {
     // Ignoring poisoning is safe, because each change of the map is a single `insert` or `remove`.
     fn read(&self) -> RwLockReadGuard<'_, Map> {
         self.0.read().unwrap_or_else(std::sync::PoisonError::into_inner)
@@ -26,7 +26,7 @@ impl Memory {
     }
 }
 
-impl Rows for Memory {
+impl Rows for InMemoryStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(self.read().get(&(table, key.to_vec())).cloned())
     }
@@ -44,7 +44,7 @@ impl Rows for Memory {
     }
 }
 
-impl Store for Memory {
+impl Store for InMemoryStore {
     fn write(&self, batch: Batch) -> Result<(), StoreError> {
         let mut map = self.lock();
         for (key, value) in batch.0 {
@@ -56,7 +56,7 @@ impl Store for Memory {
         Ok(())
     }
 
-    fn durable(&self) -> Result<(), StoreError> {
+    fn make_durable(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -71,7 +71,7 @@ mod tests {
     use crate::store::check_contract;
 
     #[test]
-    fn memory_keeps_the_contract() {
-        check_contract(&Memory::default()).unwrap();
+    fn the_in_memory_store_satisfies_the_contract() {
+        check_contract(&InMemoryStore::default()).unwrap();
     }
 }

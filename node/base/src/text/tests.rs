@@ -28,12 +28,12 @@ fn every_way_to_save_a_text_gives_the_same_text() {
 }
 
 #[test]
-fn windows_1252_does_not_spoil_the_utf8_beside_it() {
+fn mixed_windows_1252_and_utf8_is_decoded() {
     assert_eq!(decode(b"# f\xfcr \x80\x96\nname = \xc3\xa9").unwrap(), "# für €–\nname = é");
 }
 
 #[test]
-fn a_secret_is_its_line_alone() {
+fn a_secret_is_decoded_without_surrounding_blank_lines() {
     for text in [" pass wörd ", " pass wörd \n", "\n \n pass wörd \n\n \n"] {
         for bytes in saved(text) {
             assert_eq!(decode_secret(&bytes).unwrap(), " pass wörd ", "{bytes:?}");

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use flotilla_base::ByteLen;
 
-use crate::yaml::YamlError;
+use crate::files::yaml::YamlError;
 
 /// Why a template cannot be applied. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum TemplateError {
     #[error("no stack is named '{name}': there are {}", known.join(", "))]
     NoStack { name: String, known: Vec<String> },
     #[error("two stacks are named '{0}': apply them one by one, each with its --stack")]
-    StackTwice(String),
+    DuplicateStack(String),
     #[error("'{0}' is not a valid stack name: use letters, digits and hyphens; --stack sets another name")]
     StackName(String),
     #[error("{0} is not supported")]
@@ -44,13 +44,13 @@ pub enum TemplateError {
     #[error("'{0}' is neither a parameter nor a resource of the template")]
     Unknown(String),
     #[error("'{0}' is not created, because of its condition or --ignore-unknown")]
-    LeftOut(String),
+    NotCreated(String),
     #[error("'{resource}' has no attribute {attribute}")]
     Attribute { resource: String, attribute: String },
     #[error("there is no condition '{0}'")]
     Condition(String),
     #[error("the condition '{0}' depends on itself")]
-    ConditionCircle(String),
+    ConditionCycle(String),
     #[error("there is nothing at {0} in the mappings")]
     Mapping(String),
     #[error("none of the given stacks exports '{0}': also pass the stack that exports it")]
@@ -66,14 +66,14 @@ pub enum TemplateError {
     #[error("dynamic references such as '{{{{resolve:…}}}}' are only available on AWS: pass the value as a parameter")]
     Dynamic,
     #[error("these resources depend on each other: {}", .0.join(", "))]
-    Circle(Vec<String>),
+    DependencyCycle(Vec<String>),
     /// The problems that were found, printed one per line.
     #[error("the templates cannot be applied:\n{}", .0.join("\n"))]
     Unsupported(Vec<String>),
     #[error("'{0}' must be set, and must not depend on a resource that does not exist yet")]
     Name(&'static str),
     #[error("'{0}' and '{1}' describe the same resource")]
-    Same(String, String),
+    DuplicateResource(String, String),
     /// A value is still unknown although all of its dependencies have been created.
     #[error("a property depends on a value that is still unknown")]
     StillUnknown,

@@ -18,14 +18,14 @@ use serde_json::{Map, Value, json};
 
 use super::{
     TemplateError,
-    kind::Kind,
+    kind::ResourceKind,
     parameter,
     template::{Output, Template},
 };
 
 /// Delimits a placeholder for a value that is not known yet. Unicode reserves this code point for a program's internal
 /// use, so templates do not contain it.
-const MARK: char = '\u{fdd0}';
+const PLACEHOLDER: char = '\u{fdd0}';
 /// Maximum total size of the function results of one stack. Nested functions can double a string at each level.
 const RESULTS_LIMIT: ByteLen = ByteLen::mib(32);
 /// Bytes that each value counts towards [`RESULTS_LIMIT`] in addition to its text.
@@ -38,14 +38,14 @@ pub(super) type Attributes = BTreeMap<String, String>;
 
 /// The values that `Ref` and `Fn::GetAtt` return for one resource.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct ResourceAttributes {
     pub(super) known: Attributes,
-    pub(super) all: &'static [&'static str],
+    pub(super) names: &'static [&'static str],
 }
 
 /// The account, region and parameters with which the templates are applied.
 #[derive(Clone, Debug, Default)]
-pub(super) struct World {
+pub(super) struct DeployContext {
     pub(super) account: String,
     pub(super) region: String,
     /// The values of `--parameter`, by name.
@@ -54,19 +54,19 @@ pub(super) struct World {
 
 /// Everything that the expressions of one stack can refer to.
 pub(super) struct Scope<'a> {
-    pub(super) world: &'a World,
+    pub(super) context: &'a DeployContext,
     pub(super) stack: &'a str,
     pub(super) template: &'a Template,
     /// The attributes of the resources that have been evaluated so far, by logical id.
-    pub(super) resources: BTreeMap<String, Answers>,
+    pub(super) resources: BTreeMap<String, ResourceAttributes>,
     /// The values that earlier stacks export, by export name.
     pub(super) imports: &'a BTreeMap<String, Value>,
-    pub(super) work: Work,
+    pub(super) state: EvaluationState,
 }
 
 /// The state of an evaluation, which keeps its time, memory and depth bounded.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct EvaluationState {
     result_bytes: Cell<usize>,
     depth: Cell<usize>,
     conditions: RefCell<BTreeMap<String, bool>>,
@@ -80,7 +80,7 @@ type Evaluated = Result<Option<Value>, TemplateError>;
 /// Returns whether the value contains no placeholder.
 pub(super) fn is_known(value: &Value) -> bool {
     match value {
-        Value::String(text) => !text.contains(MARK),
+        Value::String(text) => !text.contains(PLACEHOLDER),
         Value::Array(items) => items.iter().all(is_known),
         Value::Object(members) => members.values().all(is_known),
         Value::Null | Value::Bool(_) | Value::Number(_) => true,
@@ -88,8 +88,8 @@ pub(super) fn is_known(value: &Value) -> bool {
 }
 
 /// Replaces each placeholder with "(known after apply)" for display.
-pub(super) fn without_marks(text: &str) -> String {
-    let pieces = text.split(MARK).enumerate();
+pub(super) fn describe_placeholders(text: &str) -> String {
+    let pieces = text.split(PLACEHOLDER).enumerate();
     pieces.map(|(at, piece)| if at % 2 == 1 { "(known after apply)" } else { piece }).collect()
 }
 
@@ -139,7 +139,7 @@ impl Scope<'_> {
             let Some(export) = self.template.outputs.get(&name).and_then(Output::export) else { continue };
             let export = self.text(export, "the name of an export")?;
             let invalid = |why: &str| TemplateError::Invalid(why.to_owned()).within(format!("output '{name}'"));
-            if export.contains(MARK) {
+            if export.contains(PLACEHOLDER) {
                 return Err(invalid("the name of an export cannot depend on a resource"));
             }
             if self.imports.contains_key(&export) || exports.insert(export.clone(), value.into()).is_some() {
@@ -156,13 +156,13 @@ impl Scope<'_> {
     pub(super) fn outputs(&self) -> Result<BTreeMap<String, String>, TemplateError> {
         let mut outputs = BTreeMap::new();
         for (name, output) in &self.template.outputs {
-            if !self.is_made(output.condition.as_deref())? {
+            if !self.is_enabled(output.condition.as_deref())? {
                 continue;
             }
             match self.text(&output.value, "Value") {
                 Ok(text) => drop(outputs.insert(name.clone(), text)),
                 // `--ignore-unknown` skips a resource together with the outputs about it.
-                Err(TemplateError::LeftOut(resource)) if self.is_unsupported(&resource) => {}
+                Err(TemplateError::NotCreated(resource)) if self.is_unsupported(&resource) => {}
                 Err(error) => return Err(error.within(format!("output '{name}'"))),
             }
         }
@@ -170,24 +170,24 @@ impl Scope<'_> {
     }
 
     fn is_unsupported(&self, resource: &str) -> bool {
-        self.template.resources.get(resource).is_some_and(|resource| Kind::find(&resource.kind).is_none())
+        self.template.resources.get(resource).is_some_and(|resource| ResourceKind::find(&resource.kind).is_none())
     }
 
     fn nested<T>(&self, evaluate: impl FnOnce() -> Result<T, TemplateError>) -> Result<T, TemplateError> {
-        let depth = self.work.depth.get();
+        let depth = self.state.depth.get();
         if depth == DEPTH_MAX {
             return Err(TemplateError::TooDeep(DEPTH_MAX));
         }
-        self.work.depth.set(depth + 1);
+        self.state.depth.set(depth + 1);
         let result = evaluate();
-        self.work.depth.set(depth);
+        self.state.depth.set(depth);
         result
     }
 
     /// Counts bytes towards [`RESULTS_LIMIT`]. A function whose result can be far larger than its arguments calls this first.
     fn charge(&self, bytes: usize) -> Result<(), TemplateError> {
-        let total = self.work.result_bytes.get().saturating_add(bytes);
-        self.work.result_bytes.set(total);
+        let total = self.state.result_bytes.get().saturating_add(bytes);
+        self.state.result_bytes.set(total);
         if total as u64 > RESULTS_LIMIT.0 { Err(TemplateError::TooLarge(RESULTS_LIMIT)) } else { Ok(()) }
     }
 
@@ -206,38 +206,40 @@ impl Scope<'_> {
     fn reference(&self, name: &str) -> Evaluated {
         Ok(Some(match name {
             "AWS::NoValue" => return Ok(None),
-            "AWS::AccountId" => self.world.account.as_str().into(),
-            "AWS::Region" => self.world.region.as_str().into(),
+            "AWS::AccountId" => self.context.account.as_str().into(),
+            "AWS::Region" => self.context.region.as_str().into(),
             "AWS::Partition" => "aws".into(),
             "AWS::URLSuffix" => "amazonaws.com".into(),
             "AWS::StackName" => self.stack.into(),
             "AWS::StackId" => {
-                let World { account, region, .. } = self.world;
+                let DeployContext { account, region, .. } = self.context;
                 format!("arn:aws:cloudformation:{region}:{account}:stack/{}/flotilla", self.stack).into()
             }
             "AWS::NotificationARNs" => json!([]),
             _ => match self.template.parameters.get(name) {
                 Some(declared) => {
-                    parameter::value(name, declared, self.world.parameters.get(name).map(String::as_str))?
+                    parameter::value(name, declared, self.context.parameters.get(name).map(String::as_str))?
                 }
-                None => self.of_resource(name, "Ref")?.into(),
+                None => self.resource_attribute(name, "Ref")?.into(),
             },
         }))
     }
 
-    fn of_resource(&self, resource: &str, attribute: &str) -> Result<String, TemplateError> {
+    fn resource_attribute(&self, resource: &str, attribute: &str) -> Result<String, TemplateError> {
         if self.template.resources.contains_key(resource) {
             self.refuse_in_condition(&format!("the resource '{resource}'"))?;
         }
-        let Some(answers) = self.resources.get(resource) else {
+        let Some(resource_attributes) = self.resources.get(resource) else {
             return Err(match self.template.resources.contains_key(resource) {
-                true => TemplateError::LeftOut(resource.to_owned()),
+                true => TemplateError::NotCreated(resource.to_owned()),
                 false => TemplateError::Unknown(resource.to_owned()),
             });
         };
-        match answers.known.get(attribute) {
+        match resource_attributes.known.get(attribute) {
             Some(value) => Ok(value.clone()),
-            None if answers.all.contains(&attribute) => Ok(format!("{MARK}{resource}.{attribute}{MARK}")),
+            None if resource_attributes.names.contains(&attribute) => {
+                Ok(format!("{PLACEHOLDER}{resource}.{attribute}{PLACEHOLDER}"))
+            }
             None => Err(TemplateError::Attribute { resource: resource.into(), attribute: attribute.into() }),
         }
     }
@@ -251,7 +253,7 @@ impl Scope<'_> {
     fn texts(&self, list: &Value, function: &'static str) -> Result<Vec<String>, TemplateError> {
         match self.value(list)? {
             Some(Value::Array(items)) => items.into_iter().map(|item| scalar_text(Some(item), function)).collect(),
-            Some(Value::String(text)) if text.contains(MARK) => Ok(vec![text]),
+            Some(Value::String(text)) if text.contains(PLACEHOLDER) => Ok(vec![text]),
             _ => Err(TemplateError::Arguments { function, takes: "a list" }),
         }
     }

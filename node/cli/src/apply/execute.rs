@@ -13,34 +13,34 @@ use futures_util::{StreamExt, stream};
 use serde_json::Value;
 
 use super::{
-    TemplateError, WIDTH,
-    evaluate::{Attributes, Scope, Work, World, is_known},
-    kind::{Kind, Pending, Thing, Update},
-    plan::{Action, Fate, Gone, Id, StackPlan, Step, id},
+    MAX_CONCURRENT_CALLS, TemplateError,
+    evaluate::{Attributes, DeployContext, EvaluationState, Scope, is_known},
+    kind::{DesiredResource, Pending, ResourceKind, Update},
+    plan::{Action, Orphan, OrphanAction, PlanStep, ResourceId, StackPlan, id},
     property::Properties,
+    resource::evaluate_resource,
     source::Stack,
-    thing::thing,
 };
 use crate::{
     error::CliError,
-    progress::{self, Progress},
+    output::{progress, progress::Progress},
     session::Session,
 };
 
 /// The result of applying one stack.
 #[derive(Default)]
-pub(super) struct Done {
+pub(super) struct StackOutcome {
     /// The resources that were created, updated or replaced.
-    pub(super) changed: BTreeSet<Id>,
+    pub(super) changed: BTreeSet<ResourceId>,
     /// The resources whose call failed and that may be partly changed.
-    begun: BTreeSet<Id>,
+    maybe_changed: BTreeSet<ResourceId>,
     deleted: Vec<StackResource>,
     pub(super) outputs: BTreeMap<String, String>,
     /// The error that stopped the stack, if any.
     pub(super) failure: Option<CliError>,
 }
 
-impl Done {
+impl StackOutcome {
     pub(super) fn is_deleted(&self, resource: &StackResource) -> bool {
         self.deleted.contains(resource)
     }
@@ -48,58 +48,62 @@ impl Done {
 
 pub(super) struct Executor<'a> {
     pub(super) session: &'a Session,
-    pub(super) world: &'a World,
+    pub(super) context: &'a DeployContext,
     pub(super) progress: Progress,
     pub(super) done: u64,
-    pub(super) all: u64,
+    pub(super) total: u64,
     /// The values that earlier stacks export, by export name.
     pub(super) imports: BTreeMap<String, Value>,
 }
 
 impl Executor<'_> {
     /// Applies one stack. The resources that were created are recorded in the stack even if a later step fails.
-    pub(super) async fn stack(&mut self, plan: &mut StackPlan) -> Done {
-        let mut done = Done::default();
-        if let Err(error) = self.try_stack(plan, &mut done).await {
+    pub(super) async fn apply_stack(&mut self, plan: &mut StackPlan) -> StackOutcome {
+        let mut done = StackOutcome::default();
+        if let Err(error) = self.try_apply_stack(plan, &mut done).await {
             done.failure = Some(error);
         }
         done
     }
 
-    async fn try_stack(&mut self, plan: &mut StackPlan, done: &mut Done) -> Result<(), CliError> {
+    async fn try_apply_stack(&mut self, plan: &mut StackPlan, done: &mut StackOutcome) -> Result<(), CliError> {
         // Record the resources before creating them, so that after a crash they are still known to belong to this
         // stack.
         let intended = merged(&plan.known, plan.groups.iter().flatten().map(|step| &step.resource));
-        self.remember(plan, &intended).await?;
+        self.record_resources(plan, &intended).await?;
         let mut failure = None;
         for at in 0..plan.groups.len() {
             if failure.is_none() {
-                failure = self.group(plan, at, done).await;
+                failure = self.apply_group(plan, at, done).await;
             }
         }
         if failure.is_none() {
-            failure = self.delete(&plan.gone, done).await;
+            failure = self.delete(&plan.orphans, done).await;
         }
         let is_released = |resource: &StackResource| {
-            failure.is_none() && plan.gone.iter().any(|gone| gone.fate == Fate::Release && gone.resource == *resource)
+            failure.is_none()
+                && plan
+                    .orphans
+                    .iter()
+                    .any(|orphan| orphan.action == OrphanAction::Release && orphan.resource == *resource)
         };
         let is_kept = |resource: &&StackResource| {
-            !done.is_deleted(resource) && !is_not_made(plan, done, resource) && !is_released(resource)
+            !done.is_deleted(resource) && !was_not_created(plan, done, resource) && !is_released(resource)
         };
         let kept: Vec<StackResource> = intended.iter().filter(is_kept).cloned().collect();
-        let remembered = self.remember(plan, &kept).await;
+        let remembered = self.record_resources(plan, &kept).await;
         if let Some(failure) = failure {
             return Err(failure);
         }
         remembered?;
-        let scope = scope(plan, self.world, &self.imports);
+        let scope = scope(plan, self.context, &self.imports);
         done.outputs = scope.outputs()?;
         let exports = scope.exports()?;
         self.imports.extend(exports);
         Ok(())
     }
 
-    async fn remember(&self, plan: &mut StackPlan, resources: &[StackResource]) -> Result<(), CliError> {
+    async fn record_resources(&self, plan: &mut StackPlan, resources: &[StackResource]) -> Result<(), CliError> {
         if plan.known == resources {
             return Ok(());
         }
@@ -115,13 +119,15 @@ impl Executor<'_> {
         Ok(())
     }
 
-    async fn group(&mut self, plan: &mut StackPlan, at: usize, done: &mut Done) -> Option<CliError> {
+    async fn apply_group(&mut self, plan: &mut StackPlan, at: usize, done: &mut StackOutcome) -> Option<CliError> {
         let session = self.session;
-        match evaluated(plan, at, &scope(plan, self.world, &self.imports)) {
-            Ok(evaluated) => evaluated.into_iter().for_each(|(step, wanted)| plan.groups[at][step].wanted = wanted),
+        match resolved_steps(plan, at, &scope(plan, self.context, &self.imports)) {
+            Ok(resolved_steps) => {
+                resolved_steps.into_iter().for_each(|(step, wanted)| plan.groups[at][step].wanted = wanted)
+            }
             Err(error) => return Some(error.into()),
         }
-        let steps: Vec<&Step> = plan.groups[at].iter().filter(|step| step.action != Action::Keep).collect();
+        let steps: Vec<&PlanStep> = plan.groups[at].iter().filter(|step| step.action != Action::Keep).collect();
         let changed = steps.iter().map(|step| step.differences.iter().map(|one| one.property).collect());
         let changed: Vec<Vec<&str>> = changed.collect();
         let jobs = steps.iter().zip(&changed);
@@ -131,15 +137,15 @@ impl Executor<'_> {
         for (step, result) in steps.into_iter().zip(results) {
             match result {
                 Some(Ok(attributes)) => {
-                    if let Some(answers) = plan.answers.get_mut(&step.resource.logical_id) {
-                        answers.known.extend(attributes);
+                    if let Some(resource_attributes) = plan.resource_attributes.get_mut(&step.resource.logical_id) {
+                        resource_attributes.known.extend(attributes);
                     }
                     done.changed.insert(id(&step.resource));
                 }
                 Some(Err(error)) => {
                     // After any error other than "already exists", the resource may have been partly created.
-                    if !error.is_already_there() {
-                        done.begun.insert(id(&step.resource));
+                    if !error.is_already_exists() {
+                        done.maybe_changed.insert(id(&step.resource));
                     }
                     let _ = failure.get_or_insert_with(|| stopped(&step.resource, &error));
                 }
@@ -151,17 +157,17 @@ impl Executor<'_> {
 
     /// Deletes the orphaned resources that the plan marks for deletion, in the reverse of the order in which their
     /// kinds are created.
-    async fn delete(&mut self, gone: &[Gone], done: &mut Done) -> Option<CliError> {
+    async fn delete(&mut self, orphan: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
         let session = self.session;
-        let mut by_kind: BTreeMap<usize, Vec<(&'static Kind, &StackResource)>> = BTreeMap::new();
-        for gone in gone.iter().filter(|gone| gone.fate == Fate::Delete) {
-            if let Some(kind) = Kind::find(&gone.resource.resource_type) {
-                by_kind.entry(kind.order()).or_default().push((kind, &gone.resource));
+        let mut by_kind: BTreeMap<usize, Vec<(&'static ResourceKind, &StackResource)>> = BTreeMap::new();
+        for orphan in orphan.iter().filter(|orphan| orphan.action == OrphanAction::Delete) {
+            if let Some(kind) = ResourceKind::find(&orphan.resource.resource_type) {
+                by_kind.entry(kind.order()).or_default().push((kind, &orphan.resource));
             }
         }
         for resources in by_kind.values().rev() {
             let jobs = resources.iter().map(|(kind, resource)| {
-                Job::of(kind, resource, kind.api.delete(session, &resource.physical_id, resource.force))
+                Job::of(kind, resource, kind.handler.delete(session, &resource.physical_id, resource.force))
             });
             let results = self.run(jobs.collect()).await;
             let mut failure = None;
@@ -206,11 +212,15 @@ impl Executor<'_> {
                 results
             }
         });
-        let mut queues = std::pin::pin!(stream::iter(queues).buffer_unordered(WIDTH));
+        let mut queues = std::pin::pin!(stream::iter(queues).buffer_unordered(MAX_CONCURRENT_CALLS));
         while let Some(done) = queues.next().await {
             for (at, text, result) in done {
                 self.done += 1;
-                self.progress.show(&progress::Step { text, part: Some((self.done, self.all)), seconds_left: None });
+                self.progress.show(&progress::ProgressUpdate {
+                    text,
+                    fraction: Some((self.done, self.total)),
+                    seconds_left: None,
+                });
                 results[at] = result;
             }
         }
@@ -228,48 +238,56 @@ struct Job<'a, T> {
 }
 
 impl<'a, T> Job<'a, T> {
-    fn of(kind: &Kind, resource: &StackResource, work: Pending<'a, T>) -> Self {
+    fn of(kind: &ResourceKind, resource: &StackResource, work: Pending<'a, T>) -> Self {
         let name = resource.physical_id.clone();
-        Self { record: kind.api.record(&name).to_owned(), name, work }
+        Self { record: kind.handler.record_key(&name).to_owned(), name, work }
     }
 }
 
-fn scope<'a>(plan: &'a StackPlan, world: &'a World, imports: &'a BTreeMap<String, Value>) -> Scope<'a> {
+fn scope<'a>(plan: &'a StackPlan, context: &'a DeployContext, imports: &'a BTreeMap<String, Value>) -> Scope<'a> {
     let Stack { name, template } = &plan.stack;
-    Scope { world, stack: name, template, resources: plan.answers.clone(), imports, work: Work::default() }
+    Scope {
+        context,
+        stack: name,
+        template,
+        resources: plan.resource_attributes.clone(),
+        imports,
+        state: EvaluationState::default(),
+    }
 }
 
 /// Evaluates again the steps of group `at` that still contain placeholders. Returns each step's index in the group with
 /// its new properties.
-fn evaluated(plan: &StackPlan, at: usize, scope: &Scope<'_>) -> Result<Vec<(usize, Properties)>, TemplateError> {
+fn resolved_steps(plan: &StackPlan, at: usize, scope: &Scope<'_>) -> Result<Vec<(usize, Properties)>, TemplateError> {
     let steps = plan.groups[at].iter().enumerate();
     let waiting = steps.filter(|(_, step)| step.action != Action::Keep && !step.wanted.values().all(is_known));
     waiting.map(|(at, step)| Ok((at, evaluate(plan, step, scope)?))).collect()
 }
 
 /// Evaluates the properties of a step with the attributes that are known by now.
-fn evaluate(plan: &StackPlan, step: &Step, scope: &Scope<'_>) -> Result<Properties, TemplateError> {
+fn evaluate(plan: &StackPlan, step: &PlanStep, scope: &Scope<'_>) -> Result<Properties, TemplateError> {
     let stack = &plan.stack;
     let within = |error: TemplateError| error.within(format!("{} of stack {}", step.resource.logical_id, stack.name));
     let name = &step.resource.logical_id;
-    let kind = stack.template.resources.get(name).and_then(|resource| Kind::find(&resource.kind));
+    let kind = stack.template.resources.get(name).and_then(|resource| ResourceKind::find(&resource.kind));
     let kind = kind.ok_or(TemplateError::StillUnknown).map_err(within)?;
-    let itself = thing(scope, name, kind).map_err(within)?;
-    let things = kind.api.things(scope.world, itself).map_err(within)?;
-    let is_it = |thing: &Thing| (thing.kind.name, &thing.id) == (step.kind.name, &step.resource.physical_id);
-    match things.into_iter().find(is_it) {
+    let resource = evaluate_resource(scope, name, kind).map_err(within)?;
+    let things = kind.handler.expand(scope.context, resource).map_err(within)?;
+    let is_step_resource =
+        |thing: &DesiredResource| (thing.kind.name, &thing.id) == (step.kind.name, &step.resource.physical_id);
+    match things.into_iter().find(is_step_resource) {
         Some(thing) if thing.wanted.values().all(is_known) => Ok(thing.wanted),
         _ => Err(within(TemplateError::StillUnknown)),
     }
 }
 
 /// Creates, updates or replaces the step's resource. Returns its new attributes for `Ref` and `Fn::GetAtt`, if any.
-fn change<'a>(session: &'a Session, step: &'a Step, changed: &'a [&'static str]) -> Pending<'a, Attributes> {
-    let (api, id) = (step.kind.api, step.resource.physical_id.as_str());
+fn change<'a>(session: &'a Session, step: &'a PlanStep, changed: &'a [&'static str]) -> Pending<'a, Attributes> {
+    let (api, id) = (step.kind.handler, step.resource.physical_id.as_str());
     Box::pin(async move {
-        match (step.action, &step.held) {
-            (Action::Update, Some(held)) => {
-                api.update(session, Update { id, wanted: &step.wanted, held, changed }).await?;
+        match (step.action, &step.live) {
+            (Action::Update, Some(live)) => {
+                api.update(session, Update { id, wanted: &step.wanted, live, changed }).await?;
                 Ok(Attributes::new())
             }
             (Action::Replace, _) => api.replace(session, id, &step.wanted).await,
@@ -285,16 +303,16 @@ fn stopped(resource: &StackResource, error: &CliError) -> CliError {
 }
 
 /// Returns whether the plan was to create the resource, but this run cannot have created it.
-fn is_not_made(plan: &StackPlan, done: &Done, resource: &StackResource) -> bool {
+fn was_not_created(plan: &StackPlan, done: &StackOutcome, resource: &StackResource) -> bool {
     let mut created = plan.groups.iter().flatten().filter(|step| step.action == Action::Create);
     let id = id(resource);
-    created.any(|step| step.resource == *resource) && !done.changed.contains(&id) && !done.begun.contains(&id)
+    created.any(|step| step.resource == *resource) && !done.changed.contains(&id) && !done.maybe_changed.contains(&id)
 }
 
 /// Merges `current` into `known`. An entry of `current` replaces a known entry with the same id.
-fn merged<'a>(known: &[StackResource], now: impl Iterator<Item = &'a StackResource>) -> Vec<StackResource> {
-    let mut all: BTreeMap<Id, StackResource> = known.iter().map(|known| (id(known), known.clone())).collect();
-    all.extend(now.map(|now| (id(now), now.clone())));
+fn merged<'a>(known: &[StackResource], current: impl Iterator<Item = &'a StackResource>) -> Vec<StackResource> {
+    let mut all: BTreeMap<ResourceId, StackResource> = known.iter().map(|known| (id(known), known.clone())).collect();
+    all.extend(current.map(|current| (id(current), current.clone())));
     all.into_values().collect()
 }
 
@@ -306,11 +324,11 @@ mod tests {
     use crate::{fake_node::FakeNode, run::tests::session};
 
     #[tokio::test]
-    async fn one_record_is_changed_by_one_call_at_a_time() {
-        let (session, world) = (session(&FakeNode::start(&[]).await), World::default());
+    async fn jobs_for_the_same_record_run_one_at_a_time() {
+        let (session, context) = (session(&FakeNode::start(&[]).await), DeployContext::default());
         let progress = Progress::new();
         let mut executor =
-            Executor { session: &session, world: &world, progress, done: 0, all: 64, imports: BTreeMap::new() };
+            Executor { session: &session, context: &context, progress, done: 0, total: 64, imports: BTreeMap::new() };
         let (of_one, of_all, most) = ([(); 2].map(|()| AtomicUsize::new(0)), AtomicUsize::new(0), AtomicUsize::new(0));
         let job = |at: usize| {
             let (of_one, of_all, most) = (&of_one[at % 2], &of_all, &most);

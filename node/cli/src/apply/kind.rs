@@ -22,26 +22,26 @@ use serde_json::{Map, Value};
 
 use super::{
     TemplateError,
-    evaluate::{Attributes, World},
+    evaluate::{Attributes, DeployContext},
     property::{Properties, Property},
 };
 use crate::{error::CliError, session::Session};
 
 /// A supported CloudFormation resource type.
-pub(super) struct Kind {
+pub(super) struct ResourceKind {
     /// The CloudFormation type name, such as `AWS::ECR::Repository`.
     pub(super) name: &'static str,
     pub(super) properties: &'static [Property],
     pub(super) identity: Identity,
     /// The attribute names that `Ref` and `Fn::GetAtt` may ask for.
     pub(super) attributes: &'static [&'static str],
-    pub(super) api: &'static dyn Api,
+    pub(super) handler: &'static dyn ResourceHandler,
 }
 
 /// A resource as the template describes it, with its physical id in the cluster. Most template resources yield one of
 /// these. A user or role yields one for itself and one for each of its policies.
-pub(super) struct Thing {
-    pub(super) kind: &'static Kind,
+pub(super) struct DesiredResource {
+    pub(super) kind: &'static ResourceKind,
     pub(super) id: String,
     pub(super) wanted: Properties,
 }
@@ -68,7 +68,7 @@ impl Identity {
 
 /// All supported kinds, in creation order for resources that do not depend on each other. Deletion uses the reverse
 /// order.
-pub(super) static KINDS: &[&Kind] = &[
+pub(super) static KINDS: &[&ResourceKind] = &[
     &managed_policy::KIND,
     &principal::USER,
     &principal::ROLE,
@@ -86,11 +86,11 @@ pub(super) static KINDS: &[&Kind] = &[
 ];
 
 /// Resource types that `cdk synth` adds for its own use. They are ignored.
-pub(super) const OF_CDK: &[&str] = &["AWS::CDK::Metadata"];
+pub(super) const CDK_INTERNAL_TYPES: &[&str] = &["AWS::CDK::Metadata"];
 
 /// A resource as it currently exists in the cluster.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct LiveResource {
     /// The current property values, under the names that templates use.
     pub(super) properties: Properties,
     pub(super) attributes: Attributes,
@@ -99,42 +99,42 @@ pub(super) struct Held {
 pub(super) type Pending<'a, T> = BoxFuture<'a, Result<T, CliError>>;
 
 /// The API calls that read and change the resources of one kind.
-pub(super) trait Api: Sync {
+pub(super) trait ResourceHandler: Sync {
     /// Lists all existing resources of this kind by physical id, using the largest page size.
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>>;
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>>;
 
     /// Fetches the properties that the listing omits, as far as the template needs them.
-    fn complete<'a>(&'a self, _: &'a Session, _: &'a Properties, _: &'a mut Held) -> Pending<'a, ()> {
+    fn fetch_details<'a>(&'a self, _: &'a Session, _: &'a Properties, _: &'a mut LiveResource) -> Pending<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
     /// Returns whether the resource is a setting that always exists and still has its default value.
-    fn is_unset(&self, _: &Held) -> bool {
+    fn is_unset(&self, _: &LiveResource) -> bool {
         false
     }
 
     /// Returns the attributes that can be predicted before the resource is created.
-    fn foretell(&self, _: &World, itself: &Thing) -> Attributes {
-        only_ref(&itself.id)
+    fn predict_attributes(&self, _: &DeployContext, resource: &DesiredResource) -> Attributes {
+        only_ref(&resource.id)
     }
 
     /// Expands a template resource into the cluster resources that it stands for, such as a role and its policies.
     ///
     /// # Errors
     /// Fails if the owner or name of a child resource is missing or not known yet.
-    fn things(&self, _: &World, itself: Thing) -> Result<Vec<Thing>, TemplateError> {
-        Ok(vec![itself])
+    fn expand(&self, _: &DeployContext, resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
+        Ok(vec![resource])
     }
 
     /// Returns the kind of the child resources that `expand` yields, if any. Children are created after the other
     /// resources of their group, and are deleted as soon as the template drops them.
-    fn parts(&self) -> Option<&'static Kind> {
+    fn child_kind(&self) -> Option<&'static ResourceKind> {
         None
     }
 
     /// Returns the key of the stored record that a change of `id` modifies. Calls for the same record run one at a
     /// time, because the node would reject all but one of several concurrent calls.
-    fn record<'a>(&self, id: &'a str) -> &'a str {
+    fn record_key<'a>(&self, id: &'a str) -> &'a str {
         id
     }
 
@@ -165,7 +165,7 @@ pub(super) trait Api: Sync {
 pub(super) struct Update<'a> {
     pub(super) id: &'a str,
     pub(super) wanted: &'a Properties,
-    pub(super) held: &'a Held,
+    pub(super) live: &'a LiveResource,
     /// Names of the properties that differ.
     pub(super) changed: &'a [&'static str],
 }
@@ -176,13 +176,13 @@ impl Update<'_> {
     }
 }
 
-impl Kind {
+impl ResourceKind {
     pub(super) fn find(name: &str) -> Option<&'static Self> {
         KINDS.iter().copied().find(|kind| kind.name == name)
     }
 
-    pub(super) fn has_parts(&self, name: &str) -> bool {
-        self.api.parts().is_some_and(|part| part.name == name)
+    pub(super) fn has_child_kind(&self, name: &str) -> bool {
+        self.handler.child_kind().is_some_and(|part| part.name == name)
     }
 
     pub(super) fn order(&self) -> usize {

@@ -10,22 +10,25 @@ use super::{TemplateError, evaluate::references, template::Template};
 ///
 /// # Errors
 /// Fails if the dependencies form a cycle.
-pub(super) fn groups<'a>(template: &'a Template, made: &BTreeSet<&'a str>) -> Result<Vec<Vec<&'a str>>, TemplateError> {
+pub(super) fn groups<'a>(
+    template: &'a Template,
+    enabled: &BTreeSet<&'a str>,
+) -> Result<Vec<Vec<&'a str>>, TemplateError> {
     let needs = |name: &&'a str| {
         let mut needs = BTreeSet::new();
         if let Some(resource) = template.resources.get(*name) {
             resource.properties.values().for_each(|value: &Value| references(value, &mut needs));
             needs.extend(resource.depends_on().iter().map(String::as_str));
         }
-        needs.retain(|needed| made.contains(needed));
+        needs.retain(|needed| enabled.contains(needed));
         (*name, needs)
     };
-    let mut waiting: BTreeMap<&str, BTreeSet<&str>> = made.iter().map(needs).collect();
+    let mut waiting: BTreeMap<&str, BTreeSet<&str>> = enabled.iter().map(needs).collect();
     let mut groups = Vec::new();
     while !waiting.is_empty() {
         let ready: Vec<&str> = waiting.iter().filter(|(_, needs)| needs.is_empty()).map(|(name, _)| *name).collect();
         if ready.is_empty() {
-            return Err(TemplateError::Circle(waiting.into_keys().map(str::to_owned).collect()));
+            return Err(TemplateError::DependencyCycle(waiting.into_keys().map(str::to_owned).collect()));
         }
         waiting.retain(|name, _| !ready.contains(name));
         for needs in waiting.values_mut() {
@@ -42,13 +45,13 @@ mod tests {
 
     fn order(resources: &str) -> Result<Vec<Vec<String>>, TemplateError> {
         let template = Template::parse(&format!("Resources: {resources}")).unwrap();
-        let made = template.resources.keys().map(String::as_str).filter(|name| *name != "Left").collect();
-        let groups = groups(&template, &made)?;
+        let enabled = template.resources.keys().map(String::as_str).filter(|name| *name != "Left").collect();
+        let groups = groups(&template, &enabled)?;
         Ok(groups.into_iter().map(|group| group.into_iter().map(str::to_owned).collect()).collect())
     }
 
     #[test]
-    fn what_is_needed_comes_first() {
+    fn dependencies_come_first_and_cycles_are_rejected() {
         let resources = "{A: {Type: x, Properties: {P: [!Ref C, !Ref AWS::Region, !Ref Left]}}, B: {Type: x, DependsOn: [A, C]}, \
                          C: {Type: x}, D: {Type: x}, Left: {Type: x}}";
         assert_eq!(order(resources).unwrap(), [vec!["C", "D"], vec!["A"], vec!["B"]]);

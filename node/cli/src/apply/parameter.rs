@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{TemplateError, evaluate::plain, pattern, template::Parameter};
 
 /// The prefix of the types whose value AWS looks up in its parameter store.
-const STORED: &str = "AWS::SSM::Parameter::Value<";
+const PARAMETER_STORE_PREFIX: &str = "AWS::SSM::Parameter::Value<";
 
 /// Returns the value of `Ref` for a parameter: a string, or a list of strings. [`check`] checks the constraints.
 ///
@@ -16,7 +16,7 @@ pub(super) fn value(name: &str, parameter: &Parameter, given: Option<&str>) -> R
     let text = match (given, &parameter.default) {
         (Some(given), _) => given.to_owned(),
         // The default is only the name under which AWS stores the value.
-        (None, _) if kind.starts_with(STORED) => return Err(TemplateError::Stored(name.to_owned())),
+        (None, _) if kind.starts_with(PARAMETER_STORE_PREFIX) => return Err(TemplateError::Stored(name.to_owned())),
         (None, Some(default)) => plain(default),
         (None, None) => return Err(TemplateError::NoValue(name.to_owned())),
     };
@@ -41,7 +41,7 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
     }
     let value = value(name, parameter, given)?;
     // The constraints of a parameter-store parameter apply to its name in the store, which is not used here.
-    if kind.starts_with(STORED) {
+    if kind.starts_with(PARAMETER_STORE_PREFIX) {
         return Ok(());
     }
     let items = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_given_or_the_default() {
+    fn a_parameter_has_the_given_value_or_its_default() {
         let list = parameter(json!({"Type": "CommaDelimitedList", "Default": "a, b"}));
         assert_eq!(value("P", &list, None).unwrap(), json!(["a", "b"]));
         assert_eq!(value("P", &list, Some("c")).unwrap(), json!(["c"]));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_template_does_not_admit_is_refused() {
+    fn values_that_violate_constraints_are_rejected() {
         for (shape, given, must) in [
             (json!({"Type": "Number"}), "x", "be a number"),
             (json!({"Type": "Number", "MaxValue": 2}), "NaN", "be a number"),

@@ -7,14 +7,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
 use super::{
-    ApplyOptions, TemplateError, WIDTH,
-    evaluate::{Answers, Attributes, Scope, Work, World, is_known, plain},
-    kind::{Held, KINDS, Kind, OF_CDK, Thing},
+    ApplyOptions, MAX_CONCURRENT_CALLS, TemplateError,
+    evaluate::{Attributes, DeployContext, EvaluationState, ResourceAttributes, Scope, is_known, plain},
+    kind::{CDK_INTERNAL_TYPES, DesiredResource, KINDS, LiveResource, ResourceKind},
     order, parameter,
     property::{Change, Difference, Properties, differences},
+    resource::evaluate_resource,
     source::Stack,
     template::Resource,
-    thing::thing,
     validate::validate,
 };
 use crate::{error::CliError, session::Session};
@@ -31,18 +31,18 @@ pub(super) struct StackPlan {
     pub(super) version: u64,
     pub(super) known: Vec<StackResource>,
     /// The steps in dependency order. Steps in the same group do not depend on each other.
-    pub(super) groups: Vec<Vec<Step>>,
-    pub(super) gone: Vec<Gone>,
-    pub(super) answers: BTreeMap<String, Answers>,
+    pub(super) groups: Vec<Vec<PlanStep>>,
+    pub(super) orphans: Vec<Orphan>,
+    pub(super) resource_attributes: BTreeMap<String, ResourceAttributes>,
 }
 
 /// The planned action for one resource of the template.
-pub(super) struct Step {
-    pub(super) kind: &'static Kind,
+pub(super) struct PlanStep {
+    pub(super) kind: &'static ResourceKind,
     /// The entry to store in the stack's record.
     pub(super) resource: StackResource,
     pub(super) wanted: Properties,
-    pub(super) held: Option<Held>,
+    pub(super) live: Option<LiveResource>,
     /// Whether the resource already exists without belonging to this stack, so that the stack adopts it.
     pub(super) adopts: bool,
     pub(super) action: Action,
@@ -58,30 +58,30 @@ pub(super) enum Action {
 }
 
 /// A resource that an earlier apply recorded and that the template no longer contains.
-pub(super) struct Gone {
+pub(super) struct Orphan {
     pub(super) resource: StackResource,
-    pub(super) fate: Fate,
+    pub(super) action: OrphanAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum OrphanAction {
     /// Delete the resource, because of `--prune` or because it is a policy that its parent resource has dropped.
     Delete,
     /// Remove the resource from the stack but keep it, because it is retained, was adopted, or belongs to another
     /// stack.
     Release,
     /// Keep the resource in the stack until an apply with `--prune`.
-    Wait,
+    AwaitPrune,
 }
 
 /// The existing resources of the kinds that the templates use, by type name and physical id.
-type Cluster = BTreeMap<&'static str, BTreeMap<String, Held>>;
+type LiveResources = BTreeMap<&'static str, BTreeMap<String, LiveResource>>;
 
 impl Plan {
     /// Restricts the plan to resources that were applied before and are still in the template, for `--drift`.
     pub(super) fn keep_only_known(&mut self) {
-        for StackPlan { groups, known, gone, .. } in &mut self.stacks {
-            gone.clear();
+        for StackPlan { groups, known, orphans, .. } in &mut self.stacks {
+            orphans.clear();
             for group in groups {
                 group.retain(|step| known.iter().any(|known| is_same(&step.resource, known)));
             }
@@ -91,9 +91,9 @@ impl Plan {
     /// Returns the number of resources to create, update, replace or delete.
     pub(super) fn changes(&self) -> u64 {
         let steps = self.stacks.iter().flat_map(|plan| plan.groups.iter().flatten());
-        let gone = self.stacks.iter().flat_map(|plan| &plan.gone);
+        let gone = self.stacks.iter().flat_map(|plan| &plan.orphans);
         let steps = steps.filter(|step| step.action != Action::Keep).count();
-        (steps + gone.filter(|gone| gone.fate == Fate::Delete).count()) as u64
+        (steps + gone.filter(|gone| gone.action == OrphanAction::Delete).count()) as u64
     }
 }
 
@@ -103,47 +103,47 @@ impl Plan {
 /// Fails with a list of everything in the templates that cannot be applied, or if a call to the node fails.
 pub(super) async fn plan(
     stacks: Vec<Stack>,
-    world: &World,
+    context: &DeployContext,
     options: &ApplyOptions,
     session: &Session,
 ) -> Result<Plan, CliError> {
     if let Some(name) =
-        world.parameters.keys().find(|name| stacks.iter().all(|stack| !stack.template.parameters.contains_key(*name)))
+        context.parameters.keys().find(|name| stacks.iter().all(|stack| !stack.template.parameters.contains_key(*name)))
     {
         return Err(TemplateError::NoParameter(name.clone()).into());
     }
     let mut planner =
-        Planner { world, options, imports: BTreeMap::new(), problems: Vec::new(), ignored: BTreeSet::new() };
-    let made = stacks.iter().map(|stack| planner.made(stack)).collect::<Result<Vec<_>, _>>()?;
+        Planner { context, options, imports: BTreeMap::new(), problems: Vec::new(), ignored: BTreeSet::new() };
+    let enabled = stacks.iter().map(|stack| planner.enabled_resources(stack)).collect::<Result<Vec<_>, _>>()?;
     planner.check()?;
-    let cluster = read_cluster(&made, session).await?;
+    let cluster = read_cluster(&enabled, session).await?;
     let mut plans = Vec::new();
-    for (stack, made) in stacks.into_iter().zip(made) {
-        let remembered = session.call::<GetStack>(&GetStackInput { stack_name: stack.name.clone() }).await?;
-        plans.push(planner.stack(stack, &made, &cluster, remembered.version, remembered.resources)?);
+    for (stack, enabled) in stacks.into_iter().zip(enabled) {
+        let record = session.call::<GetStack>(&GetStackInput { stack_name: stack.name.clone() }).await?;
+        plans.push(planner.plan_stack(stack, &enabled, &cluster, record.version, record.resources)?);
     }
     planner.check()?;
     for plan in &mut plans {
         let steps = plan.groups.iter_mut().flatten();
         let complete = steps.filter_map(|step| {
-            let held = step.held.as_mut()?;
-            Some(step.kind.api.complete(session, &step.wanted, held))
+            let live = step.live.as_mut()?;
+            Some(step.kind.handler.fetch_details(session, &step.wanted, live))
         });
-        stream::iter(complete.collect::<Vec<_>>()).buffer_unordered(WIDTH).try_collect::<()>().await?;
+        stream::iter(complete.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<()>().await?;
         plan.groups.iter_mut().flatten().for_each(|step| planner.compare(step));
-        hide_no_echo_values(plan, world);
+        hide_no_echo_values(plan, context);
     }
     planner.check()?;
-    spare_others(&mut plans, session).await?;
+    release_moved_resources(&mut plans, session).await?;
     Ok(Plan { stacks: plans, ignored: planner.ignored })
 }
 
 /// Masks each property in the plan whose new value contains a `NoEcho` parameter, and the value that it replaces.
-fn hide_no_echo_values(plan: &mut StackPlan, world: &World) {
+fn hide_no_echo_values(plan: &mut StackPlan, context: &DeployContext) {
     let mut hidden = Vec::new();
     for (name, declared) in &plan.stack.template.parameters {
         if declared.no_echo.as_ref().is_some_and(|flag| plain(flag).eq_ignore_ascii_case("true"))
-            && let Ok(value) = parameter::value(name, declared, world.parameters.get(name).map(String::as_str))
+            && let Ok(value) = parameter::value(name, declared, context.parameters.get(name).map(String::as_str))
         {
             hidden.extend(
                 value.as_array().map_or_else(|| vec![plain(&value)], |items| items.iter().map(plain).collect()),
@@ -156,23 +156,26 @@ fn hide_no_echo_values(plan: &mut StackPlan, world: &World) {
     }
 }
 
-async fn read_cluster(made: &[BTreeMap<String, &'static Kind>], session: &Session) -> Result<Cluster, CliError> {
-    let mut cluster = Cluster::new();
+async fn read_cluster(
+    enabled: &[BTreeMap<String, &'static ResourceKind>],
+    session: &Session,
+) -> Result<LiveResources, CliError> {
+    let mut cluster = LiveResources::new();
     for kind in KINDS {
-        let is_asked_for = |made: &&Kind| made.name == kind.name || made.has_parts(kind.name);
-        if made.iter().flat_map(BTreeMap::values).any(is_asked_for) {
-            cluster.insert(kind.name, kind.api.list(session).await?);
+        let is_asked_for = |enabled: &&ResourceKind| enabled.name == kind.name || enabled.has_child_kind(kind.name);
+        if enabled.iter().flat_map(BTreeMap::values).any(is_asked_for) {
+            cluster.insert(kind.name, kind.handler.list(session).await?);
         }
     }
     Ok(cluster)
 }
 
 /// Releases instead of deletes each orphaned resource that has moved to another stack.
-async fn spare_others(plans: &mut [StackPlan], session: &Session) -> Result<(), CliError> {
-    if plans.iter().flat_map(|plan| &plan.gone).all(|gone| gone.fate != Fate::Delete) {
+async fn release_moved_resources(plans: &mut [StackPlan], session: &Session) -> Result<(), CliError> {
+    if plans.iter().flat_map(|plan| &plan.orphans).all(|gone| gone.action != OrphanAction::Delete) {
         return Ok(());
     }
-    let mut wanted: BTreeSet<Id> =
+    let mut wanted: BTreeSet<ResourceId> =
         plans.iter().flat_map(|plan| plan.groups.iter().flatten()).map(|step| id(&step.resource)).collect();
     for other in session.call::<ListStacks>(&ListStacksInput {}).await?.stacks {
         if plans.iter().all(|plan| plan.stack.name != other.stack_name) {
@@ -180,16 +183,16 @@ async fn spare_others(plans: &mut [StackPlan], session: &Session) -> Result<(), 
             wanted.extend(other.resources.iter().map(id));
         }
     }
-    for gone in plans.iter_mut().flat_map(|plan| &mut plan.gone) {
+    for gone in plans.iter_mut().flat_map(|plan| &mut plan.orphans) {
         if wanted.contains(&id(&gone.resource)) {
-            gone.fate = Fate::Release;
+            gone.action = OrphanAction::Release;
         }
     }
     Ok(())
 }
 
 struct Planner<'a> {
-    world: &'a World,
+    context: &'a DeployContext,
     options: &'a ApplyOptions,
     /// The values that earlier stacks export, by export name.
     imports: BTreeMap<String, Value>,
@@ -204,25 +207,25 @@ impl Planner<'_> {
     }
 
     /// Validates the template and returns the kinds of the resources whose conditions hold, by logical id.
-    fn made(&mut self, stack: &Stack) -> Result<BTreeMap<String, &'static Kind>, TemplateError> {
+    fn enabled_resources(&mut self, stack: &Stack) -> Result<BTreeMap<String, &'static ResourceKind>, TemplateError> {
         let scope = Scope {
-            world: self.world,
+            context: self.context,
             stack: &stack.name,
             template: &stack.template,
             resources: BTreeMap::new(),
             imports: &self.imports,
-            work: Work::default(),
+            state: EvaluationState::default(),
         };
         validate(&scope).map_err(|error| error.within(format!("stack {}", stack.name)))?;
-        let mut made = BTreeMap::new();
+        let mut enabled = BTreeMap::new();
         for (name, resource) in &stack.template.resources {
             let kind = resource.kind.as_str();
-            if OF_CDK.contains(&kind) || !scope.is_made(resource.condition.as_deref())? {
+            if CDK_INTERNAL_TYPES.contains(&kind) || !scope.is_enabled(resource.condition.as_deref())? {
                 continue;
             }
-            match Kind::find(kind) {
+            match ResourceKind::find(kind) {
                 Some(kind) => {
-                    made.insert(name.clone(), kind);
+                    enabled.insert(name.clone(), kind);
                 }
                 None if self.options.ignore_unknown => {
                     self.ignored.insert(kind.to_owned());
@@ -233,45 +236,46 @@ impl Planner<'_> {
                 )),
             }
         }
-        Ok(made)
+        Ok(enabled)
     }
 
-    fn stack(
+    fn plan_stack(
         &mut self,
         stack: Stack,
-        made: &BTreeMap<String, &'static Kind>,
-        cluster: &Cluster,
+        enabled: &BTreeMap<String, &'static ResourceKind>,
+        cluster: &LiveResources,
         version: u64,
         known: Vec<StackResource>,
     ) -> Result<StackPlan, TemplateError> {
-        let names = made.keys().map(String::as_str).collect();
+        let names = enabled.keys().map(String::as_str).collect();
         let mut scope = Scope {
-            world: self.world,
+            context: self.context,
             stack: &stack.name,
             template: &stack.template,
             resources: BTreeMap::new(),
             imports: &self.imports,
-            work: Work::default(),
+            state: EvaluationState::default(),
         };
         let mut groups = Vec::new();
-        let mut taken: BTreeMap<Id, &str> = BTreeMap::new();
+        let mut taken: BTreeMap<ResourceId, &str> = BTreeMap::new();
         for group in order::groups(&stack.template, &names)? {
-            let (mut whole, mut parts) = (Vec::new(), Vec::new());
+            let (mut parents, mut children) = (Vec::new(), Vec::new());
             for name in group {
-                let Some(kind) = made.get(name).copied() else { continue };
+                let Some(kind) = enabled.get(name).copied() else { continue };
                 let place = format!("{name} of stack {}", stack.name);
                 let known = match steps(&scope, name, kind, cluster, &known) {
                     Ok((steps, attributes)) => {
                         for step in steps {
-                            let is_part = kind.has_parts(step.kind.name);
+                            let is_child = kind.has_child_kind(step.kind.name);
                             match taken.insert(id(&step.resource), name) {
                                 // Both the policy and its user or role may declare the same attachment.
-                                Some(_) if is_part && step.wanted.is_empty() => {}
+                                Some(_) if is_child && step.wanted.is_empty() => {}
                                 Some(other) => {
-                                    return Err(TemplateError::Same(other.to_owned(), name.to_owned()).within(place));
+                                    return Err(TemplateError::DuplicateResource(other.to_owned(), name.to_owned())
+                                        .within(place));
                                 }
-                                None if is_part => parts.push(step),
-                                None => whole.push(step),
+                                None if is_child => children.push(step),
+                                None => parents.push(step),
                             }
                         }
                         attributes
@@ -284,34 +288,34 @@ impl Planner<'_> {
                     }
                     Err(error) => return Err(error.within(place)),
                 };
-                scope.resources.insert(name.to_owned(), Answers { known, all: kind.attributes });
+                scope.resources.insert(name.to_owned(), ResourceAttributes { known, names: kind.attributes });
             }
-            groups.push(whole);
-            groups.push(parts);
+            groups.push(parents);
+            groups.push(children);
         }
         // After a problem, resources that the outputs refer to may be missing.
         let exports = if self.problems.is_empty() { scope.exports()? } else { BTreeMap::new() };
-        let answers = scope.resources;
+        let resource_attributes = scope.resources;
         self.imports.extend(exports);
-        let gone = gone(&known, &groups, made, self.options.prune);
-        Ok(StackPlan { stack, version, known, groups, gone, answers })
+        let orphans = gone(&known, &groups, enabled, self.options.prune);
+        Ok(StackPlan { stack, version, known, groups, orphans, resource_attributes })
     }
 
-    fn compare(&mut self, step: &mut Step) {
+    fn compare(&mut self, step: &mut PlanStep) {
         let mut problem = |what: &dyn std::fmt::Display| {
             let StackResource { logical_id, resource_type, .. } = &step.resource;
             self.problems.push(format!("{logical_id} ({resource_type}): {what}"));
         };
         if step.wanted.values().all(is_known)
-            && let Err(error) = step.kind.api.check(&step.resource.physical_id, &step.wanted)
+            && let Err(error) = step.kind.handler.check(&step.resource.physical_id, &step.wanted)
         {
             problem(&error);
         }
-        let held = step.held.as_ref().map(|held| &held.properties);
-        step.differences = differences(step.kind.properties, &step.wanted, held.unwrap_or(&Properties::new()));
+        let live = step.live.as_ref().map(|live| &live.properties);
+        step.differences = differences(step.kind.properties, &step.wanted, live.unwrap_or(&Properties::new()));
         // The resource was found by its identity property, so a difference there is only one of spelling.
         step.differences.retain(|difference| Some(difference.property) != step.kind.identity.property());
-        if held.is_none() {
+        if live.is_none() {
             step.action = Action::Create;
             // For a new resource, show only the properties that the template sets.
             step.differences.retain(|difference| step.wanted.contains_key(difference.property));
@@ -345,17 +349,17 @@ impl Planner<'_> {
 fn steps(
     scope: &Scope<'_>,
     name: &str,
-    kind: &'static Kind,
-    cluster: &Cluster,
+    kind: &'static ResourceKind,
+    cluster: &LiveResources,
     known: &[StackResource],
-) -> Result<(Vec<Step>, Attributes), TemplateError> {
+) -> Result<(Vec<PlanStep>, Attributes), TemplateError> {
     let retain = scope.template.resources.get(name).is_some_and(Resource::is_retained);
-    let itself = thing(scope, name, kind)?;
-    let mut attributes = kind.api.foretell(scope.world, &itself);
-    let step = |Thing { kind, id, wanted }: Thing| {
-        let held = cluster.get(kind.name).and_then(|held| held.get(&id)).cloned();
+    let desired = evaluate_resource(scope, name, kind)?;
+    let mut attributes = kind.handler.predict_attributes(scope.context, &desired);
+    let step = |DesiredResource { kind, id, wanted }: DesiredResource| {
+        let live = cluster.get(kind.name).and_then(|live| live.get(&id)).cloned();
         let before = known.iter().find(|known| known.resource_type == kind.name && known.physical_id == id);
-        let adopts = held.as_ref().is_some_and(|held| !kind.api.is_unset(held)) && before.is_none();
+        let adopts = live.as_ref().is_some_and(|live| !kind.handler.is_unset(live)) && before.is_none();
         let resource = StackResource {
             logical_id: name.to_owned(),
             resource_type: kind.name.to_owned(),
@@ -364,34 +368,35 @@ fn steps(
             adopted: before.map_or(adopts, |before| before.adopted),
             force: wanted.get("EmptyOnDelete").and_then(Value::as_bool).unwrap_or_default(),
         };
-        Step { kind, resource, wanted, held, adopts, action: Action::Keep, differences: Vec::new() }
+        PlanStep { kind, resource, wanted, live, adopts, action: Action::Keep, differences: Vec::new() }
     };
-    let steps: Vec<Step> = kind.api.things(scope.world, itself)?.into_iter().map(step).collect();
-    let whole = steps.iter().filter(|step| !kind.has_parts(step.kind.name));
-    attributes.extend(whole.filter_map(|step| step.held.as_ref()).flat_map(|held| held.attributes.clone()));
+    let steps: Vec<PlanStep> = kind.handler.expand(scope.context, desired)?.into_iter().map(step).collect();
+    let parents = steps.iter().filter(|step| !kind.has_child_kind(step.kind.name));
+    attributes.extend(parents.filter_map(|step| step.live.as_ref()).flat_map(|live| live.attributes.clone()));
     Ok((steps, attributes))
 }
 
 /// Returns the recorded resources that the template no longer contains, each with the action to take.
 fn gone(
     known: &[StackResource],
-    groups: &[Vec<Step>],
-    made: &BTreeMap<String, &'static Kind>,
+    groups: &[Vec<PlanStep>],
+    enabled: &BTreeMap<String, &'static ResourceKind>,
     prune: bool,
-) -> Vec<Gone> {
+) -> Vec<Orphan> {
     let is_wanted = |known: &StackResource| groups.iter().flatten().any(|step| is_same(&step.resource, known));
-    let is_part =
-        |known: &StackResource| made.get(&known.logical_id).is_some_and(|kind| kind.has_parts(&known.resource_type));
+    let is_child = |known: &StackResource| {
+        enabled.get(&known.logical_id).is_some_and(|kind| kind.has_child_kind(&known.resource_type))
+    };
     let fate = |known: &StackResource| match (prune, known.retain || known.adopted) {
         // A dropped child resource is deleted even without `--prune`, like any property that the template no longer
         // sets.
-        _ if is_part(known) => Fate::Delete,
-        (false, _) => Fate::Wait,
-        (true, true) => Fate::Release,
-        (true, false) => Fate::Delete,
+        _ if is_child(known) => OrphanAction::Delete,
+        (false, _) => OrphanAction::AwaitPrune,
+        (true, true) => OrphanAction::Release,
+        (true, false) => OrphanAction::Delete,
     };
     let gone = known.iter().filter(|known| !is_wanted(known));
-    gone.map(|known| Gone { resource: known.clone(), fate: fate(known) }).collect()
+    gone.map(|known| Orphan { resource: known.clone(), action: fate(known) }).collect()
 }
 
 /// Returns whether two entries are the same cluster resource, regardless of their logical ids.
@@ -400,8 +405,8 @@ fn is_same(one: &StackResource, other: &StackResource) -> bool {
 }
 
 /// The unique key of a resource: its type and its physical id.
-pub(super) type Id = (String, String);
+pub(super) type ResourceId = (String, String);
 
-pub(super) fn id(resource: &StackResource) -> Id {
+pub(super) fn id(resource: &StackResource) -> ResourceId {
     (resource.resource_type.clone(), resource.physical_id.clone())
 }

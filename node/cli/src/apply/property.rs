@@ -4,7 +4,7 @@
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::evaluate::{self, without_marks};
+use super::evaluate::{self, describe_placeholders};
 
 /// A plan shows this instead of a secret.
 const MASK: &str = "(sensitive)";
@@ -43,13 +43,13 @@ pub(super) enum Change {
     Never,
     /// The property is not compared with the cluster. It controls how the resource is handled, or describes separate
     /// resources.
-    Unseen,
+    NotCompared,
 }
 
 pub(super) enum Default {
     Nothing,
     /// The default is this JSON value.
-    Means(&'static str),
+    Json(&'static str),
     /// Any existing value is accepted.
     Anything,
 }
@@ -121,18 +121,18 @@ pub(super) fn read(declared: &[Property], given: &Properties) -> Result<Properti
 }
 
 /// Returns the properties whose value in `live` differs from `wanted`.
-pub(super) fn differences(declared: &[Property], wanted: &Properties, held: &Properties) -> Vec<Difference> {
+pub(super) fn differences(declared: &[Property], wanted: &Properties, live: &Properties) -> Vec<Difference> {
     let mut differences = Vec::new();
-    for property in declared.iter().filter(|property| property.change != Change::Unseen) {
+    for property in declared.iter().filter(|property| property.change != Change::NotCompared) {
         let to = match (wanted.get(property.name), &property.default) {
             (Some(value), _) => value.clone(),
             (None, Default::Nothing) => Value::Null,
-            (None, Default::Means(json)) => serde_json::from_str(json).unwrap_or_default(),
+            (None, Default::Json(json)) => serde_json::from_str(json).unwrap_or_default(),
             (None, Default::Anything) => continue,
         };
         // Normalize the live value too, because the API may return lists in another order and documents as strings.
-        let held = held.get(property.name).and_then(|held| property.shape.read(held, "", &mut Vec::new()));
-        let from = held.unwrap_or_default();
+        let live = live.get(property.name).and_then(|live| property.shape.read(live, "", &mut Vec::new()));
+        let from = live.unwrap_or_default();
         if is_as_wanted(&property.shape, &to, &from) {
             continue;
         }
@@ -143,12 +143,12 @@ pub(super) fn differences(declared: &[Property], wanted: &Properties, held: &Pro
 }
 
 /// Compares two values. An empty value equals an absent one, and record fields that the template omits match anything.
-fn is_as_wanted(shape: &Shape, wanted: &Value, held: &Value) -> bool {
-    match (shape, wanted, held) {
-        (Shape::Record(fields), Value::Object(wanted), Value::Object(held)) => fields.iter().all(|(name, shape)| {
-            wanted.get(*name).is_none_or(|wanted| is_as_wanted(shape, wanted, held.get(*name).unwrap_or(&Value::Null)))
+fn is_as_wanted(shape: &Shape, wanted: &Value, live: &Value) -> bool {
+    match (shape, wanted, live) {
+        (Shape::Record(fields), Value::Object(wanted), Value::Object(live)) => fields.iter().all(|(name, shape)| {
+            wanted.get(*name).is_none_or(|wanted| is_as_wanted(shape, wanted, live.get(*name).unwrap_or(&Value::Null)))
         }),
-        _ => wanted == held || (is_empty(wanted) && is_empty(held)),
+        _ => wanted == live || (is_empty(wanted) && is_empty(live)),
     }
 }
 
@@ -232,7 +232,7 @@ fn without_empty_lists(mut item: Value) -> Value {
 
 fn shown(value: &Value) -> Value {
     match value {
-        Value::String(text) => without_marks(text).into(),
+        Value::String(text) => describe_placeholders(text).into(),
         Value::Array(items) => items.iter().map(shown).collect(),
         Value::Object(members) => members.iter().map(|(name, value)| (name.clone(), shown(value))).collect(),
         Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),
@@ -248,11 +248,11 @@ mod tests {
     static DECLARED: [Property; 7] = [
         property("Name", Shape::Text, Change::Replaces),
         property("Secret", Shape::Sensitive, Change::InPlace).or(Default::Anything),
-        property("Mode", Shape::Text, Change::InPlace).or(Default::Means("\"MUTABLE\"")),
+        property("Mode", Shape::Text, Change::InPlace).or(Default::Json("\"MUTABLE\"")),
         property("Scan", Shape::Record(&[("OnPush", Shape::Flag), ("Key", Shape::Text)]), Change::InPlace),
         property("Tags", Shape::Set(&Shape::Text), Change::InPlace),
         property("Policy", Shape::Document, Change::InPlace),
-        property("Force", Shape::Flag, Change::Unseen),
+        property("Force", Shape::Flag, Change::NotCompared),
     ];
 
     fn given(value: Value) -> Result<Properties, Vec<String>> {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_have_one_form() {
+    fn properties_are_normalized_and_type_checked() {
         let read =
             given(json!({"Name": 5, "Scan": {"OnPush": "true"}, "Tags": ["b", "a"], "Policy": "{\"b\": 1, \"a\": 2}",
             "Force": "false", "Mode": null}));
@@ -281,19 +281,19 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_template_means_differs() {
-        let compare = |wanted: Value, held: Value| {
-            let differences = differences(&DECLARED, wanted.as_object().unwrap(), held.as_object().unwrap());
+    fn differences_ignore_defaults_and_hide_sensitive_values() {
+        let compare = |wanted: Value, live: Value| {
+            let differences = differences(&DECLARED, wanted.as_object().unwrap(), live.as_object().unwrap());
             differences.into_iter().map(|one| (one.property, one.from, one.to)).collect::<Vec<_>>()
         };
-        for (wanted, held) in [
+        for (wanted, live) in [
             (json!({}), json!({"Mode": "MUTABLE", "Secret": "x", "Tags": [], "Name": ""})),
             (
                 json!({"Scan": {"OnPush": true}, "Force": true}),
                 json!({"Scan": {"OnPush": true, "Key": "k"}, "Mode": "MUTABLE"}),
             ),
         ] {
-            assert_eq!(compare(wanted, held), []);
+            assert_eq!(compare(wanted, live), []);
         }
         assert_eq!(
             compare(json!({"Secret": "new", "Policy": {"a": 1}}), json!({"Secret": "old", "Mode": "X", "Tags": ["a"]})),

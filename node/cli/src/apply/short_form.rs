@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use super::TemplateError;
-use crate::yaml::{Content, Node, Scalar};
+use crate::files::yaml::{Content, Node, Scalar};
 
 /// Converts a YAML node to JSON, expanding short forms.
 ///
@@ -81,7 +81,7 @@ mod tests {
                 json!(["012345678901", "1.10", "2012-10-17", 12, -3, "yes", true, null, "1"]),
             ),
         ] {
-            let documents = crate::yaml::parse(yaml).unwrap();
+            let documents = crate::files::yaml::parse(yaml).unwrap();
             assert_eq!(expand(&documents[0]).unwrap(), json, "{yaml}");
         }
     }

@@ -6,23 +6,23 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    execute::Done,
-    plan::{Action, Fate, StackPlan, id},
+    execute::StackOutcome,
+    plan::{Action, OrphanAction, StackPlan, id},
     property::Difference,
 };
 use crate::output::{facts, plain};
 
 #[derive(Serialize)]
-pub(super) struct Shown {
-    pub(super) stacks: Vec<ShownStack>,
+pub(super) struct PlanReport {
+    pub(super) stacks: Vec<StackReport>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ShownStack {
+pub(super) struct StackReport {
     pub(super) stack_name: String,
     /// The resources that differ from the template.
-    pub(super) changes: Vec<ShownChange>,
+    pub(super) changes: Vec<ChangeReport>,
     /// The number of resources that already match the template.
     unchanged: usize,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -31,8 +31,8 @@ pub(super) struct ShownStack {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ShownChange {
-    action: Verb,
+pub(super) struct ChangeReport {
+    action: ChangeKind,
     logical_id: String,
     resource_type: String,
     physical_id: String,
@@ -46,7 +46,7 @@ pub(super) struct ShownChange {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verb {
+enum ChangeKind {
     Create,
     Update,
     Replace,
@@ -57,7 +57,7 @@ enum Verb {
     Prunable,
 }
 
-impl Verb {
+impl ChangeKind {
     fn sign(self) -> &'static str {
         match self {
             Self::Create => "+",
@@ -70,16 +70,16 @@ impl Verb {
 }
 
 /// Builds the report of one stack. If `done` is given, each change also says whether it was made.
-pub(super) fn stack(plan: &StackPlan, done: Option<&Done>) -> ShownStack {
+pub(super) fn stack(plan: &StackPlan, done: Option<&StackOutcome>) -> StackReport {
     let steps = plan.groups.iter().flatten();
     let changes = steps.clone().filter_map(|step| {
         let action = match step.action {
             Action::Keep => return None,
-            Action::Create => Verb::Create,
-            Action::Update => Verb::Update,
-            Action::Replace => Verb::Replace,
+            Action::Create => ChangeKind::Create,
+            Action::Update => ChangeKind::Update,
+            Action::Replace => ChangeKind::Replace,
         };
-        Some(ShownChange {
+        Some(ChangeReport {
             action,
             logical_id: step.resource.logical_id.clone(),
             resource_type: step.resource.resource_type.clone(),
@@ -89,20 +89,20 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&Done>) -> ShownStack {
             done: done.map(|done| done.changed.contains(&id(&step.resource))),
         })
     });
-    let gone = plan.gone.iter().map(|gone| ShownChange {
-        action: match gone.fate {
-            Fate::Delete => Verb::Delete,
-            Fate::Release => Verb::Release,
-            Fate::Wait => Verb::Prunable,
+    let gone = plan.orphans.iter().map(|gone| ChangeReport {
+        action: match gone.action {
+            OrphanAction::Delete => ChangeKind::Delete,
+            OrphanAction::Release => ChangeKind::Release,
+            OrphanAction::AwaitPrune => ChangeKind::Prunable,
         },
         logical_id: gone.resource.logical_id.clone(),
         resource_type: gone.resource.resource_type.clone(),
         physical_id: gone.resource.physical_id.clone(),
         adopted: false,
         differences: Vec::new(),
-        done: done.filter(|_| gone.fate == Fate::Delete).map(|done| done.is_deleted(&gone.resource)),
+        done: done.filter(|_| gone.action == OrphanAction::Delete).map(|done| done.is_deleted(&gone.resource)),
     });
-    ShownStack {
+    StackReport {
         stack_name: plan.stack.name.clone(),
         changes: changes.chain(gone).collect(),
         unchanged: steps.filter(|step| step.action == Action::Keep).count(),
@@ -110,19 +110,19 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&Done>) -> ShownStack {
     }
 }
 
-impl Shown {
+impl PlanReport {
     /// Returns whether any resource is created, updated, replaced or deleted.
     pub(super) fn has_changes(&self) -> bool {
         let changes = self.stacks.iter().flat_map(|stack| &stack.changes);
-        changes.into_iter().any(|change| !matches!(change.action, Verb::Release | Verb::Prunable))
+        changes.into_iter().any(|change| !matches!(change.action, ChangeKind::Release | ChangeKind::Prunable))
     }
 
     pub(super) fn text(&self) -> String {
-        self.stacks.iter().map(ShownStack::text).collect::<Vec<_>>().join("\n")
+        self.stacks.iter().map(StackReport::text).collect::<Vec<_>>().join("\n")
     }
 }
 
-impl ShownStack {
+impl StackReport {
     fn text(&self) -> String {
         let mut text = format!("stack {}\n", plain(&self.stack_name));
         for change in &self.changes {
@@ -131,19 +131,19 @@ impl ShownStack {
                 change.write(&mut text);
             }
         }
-        let count = |verb: Verb| {
-            let is_it = |change: &&ShownChange| change.action == verb && change.done != Some(false);
-            self.changes.iter().filter(is_it).count()
+        let count = |verb: ChangeKind| {
+            let is_counted = |change: &&ChangeReport| change.action == verb && change.done != Some(false);
+            self.changes.iter().filter(is_counted).count()
         };
         let is_done = self.changes.iter().any(|change| change.done.is_some());
         let word = |done: &'static str, to_do: &'static str| if is_done { done } else { to_do };
         let counts = [
-            (count(Verb::Create), word("created", "to create")),
-            (count(Verb::Update), word("changed", "to change")),
-            (count(Verb::Replace), word("replaced", "to replace")),
-            (count(Verb::Delete), word("deleted", "to delete")),
-            (count(Verb::Release), word("released", "to release")),
-            (count(Verb::Prunable), "no longer in the template (--prune deletes what the stack created)"),
+            (count(ChangeKind::Create), word("created", "to create")),
+            (count(ChangeKind::Update), word("changed", "to change")),
+            (count(ChangeKind::Replace), word("replaced", "to replace")),
+            (count(ChangeKind::Delete), word("deleted", "to delete")),
+            (count(ChangeKind::Release), word("released", "to release")),
+            (count(ChangeKind::Prunable), "no longer in the template (--prune deletes what the stack created)"),
             (self.unchanged, "unchanged"),
         ];
         let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
@@ -157,7 +157,7 @@ impl ShownStack {
     }
 }
 
-impl ShownChange {
+impl ChangeReport {
     fn write(&self, text: &mut String) {
         let Self { action, logical_id, resource_type, physical_id, .. } = self;
         let adopted = if self.adopted { "  (already existed; --prune will not delete it)" } else { "" };
@@ -173,7 +173,7 @@ impl ShownChange {
         };
         let rows = self.differences.iter().map(|one| {
             let to = value(&one.to);
-            let change = if *action == Verb::Create { to } else { format!("{} -> {to}", value(&one.from)) };
+            let change = if *action == ChangeKind::Create { to } else { format!("{} -> {to}", value(&one.from)) };
             (one.property, Some(change))
         });
         text.push_str(&indented(&facts(rows)));

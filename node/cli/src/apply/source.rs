@@ -9,7 +9,7 @@ use flotilla_base::ByteLen;
 use serde::Deserialize;
 
 use super::{TemplateError, template::Template};
-use crate::{error::CliError, input, settings::Environment};
+use crate::{error::CliError, files::input, settings::Environment};
 
 /// Maximum size of a template file. CloudFormation itself accepts only 1 MB.
 const TEMPLATE_LIMIT: ByteLen = ByteLen::mib(8);
@@ -60,7 +60,7 @@ pub(super) fn read(files: &[PathBuf], name: Option<&str>, environment: &Environm
             stacks.push(stack("stdin".to_owned(), &file_text(file)?, input::name(file))?);
         } else if path.is_dir() {
             is_one = false;
-            assembly(&path, 0, &mut stacks)?;
+            read_assembly(&path, 0, &mut stacks)?;
         } else {
             let stem = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let name = stem.split('.').next().unwrap_or_default().replace('_', "-");
@@ -85,13 +85,13 @@ pub(super) fn read(files: &[PathBuf], name: Option<&str>, environment: &Environm
             return Err(TemplateError::StackName(name.clone()).into());
         }
         if !names.insert(name) {
-            return Err(TemplateError::StackTwice(name.clone()).into());
+            return Err(TemplateError::DuplicateStack(name.clone()).into());
         }
     }
     Ok(stacks)
 }
 
-fn assembly(folder: &Path, depth: usize, stacks: &mut Vec<Stack>) -> Result<(), CliError> {
+fn read_assembly(folder: &Path, depth: usize, stacks: &mut Vec<Stack>) -> Result<(), CliError> {
     let manifest = folder.join("manifest.json");
     if depth == DEPTH_MAX || !manifest.is_file() {
         return Err(TemplateError::NoAssembly(folder.to_owned()).into());
@@ -100,14 +100,14 @@ fn assembly(folder: &Path, depth: usize, stacks: &mut Vec<Stack>) -> Result<(), 
         .map_err(|error| TemplateError::Shape(error).within(manifest.display().to_string()))?;
     let mut done = BTreeSet::new();
     for id in manifest.artifacts.keys() {
-        artifact(id, folder, &manifest, depth, &mut done, stacks)?;
+        read_artifact(id, folder, &manifest, depth, &mut done, stacks)?;
     }
     Ok(())
 }
 
 /// Adds the stacks of an artifact after those of its dependencies. Each id is visited once, so dependency cycles
 /// terminate.
-fn artifact<'a>(
+fn read_artifact<'a>(
     id: &'a str,
     folder: &Path,
     manifest: &'a Manifest,
@@ -117,7 +117,7 @@ fn artifact<'a>(
 ) -> Result<(), CliError> {
     let Some(artifact_of_id) = manifest.artifacts.get(id).filter(|_| done.insert(id)) else { return Ok(()) };
     for dependency in &artifact_of_id.dependencies {
-        artifact(dependency, folder, manifest, depth, done, stacks)?;
+        read_artifact(dependency, folder, manifest, depth, done, stacks)?;
     }
     let properties = &artifact_of_id.properties;
     match (artifact_of_id.kind.as_str(), &properties.template_file, &properties.directory_name) {
@@ -127,7 +127,7 @@ fn artifact<'a>(
             stacks.push(stack(name, &file_text(&path)?, &path)?);
             Ok(())
         }
-        ("cdk:cloud-assembly", _, Some(directory)) => assembly(&folder.join(directory), depth + 1, stacks),
+        ("cdk:cloud-assembly", _, Some(directory)) => read_assembly(&folder.join(directory), depth + 1, stacks),
         _ => Ok(()),
     }
 }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn stacks_have_the_names_of_their_files_or_the_given_one() {
+    fn stacks_are_named_after_their_files_unless_a_name_is_given() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str| fs::write(folder.path().join(name), EMPTY).unwrap();
         ["image_cache.template.yaml", "b.json", "b.yaml", "ä.yaml"].into_iter().for_each(write);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stacks_of_a_cdk_app_come_after_what_they_need() {
+    fn cdk_stacks_are_ordered_by_their_dependencies() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
         write("t.json", EMPTY);
@@ -188,9 +188,9 @@ mod tests {
                     "dependencies": [{needs}]}}"#
             )
         };
-        let assembly = r#""Stage": {"type": "cdk:cloud-assembly", "properties": {"directoryName": "inner"}}"#;
+        let read_assembly = r#""Stage": {"type": "cdk:cloud-assembly", "properties": {"directoryName": "inner"}}"#;
         let artifacts =
-            [stack("A", r#""C", "missing""#), stack("B", ""), stack("C", r#""A""#), assembly.into()].join(",");
+            [stack("A", r#""C", "missing""#), stack("B", ""), stack("C", r#""A""#), read_assembly.into()].join(",");
         write("manifest.json", &format!(r#"{{"artifacts": {{{artifacts}}}}}"#));
         fs::create_dir(folder.path().join("inner")).unwrap();
         write("inner/t.json", EMPTY);

@@ -9,7 +9,7 @@ use serde::{
 use serde_json::{Map, Value};
 
 use super::{TemplateError, short_form};
-use crate::yaml;
+use crate::files::yaml;
 
 /// The only supported transform. It enables functions that are evaluated locally, whereas all other transforms rewrite
 /// the template at AWS.
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yaml_and_json_are_one_template() {
+    fn yaml_and_json_parse_to_the_same_template() {
         let yaml = "Transform: AWS::LanguageExtensions\nResources:\n  A:\n    Type: AWS::ECR::Repository\n    DependsOn: B\n    \
                     DeletionPolicy: Retain\n    Properties: {RepositoryName: !Sub '${X}-a'}\n";
         let json = "{\n\t\"Resources\": {\"A\": {\"Type\": \"AWS::ECR::Repository\", \"DependsOn\": [\"B\"],\n\
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_template_says_so() {
+    fn invalid_templates_get_specific_errors() {
         for (text, says) in [
             ("a: [", "neither JSON nor YAML"),
             ("- a", "no CloudFormation template"),

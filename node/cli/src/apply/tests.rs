@@ -1,4 +1,4 @@
-//! Templates against a node that keeps what it is told, and remembers the order.
+//! Tests of applying templates to a fake node, which stores resources and records the order of changes.
 
 mod access;
 mod cluster;
@@ -29,7 +29,7 @@ impl World {
         Self { node, cluster, folder: tempfile::tempdir().unwrap() }
     }
 
-    /// `flotilla apply` with a template, as the stack `cache`.
+    /// Runs `flotilla apply` with `template` as the stack `cache`.
     async fn apply(&self, template: &str, options: &str) -> Result<Report, CliError> {
         let file = self.folder.path().join("cache.yaml");
         fs::write(&file, template).unwrap();
@@ -41,19 +41,19 @@ impl World {
         execute_line(&self.node, &line).await
     }
 
-    async fn text(&self, template: &str, options: &str) -> String {
+    async fn apply_ok(&self, template: &str, options: &str) -> String {
         let report = self.apply(template, options).await.unwrap();
         report.outcome.unwrap();
         report.text
     }
 
-    /// What was changed since the last time.
+    /// Returns the changes made since the last call.
     fn changes(&self) -> Vec<String> {
         std::mem::take(&mut self.cluster.lock().unwrap().changes)
     }
 
-    /// Names that the stack is remembered by.
-    fn remembered(&self) -> Vec<String> {
+    /// Returns the physical ids of the resources recorded for the stack.
+    fn recorded_ids(&self) -> Vec<String> {
         let cluster = self.cluster.lock().unwrap();
         let Some((_, resources)) = cluster.stacks.get("cache") else { return Vec::new() };
         let id = |resource: &Value| resource["physicalId"].as_str().unwrap().to_owned();
@@ -89,9 +89,9 @@ Outputs:
 "#;
 
 #[tokio::test]
-async fn a_template_is_planned_applied_and_then_as_it_is() {
-    let world = World::new().await;
-    let plan = world.text(TEMPLATE, "--dry-run").await;
+async fn a_template_is_planned_applied_and_then_unchanged() {
+    let context = World::new().await;
+    let plan = context.apply_ok(TEMPLATE, "--dry-run").await;
     assert_eq!(
         plan,
         r#"stack cache
@@ -109,14 +109,14 @@ async fn a_template_is_planned_applied_and_then_as_it_is() {
 4 to create
 "#
     );
-    assert_eq!((world.changes(), world.remembered()), (Vec::new(), Vec::new()));
-    let changes = world.apply(TEMPLATE, "--dry-run --exit-code").await.unwrap().outcome.unwrap_err();
+    assert_eq!((context.changes(), context.recorded_ids()), (Vec::new(), Vec::new()));
+    let changes = context.apply(TEMPLATE, "--dry-run --exit-code").await.unwrap().outcome.unwrap_err();
     assert_eq!(changes.code(), 2);
 
-    let applied = world.text(TEMPLATE, "").await;
+    let applied = context.apply_ok(TEMPLATE, "").await;
     assert!(applied.ends_with("4 created\noutputs:\n    Uri  cache:5000/cache-app-05ee3bf4\n"), "{applied}");
-    let mut changes = world.changes();
-    // These two need nothing of each other.
+    let mut changes = context.changes();
+    // The first two changes are independent and may happen in either order.
     changes[..2].sort();
     assert_eq!(
         changes,
@@ -128,25 +128,25 @@ async fn a_template_is_planned_applied_and_then_as_it_is() {
         ]
     );
     let credential = "arn:aws:secretsmanager:us-east-1:123456789012:secret:ecr-pullthroughcache/hub-AbCdEf";
-    let rule = world.cluster.lock().unwrap().held[&("PullThroughCacheRule", "hub".to_owned())].clone();
+    let rule = context.cluster.lock().unwrap().resources[&("PullThroughCacheRule", "hub".to_owned())].clone();
     assert_eq!(rule["credentialArn"], credential);
 
-    let stacks = world.cluster.lock().unwrap().stacks.clone();
-    assert!(world.text(TEMPLATE, "").await.starts_with("stack cache\n4 as they are\n"));
-    assert_eq!(world.changes(), Vec::<String>::new());
-    assert_eq!(world.cluster.lock().unwrap().stacks, stacks);
-    world.apply(TEMPLATE, "--dry-run --exit-code").await.unwrap().outcome.unwrap();
+    let stacks = context.cluster.lock().unwrap().stacks.clone();
+    assert!(context.apply_ok(TEMPLATE, "").await.starts_with("stack cache\n4 as they are\n"));
+    assert_eq!(context.changes(), Vec::<String>::new());
+    assert_eq!(context.cluster.lock().unwrap().stacks, stacks);
+    context.apply(TEMPLATE, "--dry-run --exit-code").await.unwrap().outcome.unwrap();
 }
 
 #[tokio::test]
-async fn what_differs_is_changed_and_secrets_are_not_shown() {
-    let world = World::new().await;
-    world.text(TEMPLATE, "").await;
-    world.changes();
+async fn differences_are_applied_and_secrets_are_not_shown() {
+    let context = World::new().await;
+    context.apply_ok(TEMPLATE, "").await;
+    context.changes();
     let template = TEMPLATE
         .replace("IMMUTABLE", "MUTABLE")
         .replace("UpstreamRegistryUrl: registry-1.docker.io", "UpstreamRegistryUrl: quay.io");
-    let plan = world.text(&template, "--dry-run --parameter Token=second").await;
+    let plan = context.apply_ok(&template, "--dry-run --parameter Token=second").await;
     assert_eq!(
         plan,
         "stack cache\n\
@@ -155,10 +155,10 @@ async fn what_differs_is_changed_and_secrets_are_not_shown() {
          * Hub AWS::ECR::PullThroughCacheRule hub\n    UpstreamRegistryUrl  registry-1.docker.io -> quay.io\n\
          2 to change, 1 to replace, 1 as they are\n"
     );
-    let json = world.apply(&template, "--dry-run --json --parameter Token=second").await.unwrap().text;
+    let json = context.apply(&template, "--dry-run --json --parameter Token=second").await.unwrap().text;
     assert!(!json.contains("second") && !json.contains("first"), "{json}");
-    world.text(&template, "--parameter Token=second").await;
-    let mut changes = world.changes();
+    context.apply_ok(&template, "--parameter Token=second").await;
+    let mut changes = context.changes();
     changes[..2].sort();
     assert_eq!(
         changes,
@@ -169,16 +169,16 @@ async fn what_differs_is_changed_and_secrets_are_not_shown() {
             "CreateCacheRule hub",
         ]
     );
-    let rule = world.cluster.lock().unwrap().held[&("PullThroughCacheRule", "hub".to_owned())].clone();
+    let rule = context.cluster.lock().unwrap().resources[&("PullThroughCacheRule", "hub".to_owned())].clone();
     assert_eq!(rule["allow"], json!(["org/*"]), "its filters are still there");
     assert_eq!(rule["maxBytes"], json!(1 << 30), "and its budget");
 }
 
 #[tokio::test]
-async fn only_what_the_stack_made_is_pruned() {
-    let world = World::new().await;
+async fn only_resources_that_the_stack_created_are_pruned() {
+    let context = World::new().await;
     let there = json!({"ecrRepositoryPrefix": "quay", "upstreamRegistryUrl": "quay.io"});
-    world.cluster.lock().unwrap().held.insert(("PullThroughCacheRule", "quay".into()), there);
+    context.cluster.lock().unwrap().resources.insert(("PullThroughCacheRule", "quay".into()), there);
     let rule = |name: &str, more: &str| {
         format!(
             "  {name}: {{Type: AWS::ECR::PullThroughCacheRule, {more} Properties: {{EcrRepositoryPrefix: {}, UpstreamRegistryUrl: quay.io}}}}\n",
@@ -187,87 +187,89 @@ async fn only_what_the_stack_made_is_pruned() {
     };
     let all = ["Resources:\n".to_owned(), rule("Quay", ""), rule("Kept", "DeletionPolicy: Retain,"), rule("Gone", "")]
         .concat();
-    assert!(world.text(&all, "").await.ends_with("2 created, 1 as they are\n"));
+    assert!(context.apply_ok(&all, "").await.ends_with("2 created, 1 as they are\n"));
     let none = "Resources: {}";
-    let waits = world.text(none, "").await;
+    let waits = context.apply_ok(none, "").await;
     assert!(waits.contains("3 no longer in the template (--prune deletes what the stack created)"), "{waits}");
-    world.changes();
-    // Somebody else's now.
-    let plan = world.text(none, "--prune --dry-run").await;
+    context.changes();
+    // Only `Gone` is deleted. `Quay` existed before the stack and `Kept` is retained, so both are just dropped from the
+    // stack.
+    let plan = context.apply_ok(none, "--prune --dry-run").await;
     assert!(
         plan.contains("- Gone AWS::ECR::PullThroughCacheRule gone\n") && plan.ends_with("1 to delete, 2 to let go\n"),
         "{plan}"
     );
-    world.text(none, "--prune").await;
-    assert_eq!(world.changes(), ["DeletePullThroughCacheRule gone"]);
-    assert_eq!(world.remembered(), Vec::<String>::new());
+    context.apply_ok(none, "--prune").await;
+    assert_eq!(context.changes(), ["DeletePullThroughCacheRule gone"]);
+    assert_eq!(context.recorded_ids(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn what_moved_to_another_stack_is_not_pruned() {
-    let world = World::new().await;
+async fn a_resource_that_moved_to_another_stack_is_not_pruned() {
+    let context = World::new().await;
     let template = "Resources: {A: {Type: AWS::ECR::Repository, Properties: {RepositoryName: team/app}}}";
-    world.text(template, "").await;
-    let other = world.folder.path().join("other.yaml");
+    context.apply_ok(template, "").await;
+    let other = context.folder.path().join("other.yaml");
     fs::write(&other, template).unwrap();
-    world.apply_file(other.to_str().unwrap(), "").await.unwrap().outcome.unwrap();
-    world.changes();
-    world.text("Resources: {}", "--prune").await;
-    assert_eq!(world.changes(), Vec::<String>::new());
+    context.apply_file(other.to_str().unwrap(), "").await.unwrap().outcome.unwrap();
+    context.changes();
+    context.apply_ok("Resources: {}", "--prune").await;
+    assert_eq!(context.changes(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn it_stops_at_the_first_error_and_knows_what_it_made() {
-    let world = World::new().await;
-    world.cluster.lock().unwrap().broken = Some("CreatePullThroughCacheRule");
-    let report = world.apply(TEMPLATE, "").await.unwrap();
+async fn apply_stops_at_the_first_error_and_records_what_it_created() {
+    let context = World::new().await;
+    context.cluster.lock().unwrap().failing_operation = Some("CreatePullThroughCacheRule");
+    let report = context.apply(TEMPLATE, "").await.unwrap();
     assert!(report.text.ends_with("2 created\n"), "{}", report.text);
     let error = report.outcome.unwrap_err().to_string();
     assert!(error.starts_with("stopped at Hub (AWS::ECR::PullThroughCacheRule hub): ServerException"), "{error}");
-    // It cannot know whether the rule is there; of the template it does.
-    assert_eq!(world.remembered(), ["hub", "cache-app-05ee3bf4", "ecr-pullthroughcache/hub"]);
-    world.cluster.lock().unwrap().broken = None;
-    assert!(world.text(TEMPLATE, "").await.contains("2 created, 2 as they are"));
+    // The failed call may have created the rule, so the rule is recorded. The creation template was never attempted, so
+    // it is not.
+    assert_eq!(context.recorded_ids(), ["hub", "cache-app-05ee3bf4", "ecr-pullthroughcache/hub"]);
+    context.cluster.lock().unwrap().failing_operation = None;
+    assert!(context.apply_ok(TEMPLATE, "").await.contains("2 created, 2 as they are"));
 }
 
 #[tokio::test]
-async fn drift_is_what_others_did_to_what_was_applied() {
-    let world = World::new().await;
-    world.text(TEMPLATE, "").await;
-    assert_eq!(world.text(TEMPLATE, "--drift --exit-code").await, "stack cache\n4 as they are\n");
+async fn drift_reports_only_outside_changes_to_applied_resources() {
+    let context = World::new().await;
+    context.apply_ok(TEMPLATE, "").await;
+    assert_eq!(context.apply_ok(TEMPLATE, "--drift --exit-code").await, "stack cache\n4 as they are\n");
     {
-        let mut cluster = world.cluster.lock().unwrap();
-        cluster.held.remove(&("PullThroughCacheRule", "hub".to_owned()));
+        let mut cluster = context.cluster.lock().unwrap();
+        cluster.resources.remove(&("PullThroughCacheRule", "hub".to_owned()));
         let name = ("Repository", "cache-app-05ee3bf4".to_owned());
-        cluster.held.get_mut(&name).unwrap()["imageTagMutability"] = "MUTABLE".into();
+        cluster.resources.get_mut(&name).unwrap()["imageTagMutability"] = "MUTABLE".into();
     }
-    world.changes();
+    context.changes();
     let more = format!("{}\n", TEMPLATE.replace("Resources:", "Resources:\n  New: {Type: AWS::ECR::Repository}"));
-    let report = world.apply(&more, "--drift --exit-code").await.unwrap();
+    let report = context.apply(&more, "--drift --exit-code").await.unwrap();
     assert!(
         report.text.contains("~ App") && report.text.contains("+ Hub") && !report.text.contains("New"),
         "{}",
         report.text
     );
     assert_eq!(report.outcome.unwrap_err().code(), 2);
-    assert_eq!(world.changes(), Vec::<String>::new());
+    assert_eq!(context.changes(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn everything_that_cannot_be_applied_is_named_before_anything_is() {
-    let world = World::new().await;
+async fn invalid_resources_are_reported_before_any_change() {
+    let context = World::new().await;
     let template = "Resources:\n  \
         Bucket: {Type: AWS::S3::Bucket}\n  \
         Meta: {Type: AWS::CDK::Metadata}\n  \
         Rule: {Type: AWS::ECR::PullThroughCacheRule, Properties: {EcrRepositoryPrefix: hub, UpstreamRegistryUrl: quay.io}}\n";
-    let error = world.apply(template, "").await.unwrap_err();
+    let error = context.apply(template, "").await.unwrap_err();
     assert_eq!(error.code(), 2);
     assert!(error.to_string().contains("AWS::S3::Bucket is nothing that is kept here"), "{error}");
-    let report = world.apply(template, "--ignore-unknown").await.unwrap();
+    let report = context.apply(template, "--ignore-unknown").await.unwrap();
     assert_eq!(report.notes, ["passed over: AWS::S3::Bucket"]);
-    assert_eq!(world.changes(), ["CreatePullThroughCacheRule hub"]);
+    assert_eq!(context.changes(), ["CreatePullThroughCacheRule hub"]);
 
-    for (template, says) in [
+    for (template, expected) in [
         (
             "Resources: {R: {Type: AWS::ECR::Repository, Properties: {Colour: red, ImageTagMutability: SOMETIMES}}}",
             "Colour is not supported",
@@ -286,54 +288,54 @@ async fn everything_that_cannot_be_applied_is_named_before_anything_is() {
             "AWS::S3::Bucket",
         ),
     ] {
-        let error = world.apply(template, "").await.unwrap_err().chain();
-        assert!(error.contains(says), "{template}: {error}");
+        let error = context.apply(template, "").await.unwrap_err().chain();
+        assert!(error.contains(expected), "{template}: {error}");
     }
-    let error = world.apply("Resources: {}", "--parameter X=1").await.unwrap_err();
+    let error = context.apply("Resources: {}", "--parameter X=1").await.unwrap_err();
     assert!(error.to_string().contains("no template has a parameter 'X'"));
-    let broken = world.apply("a: [", "--dry-run --exit-code").await.unwrap_err();
+    let broken = context.apply("a: [", "--dry-run --exit-code").await.unwrap_err();
     assert_eq!(broken.code(), 1, "2 says that there is something to do");
-    assert_eq!(world.changes(), Vec::<String>::new());
+    assert_eq!(context.changes(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn policies_are_documents_however_they_are_written() {
-    let world = World::new().await;
+async fn policies_are_compared_as_json_regardless_of_formatting() {
+    let context = World::new().await;
     let template = |statements: &str| {
         format!(
             "Resources:\n  Registry: {{Type: AWS::ECR::RegistryPolicy, Properties: {{PolicyText: {{Version: 2012-10-17, Statement: {statements}}}}}}}\n  \
              App: {{Type: AWS::ECR::Repository, Properties: {{RepositoryName: team/app, RepositoryPolicyText: '{{\"Statement\": {statements}}}'}}}}\n"
         )
     };
-    assert!(world.text(&template("[]"), "").await.contains("+ Registry AWS::ECR::RegistryPolicy 123456789012"));
+    assert!(context.apply_ok(&template("[]"), "").await.contains("+ Registry AWS::ECR::RegistryPolicy 123456789012"));
     assert_eq!(
-        world.cluster.lock().unwrap().registry_policy,
+        context.cluster.lock().unwrap().registry_policy,
         Some(r#"{"Statement":[],"Version":"2012-10-17"}"#.into())
     );
-    assert_eq!(world.changes(), ["CreateRepository team/app", "SetRepositoryPolicy team/app"]);
-    // As a node answers it: its listing has another name for it.
+    assert_eq!(context.changes(), ["CreateRepository team/app", "SetRepositoryPolicy team/app"]);
+    // Store the policy as a real node lists it: under a different member name.
     let held = |cluster: &mut Cluster| {
-        let app = cluster.held.get_mut(&("Repository", "team/app".to_owned())).unwrap();
+        let app = cluster.resources.get_mut(&("Repository", "team/app".to_owned())).unwrap();
         app["repositoryPolicy"] = r#"{ "Statement" : [] }"#.into();
     };
-    held(&mut world.cluster.lock().unwrap());
-    assert_eq!(world.text(&template("[]"), "").await, "stack cache\n2 as they are\n");
-    assert!(world.text(&template("[{}]"), "").await.ends_with("2 changed\n"));
-    world.text("Resources: {}", "--prune").await;
-    assert_eq!(world.cluster.lock().unwrap().registry_policy, None);
+    held(&mut context.cluster.lock().unwrap());
+    assert_eq!(context.apply_ok(&template("[]"), "").await, "stack cache\n2 as they are\n");
+    assert!(context.apply_ok(&template("[{}]"), "").await.ends_with("2 changed\n"));
+    context.apply_ok("Resources: {}", "--prune").await;
+    assert_eq!(context.cluster.lock().unwrap().registry_policy, None);
 }
 
 #[tokio::test]
-async fn encryption_is_not_changed_by_deleting_images() {
-    let world = World::new().await;
-    world.text("Resources: {R: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab}}}", "").await;
+async fn changing_the_encryption_of_a_repository_is_refused() {
+    let context = World::new().await;
+    context.apply_ok("Resources: {R: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab}}}", "").await;
     let template = "Resources: {R: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab, EncryptionConfiguration: {EncryptionType: KMS}}}}";
-    let error = world.apply(template, "").await.unwrap_err().to_string();
+    let error = context.apply(template, "").await.unwrap_err().to_string();
     assert!(error.contains("EncryptionConfiguration of 'ab'"), "{error}");
 }
 
 #[tokio::test]
-async fn a_pipeline_is_told_of_any_error_by_one_code() {
+async fn with_exit_code_an_unreachable_node_exits_with_1() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("cache.yaml");
     fs::write(&file, "Resources: {}").unwrap();

@@ -12,14 +12,18 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
         if template.resources.contains_key(name) {
             return Err(TemplateError::Invalid(format!("'{name}' is both a parameter and a resource")));
         }
-        unless_stored(parameter::check(name, declared, scope.world.parameters.get(name).map(String::as_str)))?;
+        ignore_parameter_store(parameter::check(
+            name,
+            declared,
+            scope.context.parameters.get(name).map(String::as_str),
+        ))?;
     }
     for name in template.conditions.keys() {
-        unless_stored(scope.is_made(Some(name)).map(drop))
+        ignore_parameter_store(scope.is_enabled(Some(name)).map(drop))
             .map_err(|error| error.within(format!("condition '{name}'")))?;
     }
     for (name, rule) in &template.rules {
-        unless_stored(check_rule(scope, rule)).map_err(|error| error.within(format!("rule '{name}'")))?;
+        ignore_parameter_store(check_rule(scope, rule)).map_err(|error| error.within(format!("rule '{name}'")))?;
     }
     for (name, resource) in &template.resources {
         if let Some(missing) = resource.depends_on().iter().find(|other| !template.resources.contains_key(*other)) {
@@ -31,7 +35,7 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
 
 /// Ignores the error for a missing value from AWS's parameter store. Such a value is required only where a resource or
 /// an output uses it. Every CDK template has such a parameter, with a rule that checks it.
-fn unless_stored(result: Result<(), TemplateError>) -> Result<(), TemplateError> {
+fn ignore_parameter_store(result: Result<(), TemplateError>) -> Result<(), TemplateError> {
     if matches!(result, Err(TemplateError::Stored(_))) { Ok(()) } else { result }
 }
 

@@ -5,9 +5,9 @@ use flotilla_aws::flotilla::{PutRecoverySettings, PutRecoverySettingsInput, Reco
 
 use crate::{
     error::CliError,
-    instant,
-    output::{facts, yes},
+    output::{facts, yes_no},
     session::{Report, Session},
+    time_arg,
 };
 
 #[derive(Args, Clone, Debug, Default)]
@@ -29,12 +29,12 @@ pub(super) async fn run(options: &ConfigureOptions, session: &Session) -> Result
     let (fence, lease_seconds) = match options.fence.as_deref() {
         None => (None, None),
         Some("operator") => (Some(RecoveryFence::Operator), None),
-        Some(lease) => (Some(RecoveryFence::Lease), Some(instant::span(lease)?)),
+        Some(lease) => (Some(RecoveryFence::Lease), Some(time_arg::span(lease)?)),
     };
     let input = PutRecoverySettingsInput { fence, lease_seconds, sync: options.sync, force: options.force };
     let done = session.call::<PutRecoverySettings>(&input).await?;
     Ok(session.report(&done, || {
-        facts([("fence", Some(fence_text(&done.settings))), ("sync", Some(yes(done.settings.sync)))])
+        facts([("fence", Some(fence_text(&done.settings))), ("sync", Some(yes_no(done.settings.sync)))])
     }))
 }
 
@@ -50,7 +50,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn what_is_not_named_stays_as_it_is() {
+    async fn only_the_given_settings_are_sent() {
         let lease = r#"{"settings": {"fence": "LEASE", "leaseSeconds": 30, "sync": true}}"#;
         let node = FakeNode::start(&[(200, lease), (200, r#"{"settings": {"fence": "OPERATOR"}}"#)]).await;
         let said = execute_line(&node, &["dr", "configure", "--fence", "30s", "--sync"]).await.unwrap().text;

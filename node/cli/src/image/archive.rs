@@ -14,10 +14,10 @@ use bytes::Bytes;
 
 use super::{
     digest::Digest,
-    docker::{self, Made},
+    docker::{self, ConvertedImages},
     error::CopyError,
     layout::{DOCKER_FILE, Descriptor, INDEX_FILE, MANIFEST_BYTES_MAX, Manifest},
-    tar::{self, Place},
+    tar::{self, Extent},
 };
 use crate::error::CliError;
 
@@ -25,18 +25,18 @@ pub(super) struct Layout {
     path: PathBuf,
     files: Files,
     /// The generated index and manifests for a legacy `docker save` archive, which has none of its own.
-    made: Option<Made>,
+    converted: Option<ConvertedImages>,
 }
 
 enum Files {
-    Archive(Arc<File>, BTreeMap<String, Place>),
+    Archive(Arc<File>, BTreeMap<String, Extent>),
     Folder,
 }
 
 /// One file of a layout.
-pub(super) struct Part {
+pub(super) struct LayoutFile {
     file: Arc<File>,
-    place: Place,
+    place: Extent,
     path: PathBuf,
 }
 
@@ -45,50 +45,50 @@ impl Layout {
         let read = |source| CliError::ReadFile { path: path.clone(), source };
         let file = File::open(&path).map_err(read)?;
         if file.metadata().map_err(read)?.is_dir() {
-            return Ok(Self { path, files: Files::Folder, made: None });
+            return Ok(Self { path, files: Files::Folder, converted: None });
         }
         let is_wanted =
             |name: &str| name.starts_with("blobs/") || name.ends_with(".json") || name.ends_with("/layer.tar");
         let mut files = tar::list(BufReader::new(&file), is_wanted).map_err(read)?;
         let file = Arc::new(file);
-        let read = |place: Place| Part { file: file.clone(), place, path: path.clone() }.whole();
-        let made = match files.get(DOCKER_FILE).copied().filter(|_| !files.contains_key(INDEX_FILE)) {
+        let read = |place: Extent| LayoutFile { file: file.clone(), place, path: path.clone() }.read_all();
+        let converted = match files.get(DOCKER_FILE).copied().filter(|_| !files.contains_key(INDEX_FILE)) {
             Some(saved) => {
-                let made = docker::convert(&read(saved)?, &mut files, read)?;
-                Some(made.map_err(|why| CopyError::Archive { path: path.clone(), why: why.to_owned() })?)
+                let converted = docker::convert(&read(saved)?, &mut files, read)?;
+                Some(converted.map_err(|why| CopyError::Archive { path: path.clone(), why: why.to_owned() })?)
             }
             None => None,
         };
-        Ok(Self { files: Files::Archive(file.clone(), files), path: path.clone(), made })
+        Ok(Self { files: Files::Archive(file.clone(), files), path: path.clone(), converted })
     }
 
     /// Returns the descriptors in the layout's index.
     pub(super) fn index(&self) -> Result<Vec<Descriptor>, CliError> {
-        if let Some(made) = &self.made {
-            return Ok(made.index.clone());
+        if let Some(converted) = &self.converted {
+            return Ok(converted.index.clone());
         }
-        let index = self.find(INDEX_FILE)?.ok_or_else(|| self.wrong("contains no images"))?;
-        let bytes = index.whole()?;
+        let index = self.find(INDEX_FILE)?.ok_or_else(|| self.error("contains no images"))?;
+        let bytes = index.read_all()?;
         let index: Manifest =
-            serde_json::from_slice(&bytes).map_err(|error| self.wrong(format!("has a broken index: {error}")))?;
+            serde_json::from_slice(&bytes).map_err(|error| self.error(format!("has a broken index: {error}")))?;
         Ok(index.children().to_vec())
     }
 
     /// Reads a manifest and verifies its digest. Returns `None` if the layout does not contain it.
     pub(super) fn manifest(&self, digest: &Digest) -> Result<Option<Bytes>, CliError> {
-        if let Some(bytes) = self.made.as_ref().and_then(|made| made.manifests.get(digest)) {
+        if let Some(bytes) = self.converted.as_ref().and_then(|converted| converted.manifests.get(digest)) {
             return Ok(Some(bytes.clone()));
         }
         let Some(part) = self.blob(digest)? else { return Ok(None) };
-        let bytes = part.whole()?;
-        match digest.is_of(&bytes) {
+        let bytes = part.read_all()?;
+        match digest.matches(&bytes) {
             true => Ok(Some(bytes)),
             false => Err(CopyError::Mismatch { what: format!("{digest} in {}", self.path.display()) }.into()),
         }
     }
 
     /// Opens a blob. Returns `None` if the layout does not contain it.
-    pub(super) fn blob(&self, digest: &Digest) -> Result<Option<Part>, CliError> {
+    pub(super) fn blob(&self, digest: &Digest) -> Result<Option<LayoutFile>, CliError> {
         self.find(&digest.path())
     }
 
@@ -108,15 +108,15 @@ impl Layout {
         }
     }
 
-    pub(super) fn wrong(&self, why: impl Into<String>) -> CopyError {
+    pub(super) fn error(&self, why: impl Into<String>) -> CopyError {
         CopyError::Archive { path: self.path.clone(), why: why.into() }
     }
 
     /// Opens a file of the layout. `name` must be defined by the specification or derived from a digest.
-    fn find(&self, name: &str) -> Result<Option<Part>, CliError> {
+    fn find(&self, name: &str) -> Result<Option<LayoutFile>, CliError> {
         match &self.files {
             Files::Archive(file, files) => {
-                let part = |place: &Place| Part { file: file.clone(), place: *place, path: self.path.clone() };
+                let part = |place: &Extent| LayoutFile { file: file.clone(), place: *place, path: self.path.clone() };
                 Ok(files.get(name).map(part))
             }
             Files::Folder => {
@@ -126,20 +126,20 @@ impl Layout {
                     file => file.and_then(|file| Ok((file.metadata()?.len(), file))),
                 };
                 let (len, file) = file.map_err(|source| CliError::ReadFile { path: path.clone(), source })?;
-                Ok(Some(Part { file: Arc::new(file), place: Place { at: 0, len }, path }))
+                Ok(Some(LayoutFile { file: Arc::new(file), place: Extent { at: 0, len }, path }))
             }
         }
     }
 }
 
-impl Part {
+impl LayoutFile {
     pub(super) fn len(&self) -> u64 {
         self.place.len
     }
 
     /// Reads `limit` bytes starting at offset `at`, or fewer at the end of the file.
-    pub(super) fn read(&self, at: u64, most: u64) -> Result<Bytes, CliError> {
-        let len = self.place.len.saturating_sub(at).min(most);
+    pub(super) fn read(&self, at: u64, limit: u64) -> Result<Bytes, CliError> {
+        let len = self.place.len.saturating_sub(at).min(limit);
         let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
         let read = self.file.read_exact_at(&mut bytes, self.place.at + at);
         read.map_err(|source| CliError::ReadFile { path: self.path.clone(), source })?;
@@ -147,7 +147,7 @@ impl Part {
     }
 
     /// Reads the complete file, which must be within the size limit for an index or manifest.
-    fn whole(&self) -> Result<Bytes, CliError> {
+    fn read_all(&self) -> Result<Bytes, CliError> {
         if self.place.len > MANIFEST_BYTES_MAX {
             let why = "has an index or a manifest of more than 4 MiB".to_owned();
             return Err(CopyError::Archive { path: self.path.clone(), why }.into());

@@ -30,10 +30,10 @@ pub(super) async fn restore(image: &str, tag: Option<String>, session: &Session)
         image_tag: tag.or(name.tag),
     };
     let restored = session.call::<RestoreImage>(&input).await?;
-    Ok(session.report(&restored, || said(&input.repository_name, &restored)))
+    Ok(session.report(&restored, || restored_text(&input.repository_name, &restored)))
 }
 
-fn said(repository: &str, restored: &RestoreImageOutput) -> String {
+fn restored_text(repository: &str, restored: &RestoreImageOutput) -> String {
     let tags = match restored.image_tags.as_slice() {
         [] => "without a tag".to_owned(),
         tags => format!("as {}", plain(&tags.join(", "))),

@@ -40,10 +40,10 @@ impl Digest {
         Hasher(digest::Context::new(algorithm))
     }
 
-    pub(super) fn is_of(&self, bytes: &[u8]) -> bool {
+    pub(super) fn matches(&self, bytes: &[u8]) -> bool {
         let mut hasher = self.hasher();
         hasher.update(bytes);
-        hasher.ends_as(self)
+        hasher.matches(self)
     }
 }
 
@@ -59,7 +59,7 @@ impl Hasher {
     }
 
     /// Finishes the hash and returns whether it equals `digest`.
-    pub(super) fn ends_as(self, digest: &Digest) -> bool {
+    pub(super) fn matches(self, digest: &Digest) -> bool {
         let hash = self.0.finish();
         digest.0.split_once(':').is_some_and(|(_, named)| named == hex(hash.as_ref()))
     }
@@ -74,10 +74,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_is_no_path() {
+    fn digests_are_parsed_and_path_traversal_is_rejected() {
         let empty = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let digest = Digest::parse(empty).unwrap();
-        assert!(digest.is_of(b"") && !digest.is_of(b"x") && Digest::of(b"") == digest);
+        assert!(digest.matches(b"") && !digest.matches(b"x") && Digest::of(b"") == digest);
         assert_eq!(digest.path(), empty.replace("sha256:", "blobs/sha256/"));
         assert!(Digest::parse(&format!("sha512:{}", "0".repeat(128))).is_some());
         for bad in ["", "sha256:", "md5:00", "sha256:../../../etc/passwd", &empty.to_uppercase(), &empty[..70]] {

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{
     digest::Digest,
     layout::{Descriptor, IMAGE_NAME, IMAGE_TYPE},
-    tar::Place,
+    tar::Extent,
 };
 use crate::error::CliError;
 
@@ -19,14 +19,14 @@ const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// The generated index and the manifests that it refers to.
-pub(super) struct Made {
+pub(super) struct ConvertedImages {
     pub(super) index: Vec<Descriptor>,
     pub(super) manifests: BTreeMap<Digest, Bytes>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct SavedImage {
     config: String,
     repo_tags: Option<Vec<String>>,
     layers: Option<Vec<String>>,
@@ -46,11 +46,13 @@ struct RootFs {
 /// their image layout paths. The inner error says what is wrong with the archive.
 pub(super) fn convert(
     saved: &[u8],
-    files: &mut BTreeMap<String, Place>,
-    read: impl Fn(Place) -> Result<Bytes, CliError>,
-) -> Result<Result<Made, &'static str>, CliError> {
-    let Ok(images) = serde_json::from_slice::<Vec<Saved>>(saved) else { return Ok(Err("has a broken list of images")) };
-    let mut made = Made { index: Vec::new(), manifests: BTreeMap::new() };
+    files: &mut BTreeMap<String, Extent>,
+    read: impl Fn(Extent) -> Result<Bytes, CliError>,
+) -> Result<Result<ConvertedImages, &'static str>, CliError> {
+    let Ok(images) = serde_json::from_slice::<Vec<SavedImage>>(saved) else {
+        return Ok(Err("has a broken list of images"));
+    };
+    let mut converted = ConvertedImages { index: Vec::new(), manifests: BTreeMap::new() };
     for image in images {
         let Some(place) = files.get(&image.config).copied() else { return Ok(Err("lacks an image's configuration")) };
         let bytes = read(place)?;
@@ -75,17 +77,17 @@ pub(super) fn convert(
             ..Descriptor::default()
         };
         match image.repo_tags.filter(|tags| !tags.is_empty()) {
-            Some(tags) => made.index.extend(tags.into_iter().map(|tag| named(Some(tag)))),
-            None => made.index.push(named(None)),
+            Some(tags) => converted.index.extend(tags.into_iter().map(|tag| named(Some(tag)))),
+            None => converted.index.push(named(None)),
         }
-        made.manifests.insert(digest, manifest);
+        converted.manifests.insert(digest, manifest);
     }
-    Ok(Ok(made))
+    Ok(Ok(converted))
 }
 
 /// Returns the digest and the position in the archive of each layer of an image, in order. Returns `None` if one is
 /// missing.
-fn layers(config: &[u8], image: &Saved, files: &BTreeMap<String, Place>) -> Option<Vec<(Digest, Place)>> {
+fn layers(config: &[u8], image: &SavedImage, files: &BTreeMap<String, Extent>) -> Option<Vec<(Digest, Extent)>> {
     let config: Config = serde_json::from_slice(config).ok()?;
     let digests = config.rootfs.diff_ids.unwrap_or_default();
     let names = image.layers.as_deref().unwrap_or_default();

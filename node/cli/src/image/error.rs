@@ -11,7 +11,7 @@ pub enum CopyError {
     #[error("{what} does not match its digest")]
     Mismatch { what: String },
     #[error("the transfer of {what} was interrupted repeatedly")]
-    Cut { what: String },
+    Interrupted { what: String },
     #[error("{what} is not a valid manifest")]
     Manifest {
         what: String,

@@ -22,20 +22,22 @@ use super::{
         DOCKER_FILE, Descriptor, DockerImage, IMAGE_NAME, INDEX_FILE, INDEX_TYPE, Index, LAYOUT, LAYOUT_FILE, REF_NAME,
     },
     name::ImageName,
-    registry::{Found, Registry},
+    registry::{FetchedManifest, RegistryClient},
     tar,
 };
 use crate::{
     error::CliError,
-    output::plain,
-    progress::{Progress, Step},
+    files::atomic_file,
+    output::{
+        plain,
+        progress::{Progress, ProgressUpdate},
+    },
     session::{Report, Session},
     settings::Environment,
-    whole_file,
 };
 
 /// Maximum consecutive retries of a blob download that yield no new bytes.
-const CUTS_MOST: u32 = 5;
+const MAX_RETRIES: u32 = 5;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
@@ -73,7 +75,7 @@ pub(super) async fn run(
     let authority = session.client.endpoint().authority();
     let names = options.images.iter().map(|text| ImageName::parse(text, authority));
     let names = names.collect::<Result<Vec<_>, _>>()?;
-    let registry = Registry::sign_in(session).await?;
+    let registry = RegistryClient::sign_in(session).await?;
     let path = environment.path(&options.output);
     let mut export = Export::begin(&registry, authority, Archive::create(&path)?);
     for name in &names {
@@ -100,13 +102,13 @@ impl Exported {
 }
 
 struct Export<'a> {
-    registry: &'a Registry,
+    registry: &'a RegistryClient,
     authority: &'a str,
     archive: Archive,
     /// The digests of the manifests that have been written to the archive.
     written: BTreeSet<Digest>,
     /// The entries of the archive's index.
-    tops: Vec<Descriptor>,
+    index_entries: Vec<Descriptor>,
     docker: Vec<DockerImage>,
     /// The blobs still to be copied, each with its size and repository.
     blobs: BTreeMap<Digest, (u64, String)>,
@@ -114,13 +116,13 @@ struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    fn begin(registry: &'a Registry, authority: &'a str, archive: Archive) -> Self {
+    fn begin(registry: &'a RegistryClient, authority: &'a str, archive: Archive) -> Self {
         Self {
             registry,
             authority,
             archive,
             written: BTreeSet::new(),
-            tops: Vec::new(),
+            index_entries: Vec::new(),
             docker: Vec::new(),
             blobs: BTreeMap::new(),
             notes: Vec::new(),
@@ -131,9 +133,9 @@ impl<'a> Export<'a> {
         let mut top = self.registry.manifest(&name.repository, name.reference()).await?;
         let mut descriptor = Descriptor::default();
         if let Some(wanted) = platform.filter(|_| top.manifest.is_list()) {
-            let child = of_platform(name, &top, wanted)?;
+            let child = find_platform(name, &top, wanted)?;
             descriptor.platform = child.platform.clone();
-            top = self.registry.described(&name.repository, child).await?;
+            top = self.registry.manifest_by_descriptor(&name.repository, child).await?;
         }
         let full = name.full();
         let mut annotations = BTreeMap::from([(IMAGE_NAME.to_owned(), format!("{}/{full}", self.authority))]);
@@ -144,12 +146,12 @@ impl<'a> Export<'a> {
                 self.docker.push(image);
             }
         }
-        self.tops.push(Descriptor { annotations: Some(annotations), ..describe(&top, descriptor) });
-        self.tree(&name.repository, top).await
+        self.index_entries.push(Descriptor { annotations: Some(annotations), ..describe(&top, descriptor) });
+        self.write_manifest_tree(&name.repository, top).await
     }
 
     /// Writes a manifest and, transitively, its children and referrers. Records their blobs for [`Self::copy_blobs`].
-    async fn tree(&mut self, repository: &str, top: Found) -> Result<(), CliError> {
+    async fn write_manifest_tree(&mut self, repository: &str, top: FetchedManifest) -> Result<(), CliError> {
         let (mut next, mut open) = (Some(top), Vec::new());
         while let Some(found) = next.take() {
             if self.written.insert(found.digest.clone()) {
@@ -160,14 +162,14 @@ impl<'a> Export<'a> {
                 }
                 open.extend_from_slice(found.manifest.children());
                 let referrers = self.referrers(repository, &found.digest).await;
-                self.tops.extend_from_slice(&referrers);
+                self.index_entries.extend_from_slice(&referrers);
                 open.extend(referrers);
             }
             while next.is_none()
                 && let Some(descriptor) = open.pop()
             {
                 if descriptor.digest().is_none_or(|digest| !self.written.contains(&digest)) {
-                    next = Some(self.registry.described(repository, &descriptor).await?);
+                    next = Some(self.registry.manifest_by_descriptor(repository, &descriptor).await?);
                 }
             }
         }
@@ -197,10 +199,10 @@ impl<'a> Export<'a> {
         let mut done = 0u64;
         for (number, (digest, (len, repository))) in self.blobs.iter().enumerate() {
             let text = format!("blob {} of {}, {} in all", number + 1, self.blobs.len(), ByteLen(all));
-            let mut step = Step { text, part: None, seconds_left: None };
+            let mut step = ProgressUpdate { text, fraction: None, seconds_left: None };
             let copied = self.archive.blob(self.registry, repository, digest, *len, |bytes| {
                 done = done.saturating_add(bytes);
-                step.part = Some((done, all));
+                step.fraction = Some((done, all));
                 progress.show(&step);
             });
             copied.await?;
@@ -209,18 +211,18 @@ impl<'a> Export<'a> {
     }
 
     fn end(mut self, size_in_bytes: u64) -> Result<(Exported, Vec<String>), CliError> {
-        let index = Index { schema_version: 2, media_type: INDEX_TYPE, manifests: &self.tops };
+        let index = Index { schema_version: 2, media_type: INDEX_TYPE, manifests: &self.index_entries };
         self.archive.json(INDEX_FILE, &index)?;
         self.archive.file(LAYOUT_FILE, LAYOUT.as_bytes())?;
         if !self.docker.is_empty() {
             self.archive.json(DOCKER_FILE, &self.docker)?;
         }
         let file = self.archive.end()?;
-        Ok((Exported { file, images: self.tops, blobs: self.blobs.len(), size_in_bytes }, self.notes))
+        Ok((Exported { file, images: self.index_entries, blobs: self.blobs.len(), size_in_bytes }, self.notes))
     }
 }
 
-fn describe(found: &Found, like: Descriptor) -> Descriptor {
+fn describe(found: &FetchedManifest, like: Descriptor) -> Descriptor {
     Descriptor {
         media_type: found.media_type.clone(),
         digest: found.digest.to_string(),
@@ -229,9 +231,9 @@ fn describe(found: &Found, like: Descriptor) -> Descriptor {
     }
 }
 
-fn of_platform<'a>(name: &ImageName, list: &'a Found, wanted: &str) -> Result<&'a Descriptor, CopyError> {
+fn find_platform<'a>(name: &ImageName, list: &'a FetchedManifest, wanted: &str) -> Result<&'a Descriptor, CopyError> {
     let children = || list.manifest.children().iter().filter_map(|child| Some((child.platform.as_ref()?, child)));
-    children().find(|(platform, _)| platform.is(wanted)).map(|(_, child)| child).ok_or_else(|| {
+    children().find(|(platform, _)| platform.matches(wanted)).map(|(_, child)| child).ok_or_else(|| {
         let named = children().filter(|(platform, _)| platform.os != "unknown");
         let platforms = named.map(|(platform, _)| plain(&platform.to_string())).collect();
         CopyError::NoPlatform { image: name.full(), wanted: wanted.to_owned(), platforms }
@@ -241,26 +243,26 @@ fn of_platform<'a>(name: &ImageName, list: &'a Found, wanted: &str) -> Result<&'
 /// An archive that is being written to a temporary file.
 struct Archive {
     path: PathBuf,
-    new: PathBuf,
+    temp_path: PathBuf,
     file: BufWriter<File>,
 }
 
 impl Archive {
     fn create(path: &Path) -> Result<Self, CliError> {
-        let path = whole_file::real(path.to_owned());
-        let new = whole_file::beside(&path, ".", &format!(".new-{}", std::process::id()));
-        let file = OpenOptions::new().write(true).create_new(true).open(&new);
-        let file = file.map_err(|source| CliError::WriteFile { path: new.clone(), source })?;
-        Ok(Self { path, new, file: BufWriter::with_capacity(1 << 20, file) })
+        let path = atomic_file::resolve_links(path.to_owned());
+        let temp_path = atomic_file::sibling(&path, ".", &format!(".new-{}", std::process::id()));
+        let file = OpenOptions::new().write(true).create_new(true).open(&temp_path);
+        let file = file.map_err(|source| CliError::WriteFile { path: temp_path.clone(), source })?;
+        Ok(Self { path, temp_path, file: BufWriter::with_capacity(1 << 20, file) })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        self.file.write_all(bytes).map_err(|source| CliError::WriteFile { path: self.new.clone(), source })
+        self.file.write_all(bytes).map_err(|source| CliError::WriteFile { path: self.temp_path.clone(), source })
     }
 
     fn file(&mut self, name: &str, bytes: &[u8]) -> Result<(), CliError> {
         let len = bytes.len() as u64;
-        self.write(&tar::head(name, len))?;
+        self.write(&tar::header(name, len))?;
         self.write(bytes)?;
         self.write(&tar::padding(len))
     }
@@ -273,28 +275,28 @@ impl Archive {
     /// Downloads a blob into the archive and verifies its digest. Resumes the download if the connection breaks.
     async fn blob(
         &mut self,
-        registry: &Registry,
+        registry: &RegistryClient,
         repository: &str,
         digest: &Digest,
         len: u64,
-        mut came: impl FnMut(u64),
+        mut on_progress: impl FnMut(u64),
     ) -> Result<(), CliError> {
         let what = || format!("blob {digest} of {repository}");
-        self.write(&tar::head(&digest.path(), len))?;
-        let (mut hasher, mut at, mut cuts) = (digest.hasher(), 0, 0);
+        self.write(&tar::header(&digest.path(), len))?;
+        let (mut hasher, mut at, mut retries) = (digest.hasher(), 0, 0);
         while at < len {
             let copied = registry.blob(repository, digest, at, |bytes| {
                 hasher.update(bytes);
-                came(bytes.len() as u64);
+                on_progress(bytes.len() as u64);
                 self.write(bytes)
             });
             match copied.await? {
-                0 if cuts == CUTS_MOST => return Err(CopyError::Cut { what: what() }.into()),
-                0 => cuts += 1,
-                more => (at, cuts) = (at + more, 0),
+                0 if retries == MAX_RETRIES => return Err(CopyError::Interrupted { what: what() }.into()),
+                0 => retries += 1,
+                more => (at, retries) = (at + more, 0),
             }
         }
-        if at != len || !hasher.ends_as(digest) {
+        if at != len || !hasher.matches(digest) {
             return Err(CopyError::Mismatch { what: what() }.into());
         }
         self.write(&tar::padding(len))
@@ -305,8 +307,8 @@ impl Archive {
     fn end(mut self) -> Result<PathBuf, CliError> {
         self.write(&tar::end())?;
         let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
-        synced.map_err(|source| CliError::WriteFile { path: self.new.clone(), source })?;
-        whole_file::rename(&self.new, &self.path)?;
+        synced.map_err(|source| CliError::WriteFile { path: self.temp_path.clone(), source })?;
+        atomic_file::rename(&self.temp_path, &self.path)?;
         Ok(self.path.clone())
     }
 }
@@ -314,6 +316,6 @@ impl Archive {
 impl Drop for Archive {
     fn drop(&mut self) {
         // Remove the temporary file of an unfinished archive. After the rename it no longer exists.
-        let _ = fs::remove_file(&self.new);
+        let _ = fs::remove_file(&self.temp_path);
     }
 }

@@ -11,17 +11,19 @@ use flotilla_base::ByteLen;
 use serde::Serialize;
 
 use super::{
-    archive::{Layout, Part},
+    archive::{Layout, LayoutFile},
     digest::Digest,
     error::CopyError,
     layout::{Descriptor, IMAGE_NAME, Manifest, REF_NAME},
     name::ImageName,
-    registry::{Registry, Upload},
+    registry::{RegistryClient, Upload},
 };
 use crate::{
     error::CliError,
-    output::plain,
-    progress::{Progress, Step},
+    output::{
+        plain,
+        progress::{Progress, ProgressUpdate},
+    },
     rewrite,
     session::{Report, Session},
     settings::Environment,
@@ -30,7 +32,7 @@ use crate::{
 /// Size of one upload chunk, and so the most of a blob that is in memory at a time.
 const CHUNK_BYTES: u64 = 8 << 20;
 /// Maximum consecutive retries of a chunk that make no progress.
-const CUTS_MOST: u32 = 5;
+const MAX_RETRIES: u32 = 5;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
@@ -76,9 +78,9 @@ pub(super) async fn run(
     let to = options.to.as_deref().map(|to| ImageName::parse(to, authority)).transpose()?;
     let layout = Layout::open(environment.path(&options.file))?;
     let (named, others) = targets(&layout, to.as_ref())?;
-    let registry = Registry::sign_in(session).await?;
+    let registry = RegistryClient::sign_in(session).await?;
     let mut import = Import::new(&registry, &layout);
-    let outcome = import.all(named, others, to.as_ref()).await;
+    let outcome = import.push_all(named, others, to.as_ref()).await;
     import.progress.end();
     outcome?;
     let imported = import.imported;
@@ -127,7 +129,7 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
         _ if named.is_empty() => {
             let what =
                 if others.is_empty() { "has no images" } else { "does not contain image names: give one with --to" };
-            Err(layout.wrong(what).into())
+            Err(layout.error(what).into())
         }
         _ => Ok((named, others)),
     }
@@ -152,7 +154,7 @@ fn name_of(descriptor: &Descriptor) -> Option<ImageName> {
 }
 
 struct Import<'a> {
-    registry: &'a Registry,
+    registry: &'a RegistryClient,
     layout: &'a Layout,
     /// The manifests that have been pushed, as pairs of repository and digest.
     manifests: BTreeSet<(String, Digest)>,
@@ -165,7 +167,7 @@ struct Import<'a> {
 }
 
 impl<'a> Import<'a> {
-    fn new(registry: &'a Registry, layout: &'a Layout) -> Self {
+    fn new(registry: &'a RegistryClient, layout: &'a Layout) -> Self {
         Self {
             registry,
             layout,
@@ -178,14 +180,19 @@ impl<'a> Import<'a> {
         }
     }
 
-    async fn all(&mut self, named: Named, others: Vec<Descriptor>, to: Option<&ImageName>) -> Result<(), CliError> {
+    async fn push_all(
+        &mut self,
+        named: Named,
+        others: Vec<Descriptor>,
+        to: Option<&ImageName>,
+    ) -> Result<(), CliError> {
         let first = named.first().map(|(name, _)| name.repository.clone()).unwrap_or_default();
         for (name, descriptor) in named {
             let ImageName { repository, tag, digest } = name;
             // An image without a tag gets `latest`, unless it was saved by digest.
             let tag = tag.or_else(|| digest.is_none().then(|| "latest".to_owned()));
             let digest = digest_of(&descriptor)?;
-            self.content(&repository, &descriptor).await?;
+            self.push_children(&repository, &descriptor).await?;
             self.put(&repository, tag.as_deref().unwrap_or(digest.as_str()), &descriptor).await?;
             let image_digest = digest.to_string();
             self.imported.images.push(ImportedImage { repository_name: repository, image_tag: tag, image_digest });
@@ -199,7 +206,7 @@ impl<'a> Import<'a> {
                 None => None,
             };
             let repository = repository.or_else(|| to.map(|to| to.repository.clone())).unwrap_or_else(|| first.clone());
-            self.content(&repository, &descriptor).await?;
+            self.push_children(&repository, &descriptor).await?;
             self.put(&repository, digest_of(&descriptor)?.as_str(), &descriptor).await?;
         }
         Ok(())
@@ -212,7 +219,7 @@ impl<'a> Import<'a> {
     }
 
     /// Pushes the blobs and child manifests that `top` refers to, but not `top` itself.
-    async fn content(&mut self, repository: &str, top: &Descriptor) -> Result<(), CliError> {
+    async fn push_children(&mut self, repository: &str, top: &Descriptor) -> Result<(), CliError> {
         // The stack keeps only descriptors, and manifests are read again when popped. An index may list more manifests
         // than fit in memory.
         let mut open = vec![(top.clone(), false)];
@@ -225,8 +232,10 @@ impl<'a> Import<'a> {
                 if self.registry.has_manifest(repository, &digest).await? {
                     continue;
                 }
-                let why = format!("refers to {digest} but does not contain it: was it saved for only one of several platforms?");
-                return Err(self.layout.wrong(why).into());
+                let why = format!(
+                    "refers to {digest} but does not contain it: was it saved for only one of several platforms?"
+                );
+                return Err(self.layout.error(why).into());
             };
             let manifest = read(&digest, &bytes)?;
             if !is_ready && !manifest.children().is_empty() {
@@ -246,7 +255,7 @@ impl<'a> Import<'a> {
 
     async fn put(&mut self, repository: &str, reference: &str, descriptor: &Descriptor) -> Result<(), CliError> {
         let digest = digest_of(descriptor)?;
-        let missing = || self.layout.wrong(format!("does not have {digest}"));
+        let missing = || self.layout.error(format!("does not have {digest}"));
         let bytes = self.layout.manifest(&digest)?.ok_or_else(missing)?;
         let own = read(&digest, &bytes)?.media_type.filter(|media_type| !media_type.is_empty());
         let media_type = own.unwrap_or_else(|| descriptor.media_type.clone());
@@ -261,11 +270,11 @@ impl<'a> Import<'a> {
             return Ok(());
         }
         let part = self.layout.blob(digest)?;
-        let len = part.as_ref().map_or(0, Part::len);
-        match self.registry.begin(repository, digest, known.map(String::as_str)).await? {
+        let len = part.as_ref().map_or(0, LayoutFile::len);
+        match self.registry.start_upload(repository, digest, known.map(String::as_str)).await? {
             None => self.imported.blobs_held += 1,
             Some(upload) => {
-                let part = part.ok_or_else(|| self.layout.wrong(format!("does not have blob {digest}")))?;
+                let part = part.ok_or_else(|| self.layout.error(format!("does not have blob {digest}")))?;
                 self.send(upload, digest, &part).await?;
                 self.imported.blobs_sent += 1;
             }
@@ -276,16 +285,16 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    async fn send(&mut self, mut upload: Upload, digest: &Digest, part: &Part) -> Result<(), CliError> {
-        let (mut at, mut cuts) = (0, 0);
+    async fn send(&mut self, mut upload: Upload, digest: &Digest, part: &LayoutFile) -> Result<(), CliError> {
+        let (mut at, mut retries) = (0, 0);
         while part.len() - at > CHUNK_BYTES {
             let next = self.registry.append(&mut upload, at, part.read(at, CHUNK_BYTES)?).await?;
             if next > part.len() {
                 return Err(CopyError::Upload.into());
             }
-            cuts = if next > at { 0 } else { cuts + 1 };
-            if cuts > CUTS_MOST {
-                return Err(CopyError::Cut { what: format!("the upload of blob {digest}") }.into());
+            retries = if next > at { 0 } else { retries + 1 };
+            if retries > MAX_RETRIES {
+                return Err(CopyError::Interrupted { what: format!("the upload of blob {digest}") }.into());
             }
             at = next;
             self.show(self.done_bytes.saturating_add(at));
@@ -295,7 +304,7 @@ impl<'a> Import<'a> {
 
     fn show(&mut self, done: u64) {
         let text = format!("{} in all", ByteLen(self.all_bytes));
-        self.progress.show(&Step { text, part: Some((done, self.all_bytes)), seconds_left: None });
+        self.progress.show(&ProgressUpdate { text, fraction: Some((done, self.all_bytes)), seconds_left: None });
     }
 }
 

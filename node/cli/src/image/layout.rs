@@ -124,7 +124,7 @@ impl fmt::Display for Platform {
 
 impl Platform {
     /// Returns whether the platform matches `wanted`, written as `os/architecture` or `os/architecture/variant`.
-    pub(super) fn is(&self, wanted: &str) -> bool {
+    pub(super) fn matches(&self, wanted: &str) -> bool {
         let mut parts = wanted.split('/');
         parts.next() == Some(&self.os)
             && parts.next() == Some(&self.architecture)
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_layers_are_left_where_they_are() {
+    fn foreign_layers_are_skipped() {
         let blob = |digest: &str, more: &str| format!(r#"{{"digest": "{digest}", "size": 1{more}}}"#);
         let text = format!(
             r#"{{"config": {}, "layers": [{}, {}], "manifests": null}}"#,
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_platform_is_named_with_its_variant_or_without() {
+    fn a_platform_matches_with_or_without_its_variant() {
         let arm = Platform { os: "linux".into(), architecture: "arm".into(), variant: Some("v7".into()) };
         for (wanted, is_it) in [
             ("linux/arm", true),
@@ -162,7 +162,7 @@ mod tests {
             ("linux", false),
             ("linux/arm/v7/x", false),
         ] {
-            assert_eq!(arm.is(wanted), is_it, "{wanted}");
+            assert_eq!(arm.matches(wanted), is_it, "{wanted}");
         }
     }
 }

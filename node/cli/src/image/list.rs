@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::{
     error::CliError,
-    output::{age, short_digest, table, yes},
+    output::{age, short_digest, table, yes_no},
     session::{Report, Session, paged},
 };
 
@@ -59,7 +59,7 @@ fn text(images: &[ListedImage], now: Timestamp) -> String {
                 image.image_size_in_bytes.map_or_else(|| "-".into(), |bytes| ByteLen(bytes).to_string()),
                 age(image.image_pushed_at, now),
                 image.last_recorded_pull_time.map_or_else(|| "-".into(), |then| age(then, now)),
-                complete.map_or_else(|| "-".into(), yes),
+                complete.map_or_else(|| "-".into(), yes_no),
             ]
         }),
     )

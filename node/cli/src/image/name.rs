@@ -1,6 +1,5 @@
-use crate::error::CliError;
-
 use super::digest::Digest;
+use crate::error::CliError;
 
 /// A repository name with an optional tag and an optional digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_named_as_they_are_pulled() {
+    fn image_names_are_parsed_like_pull_references() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let by_digest = format!("hub/a@{digest}");
         for (text, repository, reference, full) in [

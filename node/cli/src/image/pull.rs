@@ -6,17 +6,17 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use flotilla_base::Secret;
 use futures_util::future::try_join_all;
 
-use super::registry::Registry;
+use super::registry::RegistryClient;
 use crate::{
+    client::transport::{Endpoint, Transport},
     error::CliError,
-    transport::{Endpoint, Transport},
 };
 
 /// Number of blobs of an image that are requested concurrently.
 const BLOBS_AT_ONCE: usize = 8;
 
 /// A registry client for test pulls from a node on this machine. The node is expected to have every layer already.
-pub struct Puller(Registry);
+pub struct Puller(RegistryClient);
 
 impl Puller {
     /// Creates a client that signs in as `docker login` does, with the access key id as user name and its secret as
@@ -27,7 +27,7 @@ impl Puller {
     pub fn new(address: SocketAddr, access_key_id: &str, secret: &Secret) -> Result<Self, CliError> {
         let endpoint: Endpoint = format!("http://{address}").parse().expect("an address is an endpoint");
         let login = STANDARD.encode([access_key_id.as_bytes(), b":", secret.expose()].concat());
-        Ok(Self(Registry::with_login(Transport::new(endpoint, None)?, &login)?))
+        Ok(Self(RegistryClient::with_login(Transport::new(endpoint, None)?, &login)?))
     }
 
     /// Fetches the manifest and verifies its digest, then fetches the first byte of every blob.

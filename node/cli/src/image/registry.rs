@@ -13,27 +13,27 @@ use super::{
     error::CopyError,
     layout::{Descriptor, Manifest},
 };
-use crate::{error::CliError, login, output::plain, session::Session, transport::Transport};
+use crate::{access::login, client::transport::Transport, error::CliError, output::plain, session::Session};
 
 /// The `Accept` header for manifest requests: the four media types that all clients accept.
 pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 /// Timeout of one request. It is long because a first pull waits for the upstream, and a chunk may cross a slow link.
-const WITHIN: Duration = Duration::from_secs(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time between two frames of a response body.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum attempts when the node answers 429 or 503 with `Retry-After`.
-const TRIES: u32 = 6;
-const WAIT_MOST: Duration = Duration::from_secs(30);
+const MAX_ATTEMPTS: u32 = 6;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-pub(super) struct Registry {
+pub(super) struct RegistryClient {
     transport: Transport,
     authorization: HeaderValue,
 }
 
 /// A fetched manifest whose digest has been verified.
 #[derive(Clone, Debug)]
-pub(super) struct Found {
+pub(super) struct FetchedManifest {
     pub(super) digest: Digest,
     pub(super) media_type: String,
     pub(super) bytes: Bytes,
@@ -44,7 +44,7 @@ pub(super) struct Found {
 #[derive(Clone, Debug)]
 pub(super) struct Upload(PathAndQuery);
 
-impl Registry {
+impl RegistryClient {
     pub(super) async fn sign_in(session: &Session) -> Result<Self, CliError> {
         let output = session.call::<GetAuthorizationToken>(&GetAuthorizationTokenInput::default()).await?;
         let token = output.authorization_data.first().map(|data| data.authorization_token.as_str());
@@ -59,21 +59,25 @@ impl Registry {
         Ok(Self { transport, authorization })
     }
 
-    pub(super) async fn manifest(&self, repository: &str, reference: &str) -> Result<Found, CliError> {
+    pub(super) async fn manifest(&self, repository: &str, reference: &str) -> Result<FetchedManifest, CliError> {
         let what = format!("{repository} {reference}");
         let target = format!("/v2/{repository}/manifests/{reference}");
-        let reply = self.ask(Method::GET, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
+        let reply = self.send_with_retries(Method::GET, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
         let (head, bytes) = expect(&what, &[StatusCode::OK], reply)?.into_parts();
         let named = Digest::parse(reference).or_else(|| Digest::parse(text(&head.headers, "docker-content-digest")));
-        let digest = named.filter(|digest| digest.is_of(&bytes));
+        let digest = named.filter(|digest| digest.matches(&bytes));
         let digest = digest.ok_or_else(|| CopyError::Mismatch { what: what.clone() })?;
         let manifest = serde_json::from_slice(&bytes).map_err(|source| CopyError::Manifest { what, source })?;
         let media_type = text(&head.headers, "content-type").to_owned();
-        Ok(Found { digest, media_type, bytes, manifest })
+        Ok(FetchedManifest { digest, media_type, bytes, manifest })
     }
 
     /// Fetches the manifest that `descriptor` refers to.
-    pub(super) async fn described(&self, repository: &str, descriptor: &Descriptor) -> Result<Found, CliError> {
+    pub(super) async fn manifest_by_descriptor(
+        &self,
+        repository: &str,
+        descriptor: &Descriptor,
+    ) -> Result<FetchedManifest, CliError> {
         let digest = descriptor.digest().ok_or_else(|| CopyError::Mismatch { what: descriptor.digest.clone() })?;
         self.manifest(repository, digest.as_str()).await
     }
@@ -81,7 +85,7 @@ impl Registry {
     /// Returns whether the repository has the manifest or can fetch it from its upstream.
     pub(super) async fn has_manifest(&self, repository: &str, digest: &Digest) -> Result<bool, CliError> {
         let target = format!("/v2/{repository}/manifests/{digest}");
-        let reply = self.ask(Method::HEAD, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
+        let reply = self.send_with_retries(Method::HEAD, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
         Ok(reply.status() == StatusCode::OK)
     }
 
@@ -91,7 +95,7 @@ impl Registry {
         let mut target: PathAndQuery = path(&format!("/v2/{repository}/referrers/{digest}"))?;
         let mut all = Vec::new();
         loop {
-            let reply = self.ask(Method::GET, target.as_str(), &[], Bytes::new()).await?;
+            let reply = self.send_with_retries(Method::GET, target.as_str(), &[], Bytes::new()).await?;
             let (head, bytes) = expect(&what, &[StatusCode::OK], reply)?.into_parts();
             let index: Manifest =
                 serde_json::from_slice(&bytes).map_err(|source| CopyError::Manifest { what: what.clone(), source })?;
@@ -119,18 +123,19 @@ impl Registry {
         let (headers, status) =
             if from == 0 { (&range[..0], StatusCode::OK) } else { (&range[..], StatusCode::PARTIAL_CONTENT) };
         let target = path(&format!("/v2/{repository}/blobs/{digest}"))?;
-        let reply = self.transport.open(self.request(Method::GET, target, headers, Bytes::new())?, WITHIN).await?;
+        let reply =
+            self.transport.open(self.request(Method::GET, target, headers, Bytes::new())?, REQUEST_TIMEOUT).await?;
         if reply.status() != status {
             return Err(refusal(&what, reply).await);
         }
-        let (mut body, mut came) = (reply.into_body(), 0);
-        while let Ok(Some(Ok(frame))) = tokio::time::timeout(IDLE, body.frame()).await {
+        let (mut body, mut received) = (reply.into_body(), 0);
+        while let Ok(Some(Ok(frame))) = tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await {
             if let Ok(bytes) = frame.into_data() {
                 each(&bytes)?;
-                came += bytes.len() as u64;
+                received += bytes.len() as u64;
             }
         }
-        Ok(came)
+        Ok(received)
     }
 
     /// Checks that the node serves a blob by fetching its first byte. An empty blob is fetched without a range.
@@ -140,13 +145,13 @@ impl Registry {
         let (headers, status) =
             if blob.size == 0 { (&range[..0], StatusCode::OK) } else { (&range[..], StatusCode::PARTIAL_CONTENT) };
         let target = format!("/v2/{repository}/blobs/{digest}");
-        let reply = self.ask(Method::GET, &target, headers, Bytes::new()).await?;
+        let reply = self.send_with_retries(Method::GET, &target, headers, Bytes::new()).await?;
         expect(&format!("blob {digest} of {repository}"), &[status], reply).map(drop)
     }
 
     /// Starts a blob upload. Returns `None` if the repository already has the blob or has mounted it from the
     /// repository `from`.
-    pub(super) async fn begin(
+    pub(super) async fn start_upload(
         &self,
         repository: &str,
         digest: &Digest,
@@ -154,7 +159,7 @@ impl Registry {
     ) -> Result<Option<Upload>, CliError> {
         let from = from.map_or_else(String::new, |from| format!("&from={from}"));
         let target = format!("/v2/{repository}/blobs/uploads/?mount={digest}{from}");
-        let reply = self.ask(Method::POST, &target, &[], Bytes::new()).await?;
+        let reply = self.send_with_retries(Method::POST, &target, &[], Bytes::new()).await?;
         let reply = expect(repository, &[StatusCode::CREATED, StatusCode::ACCEPTED], reply)?;
         if reply.status() == StatusCode::CREATED { Ok(None) } else { location(reply.headers()).map(Some) }
     }
@@ -163,9 +168,14 @@ impl Registry {
     /// differ from the end of this one.
     pub(super) async fn append(&self, upload: &mut Upload, at: u64, bytes: Bytes) -> Result<u64, CliError> {
         let range = content_range(at, &bytes);
-        let reply = match self.ask(Method::PATCH, upload.0.as_str(), &[(header::CONTENT_RANGE, &range)], bytes).await {
+        let reply = match self
+            .send_with_retries(Method::PATCH, upload.0.as_str(), &[(header::CONTENT_RANGE, &range)], bytes)
+            .await
+        {
             // The connection broke, so ask the node how much it has received.
-            Err(CliError::Transport(_)) => self.ask(Method::GET, upload.0.as_str(), &[], Bytes::new()).await?,
+            Err(CliError::Transport(_)) => {
+                self.send_with_retries(Method::GET, upload.0.as_str(), &[], Bytes::new()).await?
+            }
             reply => reply?,
         };
         let known = [StatusCode::ACCEPTED, StatusCode::NO_CONTENT, StatusCode::RANGE_NOT_SATISFIABLE];
@@ -185,7 +195,7 @@ impl Registry {
         let headers = if bytes.is_empty() { &range[..0] } else { &range[..] };
         // This request is never retried, because it ends the upload whatever its result.
         let request = self.request(Method::PUT, path(&target)?, headers, bytes)?;
-        let reply = self.transport.exchange(request, WITHIN).await?;
+        let reply = self.transport.exchange(request, REQUEST_TIMEOUT).await?;
         expect(&format!("blob {digest}"), &[StatusCode::CREATED], reply).map(drop)
     }
 
@@ -197,12 +207,12 @@ impl Registry {
         bytes: Bytes,
     ) -> Result<(), CliError> {
         let target = format!("/v2/{repository}/manifests/{reference}");
-        let reply = self.ask(Method::PUT, &target, &[(header::CONTENT_TYPE, media_type)], bytes).await?;
+        let reply = self.send_with_retries(Method::PUT, &target, &[(header::CONTENT_TYPE, media_type)], bytes).await?;
         expect(&format!("{repository} {reference}"), &[StatusCode::CREATED], reply).map(drop)
     }
 
     /// Sends a request and reads the complete response. Retries if the node answers 429 or 503 with `Retry-After`.
-    async fn ask(
+    async fn send_with_retries(
         &self,
         method: Method,
         target: &str,
@@ -213,8 +223,8 @@ impl Registry {
         let mut tries = 1;
         loop {
             let request = self.request(method.clone(), target.clone(), headers, body.clone())?;
-            let reply = self.transport.exchange(request, WITHIN).await?;
-            match later(&reply).filter(|_| tries < TRIES) {
+            let reply = self.transport.exchange(request, REQUEST_TIMEOUT).await?;
+            match retry_after(&reply).filter(|_| tries < MAX_ATTEMPTS) {
                 Some(wait) => tokio::time::sleep(wait).await,
                 None => return Ok(reply),
             }
@@ -246,10 +256,10 @@ fn path(target: &str) -> Result<PathAndQuery, CliError> {
 }
 
 /// Returns the `Retry-After` delay of a 429 or 503 response, capped at [`MAX_RETRY_DELAY`].
-fn later(reply: &Response<Bytes>) -> Option<Duration> {
+fn retry_after(reply: &Response<Bytes>) -> Option<Duration> {
     let is_busy = matches!(reply.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
     let seconds = text(reply.headers(), "retry-after").parse().ok().filter(|_| is_busy)?;
-    Some(Duration::from_secs(seconds).min(WAIT_MOST))
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_DELAY))
 }
 
 fn content_range(at: u64, bytes: &Bytes) -> String {
@@ -274,7 +284,7 @@ fn expect(what: &str, known: &[StatusCode], reply: Response<Bytes>) -> Result<Re
 async fn refusal(what: &str, reply: Response<Incoming>) -> CliError {
     let (head, body) = reply.into_parts();
     let body = http_body_util::Limited::new(body, 64 << 10).collect();
-    let body = tokio::time::timeout(IDLE, body).await.ok().and_then(Result::ok);
+    let body = tokio::time::timeout(IDLE_TIMEOUT, body).await.ok().and_then(Result::ok);
     refused(what, &Response::from_parts(head, body.map_or_else(Bytes::new, |body| body.to_bytes()))).into()
 }
 

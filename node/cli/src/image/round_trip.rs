@@ -1,4 +1,4 @@
-//! Copies between two registries in memory, by way of a file.
+//! Tests that export images from one in-memory registry to a file and import them into another.
 
 use std::{
     collections::BTreeMap,
@@ -29,26 +29,26 @@ use crate::{
     settings::{Environment, tests::environment},
 };
 
-/// More than a chunk of an upload.
+/// A blob size that is larger than one upload chunk.
 const LARGE: usize = (8 << 20) + 12_345;
 
 #[derive(Default)]
-struct Held {
-    /// By repository, and by tag or digest.
+struct Contents {
+    /// Manifests, keyed by repository and by tag or digest.
     manifests: BTreeMap<(String, String), Bytes>,
     blobs: BTreeMap<(String, String), Bytes>,
     uploads: Vec<Vec<u8>>,
-    /// The first answer with a blob ends early.
-    cuts: bool,
+    /// Whether the next blob response is truncated.
+    truncate_next_blob: bool,
 }
 
-struct Registry {
+struct FakeRegistry {
     endpoint: String,
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<Contents>>,
     server: JoinHandle<()>,
 }
 
-impl Drop for Registry {
+impl Drop for FakeRegistry {
     fn drop(&mut self) {
         self.server.abort();
     }
@@ -59,11 +59,11 @@ fn digest_of(bytes: &[u8]) -> String {
     format!("sha256:{}", hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-impl Registry {
+impl FakeRegistry {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let held = Arc::new(Mutex::new(Held::default()));
+        let held = Arc::new(Mutex::new(Contents::default()));
         let shared = held.clone();
         let server = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
@@ -76,7 +76,7 @@ impl Registry {
         Self { endpoint, held, server }
     }
 
-    fn held<T>(&self, look: impl FnOnce(&mut Held) -> T) -> T {
+    fn held<T>(&self, look: impl FnOnce(&mut Contents) -> T) -> T {
         look(&mut self.held.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -97,7 +97,7 @@ impl Registry {
         json!({ "mediaType": manifest["mediaType"], "digest": digest, "size": size })
     }
 
-    /// An image for two platforms, with a signature.
+    /// Adds a signed image for two platforms, and returns the descriptor of its index.
     fn multi_platform(&self, repository: &str, tag: &str) -> Value {
         let platform = |architecture: &str, layer: Vec<u8>| {
             let config = self.blob(repository, format!(r#"{{"architecture": "{architecture}"}}"#).into_bytes());
@@ -141,7 +141,7 @@ impl Registry {
     }
 }
 
-async fn answer(held: Arc<Mutex<Held>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn answer(held: Arc<Mutex<Contents>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let reply = held.lock().unwrap_or_else(PoisonError::into_inner).answer(&head, body);
@@ -160,7 +160,7 @@ fn uploaded(code: u16, repository: &str, number: usize, len: usize) -> Response<
     reply
 }
 
-impl Held {
+impl Contents {
     fn answer(&mut self, head: &http::request::Parts, body: Bytes) -> Option<Response<Full<Bytes>>> {
         if head.uri.path() == "/" {
             let token = r#"{"authorizationData": [{"authorizationToken": "QVdTOnBhc3M=", "expiresAt": 9e12}]}"#;
@@ -198,7 +198,7 @@ impl Held {
                     range.to_str().unwrap().trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
                 return Some(status(206, bytes.slice(from..)));
             }
-            let end = if std::mem::take(&mut self.cuts) { bytes.len() / 2 } else { bytes.len() };
+            let end = if std::mem::take(&mut self.truncate_next_blob) { bytes.len() / 2 } else { bytes.len() };
             return Some(status(200, bytes.slice(..end)));
         }
         if let Some((repository, subject)) = path.split_once("/referrers/") {
@@ -225,9 +225,9 @@ impl Held {
         let list = |name: &str| manifest[name].as_array().cloned().unwrap_or_default();
         let of = |named: &Value| (repository.to_owned(), named["digest"].as_str().unwrap_or_default().to_owned());
         let blobs = list("layers").into_iter().chain(manifest.get("config").cloned());
-        let is_whole = blobs.into_iter().all(|blob| self.blobs.contains_key(&of(&blob)))
+        let is_complete = blobs.into_iter().all(|blob| self.blobs.contains_key(&of(&blob)))
             && list("manifests").iter().all(|child| self.manifests.contains_key(&of(child)));
-        if !is_whole {
+        if !is_complete {
             return Some(status(404, r#"{"errors": [{"code": "X", "message": "it names what is not here"}]}"#));
         }
         self.manifests.insert((repository.to_owned(), digest_of(&body)), body.clone());
@@ -237,15 +237,15 @@ impl Held {
 }
 
 #[tokio::test]
-async fn images_come_back_as_they_were() {
+async fn images_survive_export_and_import_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("images.tar");
-    let (one, other) = (Registry::start().await, Registry::start().await);
+    let (one, other) = (FakeRegistry::start().await, FakeRegistry::start().await);
     one.multi_platform("team/app", "v1");
-    one.held(|held| held.cuts = true);
+    one.held(|held| held.truncate_next_blob = true);
     one.export("team/app:v1", None, &file).await.unwrap();
     let imported = other.import(&file, None).await.unwrap();
-    let held = |registry: &Registry| registry.held(|held| (held.manifests.clone(), held.blobs.clone()));
+    let held = |registry: &FakeRegistry| registry.held(|held| (held.manifests.clone(), held.blobs.clone()));
     assert!(held(&one) == held(&other), "{}", imported.text);
     assert!(imported.text.ends_with("6 blobs sent, 0 were there\n"), "{}", imported.text);
     let again = other.import(&file, Some("team/app:v2")).await.unwrap();
@@ -258,7 +258,7 @@ async fn images_come_back_as_they_were() {
 async fn one_platform_is_exported_under_its_own_digest() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("arm.tar");
-    let (one, other) = (Registry::start().await, Registry::start().await);
+    let (one, other) = (FakeRegistry::start().await, FakeRegistry::start().await);
     let list = one.multi_platform("team/app", "v1");
     let error = one.export("team/app:v1", Some("windows/amd64"), &file).await.unwrap_err();
     assert!(error.to_string().contains("linux/amd64, linux/arm64"), "{error}");
@@ -273,9 +273,9 @@ async fn one_platform_is_exported_under_its_own_digest() {
     });
 }
 
-/// As docker 20.10 writes it: layers unpacked, each in a folder of its own, and no image layout.
+/// docker 20.10 saves uncompressed layers, each in its own folder, and no OCI image layout.
 #[tokio::test]
-async fn what_an_older_docker_saved_is_taken() {
+async fn archives_from_older_docker_versions_are_imported() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("saved.tar");
     let layers = [b"one".as_slice(), b"two"];
@@ -292,10 +292,10 @@ async fn what_an_older_docker_saved_is_taken() {
         ("manifest.json", saved.to_string().as_bytes()),
     ] {
         let len = bytes.len() as u64;
-        archive.extend([tar::head(name, len).as_slice(), bytes, &tar::padding(len)].concat());
+        archive.extend([tar::header(name, len).as_slice(), bytes, &tar::padding(len)].concat());
     }
     std::fs::write(&file, [archive, tar::end()].concat()).unwrap();
-    let registry = Registry::start().await;
+    let registry = FakeRegistry::start().await;
     registry.import(&file, None).await.unwrap();
     registry.held(|held| {
         for (repository, tag) in [("team/app", "v1"), ("other", "v2")] {
@@ -308,10 +308,10 @@ async fn what_an_older_docker_saved_is_taken() {
 }
 
 #[tokio::test]
-async fn wrong_bytes_neither_leave_nor_arrive() {
+async fn corrupt_blobs_fail_both_export_and_import() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("images.tar");
-    let (one, other) = (Registry::start().await, Registry::start().await);
+    let (one, other) = (FakeRegistry::start().await, FakeRegistry::start().await);
     one.multi_platform("team/app", "v1");
     one.export("team/app:v1", None, &file).await.unwrap();
     let mut archive = std::fs::read(&file).unwrap();

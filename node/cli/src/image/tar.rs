@@ -25,13 +25,13 @@ const FILES_MAX: usize = 200_000;
 
 /// The offset and length of a file's content within an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Extent {
     pub(super) at: u64,
     pub(super) len: u64,
 }
 
 /// Returns the header blocks that precede a file's content.
-pub(super) fn head(name: &str, len: u64) -> Vec<u8> {
+pub(super) fn header(name: &str, len: u64) -> Vec<u8> {
     let mut records = String::new();
     if name.len() > NAME_MAX {
         records += &record("path", name);
@@ -39,14 +39,14 @@ pub(super) fn head(name: &str, len: u64) -> Vec<u8> {
     if len > LEN_MAX {
         records += &record("size", &len.to_string());
     }
-    let mut head = Vec::with_capacity(BLOCK);
+    let mut header = Vec::with_capacity(BLOCK);
     if !records.is_empty() {
-        head.extend(block("pax", XHeader, records.len() as u64).as_bytes());
-        head.extend(records.as_bytes());
-        head.extend(padding(records.len() as u64));
+        header.extend(block("pax", XHeader, records.len() as u64).as_bytes());
+        header.extend(records.as_bytes());
+        header.extend(padding(records.len() as u64));
     }
-    head.extend(block(name, Regular, if len > LEN_MAX { 0 } else { len }).as_bytes());
-    head
+    header.extend(block(name, Regular, if len > LEN_MAX { 0 } else { len }).as_bytes());
+    header
 }
 
 /// Returns the zeros that pad content of `len` bytes to a full block.
@@ -99,7 +99,7 @@ fn has_valid_checksum(header: &Header) -> bool {
 ///
 /// # Errors
 /// Fails if the file cannot be read, is not a tar archive, or is truncated.
-pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) -> io::Result<BTreeMap<String, Place>> {
+pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) -> io::Result<BTreeMap<String, Extent>> {
     let bad = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
     let end = file.seek(SeekFrom::End(0))?;
     let (mut files, mut links) = (BTreeMap::new(), Vec::new());
@@ -154,9 +154,9 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
         let name = name.strip_prefix("./").unwrap_or(&name);
         match kind {
             _ if !wanted(name) => {}
-            Symlink => links.push((name.to_owned(), linked(name, &text(&header.as_old().linkname)))),
+            Symlink => links.push((name.to_owned(), resolve_link(name, &text(&header.as_old().linkname)))),
             _ if is_file => {
-                files.insert(name.to_owned(), Place { at: begin, len });
+                files.insert(name.to_owned(), Extent { at: begin, len });
             }
             _ => {}
         }
@@ -177,7 +177,7 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
 }
 
 /// Resolves the target `to` of the link `name` to a path within the archive.
-fn linked(name: &str, to: &str) -> String {
+fn resolve_link(name: &str, to: &str) -> String {
     let mut parts: Vec<&str> = name.split('/').collect();
     parts.pop();
     for part in to.split('/') {
@@ -231,7 +231,7 @@ mod tests {
     fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
         let mut archive = Vec::new();
         for (name, bytes) in files {
-            archive.extend(head(name, bytes.len() as u64));
+            archive.extend(header(name, bytes.len() as u64));
             archive.extend(*bytes);
             archive.extend(padding(bytes.len() as u64));
         }
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_found() {
+    fn written_entries_are_listed_again() {
         let long = format!("blobs/sha512/{}", "a".repeat(128));
         let files: [(&str, &[u8]); 4] = [("index.json", b"{}"), (&long, &[7; 1000]), ("empty", b""), ("./a", b"x")];
         let archive = archive(&files);
@@ -248,16 +248,16 @@ mod tests {
         let found = list(Cursor::new(&archive), |_| true).unwrap();
         assert_eq!(found.len(), files.len());
         for (name, bytes) in files {
-            let Place { at, len } = found[name.trim_start_matches("./")];
+            let Extent { at, len } = found[name.trim_start_matches("./")];
             assert_eq!(&archive[at as usize..(at + len) as usize], bytes, "{name}");
         }
         assert_eq!(list(Cursor::new(&archive), |name| name == "a").unwrap().len(), 1);
     }
 
     #[test]
-    fn a_file_of_any_length_has_a_head_that_says_so() {
+    fn headers_encode_very_large_file_sizes() {
         let len = LEN_MAX + 5;
-        let head = head("a", len);
+        let head = header("a", len);
         assert_eq!(records(&head[BLOCK..2 * BLOCK]), [("size".to_owned(), len.to_string())]);
         let number = |field: &[u8; 12]| {
             let mut header = Header::new_gnu();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_leads_to_a_file_of_the_archive_or_nowhere() {
+    fn symlinks_resolve_only_within_the_archive() {
         let link = |name: &str, to: &str| {
             let mut link = block(name, Symlink, 0);
             link.set_link_name_literal(to).unwrap();
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_header_are_stable() {
-        let head = head("a", 1);
+        let head = header("a", 1);
         assert_eq!(head[100..157], *b"0000644\x000000000\x000000000\x0000000000001\x0000000000000\x00006077\x00 0");
         assert_eq!(head[257..265], *b"ustar\x0000");
     }
@@ -311,16 +311,16 @@ mod tests {
     #[test]
     fn the_size_field_of_a_link_is_ignored() {
         let bytes = [block("link", Link, 1000).as_bytes().as_slice(), &archive(&[("a", b"x")])].concat();
-        assert_eq!(list(Cursor::new(bytes), |_| true).unwrap()["a"], Place { at: 2 * BLOCK as u64, len: 1 });
+        assert_eq!(list(Cursor::new(bytes), |_| true).unwrap()["a"], Extent { at: 2 * BLOCK as u64, len: 1 });
     }
 
     #[test]
-    fn what_is_no_archive_is_refused() {
-        let whole = archive(&[("a", &[1; 2000])]);
-        for bad in [b"not at all".repeat(100), whole[..1000].to_vec(), whole[..300].to_vec()] {
+    fn invalid_and_truncated_archives_are_rejected() {
+        let intact = archive(&[("a", &[1; 2000])]);
+        for bad in [b"not at all".repeat(100), intact[..1000].to_vec(), intact[..300].to_vec()] {
             assert!(list(Cursor::new(bad), |_| true).is_err());
         }
-        let mut damaged = whole;
+        let mut damaged = intact;
         damaged[0] = b'b';
         assert!(list(Cursor::new(damaged), |_| true).is_err());
         assert_eq!(list(Cursor::new(end()), |_| true).unwrap(), BTreeMap::new());

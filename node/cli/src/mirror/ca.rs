@@ -7,7 +7,7 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject},
 };
 
-use crate::transport::TransportError;
+use crate::client::transport::TransportError;
 
 /// Checks that `file` holds a certificate in plain PEM, the only form that engines read.
 pub(super) fn check(file: &Path) -> Result<(), TransportError> {

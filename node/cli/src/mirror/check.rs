@@ -35,16 +35,16 @@ pub struct CheckOptions {
 
 /// The status and message of each check performed so far.
 #[derive(Debug, Default)]
-pub(super) struct Verdicts(Vec<(Verdict, String)>);
+pub(super) struct CheckResults(Vec<(MirrorCheckStatus, String)>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum MirrorCheckStatus {
     Ok,
     Skipped,
     Failed,
 }
 
-impl Verdict {
+impl MirrorCheckStatus {
     const fn word(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -54,13 +54,13 @@ impl Verdict {
     }
 }
 
-impl Verdicts {
-    pub(super) fn say(&mut self, verdict: Verdict, text: impl Into<String>) {
-        self.0.push((verdict, text.into()));
+impl CheckResults {
+    pub(super) fn record(&mut self, status: MirrorCheckStatus, text: impl Into<String>) {
+        self.0.push((status, text.into()));
     }
 
     fn failures(&self) -> usize {
-        self.0.iter().filter(|(verdict, _)| *verdict == Verdict::Failed).count()
+        self.0.iter().filter(|(status, _)| *status == MirrorCheckStatus::Failed).count()
     }
 }
 
@@ -70,14 +70,14 @@ pub(super) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     let image = pull::Image::parse(&check.image)?;
-    let mut verdicts = Verdicts::default();
+    let mut results = CheckResults::default();
     let ca_file = environment.ca_file(options.ca_file.as_deref());
     let mut targets = Vec::new();
     for text in &options.endpoint {
         let endpoint = settings::parse_endpoint_option(text)?;
         targets.push(Target { endpoint, ca_file: ca_file.clone(), authorization: None });
     }
-    let found = containerd(check, environment, &image.host, &mut verdicts);
+    let found = containerd(check, environment, &image.host, &mut results);
     if targets.is_empty() {
         targets = found;
     } else if !found.is_empty() {
@@ -87,24 +87,25 @@ pub(super) async fn run(
                 Some(found) => {
                     *target = Target { ca_file: found.ca_file.clone().or(target.ca_file.take()), ..found.clone() }
                 }
-                None => verdicts.say(Verdict::Failed, format!("{} is not among containerd's hosts", target.endpoint)),
+                None => results
+                    .record(MirrorCheckStatus::Failed, format!("{} is not among containerd's hosts", target.endpoint)),
             }
         }
     }
-    if targets.is_empty() && verdicts.failures() == 0 {
-        verdicts.say(Verdict::Failed, "there is no node to ask: give --endpoint");
+    if targets.is_empty() && results.failures() == 0 {
+        results.record(MirrorCheckStatus::Failed, "there is no node to ask: give --endpoint");
     }
     for target in &targets {
-        pull::attempt(target, &image, &mut verdicts).await;
+        pull::attempt(target, &image, &mut results).await;
     }
     let text = if options.json {
         let lines: Vec<_> =
-            verdicts.0.iter().map(|(verdict, text)| json!({ "verdict": verdict.word(), "text": text })).collect();
+            results.0.iter().map(|(status, text)| json!({ "verdict": status.word(), "text": text })).collect();
         session::json(&json!({ "checks": lines }))
     } else {
-        verdicts.0.iter().map(|(verdict, text)| format!("{:7} {}\n", verdict.word(), plain(text))).collect()
+        results.0.iter().map(|(status, text)| format!("{:7} {}\n", status.word(), plain(text))).collect()
     };
-    let outcome = match verdicts.failures() {
+    let outcome = match results.failures() {
         0 => Ok(()),
         1 => Err(CliError::Outcome("one check failed".into())),
         n => Err(CliError::Outcome(format!("{n} checks failed"))),
@@ -113,7 +114,7 @@ pub(super) async fn run(
 }
 
 /// Checks containerd's configuration and returns the nodes that containerd would use for images of `host`.
-fn containerd(check: &CheckOptions, environment: &Environment, host: &str, verdicts: &mut Verdicts) -> Vec<Target> {
+fn containerd(check: &CheckOptions, environment: &Environment, host: &str, results: &mut CheckResults) -> Vec<Target> {
     let default = PathBuf::from(CONTAINERD_CONFIG);
     let file = match &check.containerd_config {
         Some(file) => Some(environment.path(file)),
@@ -123,11 +124,11 @@ fn containerd(check: &CheckOptions, environment: &Environment, host: &str, verdi
     let configured = match &file {
         Some(file) => match config::config_path(file) {
             Ok(folders) => {
-                verdicts.say(Verdict::Ok, format!("{}: config_path is '{folders}'", file.display()));
+                results.record(MirrorCheckStatus::Ok, format!("{}: config_path is '{folders}'", file.display()));
                 Some(folders)
             }
             Err(why) => {
-                verdicts.say(Verdict::Failed, format!("{}: {why}", file.display()));
+                results.record(MirrorCheckStatus::Failed, format!("{}: {why}", file.display()));
                 None
             }
         },
@@ -138,7 +139,7 @@ fn containerd(check: &CheckOptions, environment: &Environment, host: &str, verdi
         (None, Some(folders)) => std::env::split_paths(&folders).collect(),
         (None, None) => {
             if file.is_none() {
-                verdicts.say(Verdict::Skipped, format!("containerd: {CONTAINERD_CONFIG} does not exist"));
+                results.record(MirrorCheckStatus::Skipped, format!("containerd: {CONTAINERD_CONFIG} does not exist"));
             }
             return Vec::new();
         }
@@ -146,11 +147,14 @@ fn containerd(check: &CheckOptions, environment: &Environment, host: &str, verdi
     match config::targets(&folders, host) {
         Ok((file, targets)) => {
             let named: Vec<String> = targets.iter().map(|target| target.endpoint.to_string()).collect();
-            verdicts.say(Verdict::Ok, format!("{}: {host} is pulled through {}", file.display(), named.join(", ")));
+            results.record(
+                MirrorCheckStatus::Ok,
+                format!("{}: {host} is pulled through {}", file.display(), named.join(", ")),
+            );
             targets
         }
         Err(why) => {
-            verdicts.say(Verdict::Failed, why);
+            results.record(MirrorCheckStatus::Failed, why);
             Vec::new()
         }
     }

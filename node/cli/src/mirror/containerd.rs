@@ -3,32 +3,33 @@
 
 use std::{fs, path::Path};
 
-use super::plan::{Content, File, MARK, Plan, Wish, host};
-use crate::{error::CliError, input, session::WARNING, transport::Endpoint};
+use super::plan::{Content, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, host};
+use crate::{client::transport::Endpoint, error::CliError, files::input, session::WARNING};
 
 pub(super) const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";
 /// The capabilities of a mirror. `push` is omitted so that pushes go to the upstream registry.
-const MIRROR: &str = r#"["pull", "resolve"]"#;
-const OWN: &str = r#"["pull", "resolve", "push"]"#;
+const MIRROR_CAPABILITIES: &str = r#"["pull", "resolve"]"#;
+const REGISTRY_CAPABILITIES: &str = r#"["pull", "resolve", "push"]"#;
 const EMPTY_HOSTS: &str =
     "\n# containerd 1.x ignores a file without this table, and asks the registry itself.\n[host]\n";
 
-pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
-    let folders = match wish.registries.as_slice() {
+pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
+    let folders = match config.registries.as_slice() {
         [] => vec![DEFAULT],
         registries => registries.iter().map(|registry| host(registry)).collect::<Result<_, _>>()?,
     };
-    let mirrored = folders.into_iter().map(|folder| (folder, hosts(wish, folder, wish.fail_closed, MIRROR)));
+    let mirrored =
+        folders.into_iter().map(|folder| (folder, hosts(config, folder, config.fail_closed, MIRROR_CAPABILITIES)));
     // Images of the `--ecr-hosts` are stored only on the nodes, so these files allow pushes and never fall back to the
     // real host.
-    let own = wish.ecr_hosts.iter().map(|host| (host.as_str(), hosts(wish, host, true, OWN)));
+    let own = config.ecr_hosts.iter().map(|host| (host.as_str(), hosts(config, host, true, REGISTRY_CAPABILITIES)));
     let files = mirrored
         .chain(own)
         .map(|(folder, text)| File {
             name: format!("{folder}/{FILE}"),
-            content: Content::Whole(text),
-            private: wish.authorization.is_some(),
+            content: Content::Text(text),
+            private: config.authorization.is_some(),
         })
         .collect();
     let mut notes = vec![
@@ -36,35 +37,35 @@ pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
          `flotilla mirror check`"
             .to_owned(),
     ];
-    notes.extend(check_ipv6(wish)?);
-    Ok(Plan { files, notes })
+    notes.extend(check_ipv6(config)?);
+    Ok(MirrorPlan { files, notes })
 }
 
 /// Checks for IPv6 endpoints. containerd 1.x cannot parse brackets in the name of a table, and then ignores the whole
 /// file. That is an error for a file that has to fail closed, and a warning for other files, which work with containerd
 /// 2.
-fn check_ipv6(wish: &Wish) -> Result<Option<String>, CliError> {
+fn check_ipv6(config: &MirrorConfig) -> Result<Option<String>, CliError> {
     let problem = |closed| {
-        let endpoint = split(wish, closed).0.iter().find(|endpoint| endpoint.authority().starts_with('['))?;
+        let endpoint = split(config, closed).0.iter().find(|endpoint| endpoint.authority().starts_with('['))?;
         Some(format!(
             "containerd 1.x ignores a hosts.toml with the IPv6 address {endpoint} among its hosts, and asks the registry \
              itself: give the node a host name"
         ))
     };
-    match problem(true).filter(|_| wish.fail_closed || !wish.ecr_hosts.is_empty()) {
+    match problem(true).filter(|_| config.fail_closed || !config.ecr_hosts.is_empty()) {
         Some(problem) => Err(CliError::Usage(problem)),
-        None => Ok(problem(wish.fail_closed).map(|problem| format!("{WARNING}{problem}"))),
+        None => Ok(problem(config.fail_closed).map(|problem| format!("{WARNING}{problem}"))),
     }
 }
 
 /// Warns about registries that bypass a fail-closed `_default` because they have their own subfolder in `folder`.
-pub(super) fn open_registries_warning(wish: &Wish, folder: &Path) -> Option<String> {
-    if !wish.fail_closed || !wish.registries.is_empty() {
+pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> Option<String> {
+    if !config.fail_closed || !config.registries.is_empty() {
         return None;
     }
     // Only a fail-closed file written by this command has top-level capabilities.
     let is_closed =
-        |text: String| text.starts_with(MARK) && text.contains("\ncapabilities") && text.contains("\n[host");
+        |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());
     let open =
         folders.filter(|entry| !input::file(&entry.path().join(FILE), input::DOCUMENT_LIMIT).is_ok_and(is_closed));
@@ -80,21 +81,21 @@ pub(super) fn open_registries_warning(wish: &Wish, folder: &Path) -> Option<Stri
 }
 
 /// Splits the endpoints into `[host]` tables and `server`. containerd asks `server` last; without one it asks the registry.
-fn split(wish: &Wish, closed: bool) -> (&[Endpoint], Option<&Endpoint>) {
-    match wish.endpoints.split_last() {
+fn split(config: &MirrorConfig, closed: bool) -> (&[Endpoint], Option<&Endpoint>) {
+    match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
-        _ => (&wish.endpoints, None),
+        _ => (&config.endpoints, None),
     }
 }
 
-fn hosts(wish: &Wish, folder: &str, closed: bool, capabilities: &str) -> String {
-    let mut text = MARK.to_owned();
-    let (hosts, server) = split(wish, closed);
+fn hosts(config: &MirrorConfig, folder: &str, closed: bool, capabilities: &str) -> String {
+    let mut text = HEADER_COMMENT.to_owned();
+    let (hosts, server) = split(config, closed);
     match server {
         Some(server) => {
-            let settings = settings(wish, server, capabilities, "");
+            let settings = settings(config, server, capabilities, "");
             text.push_str(&format!("server = {}\n{settings}", quoted(&server.to_string())));
-            text.push_str(&header(wish, "header", ""));
+            text.push_str(&header(config, "header", ""));
         }
         None if folder == DEFAULT => {}
         None => text.push_str(&format!("server = {}\n", quoted(&registry(folder)))),
@@ -104,23 +105,23 @@ fn hosts(wish: &Wish, folder: &str, closed: bool, capabilities: &str) -> String 
     }
     for endpoint in hosts {
         let table = format!("host.{}", quoted(&endpoint.to_string()));
-        text.push_str(&format!("\n[{table}]\n{}", settings(wish, endpoint, capabilities, "  ")));
-        text.push_str(&header(wish, &format!("{table}.header"), "  "));
+        text.push_str(&format!("\n[{table}]\n{}", settings(config, endpoint, capabilities, "  ")));
+        text.push_str(&header(config, &format!("{table}.header"), "  "));
     }
     text
 }
 
-fn settings(wish: &Wish, endpoint: &Endpoint, capabilities: &str, indent: &str) -> String {
+fn settings(config: &MirrorConfig, endpoint: &Endpoint, capabilities: &str, indent: &str) -> String {
     let mut text = format!("{indent}capabilities = {capabilities}\n");
-    if let Some(ca) = wish.ca().filter(|_| endpoint.is_tls()) {
+    if let Some(ca) = config.ca().filter(|_| endpoint.is_tls()) {
         text.push_str(&format!("{indent}ca = {}\n", quoted(&ca)));
     }
     text
 }
 
-fn header(wish: &Wish, table: &str, indent: &str) -> String {
+fn header(config: &MirrorConfig, table: &str, indent: &str) -> String {
     let line = |value| format!("{indent}[{table}]\n{indent}  authorization = {}\n", quoted(value));
-    wish.authorization().map(line).unwrap_or_default()
+    config.authorization().map(line).unwrap_or_default()
 }
 
 /// Returns the URL of a registry's API. Only Docker Hub serves it on a different host.
@@ -134,20 +135,20 @@ pub(super) fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::wish, *};
+    use super::{super::plan::tests::mirror_config, *};
 
-    fn text(wish: &Wish) -> Vec<(String, String)> {
-        let plan = plan(wish).unwrap();
-        plan.files.into_iter().map(|file| (file.name.clone(), file.content.alone())).collect()
+    fn text(config: &MirrorConfig) -> Vec<(String, String)> {
+        let plan = plan(config).unwrap();
+        plan.files.into_iter().map(|file| (file.name.clone(), file.content.standalone())).collect()
     }
 
     fn after_mark(text: &str) -> &str {
-        text.strip_prefix(MARK).unwrap()
+        text.strip_prefix(HEADER_COMMENT).unwrap()
     }
 
     #[test]
     fn the_default_names_every_node_in_order_and_falls_back() {
-        let files = text(&wish(&["http://a:5000", "https://b:5000"]));
+        let files = text(&mirror_config(&["http://a:5000", "https://b:5000"]));
         assert_eq!(files[0].0, "_default/hosts.toml");
         assert_eq!(
             after_mark(&files[0].1),
@@ -157,19 +158,22 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_of_its_own_has_its_server() {
+    fn a_named_registry_gets_its_own_file_with_its_server() {
         let registries = vec!["docker.io".to_owned(), "quay.io".to_owned()];
-        let files = text(&Wish { registries, ..wish(&["http://a:5000"]) });
+        let files = text(&MirrorConfig { registries, ..mirror_config(&["http://a:5000"]) });
         let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["docker.io/hosts.toml", "quay.io/hosts.toml"]);
         assert!(after_mark(&files[0].1).starts_with("server = \"https://registry-1.docker.io\"\n"));
         assert!(after_mark(&files[1].1).starts_with("server = \"https://quay.io\"\n"));
-        assert!(plan(&Wish { registries: vec!["../x".into()], ..wish(&["http://a:5000"]) }).is_err());
+        assert!(plan(&MirrorConfig { registries: vec!["../x".into()], ..mirror_config(&["http://a:5000"]) }).is_err());
     }
 
     #[test]
-    fn names_of_an_ecr_registry_lead_to_the_nodes_only_and_take_pushes() {
-        let files = text(&Wish { ecr_hosts: vec!["1.example".into()], ..wish(&["http://a:5000", "https://b:5000"]) });
+    fn ecr_hosts_point_only_at_the_nodes_and_allow_pushes() {
+        let files = text(&MirrorConfig {
+            ecr_hosts: vec!["1.example".into()],
+            ..mirror_config(&["http://a:5000", "https://b:5000"])
+        });
         let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["_default/hosts.toml", "1.example/hosts.toml"]);
         assert_eq!(
@@ -180,15 +184,15 @@ mod tests {
     }
 
     #[test]
-    fn closed_the_last_node_stands_in_for_the_registry() {
+    fn with_fail_closed_the_last_node_replaces_the_registry() {
         let secret = flotilla_base::Secret::from("Basic eA==".to_owned());
-        let wish = Wish {
+        let config = MirrorConfig {
             fail_closed: true,
             ca: Some("/ca.pem".into()),
             authorization: Some(secret),
-            ..wish(&["http://a:5000", "https://b:5000"])
+            ..mirror_config(&["http://a:5000", "https://b:5000"])
         };
-        let files = text(&wish);
+        let files = text(&config);
         assert_eq!(
             after_mark(&files[0].1),
             "server = \"https://b:5000\"\ncapabilities = [\"pull\", \"resolve\"]\nca = \"/ca.pem\"\n\
@@ -197,8 +201,8 @@ mod tests {
              [host.\"http://a:5000\".header]\n    authorization = \"Basic eA==\"\n"
         );
         toml::from_str::<toml::Table>(&files[0].1).unwrap();
-        assert!(plan(&wish).unwrap().files[0].private);
-        let printed = text(&Wish { prints: true, ..wish });
+        assert!(plan(&config).unwrap().files[0].private);
+        let printed = text(&MirrorConfig { print_only: true, ..config });
         assert!(!printed[0].1.contains("eA=="), "a secret goes into a file, not to a terminal");
     }
 }

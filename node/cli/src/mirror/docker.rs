@@ -3,47 +3,47 @@
 
 use serde_json::{Map, Value};
 
-use super::plan::{Content, File, Plan, Wish};
+use super::plan::{Content, File, MirrorConfig, MirrorPlan};
 use crate::{error::CliError, session::WARNING};
 
 pub(super) const FILE: &str = "daemon.json";
 const KEY: &str = "registry-mirrors";
 
-pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
-    if wish.fail_closed {
+pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
+    if config.fail_closed {
         let text = "docker always falls back to Docker Hub when its mirrors fail, so --fail-closed is not possible \
              (block registry-1.docker.io in the network, or use containerd)";
         return Err(CliError::Usage(text.into()));
     }
-    if let Some(other) = wish.registries.iter().find(|registry| *registry != "docker.io") {
+    if let Some(other) = config.registries.iter().find(|registry| *registry != "docker.io") {
         return Err(CliError::Usage(format!("docker has mirrors for docker.io only, not for '{other}'")));
     }
-    let mirrors: Vec<String> = wish.endpoints.iter().map(ToString::to_string).collect();
+    let mirrors: Vec<String> = config.endpoints.iter().map(ToString::to_string).collect();
     let mut notes = vec![
         "the endpoint must be the node's mirror listener ([mirror] listen or hosts); docker restarts with `systemctl \
          reload docker`"
             .to_owned(),
     ];
-    if let Some(ca) = wish.ca() {
-        let hosts: Vec<&str> = wish.endpoints.iter().map(crate::Endpoint::authority).collect();
+    if let Some(ca) = config.ca() {
+        let hosts: Vec<&str> = config.endpoints.iter().map(crate::Endpoint::authority).collect();
         notes.push(format!("docker reads {ca} as /etc/docker/certs.d/HOST/ca.crt: copy it for {}", hosts.join(", ")));
     }
-    if wish.authorization.is_some() {
+    if config.authorization.is_some() {
         let text = "docker cannot be given a login for a mirror, it only sends its Docker Hub login: allow anonymous pulls there";
         notes.push(text.to_owned());
     }
-    if let Some(endpoint) = wish.endpoints.iter().find(|endpoint| endpoint.uri().path() != "/") {
+    if let Some(endpoint) = config.endpoints.iter().find(|endpoint| endpoint.uri().path() != "/") {
         notes.push(format!("{WARNING}{endpoint} has a path: docker 20.10 does not start with such a mirror"));
     }
-    if !wish.ecr_hosts.is_empty() {
-        let hosts = wish.ecr_hosts.join(", ");
+    if !config.ecr_hosts.is_empty() {
+        let hosts = config.ecr_hosts.join(", ");
         notes.push(format!(
             "docker finds {hosts} by its name only: let DNS or /etc/hosts lead it to a node that serves TLS on port 443 with \
              a certificate of that name, and put its authority into /etc/docker/certs.d/HOST/ca.crt"
         ));
     }
     let file = File { name: FILE.to_owned(), content: Content::DockerMirrors(mirrors), private: false };
-    Ok(Plan { files: vec![file], notes })
+    Ok(MirrorPlan { files: vec![file], notes })
 }
 
 /// Returns the daemon.json `existing` with `mirrors` listed first. `before` is the file from before this command first
@@ -103,7 +103,7 @@ fn mirrors_of(daemon: &Map<String, Value>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::wish, *};
+    use super::{super::plan::tests::mirror_config, *};
 
     #[test]
     fn other_keys_and_other_mirrors_stay_and_ours_come_first() {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_later_day_survive_the_removal() {
+    fn keys_added_later_survive_the_removal() {
         let ours = ["http://a:5001".to_owned()];
         let merged = merge(None, None, &ours).unwrap();
         let edited = merged.replacen('{', "{\"debug\": true,", 1);
@@ -139,8 +139,10 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_cannot_do_is_not_promised() {
-        assert!(plan(&Wish { fail_closed: true, ..wish(&["http://a:5001"]) }).is_err());
-        assert!(plan(&Wish { registries: vec!["quay.io".into()], ..wish(&["http://a:5001"]) }).is_err());
+    fn options_that_docker_does_not_support_are_rejected() {
+        assert!(plan(&MirrorConfig { fail_closed: true, ..mirror_config(&["http://a:5001"]) }).is_err());
+        assert!(
+            plan(&MirrorConfig { registries: vec!["quay.io".into()], ..mirror_config(&["http://a:5001"]) }).is_err()
+        );
     }
 }

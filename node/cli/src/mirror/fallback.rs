@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use flotilla_aws::flotilla::{ClusterNode, NodeState};
 
-use crate::{error::CliError, transport::Endpoint};
+use crate::{client::transport::Endpoint, error::CliError};
 
 /// Returns one endpoint for each active node in `region`, in the order of `nodes`. Loopback addresses are used only if
 /// `on_this_machine` is set.
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_that_serves_there_has_one_address() {
+    fn each_active_node_of_the_region_contributes_one_address() {
         let nodes = [
             node("n1", "us", NodeState::Active, &["http://10.1.0.1:5000"]),
             node("n2", "eu", NodeState::Active, &["http://127.0.0.1:5000", "https://n2.example", "https://10.2.0.2"]),
@@ -89,7 +89,7 @@ mod tests {
         {"nodeName": "n3", "region": "ap", "state": "ACTIVE", "httpAddresses": ["http://127.0.0.1:3"]}]}"#;
 
     #[tokio::test]
-    async fn they_come_behind_those_that_were_named() {
+    async fn fallback_nodes_follow_the_explicit_endpoints() {
         let node = FakeNode::start(&[(200, NODES)]).await;
         let line = ["mirror", "containerd", "--fallback-region", "eu", "--fallback-region", "ap"];
         let report = execute_line(&node, &line).await.unwrap();
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn docker_has_mirrors_that_no_node_tells_of() {
+    async fn fallback_regions_are_rejected_for_docker() {
         let node = FakeNode::start(&[]).await;
         let refused = execute_line(&node, &["mirror", "docker", "--fallback-region", "eu"]).await.unwrap_err();
         assert_eq!((refused.code(), calls(&node).len()), (2, 0), "{refused}");

@@ -1,51 +1,51 @@
 //! Generates `registries.yaml` for k3s and RKE2, which turn it into containerd's hosts.toml when they start.
 
-use super::plan::{Content, File, MARK, Plan, Wish, host};
+use super::plan::{Content, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, host};
 use crate::error::CliError;
 
 pub(super) const FILE: &str = "registries.yaml";
 /// The wildcard that matches every registry.
 const ALL: &str = "*";
 
-pub(super) fn plan(wish: &Wish) -> Result<Plan, CliError> {
-    let mut registries = match wish.registries.as_slice() {
+pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
+    let mut registries = match config.registries.as_slice() {
         [] => vec![ALL],
         registries => registries.iter().map(|registry| host(registry)).collect::<Result<_, _>>()?,
     };
-    registries.retain(|registry| !wish.ecr_hosts.iter().any(|host| host == registry));
-    registries.extend(wish.ecr_hosts.iter().map(String::as_str));
-    let mut text = format!("{MARK}mirrors:\n");
+    registries.retain(|registry| !config.ecr_hosts.iter().any(|host| host == registry));
+    registries.extend(config.ecr_hosts.iter().map(String::as_str));
+    let mut text = format!("{HEADER_COMMENT}mirrors:\n");
     for registry in registries {
         text.push_str(&format!("  {}:\n    endpoint:\n", quoted(registry)));
-        for endpoint in &wish.endpoints {
+        for endpoint in &config.endpoints {
             text.push_str(&format!("      - {}\n", quoted(&endpoint.to_string())));
         }
     }
-    let basic = wish.authorization.as_ref().and_then(|value| basic(value.expose_str()?));
-    if wish.authorization.is_some() && basic.is_none() {
+    let basic = config.authorization.as_ref().and_then(|value| basic(value.expose_str()?));
+    if config.authorization.is_some() && basic.is_none() {
         return Err(CliError::Usage("k3s signs in with USER:PASSWORD (Basic) only".into()));
     }
-    if basic.is_some() || wish.ca.is_some() {
+    if basic.is_some() || config.ca.is_some() {
         text.push_str("configs:\n");
-        for endpoint in &wish.endpoints {
+        for endpoint in &config.endpoints {
             text.push_str(&format!("  {}:\n", quoted(endpoint.authority())));
             if let Some(login) = basic {
-                let shown = if wish.prints { "<from the authorization file; --write puts it in>" } else { login };
+                let shown = if config.print_only { "<from the authorization file; --write puts it in>" } else { login };
                 text.push_str(&format!("    auth:\n      auth: {}\n", quoted(shown)));
             }
-            if let Some(ca) = wish.ca() {
+            if let Some(ca) = config.ca() {
                 text.push_str(&format!("    tls:\n      ca_file: {}\n", quoted(&ca)));
             }
         }
     }
     let mut notes = vec!["k3s reads it when it starts: `systemctl restart k3s` (or k3s-agent)".to_owned()];
-    if wish.fail_closed || !wish.ecr_hosts.is_empty() {
+    if config.fail_closed || !config.ecr_hosts.is_empty() {
         let text = "start k3s with --disable-default-registry-endpoint as well, on every node: without it k3s asks the \
                     registry itself when no mirror answers";
         notes.push(text.to_owned());
     }
-    let private = wish.authorization.is_some();
-    Ok(Plan { files: vec![File { name: FILE.to_owned(), content: Content::Whole(text), private }], notes })
+    let private = config.authorization.is_some();
+    Ok(MirrorPlan { files: vec![File { name: FILE.to_owned(), content: Content::Text(text), private }], notes })
 }
 
 fn basic(header: &str) -> Option<&str> {
@@ -60,34 +60,34 @@ fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::wish, *};
+    use super::{super::plan::tests::mirror_config, *};
 
     #[test]
     fn every_registry_has_every_node_in_order() {
-        let text = plan(&wish(&["http://a:5000", "http://b:5000"])).unwrap().files[0].content.alone();
+        let text = plan(&mirror_config(&["http://a:5000", "http://b:5000"])).unwrap().files[0].content.standalone();
         assert_eq!(
-            text.strip_prefix(MARK).unwrap(),
+            text.strip_prefix(HEADER_COMMENT).unwrap(),
             "mirrors:\n  \"*\":\n    endpoint:\n      - \"http://a:5000\"\n      - \"http://b:5000\"\n"
         );
     }
 
     #[test]
-    fn logins_and_authorities_belong_to_nodes() {
+    fn logins_and_ca_files_are_configured_per_node() {
         let secret = |text: &str| Some(flotilla_base::Secret::from(text.to_owned()));
-        let wish = Wish {
+        let config = MirrorConfig {
             registries: vec!["docker.io".into()],
             ca: Some("/ca.pem".into()),
             authorization: secret("Basic eA=="),
             fail_closed: true,
-            ..wish(&["https://a:5000"])
+            ..mirror_config(&["https://a:5000"])
         };
-        let plan = plan(&wish).unwrap();
+        let plan = plan(&config).unwrap();
         assert_eq!(
-            plan.files[0].content.alone().strip_prefix(MARK).unwrap(),
+            plan.files[0].content.standalone().strip_prefix(HEADER_COMMENT).unwrap(),
             "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"https://a:5000\"\nconfigs:\n  \"a:5000\":\n    \
              auth:\n      auth: \"eA==\"\n    tls:\n      ca_file: \"/ca.pem\"\n"
         );
         assert!(plan.files[0].private && plan.notes.iter().any(|note| note.contains("--disable-default")));
-        assert!(super::plan(&Wish { authorization: secret("Bearer x"), ..wish }).is_err());
+        assert!(super::plan(&MirrorConfig { authorization: secret("Bearer x"), ..config }).is_err());
     }
 }

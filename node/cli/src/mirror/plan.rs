@@ -6,10 +6,10 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flotilla_base::Secret;
 
 use super::docker;
-use crate::{error::CliError, input, settings::ini, transport::Endpoint};
+use crate::{client::transport::Endpoint, error::CliError, files::input, settings::ini};
 
 /// The first line of every generated file whose format allows comments. It identifies files that this command wrote.
-pub(super) const MARK: &str =
+pub(super) const HEADER_COMMENT: &str =
     "# Written by `flotilla mirror`; the same command with --remove puts back what was here before.\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Engine {
 }
 
 /// The mirror configuration that the command's options request.
-pub(super) struct Wish {
+pub(super) struct MirrorConfig {
     /// The nodes, in the order in which the engine should try them. There is at least one.
     pub(super) endpoints: Vec<Endpoint>,
     /// The values of `--registry`. If empty, all registries are mirrored.
@@ -46,15 +46,15 @@ pub(super) struct Wish {
     /// The value of the `Authorization` header to send to the nodes.
     pub(super) authorization: Option<Secret>,
     /// Whether the files are printed rather than written.
-    pub(super) prints: bool,
+    pub(super) print_only: bool,
 }
 
-impl Wish {
+impl MirrorConfig {
     /// Returns the `Authorization` value, or a placeholder if the files are printed, so that the secret never reaches
     /// the terminal.
     pub(super) fn authorization(&self) -> Option<&str> {
         let value = self.authorization.as_ref()?.expose_str()?;
-        Some(if self.prints { "<from the authorization file; --write puts it in>" } else { value })
+        Some(if self.print_only { "<from the authorization file; --write puts it in>" } else { value })
     }
 
     pub(super) fn ca(&self) -> Option<String> {
@@ -63,7 +63,7 @@ impl Wish {
 }
 
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct MirrorPlan {
     pub(super) files: Vec<File>,
     /// Warnings and manual steps to show to the user.
     pub(super) notes: Vec<String>,
@@ -80,16 +80,16 @@ pub(super) struct File {
 
 #[derive(Debug)]
 pub(super) enum Content {
-    Whole(String),
+    Text(String),
     /// The `registry-mirrors` to merge into daemon.json. Its other keys are kept.
     DockerMirrors(Vec<String>),
 }
 
 impl Content {
     /// Returns the content of the file when there is no existing file to merge with.
-    pub(super) fn alone(&self) -> String {
+    pub(super) fn standalone(&self) -> String {
         match self {
-            Self::Whole(text) => text.clone(),
+            Self::Text(text) => text.clone(),
             Self::DockerMirrors(mirrors) => docker::render(serde_json::Map::new(), mirrors),
         }
     }
@@ -139,20 +139,20 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(crate) fn wish(endpoints: &[&str]) -> Wish {
-        Wish {
+    pub(crate) fn mirror_config(endpoints: &[&str]) -> MirrorConfig {
+        MirrorConfig {
             endpoints: endpoints.iter().map(|endpoint| endpoint.parse().unwrap()).collect(),
             registries: Vec::new(),
             ecr_hosts: Vec::new(),
             fail_closed: false,
             ca: None,
             authorization: None,
-            prints: false,
+            print_only: false,
         }
     }
 
     #[test]
-    fn hosts_are_no_paths() {
+    fn host_names_that_look_like_paths_are_rejected() {
         for good in ["docker.io", "registry.example:5000", "[::1]:5000", "10.0.0.1"] {
             assert!(host(good).is_ok(), "{good}");
         }

@@ -5,7 +5,7 @@ use flotilla_aws::flotilla::CacheRuleOptions;
 
 use super::{
     containerd::quoted,
-    plan::{Content, Engine, File, MARK, Plan, Wish, host},
+    plan::{Content, Engine, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, host},
 };
 use crate::{error::CliError, session::WARNING};
 
@@ -26,7 +26,7 @@ pub(super) fn are_routes(registries: &[String]) -> bool {
     !registries.is_empty() && registries.iter().all(|registry| registry.contains('='))
 }
 
-pub(super) fn given(registries: &[String]) -> Result<Vec<Route>, CliError> {
+pub(super) fn parse_routes(registries: &[String]) -> Result<Vec<Route>, CliError> {
     let routes = registries.iter().filter_map(|registry| registry.split_once('='));
     routes
         .map(|(registry, prefix)| {
@@ -48,8 +48,8 @@ fn is_path(text: &str) -> bool {
 
 /// Builds the routes from the cache rules that have the `mirror` option. If `--registry` names hosts, only their rules
 /// are used.
-pub(super) fn of_rules(rules: &[CacheRuleOptions], wish: &Wish) -> Result<Vec<Route>, CliError> {
-    let registries = wish.registries.as_slice();
+pub(super) fn routes_from_rules(rules: &[CacheRuleOptions], config: &MirrorConfig) -> Result<Vec<Route>, CliError> {
+    let registries = config.registries.as_slice();
     if let Some(mixed) = registries.iter().find(|registry| registry.contains('=')) {
         let text = format!("give every --registry as HOST=PREFIX, as '{mixed}', or none");
         return Err(CliError::Usage(text));
@@ -81,46 +81,46 @@ pub(super) fn of_rules(rules: &[CacheRuleOptions], wish: &Wish) -> Result<Vec<Ro
     if let Some(missing) = registries.iter().find(|registry| !served(registry)) {
         return Err(CliError::Usage(format!("no cache rule mirrors '{missing}': `flotilla rule set PREFIX --mirror`")));
     }
-    if routes.is_empty() && wish.ecr_hosts.is_empty() {
+    if routes.is_empty() && config.ecr_hosts.is_empty() {
         return Err(CliError::Usage("no cache rule is a mirror: `flotilla rule set PREFIX --mirror`".into()));
     }
     routes.sort();
     Ok(routes)
 }
 
-pub(super) fn plan(wish: &Wish, engine: Engine, routes: &[Route]) -> Plan {
-    let mut text = MARK.to_owned();
-    for route in routes.iter().filter(|route| !wish.ecr_hosts.contains(&route.registry)) {
-        text.push_str(&registry(wish, route, wish.fail_closed));
+pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> MirrorPlan {
+    let mut text = HEADER_COMMENT.to_owned();
+    for route in routes.iter().filter(|route| !config.ecr_hosts.contains(&route.registry)) {
+        text.push_str(&registry(config, route, config.fail_closed));
     }
-    for host in &wish.ecr_hosts {
+    for host in &config.ecr_hosts {
         // Images of the `--ecr-hosts` are stored only on the nodes, so these entries never fall back to the real host.
-        text.push_str(&registry(wish, &Route { registry: host.clone(), prefix: String::new() }, true));
+        text.push_str(&registry(config, &Route { registry: host.clone(), prefix: String::new() }, true));
     }
     let mut notes = Vec::new();
-    if !wish.ecr_hosts.is_empty() {
-        let hosts = wish.ecr_hosts.join(", ");
+    if !config.ecr_hosts.is_empty() {
+        let hosts = config.ecr_hosts.join(", ");
         notes.push(format!("only pulls of {hosts} are redirected to the nodes: push to a node's own name"));
     }
-    if let Some(endpoint) = wish.endpoints.iter().find(|endpoint| endpoint.authority().starts_with('[')) {
+    if let Some(endpoint) = config.endpoints.iter().find(|endpoint| endpoint.authority().starts_with('[')) {
         notes.push(format!("{WARNING}every pull of podman 4.3 fails on the IPv6 address {endpoint}: use a host name"));
     }
-    if wish.fail_closed {
+    if config.fail_closed {
         notes
             .push("--fail-closed covers the registries in this file only: others are still pulled directly".to_owned());
     }
-    let hosts: Vec<String> = wish.endpoints.iter().map(registry_host).collect();
-    if let Some(ca) = wish.ca() {
+    let hosts: Vec<String> = config.endpoints.iter().map(registry_host).collect();
+    if let Some(ca) = config.ca() {
         let to = "/etc/containers/certs.d/HOST/ca.crt";
         notes.push(format!("the certificate authority is read as {to}: copy {ca} there for {}", hosts.join(", ")));
     }
-    if wish.authorization.is_some() {
+    if config.authorization.is_some() {
         notes.push(format!("a login is kept in auth.json: `podman login {}`", hosts.join(" ")));
     }
     if engine == Engine::Crio {
         notes.push("`systemctl reload crio` makes CRI-O read it".to_owned());
     }
-    Plan { files: vec![File { name: FILE.to_owned(), content: Content::Whole(text), private: false }], notes }
+    MirrorPlan { files: vec![File { name: FILE.to_owned(), content: Content::Text(text), private: false }], notes }
 }
 
 /// Returns the endpoint's host in the form that starts an image name. A port is added to a host without a dot or port,
@@ -132,11 +132,11 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
     }
 }
 
-fn registry(wish: &Wish, route: &Route, closed: bool) -> String {
+fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
     // The engine tries `location` after all mirrors. To fail closed, the last node goes there instead of the upstream.
-    let (mirrors, last) = match wish.endpoints.split_last() {
+    let (mirrors, last) = match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
-        _ => (wish.endpoints.as_slice(), None),
+        _ => (config.endpoints.as_slice(), None),
     };
     let at = |endpoint: &crate::Endpoint| {
         let location = format!("{}/{}", registry_host(endpoint), route.prefix);
@@ -156,7 +156,7 @@ fn registry(wish: &Wish, route: &Route, closed: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::wish, *};
+    use super::{super::plan::tests::mirror_config, *};
 
     fn rule(prefix: &str, host: &str, before: Option<&str>, mirror: bool) -> CacheRuleOptions {
         CacheRuleOptions {
@@ -170,7 +170,7 @@ mod tests {
 
     fn routes(rules: &[CacheRuleOptions], registries: &[&str]) -> Result<Vec<(String, String)>, CliError> {
         let registries: Vec<String> = registries.iter().map(|registry| (*registry).to_owned()).collect();
-        let routes = of_rules(rules, &Wish { registries, ..wish(&["http://a:5000"]) })?;
+        let routes = routes_from_rules(rules, &MirrorConfig { registries, ..mirror_config(&["http://a:5000"]) })?;
         Ok(routes.into_iter().map(|route| (route.registry, route.prefix)).collect())
     }
 
@@ -202,44 +202,51 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_given_without_a_node() {
+    fn routes_can_be_given_on_the_command_line() {
         let registries = ["docker.io=docker-hub".to_owned(), "quay.io/org=ROOT".to_owned()];
         assert!(are_routes(&registries) && !are_routes(&[]) && !are_routes(&["docker.io".to_owned()]));
-        let routes = given(&registries).unwrap();
+        let routes = parse_routes(&registries).unwrap();
         assert_eq!((routes[1].registry.as_str(), routes[1].prefix.as_str()), ("quay.io/org", ""));
         for bad in ["=x", "a b=x", "docker.io=UPPER", "docker.io=a\"b"] {
-            assert!(given(&[bad.to_owned()]).is_err(), "{bad}");
+            assert!(parse_routes(&[bad.to_owned()]).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn the_file_names_nodes_before_the_registry_or_instead_of_it() {
         let route = [Route { registry: "docker.io".into(), prefix: "docker-hub".into() }];
-        let open = plan(&wish(&["http://a:5000", "https://b:5000"]), Engine::Podman, &route).files[0].content.alone();
+        let open = plan(&mirror_config(&["http://a:5000", "https://b:5000"]), Engine::Podman, &route).files[0]
+            .content
+            .standalone();
         assert_eq!(
-            open.strip_prefix(MARK).unwrap(),
+            open.strip_prefix(HEADER_COMMENT).unwrap(),
             "\n[[registry]]\nprefix = \"docker.io\"\nlocation = \"docker.io\"\n\
              [[registry.mirror]]\nlocation = \"a:5000/docker-hub\"\ninsecure = true\n\
              [[registry.mirror]]\nlocation = \"b:5000/docker-hub\"\n"
         );
-        let closed = Wish { fail_closed: true, ..wish(&["http://a:5000", "https://b:5000"]) };
-        let closed = plan(&closed, Engine::Crio, &route).files[0].content.alone();
+        let closed = MirrorConfig { fail_closed: true, ..mirror_config(&["http://a:5000", "https://b:5000"]) };
+        let closed = plan(&closed, Engine::Crio, &route).files[0].content.standalone();
         assert_eq!(
-            closed.strip_prefix(MARK).unwrap(),
+            closed.strip_prefix(HEADER_COMMENT).unwrap(),
             "\n[[registry]]\nprefix = \"docker.io\"\nlocation = \"b:5000/docker-hub\"\n\
              [[registry.mirror]]\nlocation = \"a:5000/docker-hub\"\ninsecure = true\n"
         );
         toml::from_str::<toml::Table>(&closed).unwrap();
-        let own = Wish { ecr_hosts: vec!["1.example".into()], ..wish(&["http://a:5000"]) };
-        assert!(of_rules(&[], &own).unwrap().is_empty(), "no rule is needed for them");
+        let own = MirrorConfig { ecr_hosts: vec!["1.example".into()], ..mirror_config(&["http://a:5000"]) };
+        assert!(routes_from_rules(&[], &own).unwrap().is_empty(), "no rule is needed for them");
         assert_eq!(
-            plan(&own, Engine::Podman, &[]).files[0].content.alone().strip_prefix(MARK).unwrap(),
+            plan(&own, Engine::Podman, &[]).files[0].content.standalone().strip_prefix(HEADER_COMMENT).unwrap(),
             "\n[[registry]]\nprefix = \"1.example\"\nlocation = \"a:5000\"\ninsecure = true\n"
         );
-        let short = plan(&wish(&["https://cache"]), Engine::Podman, &route).files[0].content.alone();
+        let short = plan(&mirror_config(&["https://cache"]), Engine::Podman, &route).files[0].content.standalone();
         assert!(short.contains("\"cache:443/docker-hub\""), "{short}");
-        assert!(plan(&wish(&["https://[fd00::1]:5000"]), Engine::Podman, &route).notes[0].contains("IPv6"));
+        assert!(plan(&mirror_config(&["https://[fd00::1]:5000"]), Engine::Podman, &route).notes[0].contains("IPv6"));
         let root = [Route { registry: "docker.io".into(), prefix: String::new() }];
-        assert!(plan(&wish(&["http://a:5000"]), Engine::Podman, &root).files[0].content.alone().contains("\"a:5000\""));
+        assert!(
+            plan(&mirror_config(&["http://a:5000"]), Engine::Podman, &root).files[0]
+                .content
+                .standalone()
+                .contains("\"a:5000\"")
+        );
     }
 }

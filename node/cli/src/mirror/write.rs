@@ -8,13 +8,15 @@ use std::{
 
 use super::{
     containerd, docker, k3s,
-    plan::{Content, Engine, File, MARK},
+    plan::{Content, Engine, File, HEADER_COMMENT},
     podman,
 };
 use crate::{
     error::CliError,
-    input,
-    whole_file::{beside, mode, put, real, rename},
+    files::{
+        atomic_file::{mode, put, rename, resolve_links, sibling},
+        input,
+    },
 };
 
 const BACKUP: &str = ".before-flotilla";
@@ -23,43 +25,44 @@ const PRIVATE: u32 = 0o600;
 
 /// The action that was taken for one file.
 #[derive(Debug)]
-pub(super) struct Done {
+pub(super) struct FileChange {
     pub(super) outcome: &'static str,
     pub(super) path: PathBuf,
 }
 
 /// Writes `file` below `folder`. This is idempotent.
-pub(super) fn install(folder: &Path, file: &File) -> Result<Done, CliError> {
-    let path = real(folder.join(&file.name));
+pub(super) fn install(folder: &Path, file: &File) -> Result<FileChange, CliError> {
+    let path = resolve_links(folder.join(&file.name));
     let backup = backup_of(&path);
     let (existing, before) = (read(&path)?, read(&backup)?);
     let text = match &file.content {
-        Content::Whole(text) => text.clone(),
+        Content::Text(text) => text.clone(),
         Content::DockerMirrors(mirrors) => {
             docker::merge(existing.as_deref(), before.as_deref(), mirrors).map_err(|error| malformed(&path, &error))?
         }
     };
     let mode = if file.private { PRIVATE } else { mode(&path).unwrap_or(PUBLIC) };
     if existing.as_deref() == Some(&text) && mode_is(&path, mode) {
-        return Ok(Done { outcome: "unchanged", path });
+        return Ok(FileChange { outcome: "unchanged", path });
     }
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|source| CliError::WriteFile { path: parent.to_owned(), source })?;
     }
     // A file without the header comment was written by another tool or by hand, so it replaces any earlier backup.
-    let theirs =
-        existing.as_deref().filter(|text| matches!(file.content, Content::Whole(_)) && !text.starts_with(MARK));
-    if before.is_none() || theirs.is_some() {
+    let foreign = existing
+        .as_deref()
+        .filter(|text| matches!(file.content, Content::Text(_)) && !text.starts_with(HEADER_COMMENT));
+    if before.is_none() || foreign.is_some() {
         // The backup has the bytes of the file, not its decoded text.
         let original = existing.as_ref().map(|_| input::bytes(&path, input::DOCUMENT_LIMIT)).transpose()?;
         put(&backup, &original.unwrap_or_default(), self::mode(&path).unwrap_or(PRIVATE))?;
     }
     put(&path, &text, mode)?;
-    Ok(Done { outcome: if existing.is_some() { "replaced" } else { "wrote" }, path })
+    Ok(FileChange { outcome: if existing.is_some() { "replaced" } else { "wrote" }, path })
 }
 
 /// Restores the files below `folder` to their state before they were installed.
-pub(super) fn remove(engine: Engine, folder: &Path) -> Result<Vec<Done>, CliError> {
+pub(super) fn remove(engine: Engine, folder: &Path) -> Result<Vec<FileChange>, CliError> {
     let mut names = match engine {
         Engine::Docker => vec![docker::FILE.to_owned()],
         Engine::Podman | Engine::Crio => vec![podman::FILE.to_owned()],
@@ -74,7 +77,7 @@ pub(super) fn remove(engine: Engine, folder: &Path) -> Result<Vec<Done>, CliErro
     names.sort();
     let mut done = Vec::new();
     for name in names {
-        let path = real(folder.join(name));
+        let path = resolve_links(folder.join(name));
         let backup = backup_of(&path);
         if let Some(before) = read(&backup)? {
             done.push(restore(engine, path, &backup, &before)?);
@@ -86,23 +89,20 @@ pub(super) fn remove(engine: Engine, folder: &Path) -> Result<Vec<Done>, CliErro
     Ok(done)
 }
 
-fn restore(engine: Engine, path: PathBuf, backup: &Path, before: &str) -> Result<Done, CliError> {
+fn restore(engine: Engine, path: PathBuf, backup: &Path, before: &str) -> Result<FileChange, CliError> {
     let existing = read(&path)?;
-    let gone = |error| CliError::WriteFile { path: backup.to_owned(), source: error };
+    let remove_failed = |error| CliError::WriteFile { path: backup.to_owned(), source: error };
     if engine == Engine::Docker
         && let Some(existing) = &existing
     {
         if let Some(rest) = docker::unmerge(existing, before).map_err(|error| malformed(&path, &error))? {
             put(&path, &rest, mode(&path).unwrap_or(PUBLIC))?;
-            fs::remove_file(backup).map_err(gone)?;
-            return Ok(Done { outcome: "taken out of", path });
+            fs::remove_file(backup).map_err(remove_failed)?;
+            return Ok(FileChange { outcome: "taken out of", path });
         }
-    } else if existing.as_ref().is_some_and(|text| !text.starts_with(MARK)) {
-        let text = format!(
-            "{} was changed outside this command; the original is in {}",
-            path.display(),
-            backup.display()
-        );
+    } else if existing.as_ref().is_some_and(|text| !text.starts_with(HEADER_COMMENT)) {
+        let text =
+            format!("{} was changed outside this command; the original is in {}", path.display(), backup.display());
         return Err(CliError::Outcome(text));
     }
     if before.is_empty() {
@@ -110,20 +110,20 @@ fn restore(engine: Engine, path: PathBuf, backup: &Path, before: &str) -> Result
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
                 return Err(CliError::WriteFile { path, source });
             }
-            _ => fs::remove_file(backup).map_err(gone)?,
+            _ => fs::remove_file(backup).map_err(remove_failed)?,
         }
         // Remove containerd's folder for this registry. This fails harmlessly if the folder contains other files.
         if let (Engine::Containerd, Some(folder)) = (engine, path.parent()) {
             let _ = fs::remove_dir(folder);
         }
-        return Ok(Done { outcome: "removed", path });
+        return Ok(FileChange { outcome: "removed", path });
     }
     rename(backup, &path)?;
-    Ok(Done { outcome: "restored", path })
+    Ok(FileChange { outcome: "restored", path })
 }
 
 fn backup_of(path: &Path) -> PathBuf {
-    beside(path, "", BACKUP)
+    sibling(path, "", BACKUP)
 }
 
 fn read(path: &Path) -> Result<Option<String>, CliError> {
@@ -148,7 +148,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Gone with the test.
+    /// A temporary folder that is deleted on drop.
     pub(in crate::mirror) struct Folder(PathBuf);
 
     impl Folder {
@@ -169,11 +169,11 @@ pub(super) mod tests {
         }
     }
 
-    fn whole(name: &str, text: &str, private: bool) -> File {
-        File { name: name.to_owned(), content: Content::Whole(format!("{MARK}{text}")), private }
+    fn generated_file(name: &str, text: &str, private: bool) -> File {
+        File { name: name.to_owned(), content: Content::Text(format!("{HEADER_COMMENT}{text}")), private }
     }
 
-    fn outcomes(done: Result<Vec<Done>, CliError>) -> Vec<&'static str> {
+    fn outcomes(done: Result<Vec<FileChange>, CliError>) -> Vec<&'static str> {
         done.unwrap().into_iter().map(|done| done.outcome).collect()
     }
 
@@ -196,25 +196,25 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn writing_twice_is_writing_once_and_removing_leaves_nothing() {
+    fn installing_is_idempotent_and_removing_leaves_nothing() {
         let folder = Folder::new("nothing");
-        let file = whole("_default/hosts.toml", "a", false);
+        let file = generated_file("_default/hosts.toml", "a", false);
         assert_eq!(install(&folder.0, &file).unwrap().outcome, "wrote");
         assert_eq!(install(&folder.0, &file).unwrap().outcome, "unchanged");
-        assert_eq!(install(&folder.0, &whole("_default/hosts.toml", "b", false)).unwrap().outcome, "replaced");
+        assert_eq!(install(&folder.0, &generated_file("_default/hosts.toml", "b", false)).unwrap().outcome, "replaced");
         assert_eq!(outcomes(remove(Engine::Containerd, &folder.0)), ["removed"]);
         assert_eq!(files(&folder), 0);
         assert!(remove(Engine::Containerd, &folder.0).is_err());
     }
 
     #[test]
-    fn what_was_there_comes_back_to_the_byte_and_the_bit() {
+    fn removing_restores_the_original_content_and_mode() {
         let folder = Folder::new("before");
         let path = folder.path(podman::FILE);
         fs::write(&path, "theirs\n").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
         for text in ["a", "b"] {
-            assert_eq!(install(&folder.0, &whole(podman::FILE, text, false)).unwrap().outcome, "replaced");
+            assert_eq!(install(&folder.0, &generated_file(podman::FILE, text, false)).unwrap().outcome, "replaced");
         }
         assert!(mode_is(&path, 0o640));
         assert_eq!(outcomes(remove(Engine::Podman, &folder.0)), ["restored"]);
@@ -225,29 +225,29 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_somebody_else_wrote_since_is_kept() {
+    fn manual_edits_after_installing_are_kept() {
         let folder = Folder::new("since");
         let path = folder.path(k3s::FILE);
-        install(&folder.0, &whole(k3s::FILE, "a", false)).unwrap();
+        install(&folder.0, &generated_file(k3s::FILE, "a", false)).unwrap();
         fs::write(&path, "by hand\n").unwrap();
         assert!(matches!(remove(Engine::K3s, &folder.0), Err(CliError::Outcome(_))));
         assert_eq!(fs::read_to_string(&path).unwrap(), "by hand\n");
-        install(&folder.0, &whole(k3s::FILE, "a", false)).unwrap();
+        install(&folder.0, &generated_file(k3s::FILE, "a", false)).unwrap();
         assert_eq!(outcomes(remove(Engine::K3s, &folder.0)), ["restored"]);
         assert_eq!(fs::read_to_string(&path).unwrap(), "by hand\n");
     }
 
     #[test]
-    fn a_file_with_a_login_is_its_owners_alone() {
+    fn a_file_with_a_login_is_readable_only_by_its_owner() {
         let folder = Folder::new("private");
-        install(&folder.0, &whole("quay.io/hosts.toml", "a", false)).unwrap();
+        install(&folder.0, &generated_file("quay.io/hosts.toml", "a", false)).unwrap();
         assert!(mode_is(&folder.path("quay.io/hosts.toml"), 0o644));
-        install(&folder.0, &whole("quay.io/hosts.toml", "a", true)).unwrap();
+        install(&folder.0, &generated_file("quay.io/hosts.toml", "a", true)).unwrap();
         assert!(mode_is(&folder.path("quay.io/hosts.toml"), 0o600));
     }
 
     #[test]
-    fn a_daemon_json_is_merged_and_restored_or_only_taken_out_of() {
+    fn removing_restores_daemon_json_or_keeps_later_edits() {
         let folder = Folder::new("docker");
         let path = folder.path(docker::FILE);
         let before = "{\"debug\":true}";

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_one_that_patch_reads() {
+    fn the_diff_is_in_unified_format() {
         let before = "1\n2\n3\n4\n5\n6\n7\n8\n9\n10\n11\n12\n13";
         let after = "1\n2\n3\n4\nfive\nsix\n7\n8\n9\n10\n11\n12\nthirteen";
         assert_eq!(

@@ -13,11 +13,11 @@ use super::{
     dockerfile::{Dockerfile, SyntaxError},
     format::Format,
     mention::{Field, Mention},
-    places::places,
     reference::Reference,
     rules::Rules,
+    yaml_images::image_fields,
 };
-use crate::yaml::{self, YamlError};
+use crate::files::{yaml, yaml::YamlError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -45,7 +45,7 @@ pub(super) struct Edited {
 
 /// Why a file is left unchanged.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LeftAlone {
+pub(super) enum SkipReason {
     #[error("{0}")]
     Encoding(io::Error),
     #[error("it is not valid YAML ({0})")]
@@ -56,7 +56,7 @@ pub(super) enum LeftAlone {
     #[error("line {0}: images of different registries share this text")]
     Shared(usize),
     #[error("line {0}: an image reference spans several lines or contains escapes")]
-    Written(usize),
+    NotReplaceable(usize),
 }
 
 /// The byte ranges to replace and their replacements, keyed by start offset.
@@ -72,19 +72,19 @@ pub(super) fn edit(
     format: Option<Format>,
     rules: &Rules,
     direction: Direction,
-) -> Result<Edited, LeftAlone> {
-    let text = text::decode(bytes).map_err(LeftAlone::Encoding)?;
+) -> Result<Edited, SkipReason> {
+    let text = text::decode(bytes).map_err(SkipReason::Encoding)?;
     let (yaml, dockerfile) = match format.unwrap_or_else(|| Format::of_text(&text)) {
-        Format::Yaml => (yaml_mentions(&text).map_err(LeftAlone::Yaml)?, Dockerfile::default()),
-        Format::Dockerfile => (Vec::new(), Dockerfile::parse(&text).map_err(LeftAlone::Dockerfile)?),
+        Format::Yaml => (yaml_mentions(&text).map_err(SkipReason::Yaml)?, Dockerfile::default()),
+        Format::Dockerfile => (Vec::new(), Dockerfile::parse(&text).map_err(SkipReason::Dockerfile)?),
     };
     let mut edited = Edited::default();
     let mut edits = Edits::default();
     for mention in yaml.iter().chain(&dockerfile.images) {
-        let (line, whole) = (mention.line, mention.reference());
-        let Some(reference) = Reference::parse(&whole) else {
-            if whole.contains('$') {
-                edited.variable.push((line, whole));
+        let (line, original) = (mention.line, mention.reference());
+        let Some(reference) = Reference::parse(&original) else {
+            if original.contains('$') {
+                edited.variable.push((line, original));
             }
             edits.keep(&text, mention)?;
             continue;
@@ -111,19 +111,19 @@ pub(super) fn edit(
             }
             edits.put(&mention.name, &to, line)?;
         }
-        edited.references.push(Rewritten { line, from: whole, to });
+        edited.references.push(Rewritten { line, from: original, to });
     }
     // A reference with a YAML anchor is found again for each of its aliases.
     edited.references.dedup();
     let changes: Vec<_> = edits.0.into_values().filter(|(range, to)| text[range.clone()] != *to).collect();
-    edited.bytes = text::replace(bytes, &changes).map_err(LeftAlone::Encoding)?;
+    edited.bytes = text::replace(bytes, &changes).map_err(SkipReason::Encoding)?;
     Ok(edited)
 }
 
 fn yaml_mentions(text: &str) -> Result<Vec<Mention>, YamlError> {
     let documents = yaml::parse(text)?;
     let field = |scalar| Field::of_scalar(text, scalar);
-    let places = documents.iter().flat_map(places).filter(|place| place.name.is_string());
+    let places = documents.iter().flat_map(image_fields).filter(|place| place.name.is_string());
     Ok(places
         .map(|place| Mention { line: place.line, registry: place.registry.map(field), name: field(place.name) })
         .collect())
@@ -135,24 +135,24 @@ fn host(reference: &Reference) -> &str {
 }
 
 impl Edits {
-    fn put(&mut self, field: &Field, to: &str, line: usize) -> Result<(), LeftAlone> {
-        let range = field.range.clone().ok_or(LeftAlone::Written(line))?;
+    fn put(&mut self, field: &Field, to: &str, line: usize) -> Result<(), SkipReason> {
+        let range = field.range.clone().ok_or(SkipReason::NotReplaceable(line))?;
         // Unquoted, the `[` of an IPv6 address would start a YAML list.
         let needs_quotes = field.is_plain_yaml && to.starts_with('[');
         self.claim(range, if needs_quotes { format!("\"{to}\"") } else { to.to_owned() }, line)
     }
 
     /// Records that a mention must not change, even if an alias shares its text with one that would.
-    fn keep(&mut self, text: &str, mention: &Mention) -> Result<(), LeftAlone> {
+    fn keep(&mut self, text: &str, mention: &Mention) -> Result<(), SkipReason> {
         for range in mention.registry.iter().chain([&mention.name]).filter_map(|field| field.range.clone()) {
             self.claim(range.clone(), text[range].to_owned(), mention.line)?;
         }
         Ok(())
     }
 
-    fn claim(&mut self, range: Range<usize>, to: String, line: usize) -> Result<(), LeftAlone> {
+    fn claim(&mut self, range: Range<usize>, to: String, line: usize) -> Result<(), SkipReason> {
         match self.0.insert(range.start, (range.clone(), to.clone())) {
-            Some(other) if other != (range, to) => Err(LeftAlone::Shared(line)),
+            Some(other) if other != (range, to) => Err(SkipReason::Shared(line)),
             _ => Ok(()),
         }
     }
@@ -162,7 +162,7 @@ impl Edits {
 mod tests {
     use super::{super::rules::tests::rules, *};
 
-    fn edit(text: &str, rules: &Rules, direction: Direction) -> Result<Edited, LeftAlone> {
+    fn edit(text: &str, rules: &Rules, direction: Direction) -> Result<Edited, SkipReason> {
         super::edit(text.as_bytes(), None, rules, direction)
     }
 
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn images_are_rewritten_in_every_style_of_scalar() {
-        // `§` marks each place where the prefix of the cache must appear.
+        // A section sign marks each place where the cache's prefix must be inserted.
         for marked in [
             "- image: \"§busybox:1.36\" # \"init\"\n- image: '§nginx'  \n- image: \"§nginx\"\t\n",
             "- { name: 'it''s', image: \"§nginx:1.27\" }\n- {image: '§nginx' , b: 1}\n",
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn there_and_back_is_the_same_image() {
+    fn rewriting_and_reversing_gives_the_same_image() {
         for text in [
             "image: nginx:1 # a\nb: {image: 'quay.io/our-team/app@sha256:ab'}\n",
             "image: {registry: quay.io, repository: a/b}\r\n",
@@ -238,13 +238,13 @@ mod tests {
             let back = edit(&forward(text), &rules(), Direction::Reverse).unwrap();
             assert_eq!(back.text(), text);
         }
-        // As people write it, though it was written otherwise.
+        // Reversing produces the short, familiar name, even if the original was fully qualified.
         let back = edit(&forward("image: docker.io/library/nginx"), &rules(), Direction::Reverse).unwrap();
         assert_eq!(back.text(), "image: nginx");
     }
 
     #[test]
-    fn what_would_do_harm_is_left_alone() {
+    fn references_that_cannot_be_rewritten_safely_are_skipped() {
         for (text, says) in [
             ("image: {{ .Values.image }}:x\n  a: b", "no YAML"),
             ("a: {image: &i {}, b: *c}", "no YAML"),

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::yaml::Scalar;
+use crate::files::yaml::Scalar;
 
 pub(super) struct Mention {
     pub(super) line: usize,

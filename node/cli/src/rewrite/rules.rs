@@ -39,9 +39,9 @@ pub(super) struct Listing {
 impl From<CacheRuleOptions> for Rule {
     fn from(options: CacheRuleOptions) -> Self {
         Self {
-            prefix: bare(&options.ecr_repository_prefix),
+            prefix: normalize_prefix(&options.ecr_repository_prefix),
             host: options.upstream_host,
-            upstream_prefix: bare(&options.upstream_prefix.unwrap_or_default()),
+            upstream_prefix: normalize_prefix(&options.upstream_prefix.unwrap_or_default()),
             allow: options.allow.into_iter().map(Glob).collect(),
             deny: options.deny.into_iter().map(Glob).collect(),
         }
@@ -53,21 +53,21 @@ impl Listing {
         if !self.cache_rule_options.is_empty() {
             return self.cache_rule_options.into_iter().map(Rule::from).collect();
         }
-        self.pull_through_cache_rules.into_iter().map(Rule::of_aws).collect()
+        self.pull_through_cache_rules.into_iter().map(Rule::from_aws).collect()
     }
 }
 
 impl Rule {
-    fn of_aws(rule: PullThroughCacheRule) -> Self {
+    fn from_aws(rule: PullThroughCacheRule) -> Self {
         let url = rule.upstream_registry_url;
         let url = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
         let (host, path) = url.split_once('/').unwrap_or((url, ""));
         let host = if ["docker.io", "index.docker.io"].contains(&host) { DOCKER_HUB } else { host };
         let given = rule.upstream_repository_prefix.unwrap_or_default();
         Self {
-            prefix: bare(&rule.ecr_repository_prefix),
+            prefix: normalize_prefix(&rule.ecr_repository_prefix),
             host: host.to_owned(),
-            upstream_prefix: bare(if path.is_empty() { &given } else { path }),
+            upstream_prefix: normalize_prefix(if path.is_empty() { &given } else { path }),
             allow: Vec::new(),
             deny: Vec::new(),
         }
@@ -113,7 +113,7 @@ impl Rules {
 }
 
 /// Normalizes a prefix: `ROOT` becomes empty, and trailing slashes are removed.
-fn bare(prefix: &str) -> String {
+fn normalize_prefix(prefix: &str) -> String {
     if prefix == "ROOT" { String::new() } else { prefix.trim_end_matches('/').to_owned() }
 }
 
@@ -144,7 +144,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn names_go_through_the_rules_and_back() {
+    fn names_are_mapped_through_the_rules_and_back() {
         let rules = rules();
         for (upstream, here) in [
             ("nginx:1", "cache:5000/hub/library/nginx:1"),
@@ -170,7 +170,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_aws_lists_is_enough() {
+    fn rules_can_be_read_from_a_plain_aws_listing() {
         let listing = r#"{"pullThroughCacheRules": [
             {"ecrRepositoryPrefix": "ROOT", "upstreamRegistryUrl": "docker.io"},
             {"ecrRepositoryPrefix": "lib", "upstreamRegistryUrl": "public.ecr.aws/docker/library"}]}"#;

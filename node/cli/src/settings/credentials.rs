@@ -7,17 +7,17 @@ use flotilla_aws::sigv4::Credentials;
 use flotilla_base::Secret;
 
 use super::{DATA_FOLDER, Environment, ini};
-use crate::input;
+use crate::files::input;
 
 /// Access keys and their source. Errors name the source, because rejected keys usually come from the wrong file.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct FoundCredentials {
     pub(crate) credentials: Credentials,
-    pub(crate) source: Source,
+    pub(crate) source: CredentialsSource,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum CredentialsSource {
     Variables,
     File {
         path: PathBuf,
@@ -29,7 +29,7 @@ pub(crate) enum Source {
     Socket(PathBuf),
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for CredentialsSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Variables => f.write_str("AWS_ACCESS_KEY_ID"),
@@ -42,7 +42,7 @@ impl fmt::Display for Source {
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("{given} is set, but {missing} is not")]
-    Half { given: &'static str, missing: &'static str },
+    Incomplete { given: &'static str, missing: &'static str },
     #[error("cannot read {}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("{} has no profile '{profile}' (AWS_PROFILE)", path.display())]
@@ -59,39 +59,41 @@ pub enum CredentialsError {
 
 /// Finds the access keys: first in environment variables, then in the AWS shared credentials file, then in
 /// `./flotilla-data/credentials`.
-pub(crate) fn find(environment: &Environment) -> Result<Found, CredentialsError> {
+pub(crate) fn find(environment: &Environment) -> Result<FoundCredentials, CredentialsError> {
     const KEY: &str = "AWS_ACCESS_KEY_ID";
     const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
     match (environment.get(KEY), environment.get(SECRET)) {
         (Some(key), Some(secret)) => {
             let credentials = credentials(key, secret, environment.get("AWS_SESSION_TOKEN"));
-            return Ok(Found { credentials, source: Source::Variables });
+            return Ok(FoundCredentials { credentials, source: CredentialsSource::Variables });
         }
-        (Some(_), None) => return Err(CredentialsError::Half { given: KEY, missing: SECRET }),
-        (None, Some(_)) => return Err(CredentialsError::Half { given: SECRET, missing: KEY }),
+        (Some(_), None) => return Err(CredentialsError::Incomplete { given: KEY, missing: SECRET }),
+        (None, Some(_)) => return Err(CredentialsError::Incomplete { given: SECRET, missing: KEY }),
         (None, None) => {}
     }
-    let asked_profile = environment.get("AWS_PROFILE").or_else(|| environment.get("AWS_DEFAULT_PROFILE"));
-    let profile = asked_profile.unwrap_or("default");
-    let asked_file = environment.get("AWS_SHARED_CREDENTIALS_FILE").map(|file| expand_home(environment, file));
+    let explicit_profile = environment.get("AWS_PROFILE").or_else(|| environment.get("AWS_DEFAULT_PROFILE"));
+    let profile = explicit_profile.unwrap_or("default");
+    let explicit_file = environment.get("AWS_SHARED_CREDENTIALS_FILE").map(|file| expand_home(environment, file));
     let home_file = || Some(environment.path(environment.get("HOME")?).join(".aws/credentials"));
-    if let Some(path) = asked_file.clone().or_else(home_file) {
-        let source = Source::File { path: path.clone(), profile: profile.to_owned() };
+    if let Some(path) = explicit_file.clone().or_else(home_file) {
+        let source = CredentialsSource::File { path: path.clone(), profile: profile.to_owned() };
         match read(&path, profile) {
-            Ok(Some(credentials)) => return Ok(Found { credentials, source }),
+            Ok(Some(credentials)) => return Ok(FoundCredentials { credentials, source }),
             // A profile or file that was named explicitly must exist, whereas the defaults may be missing.
-            Ok(None) if asked_profile.is_some() => {
+            Ok(None) if explicit_profile.is_some() => {
                 return Err(CredentialsError::NoProfile { path, profile: profile.to_owned() });
             }
             Err(CredentialsError::Read { source, .. })
-                if source.kind() == io::ErrorKind::NotFound && asked_file.is_none() && asked_profile.is_none() => {}
+                if source.kind() == io::ErrorKind::NotFound
+                    && explicit_file.is_none()
+                    && explicit_profile.is_none() => {}
             Ok(None) => {}
             Err(error) => return Err(error),
         }
     }
     let path = environment.path(DATA_FOLDER).join("credentials");
     match read(&path, "default") {
-        Ok(Some(credentials)) => Ok(Found { credentials, source: Source::Data(path) }),
+        Ok(Some(credentials)) => Ok(FoundCredentials { credentials, source: CredentialsSource::Data(path) }),
         Ok(None) => Err(CredentialsError::None),
         Err(CredentialsError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Err(CredentialsError::None)
@@ -194,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_named_must_be_there() {
+    fn explicitly_configured_credentials_must_exist() {
         let folder = Folder::new("named");
         folder.write("shared", "SHARED");
         folder.write("flotilla-data/credentials", "DATA");
         let half = folder.key(&[("AWS_ACCESS_KEY_ID", "VAR")]);
-        assert!(matches!(half, Err(CredentialsError::Half { missing: "AWS_SECRET_ACCESS_KEY", .. })));
+        assert!(matches!(half, Err(CredentialsError::Incomplete { missing: "AWS_SECRET_ACCESS_KEY", .. })));
         let gone = folder.key(&[("AWS_SHARED_CREDENTIALS_FILE", "gone")]);
         assert!(matches!(gone, Err(CredentialsError::Read { .. })));
         let shared = ("AWS_SHARED_CREDENTIALS_FILE", "shared");

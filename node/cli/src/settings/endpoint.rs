@@ -5,8 +5,8 @@ use std::{
 
 use super::{DATA_FOLDER, Environment};
 use crate::{
-    input,
-    transport::{Endpoint, InvalidEndpoint},
+    client::transport::{Endpoint, InvalidEndpoint},
+    files::input,
 };
 
 /// The default endpoint of `flotilla dev`.

@@ -17,7 +17,7 @@ use tokio::{task::JoinSet, time::timeout};
 
 use super::Network;
 use crate::{
-    protocol::Append,
+    network::protocol::Append,
     types::{LogId, TypeConfig},
 };
 
@@ -107,8 +107,8 @@ impl InFlight {
 async fn send(network: &Network, target: NodeId, request: Request) -> Outcome {
     let answer = network.peers.call::<Append>(target, &request).await;
     match &answer {
-        Ok(_) => network.contacts.note(target),
-        Err(error) => network.fence.look_at(target, error),
+        Ok(_) => network.contacts.record(target),
+        Err(error) => network.fence.check_error(target, error),
     }
     answer.map(|answer| answer.head)
 }

@@ -11,37 +11,42 @@ use flotilla_base::store::Rows;
 use flotilla_runtime::{Disk, File};
 use tokio::sync::watch;
 
-use super::frames::{dump, head};
+use super::frames::{dump, read_header};
 use crate::{
     SnapshotError,
     types::{LogId, SnapshotFile, SnapshotMeta},
 };
 
 const SUFFIX: &str = "snapshot";
-const UNFINISHED: &str = "tmp";
+const TEMP_SUFFIX: &str = "tmp";
 /// The buffer size for copying a snapshot file.
 const COPY_BYTES: usize = 1 << 20;
 
 /// The folder with this node's newest snapshot and any that are being written. All methods block.
-pub(crate) struct Folder {
+pub(crate) struct SnapshotFolder {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// Held while files are renamed or removed, but not while one is written. Installing a snapshot therefore does not
     /// wait for one that is being built.
-    names: Mutex<()>,
-    written: AtomicU64,
+    rename_lock: Mutex<()>,
+    temp_counter: AtomicU64,
     /// The last log id of the newest snapshot that is synced to disk.
     end: watch::Sender<Option<LogId>>,
 }
 
-impl Folder {
+impl SnapshotFolder {
     pub(crate) fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, SnapshotError> {
-        let folder =
-            Self { disk, dir, names: Mutex::default(), written: AtomicU64::new(0), end: watch::Sender::default() };
+        let folder = Self {
+            disk,
+            dir,
+            rename_lock: Mutex::default(),
+            temp_counter: AtomicU64::new(0),
+            end: watch::Sender::default(),
+        };
         folder.disk.create_dir(&folder.dir).map_err(folder.io("create", &folder.dir))?;
         let files = folder.disk.list(&folder.dir).map_err(folder.io("list", &folder.dir))?;
         // Remove temporary files left by a crash.
-        for path in files.iter().filter(|path| path.extension().is_some_and(|extension| extension == UNFINISHED)) {
+        for path in files.iter().filter(|path| path.extension().is_some_and(|extension| extension == TEMP_SUFFIX)) {
             folder.disk.remove(path).map_err(folder.io("remove", path))?;
         }
         // Sync the folder, in case the previous process was killed between a rename and its sync.
@@ -57,15 +62,15 @@ impl Folder {
 
     /// Returns the newest snapshot whose header is readable.
     pub(crate) fn current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
-        let _names = self.names();
+        let _guard = self.rename_lock();
         self.newest()
     }
 
     fn newest(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
         let mut newest: Option<(SnapshotMeta, SnapshotFile)> = None;
-        for path in self.whole()? {
+        for path in self.list_complete()? {
             let file = self.disk.open(&path).map_err(self.io("open", &path))?;
-            match head(&*file) {
+            match read_header(&*file) {
                 Ok(meta) if newest.as_ref().is_none_or(|(best, _)| best.last_log_id < meta.last_log_id) => {
                     newest = Some((meta, SnapshotFile(file)));
                 }
@@ -87,7 +92,7 @@ impl Folder {
     }
 
     /// Stores a copy of a received snapshot and deletes the older ones.
-    pub(crate) fn keep(&self, meta: &SnapshotMeta, from: &dyn File) -> Result<(), SnapshotError> {
+    pub(crate) fn store_copy(&self, meta: &SnapshotMeta, from: &dyn File) -> Result<(), SnapshotError> {
         self.publish(meta, |temp| {
             let io = |operation| self.io(operation, temp);
             let to = self.disk.create(temp).map_err(io("create"))?;
@@ -109,24 +114,24 @@ impl Folder {
 
     /// Creates a file for receiving a snapshot from the leader. The file is unlinked, so it is deleted when the
     /// transfer drops it.
-    pub(crate) fn receive(&self) -> Result<SnapshotFile, SnapshotError> {
-        let path = self.unfinished();
+    pub(crate) fn create_receive_file(&self) -> Result<SnapshotFile, SnapshotError> {
+        let path = self.temp_path();
         let file = self.disk.create(&path).map_err(self.io("create", &path))?;
         self.disk.remove(&path).map_err(self.io("unlink", &path))?;
         Ok(SnapshotFile(file))
     }
 
     /// Writes `rows` to an unlinked file for an export. The file is deleted when its last reader drops it.
-    pub(crate) fn lend(&self, meta: &SnapshotMeta, rows: &dyn Rows) -> Result<SnapshotFile, SnapshotError> {
-        let path = self.unfinished();
+    pub(crate) fn export(&self, meta: &SnapshotMeta, rows: &dyn Rows) -> Result<SnapshotFile, SnapshotError> {
+        let path = self.temp_path();
         let written = dump(&*self.disk, &path, meta, rows);
         self.discard(&path);
         written.map(SnapshotFile)
     }
 
     /// Returns a temporary path that has not been used since the node started.
-    fn unfinished(&self) -> PathBuf {
-        self.dir.join(format!("{}.{UNFINISHED}", self.written.fetch_add(1, Ordering::Relaxed)))
+    fn temp_path(&self) -> PathBuf {
+        self.dir.join(format!("{}.{TEMP_SUFFIX}", self.temp_counter.fetch_add(1, Ordering::Relaxed)))
     }
 
     fn publish(
@@ -134,9 +139,9 @@ impl Folder {
         meta: &SnapshotMeta,
         write: impl FnOnce(&Path) -> Result<Arc<dyn File>, SnapshotError>,
     ) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
-        let temp = self.unfinished();
+        let temp = self.temp_path();
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
-        let _names = self.names();
+        let _guard = self.rename_lock();
         // Keep a newer snapshot that was installed while this one was written. The log entries between the two are
         // gone.
         if let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
@@ -147,7 +152,7 @@ impl Folder {
         self.disk.rename(&temp, &path).map_err(self.io("rename", &path))?;
         self.disk.sync_dir(&self.dir).map_err(self.io("sync the folder of", &path))?;
         self.end.send_replace(meta.last_log_id);
-        for older in self.whole()?.into_iter().filter(|other| *other != path) {
+        for older in self.list_complete()?.into_iter().filter(|other| *other != path) {
             self.discard(&older);
         }
         Ok((meta.clone(), SnapshotFile(file)))
@@ -163,11 +168,11 @@ impl Folder {
         }
     }
 
-    fn names(&self) -> MutexGuard<'_, ()> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rename_lock(&self) -> MutexGuard<'_, ()> {
+        self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn whole(&self) -> Result<Vec<PathBuf>, SnapshotError> {
+    fn list_complete(&self) -> Result<Vec<PathBuf>, SnapshotError> {
         let mut files = self.disk.list(&self.dir).map_err(self.io("list", &self.dir))?;
         files.retain(|path| path.extension().is_some_and(|extension| extension == SUFFIX));
         Ok(files)

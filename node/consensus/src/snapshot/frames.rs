@@ -38,7 +38,7 @@ pub(super) fn dump(
 ) -> Result<Arc<dyn File>, SnapshotError> {
     let io = |operation| move |source| SnapshotError::Io { operation, path: path.to_owned(), source };
     let file = disk.create(path).map_err(io("create"))?;
-    let mut out = Out { file: &*file, path, offset: 0, hash: blake3::Hasher::new() };
+    let mut out = FrameWriter { file: &*file, path, offset: 0, hash: blake3::Hasher::new() };
     out.frame(&Frame::Head(meta.clone()))?;
     let mut count = 0u64;
     let mut gathered = Vec::new();
@@ -69,14 +69,14 @@ pub(super) fn dump(
     Ok(file)
 }
 
-struct Out<'a> {
+struct FrameWriter<'a> {
     file: &'a dyn File,
     path: &'a Path,
     offset: u64,
     hash: blake3::Hasher,
 }
 
-impl Out<'_> {
+impl FrameWriter<'_> {
     fn frame(&mut self, frame: &Frame) -> Result<(), SnapshotError> {
         let record = codec::encode(FORMAT, frame)?;
         let len = u32::try_from(record.len()).map_err(|_| SnapshotError::Damaged("a row is too long"))?;
@@ -104,7 +104,7 @@ pub(crate) fn load(file: &dyn File, store: &dyn Store) -> Result<SnapshotMeta, S
         }
         store.write(batch)?;
     }
-    store.durable()?;
+    store.make_durable()?;
     Ok(rows.meta)
 }
 
@@ -114,7 +114,7 @@ pub type TableRow = (Table, Bytes, Bytes);
 /// Reads the rows of a snapshot or exported state in order, with one frame in memory at a time. All methods block.
 pub struct StateRows<'a> {
     /// The frame reader, or `None` after the last frame or an error.
-    frames: Option<Frames<'a>>,
+    frames: Option<FrameReader<'a>>,
     meta: SnapshotMeta,
     count: u64,
 }
@@ -125,8 +125,8 @@ impl<'a> StateRows<'a> {
     /// # Errors
     /// Fails if the file does not start with a valid snapshot header.
     pub fn over(file: &'a dyn File) -> Result<Self, SnapshotError> {
-        let mut frames = Frames::over(file)?;
-        let meta = frames.head()?;
+        let mut frames = FrameReader::over(file)?;
+        let meta = frames.read_header()?;
         Ok(Self { frames: Some(frames), meta, count: 0 })
     }
 
@@ -156,13 +156,13 @@ impl<'a> StateRows<'a> {
 }
 
 /// Reads only the snapshot's header.
-pub(super) fn head(file: &dyn File) -> Result<SnapshotMeta, SnapshotError> {
-    Frames::over(file)?.head()
+pub(super) fn read_header(file: &dyn File) -> Result<SnapshotMeta, SnapshotError> {
+    FrameReader::over(file)?.read_header()
 }
 
 /// Verifies the file's checksum without decoding its frames. Blocks.
 pub(crate) fn verify(file: &dyn File) -> Result<(), SnapshotError> {
-    let mut frames = Frames::over(file)?;
+    let mut frames = FrameReader::over(file)?;
     while frames.offset < frames.end {
         let step = (frames.end - frames.offset).min(FRAME_BYTES as u64);
         let bytes = frames.bytes(step, frames.end)?;
@@ -171,7 +171,7 @@ pub(crate) fn verify(file: &dyn File) -> Result<(), SnapshotError> {
     frames.finish()
 }
 
-struct Frames<'a> {
+struct FrameReader<'a> {
     file: &'a dyn File,
     offset: u64,
     /// The offset of the trailing hash.
@@ -179,7 +179,7 @@ struct Frames<'a> {
     hash: blake3::Hasher,
 }
 
-impl<'a> Frames<'a> {
+impl<'a> FrameReader<'a> {
     fn over(file: &'a dyn File) -> Result<Self, SnapshotError> {
         let end = file.len().map_err(read_error)?.checked_sub(HASH_BYTES);
         let end = end.ok_or(SnapshotError::Damaged("it is too short"))?;
@@ -203,15 +203,15 @@ impl<'a> Frames<'a> {
     }
 
     fn next(&mut self) -> Result<Frame, SnapshotError> {
-        let head = self.bytes(4, self.end)?;
-        self.hash.update(&head);
-        let len = head.try_into().map_or(0, u32::from_le_bytes);
+        let read_header = self.bytes(4, self.end)?;
+        self.hash.update(&read_header);
+        let len = read_header.try_into().map_or(0, u32::from_le_bytes);
         let record = self.bytes(len.into(), self.end)?;
         self.hash.update(&record);
         Ok(codec::decode_version(FORMAT, FRAME_LIMIT, &record)?)
     }
 
-    fn head(&mut self) -> Result<SnapshotMeta, SnapshotError> {
+    fn read_header(&mut self) -> Result<SnapshotMeta, SnapshotError> {
         match self.next()? {
             Frame::Head(meta) => Ok(meta),
             _ => Err(SnapshotError::Damaged("it has no header")),

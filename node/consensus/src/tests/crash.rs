@@ -1,11 +1,11 @@
-//! The disk is cut at each of its mutating steps in turn; whatever had been acknowledged is there afterwards.
+//! Simulates a power loss at each mutating disk operation in turn, and checks that every acknowledged change survives.
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_runtime::Fault;
 use flotilla_state::StateHash;
 use openraft::{RaftSnapshotBuilder, storage::RaftStateMachine};
 
-use super::world::{Machine, NODE, create, founding, has_rule, state_hash};
+use super::fixtures::{Machine, NODE, create, founding, has_rule, state_hash};
 use crate::{
     state_machine::StateMachine,
     types::{Snapshot, SnapshotFile, Vote},
@@ -17,8 +17,8 @@ struct Acknowledged {
     compacted: bool,
 }
 
-/// As far as the disk lets it.
-async fn work(machine: &Machine) -> Acknowledged {
+/// Founds a cluster and creates rules until the disk fails. Returns the steps that were acknowledged.
+async fn run_workload(machine: &Machine) -> Acknowledged {
     let mut done = Acknowledged { founded: false, rules: Vec::new(), compacted: false };
     let Ok(consensus) = machine.start().await else { return done };
     if consensus.found(founding(NODE)).await.is_err() {
@@ -45,26 +45,26 @@ fn machine() -> Machine {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_is_cut_at_any_step_loses_nothing_acknowledged() {
-    let whole = machine();
-    whole.disk.fail(None);
-    let all = work(&whole).await;
+async fn acknowledged_changes_survive_power_loss_at_any_disk_step() {
+    let fault_free = machine();
+    fault_free.disk.fail(None);
+    let all = run_workload(&fault_free).await;
     assert_eq!(all.rules.len(), 24);
     assert!(all.compacted, "the steps of snapshot and purge are among those that are cut");
-    let steps = whole.disk.steps();
+    let steps = fault_free.disk.steps();
     assert!((60..2_000).contains(&steps), "{steps}");
 
     for step in 1..=steps {
         let machine = machine();
         machine.disk.fail(Some(Fault::cut(step)));
-        let done = work(&machine).await;
+        let done = run_workload(&machine).await;
         for seed in [None, Some(step)] {
             let after = machine.crash(seed);
             let again = match after.start().await {
                 Ok(again) => again,
                 Err(error) => panic!("cut at step {step}, seed {seed:?}: {error}"),
             };
-            // An unknown outcome may be either, and can be finished.
+            // An unacknowledged founding may or may not have taken effect. If it did not, it can be repeated.
             if !again.view().load().is_founded() {
                 assert!(!done.founded, "cut at step {step}, seed {seed:?}");
                 again.found(founding(NODE)).await.unwrap();
@@ -77,8 +77,8 @@ async fn a_disk_that_is_cut_at_any_step_loses_nothing_acknowledged() {
     }
 }
 
-/// A member that is behind, and what brings it up: two snapshots, the later with the hash of its state.
-struct Behind {
+/// A member that lags behind, with the snapshot that brings it up to date and the state hash of that snapshot.
+struct LaggingMember {
     machine: Machine,
     vote: Vote,
     later: Snapshot,
@@ -89,8 +89,8 @@ fn again(snapshot: &Snapshot) -> Snapshot {
     Snapshot { meta: snapshot.meta.clone(), snapshot: Box::new(SnapshotFile(snapshot.snapshot.0.clone())) }
 }
 
-/// With a state of its own from an earlier snapshot, or with nothing.
-async fn behind(has_state: bool) -> Behind {
+/// Creates a lagging member. With `has_state` it has installed an earlier snapshot; otherwise it is empty.
+async fn behind(has_state: bool) -> LaggingMember {
     let leading = machine();
     let leader = leading.founded().await;
     let mut snapshots = Vec::new();
@@ -107,18 +107,18 @@ async fn behind(has_state: bool) -> Behind {
         member.raft.install_full_snapshot(vote, earlier).await.unwrap();
         member.stop().await;
     }
-    Behind { machine, vote, later, hash: state_hash(&leader) }
+    LaggingMember { machine, vote, later, hash: state_hash(&leader) }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_is_cut_while_a_snapshot_is_installed_takes_it_later() {
+async fn a_snapshot_install_interrupted_by_power_loss_can_be_repeated() {
     for has_state in [false, true] {
         for step in 1.. {
-            let Behind { machine, vote, later, hash } = behind(has_state).await;
+            let LaggingMember { machine, vote, later, hash } = behind(has_state).await;
             let member = machine.start().await.unwrap();
             machine.disk.fail(Some(Fault::cut(step)));
             let installed = member.raft.install_full_snapshot(vote, again(&later)).await.is_ok();
-            // Nothing hangs on an install that failed.
+            // Stopping must not hang after a failed install.
             member.stop().await;
             let uncut = machine.disk.steps() < step;
             assert!(installed || !uncut);
@@ -135,7 +135,7 @@ async fn a_disk_that_is_cut_while_a_snapshot_is_installed_takes_it_later() {
                 }
                 member.raft.install_full_snapshot(vote, again(&later)).await.unwrap();
                 assert!(state_hash(&member) == hash && has_rule(&member, "late"), "{at}");
-                assert_eq!(member.status().health, crate::Health::Healthy, "{at}");
+                assert_eq!(member.status().health, crate::ConsensusHealth::Healthy, "{at}");
             }
             if uncut {
                 assert!(step > 15, "{step}");

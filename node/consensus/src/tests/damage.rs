@@ -1,12 +1,12 @@
 use std::path::Path;
 
-use flotilla_base::store::{Batch, Memory, Rows, Store, Table};
+use flotilla_base::store::{Batch, InMemoryStore, Rows, Store, Table};
 use flotilla_runtime::{Disk, MemoryDisk};
 use proptest::prelude::*;
 
-use crate::{record::Record, snapshot};
+use crate::{snapshot, state_machine::applied_record::AppliedRecord};
 
-fn rows(memory: &Memory) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
+fn rows(memory: &InMemoryStore) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     for table in 0..=u8::MAX {
         let page = memory.page(Table(table), &[], 1000).unwrap();
@@ -15,17 +15,17 @@ fn rows(memory: &Memory) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     all
 }
 
-fn written(memory: &Memory) -> (MemoryDisk, std::path::PathBuf) {
+fn write_snapshot(memory: &InMemoryStore) -> (MemoryDisk, std::path::PathBuf) {
     let disk = MemoryDisk::default();
-    let folder = snapshot::Folder::open(std::sync::Arc::new(disk.clone()), "/s".into()).unwrap();
-    let mut meta = Record::default().snapshot_meta();
+    let folder = snapshot::SnapshotFolder::open(std::sync::Arc::new(disk.clone()), "/s".into()).unwrap();
+    let mut meta = AppliedRecord::default().snapshot_meta();
     meta.snapshot_id = "one".into();
     folder.write(&meta, memory).unwrap();
     (disk, Path::new("/s/one.snapshot").to_owned())
 }
 
-fn sample() -> Memory {
-    let memory = Memory::default();
+fn sample() -> InMemoryStore {
+    let memory = InMemoryStore::default();
     let mut batch = Batch::default();
     for n in 0u8..20 {
         batch.put(Table(n % 3), vec![n], vec![n; 10]);
@@ -35,13 +35,13 @@ fn sample() -> Memory {
 }
 
 #[test]
-fn no_changed_byte_of_a_snapshot_goes_unseen() {
+fn any_changed_byte_or_truncation_of_a_snapshot_is_detected() {
     let memory = sample();
-    let (disk, path) = written(&memory);
+    let (disk, path) = write_snapshot(&memory);
     let len = disk.open(&path).unwrap().len().unwrap();
     for offset in 0..usize::try_from(len).unwrap() {
         disk.corrupt(&path, offset);
-        let loaded = snapshot::load(&*disk.open(&path).unwrap(), &Memory::default());
+        let loaded = snapshot::load(&*disk.open(&path).unwrap(), &InMemoryStore::default());
         assert!(loaded.is_err(), "byte {offset} of {len}");
         disk.corrupt(&path, offset);
     }
@@ -50,7 +50,7 @@ fn no_changed_byte_of_a_snapshot_goes_unseen() {
         let mut bytes = vec![0; usize::try_from(cut).unwrap()];
         disk.open(&path).unwrap().read_at(0, &mut bytes).unwrap();
         file.write_at(0, &bytes).unwrap();
-        assert!(snapshot::load(&*file, &Memory::default()).is_err(), "cut at {cut}");
+        assert!(snapshot::load(&*file, &InMemoryStore::default()).is_err(), "cut at {cut}");
     }
 }
 
@@ -58,17 +58,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn a_snapshot_gives_back_the_rows(
+    fn a_snapshot_round_trips_its_rows(
         given in proptest::collection::btree_map((0u8..4, proptest::collection::vec(any::<u8>(), 0..5)), 0usize..40_000, 0..300)
     ) {
-        let memory = Memory::default();
+        let memory = InMemoryStore::default();
         let mut batch = Batch::default();
         for ((table, key), len) in given {
             batch.put(Table(table), key, vec![7; len]);
         }
         memory.write(batch).unwrap();
-        let (disk, path) = written(&memory);
-        let back = Memory::default();
+        let (disk, path) = write_snapshot(&memory);
+        let back = InMemoryStore::default();
         snapshot::load(&*disk.open(&path).unwrap(), &back).unwrap();
         prop_assert_eq!(rows(&memory), rows(&back));
     }

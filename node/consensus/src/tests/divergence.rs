@@ -1,4 +1,4 @@
-//! The log of those that others went on without (`protocols.md` §2.6).
+//! Tests reading the log of a node that a forced promotion left behind.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,8 +11,8 @@ use openraft::{CommittedLeaderId, EntryPayload};
 use tokio::sync::watch;
 
 use super::{
+    fixtures::{Machine, NOON, create, rule},
     group::{Group, id, root},
-    world::{Machine, NOON, create, rule},
 };
 use crate::{
     FormerLog,
@@ -21,8 +21,8 @@ use crate::{
     types::{Entry, LogId, Proposal, Vote},
 };
 
-/// Longer than anybody follows a leader that is gone.
-const SILENCE: Duration = Duration::from_secs(5);
+/// Long enough for every follower to give up on a dead leader.
+const LEADER_EXPIRY: Duration = Duration::from_secs(5);
 
 fn promotion(last: u64, last_made: (u64, NodeId)) -> Promotion {
     Promotion {
@@ -37,8 +37,9 @@ fn promotion(last: u64, last_made: (u64, NodeId)) -> Promotion {
     }
 }
 
-/// The rules that somebody created, as a log has it that nobody writes any more.
-fn rules(disk: &MemoryDisk, promotion: Option<&Promotion>) -> Vec<String> {
+/// Returns the prefixes of the cache rules created in the former log on `disk`. With a `promotion`, only entries after
+/// the divergence point count.
+fn created_rules(disk: &MemoryDisk, promotion: Option<&Promotion>) -> Vec<String> {
     let log = FormerLog::open(Arc::new(disk.clone()), &Machine::dir().join("raft"), promotion).unwrap();
     let commands = log.flat_map(|read| read.unwrap().1.commands);
     let created = commands.filter_map(|command| match command.op {
@@ -48,7 +49,7 @@ fn rules(disk: &MemoryDisk, promotion: Option<&Promotion>) -> Vec<String> {
     created.collect()
 }
 
-/// Of node `term`, which led in that term.
+/// Returns a log entry that creates a cache rule. The id of its leader equals `term`.
 fn entry(term: u64, index: u64, prefix: &str) -> Entry {
     let command = Command { id: OpId::default(), acked_below: 0, by: root(), idempotency: None, op: rule(prefix) };
     let batch = CommandBatch { at: Timestamp(NOON), commands: vec![command] };
@@ -57,58 +58,58 @@ fn entry(term: u64, index: u64, prefix: &str) -> Entry {
 }
 
 #[test]
-fn what_came_under_a_later_leader_is_void_whatever_its_index() {
+fn entries_of_a_later_leader_diverge_whatever_their_index() {
     let machine = Machine::new(id(1));
     let (host, dir) = (machine.host(), Machine::dir().join("raft"));
     let (config, end) = (SegmentLogConfig::default(), watch::channel(None).1);
     let log = LogStore::open(host.disk.clone(), host.blocking, &dir, config, Halt::default(), end).unwrap();
     let entries = [entry(1, 1, "first"), entry(1, 2, "second"), entry(3, 3, "third"), entry(3, 4, "fourth")];
-    log.force(None, &Vote::new(3, id(3)), &entries).unwrap();
+    log.force_append(None, &Vote::new(3, id(3)), &entries).unwrap();
 
     let steps = machine.disk.steps();
-    let void = |last, term| rules(&machine.disk, Some(&promotion(last, (term, id(term)))));
+    let void = |last, term| created_rules(&machine.disk, Some(&promotion(last, (term, id(term)))));
     assert_eq!(void(2, 1), ["third", "fourth"]);
     assert_eq!(void(1, 1), ["second", "third", "fourth"]);
     assert_eq!(void(3, 3), ["fourth"]);
     assert_eq!(void(9, 1), ["third", "fourth"], "it had led, and written more that nobody agreed on");
-    assert_eq!(rules(&machine.disk, None), ["first", "second", "third", "fourth"]);
+    assert_eq!(created_rules(&machine.disk, None), ["first", "second", "third", "fourth"]);
     assert_eq!(machine.disk.steps(), steps, "nothing is changed");
 }
 
 #[test]
-fn a_log_that_was_cut_too_late_says_so() {
+fn a_log_purged_past_the_divergence_point_reports_missing_entries() {
     let machine = Machine::new(id(1));
     let (disk, dir) = (machine.host().disk, Machine::dir().join("raft"));
     let end = LogId::new(CommittedLeaderId::new(3, id(3)), 7);
-    LogStore::begin_after(disk.clone(), &dir, end, &Vote::new(3, id(3))).unwrap();
-    let lacks = |promotion: Option<&Promotion>| FormerLog::open(disk.clone(), &dir, promotion).unwrap().lacks();
+    LogStore::create_purged(disk.clone(), &dir, end, &Vote::new(3, id(3))).unwrap();
+    let lacks = |promotion: Option<&Promotion>| FormerLog::open(disk.clone(), &dir, promotion).unwrap().missing_up_to();
     assert_eq!(lacks(Some(&promotion(9, (1, id(1))))), Some(LogIndex(7)));
     assert_eq!(lacks(Some(&promotion(7, (3, id(3))))), None);
     assert_eq!(lacks(None), None);
 }
 
-/// They were cut off, and are a majority of those that were.
+/// Nodes 1 to 3 are cut off from the promoted side but still form a majority, so they keep committing entries.
 #[tokio::test(start_paused = true)]
-async fn what_the_others_agreed_on_meanwhile_is_in_their_log() {
+async fn changes_committed_by_the_old_majority_are_found_in_its_log() {
     let group = Group::voting(5).await;
     create(&group.nodes[&id(1)], "common").await.unwrap();
-    group.settled().await;
+    group.wait_until_applied().await;
     let left = [id(4), id(5)];
     for node in left {
         (1..=3).for_each(|lost| group.hub.cut(node, id(lost)));
     }
-    tokio::time::sleep(SILENCE).await;
+    tokio::time::sleep(LEADER_EXPIRY).await;
     let leader = group.leader().await;
     create(&leader, "void").await.unwrap();
 
-    // Whoever has the longer log may.
+    // Only the node with the longer log may be promoted, so try both.
     let mut consent = None;
     for node in left {
         if consent.is_none() {
-            consent = group.nodes[&node].stand(&BTreeSet::from(left), false).await.ok();
+            consent = group.nodes[&node].prepare_promotion(&BTreeSet::from(left), false).await.ok();
         }
     }
     let consent = consent.expect("one of two that are left may go on");
-    let promotion = promotion(consent.last.0, consent.last_made);
-    assert_eq!(rules(&group.machines[&leader.node].disk, Some(&promotion)), ["void"]);
+    let promotion = promotion(consent.last.0, consent.last_term_and_leader);
+    assert_eq!(created_rules(&group.machines[&leader.node].disk, Some(&promotion)), ["void"]);
 }

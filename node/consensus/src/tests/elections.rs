@@ -3,23 +3,23 @@ use std::time::Duration;
 use flotilla_base::ByteLen;
 
 use super::{
-    group::{Group, LONG},
-    world::{create, has_rule},
+    fixtures::{create, has_rule},
+    group::{Group, LONG_TIMEOUT},
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_that_was_cut_off_deposes_nobody_when_it_is_back() {
+async fn a_voter_returning_from_isolation_does_not_depose_the_leader() {
     let group = Group::voting(3).await;
     let leader = group.leader().await;
     let term = leader.status().term;
-    let away = group.nodes[&group.everyone_but(leader.node)[0]].clone();
+    let away = group.nodes[&group.nodes_except(leader.node)[0]].clone();
     for round in 0..3 {
         group.isolate(away.node);
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(away.status().leader, None, "it says that it hears nobody");
         create(&leader, &format!("r{round}")).await.unwrap();
         group.hub.heal();
-        group.settled().await;
+        group.wait_until_applied().await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert!(leader.status().is_leader);
         assert_eq!((leader.status().term, away.status().term), (term, term));
@@ -27,50 +27,51 @@ async fn a_voter_that_was_cut_off_deposes_nobody_when_it_is_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_takes_a_slow_snapshot_from_a_leader_that_needs_it() {
-    let mut group = Group::with(3, |machine| machine.config.compact_after = ByteLen::kib(2)).await;
-    group.enlist().await;
+async fn a_voter_receiving_a_slow_snapshot_does_not_start_an_election() {
+    let mut group = Group::with_config(3, |machine| machine.config.compact_after = ByteLen::kib(2)).await;
+    group.join_all().await;
     let leader = group.leader().await;
     let term = leader.status().term;
-    let [behind, other] = group.everyone_but(leader.node)[..] else { panic!("there are three") };
+    let [behind, other] = group.nodes_except(leader.node)[..] else { panic!("there are three") };
     group.kill(behind).await;
     let end = leader.status().last_log.unwrap();
     for n in 0..40 {
         create(&leader, &format!("r{n}")).await.unwrap();
     }
-    let wait = leader.raft.wait(Some(LONG));
+    let wait = leader.raft.wait(Some(LONG_TIMEOUT));
     wait.metrics(|now| now.purged.is_some_and(|purged| purged.index > end.0), "the log is cut").await.unwrap();
-    // Without a majority nobody else could tell the one that returns that there is a leader.
+    // With the third voter dead, no other node can tell the returning voter that there is a leader.
     group.kill(other).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    group.snapshots_take(Duration::from_secs(10));
+    group.set_snapshot_duration(Duration::from_secs(10));
     let again = group.start(behind).await;
-    group.settled().await;
+    group.wait_until_applied().await;
     assert!(has_rule(&again, "r0") && has_rule(&again, "r39"));
     assert_eq!((leader.status().is_leader, leader.status().term), (true, term), "it was deposed meanwhile");
 }
 
-/// Each round ends with a node that returns with a shorter log, which is what slows down openraft's own timer.
+/// Each round ends with a node restarting with a shorter log. This is the case that slows down openraft's own election
+/// timer.
 #[tokio::test(start_paused = true)]
 async fn the_worst_of_thirty_fail_overs_takes_at_most_two_and_a_half_seconds() {
     let mut group = Group::voting(3).await;
     let mut took = Vec::new();
     for round in 0..30 {
         let leader = group.leader().await;
-        // One follower misses the last entry, so it must lose if it stands.
-        let behind = group.everyone_but(leader.node)[round % 2];
+        // One follower misses the last entry, so it must lose any election that it starts.
+        let behind = group.nodes_except(leader.node)[round % 2];
         group.hub.cut(leader.node, behind);
         create(&leader, &format!("r{round}")).await.unwrap();
         group.kill(leader.node).await;
         group.hub.heal();
         let killed = tokio::time::Instant::now();
         while !group.nodes.values().any(|node| node.status().is_leader) {
-            assert!(killed.elapsed() < LONG, "no leader in round {round}");
+            assert!(killed.elapsed() < LONG_TIMEOUT, "no leader in round {round}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         took.push(killed.elapsed());
         group.start(leader.node).await;
-        group.settled().await;
+        group.wait_until_applied().await;
     }
     assert!(took.iter().all(|took| *took <= Duration::from_millis(2_500)), "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! Several nodes over a network in memory, with links that are cut and a time that is the test's.
+//! Test fixture: several nodes on an in-memory network whose links can be cut, running on paused tokio time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,26 +10,26 @@ use std::{
 };
 
 use flotilla_base::{NodeId, Timestamp};
-use flotilla_peer::{Health, Hub, PeerHealth, Peers, Router, Sample};
+use flotilla_peer::{Health, HealthSample, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeRecord, NodeState, access::PrincipalArn};
 use flotilla_runtime::{Published, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Op, View};
 use tokio::time::Instant;
 
 use super::{
-    slow::Slow,
-    world::{Machine, founding},
+    fixtures::{Machine, founding},
+    slow_network::SlowNetwork,
 };
-use crate::{Consensus, Parts, Status};
+use crate::{Consensus, ConsensusParts, ConsensusStatus};
 
-/// What is virtual is cheap: longer than any election.
-pub const LONG: Duration = Duration::from_secs(60);
+/// A timeout longer than any election. Time is simulated, so a long wait costs nothing.
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Group {
-    pub hub: Hub,
+    pub hub: MemoryNetwork,
     pub machines: BTreeMap<NodeId, Machine>,
     pub nodes: BTreeMap<NodeId, Arc<Consensus>>,
-    /// As the nodes measure it between each other; `None`: they do not.
+    /// The round-trip time that the failure detectors report between any two nodes. `None` means not measured.
     pub rtt: Option<Duration>,
     health: BTreeMap<NodeId, Arc<Publisher<Health>>>,
     snapshot_ms: Arc<AtomicU64>,
@@ -42,14 +42,14 @@ pub fn id(n: u64) -> NodeId {
 }
 
 impl Group {
-    /// A founder, and fresh nodes beside it that are in no group yet.
-    pub async fn of(count: u64) -> Self {
-        Self::with(count, |_| {}).await
+    /// Starts `count` nodes. Node 1 founds the cluster; the others are not members yet.
+    pub async fn new(count: u64) -> Self {
+        Self::with_config(count, |_| {}).await
     }
 
-    pub async fn with(count: u64, change: impl Fn(&mut Machine)) -> Self {
+    pub async fn with_config(count: u64, change: impl Fn(&mut Machine)) -> Self {
         let mut group = Self {
-            hub: Hub::default(),
+            hub: MemoryNetwork::default(),
             machines: BTreeMap::new(),
             nodes: BTreeMap::new(),
             rtt: None,
@@ -73,31 +73,35 @@ impl Group {
         self.forwarded.load(Ordering::Relaxed)
     }
 
-    /// All of them vote.
+    /// Starts `count` nodes and makes all of them members, with as many voters as the cluster size allows.
     pub async fn voting(count: u64) -> Self {
-        let group = Self::of(count).await;
-        group.enlist().await;
+        let group = Self::new(count).await;
+        group.join_all().await;
         group
     }
 
-    /// Records all nodes, and waits until the leader has made voters of as many as there may be.
-    pub async fn enlist(&self) {
+    /// Adds all nodes to the cluster, and waits until the leader has made as many of them voters as the cluster size
+    /// allows.
+    pub async fn join_all(&self) {
         let leader = self.leader().await;
         for node in self.nodes.keys().filter(|node| **node != id(1)) {
             leader.propose(&root(), None, joining(*node)).await.unwrap();
         }
-        let most = match self.nodes.len() {
+        let expected_voters = match self.nodes.len() {
             1 | 2 => 1,
             3 | 4 => 3,
             _ => 5,
         };
-        self.until("they vote", |status| status.members.iter().filter(|member| member.is_voter).count() == most).await;
-        self.settled().await;
+        self.wait_for_status("they vote", |status| {
+            status.members.iter().filter(|member| member.is_voter).count() == expected_voters
+        })
+        .await;
+        self.wait_until_applied().await;
     }
 
-    /// Until the leader says so.
-    pub async fn until(&self, what: &str, ready: impl Fn(&Status) -> bool) {
-        let deadline = Instant::now() + LONG;
+    /// Waits until the leader's status satisfies `ready`. On timeout, panics with the message `what`.
+    pub async fn wait_for_status(&self, what: &str, ready: impl Fn(&ConsensusStatus) -> bool) {
+        let deadline = Instant::now() + LONG_TIMEOUT;
         loop {
             let status = self.leader().await.status();
             if ready(&status) {
@@ -109,48 +113,49 @@ impl Group {
     }
 
     pub async fn start(&mut self, node: NodeId) -> Arc<Consensus> {
-        let consensus = self.start_silently(node).await;
+        let consensus = self.start_without_serving(node).await;
         self.hub.port(node).serve(Arc::new(consensus.mount(Router::new(consensus.view()))));
         self.nodes.insert(node, consensus.clone());
         consensus
     }
 
-    /// It asks others, and answers nobody.
-    pub async fn start_silently(&mut self, node: NodeId) -> Arc<Consensus> {
+    /// Starts a node that sends requests but serves none.
+    pub async fn start_without_serving(&mut self, node: NodeId) -> Arc<Consensus> {
         let machine = self.machines[&node].clone();
         let (publisher, health) = Publisher::new(Health::default());
         self.health.insert(node, Arc::new(publisher));
-        let port = Arc::new(Slow {
+        let port = Arc::new(SlowNetwork {
             port: self.hub.port(node),
             snapshot_ms: self.snapshot_ms.clone(),
             entry_us_per_byte: self.entry_us_per_byte.clone(),
             forwarded: self.forwarded.clone(),
         });
         let connect = move |view: Published<View>| Peers::new(port, view);
-        let parts = Parts {
+        let parts = ConsensusParts {
             node,
             host: machine.host(),
             dir: Machine::dir(),
             config: machine.config.clone(),
             connect: Box::new(connect),
             health,
-            speaks: CLUSTER_VERSION,
+            max_level: CLUSTER_VERSION,
         };
         machine.start_with(parts).await.unwrap()
     }
 
-    /// As loss of power does it. What was not durable is lost.
+    /// Kills the node as a power loss would: data that was not synced is lost.
     pub async fn kill(&mut self, node: NodeId) {
         self.hub.remove(node);
         let consensus = self.nodes.remove(&node).unwrap();
         let after = self.machines[&node].crash(None);
-        // Its tasks go on in this process unless they are told to end; nobody hears of them.
+        // The node's tasks would keep running in this process unless they are shut down. The other nodes can no longer
+        // hear them.
         let _ = consensus.raft.shutdown().await;
         self.machines.insert(node, after);
     }
 
     pub async fn leader(&self) -> Arc<Consensus> {
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + LONG_TIMEOUT;
         loop {
             for consensus in self.nodes.values() {
                 if consensus.status().is_leader && consensus.read_barrier().await.is_ok() {
@@ -167,64 +172,64 @@ impl Group {
         self.nodes.values().find(|consensus| consensus.node != leader).unwrap().clone()
     }
 
-    /// Until all have applied what the leader has.
-    pub async fn settled(&self) {
+    /// Waits until every running node has applied everything that the leader has.
+    pub async fn wait_until_applied(&self) {
         let index = self.leader().await.read_barrier().await.unwrap();
         for consensus in self.nodes.values() {
             let mut view = consensus.view();
-            let applied = tokio::time::timeout(LONG, view.wait_until(|view| view.applied >= index)).await;
+            let applied = tokio::time::timeout(LONG_TIMEOUT, view.wait_until(|view| view.applied >= index)).await;
             assert!(applied.is_ok(), "node {} did not come to entry {}", consensus.node, index.0);
         }
     }
 
-    pub fn everyone_but(&self, node: NodeId) -> Vec<NodeId> {
+    pub fn nodes_except(&self, node: NodeId) -> Vec<NodeId> {
         self.nodes.keys().copied().filter(|other| *other != node).collect()
     }
 
     pub fn isolate(&self, node: NodeId) {
-        for other in self.everyone_but(node) {
+        for other in self.nodes_except(node) {
             self.hub.cut(node, other);
         }
     }
 
-    /// As the detector of `node` has it, until [`Group::tell_clocks`].
+    /// Makes the failure detector of `node` suspect `suspects`, until the next call of [`Group::publish_health`].
     pub fn suspect(&self, node: NodeId, suspects: &BTreeSet<NodeId>) {
         let peers = suspects.iter().map(|other| (*other, PeerHealth { suspect: true, ..PeerHealth::default() }));
         self.health[&node].publish(Health::new(peers.collect()));
     }
 
-    /// Each, from now on.
-    pub fn snapshots_take(&self, time: Duration) {
+    /// Makes every later snapshot transfer take `time`.
+    pub fn set_snapshot_duration(&self, time: Duration) {
         self.snapshot_ms.store(u64::try_from(time.as_millis()).unwrap(), Ordering::Relaxed);
     }
 
-    /// Each append, and each batch on its way to the leader, has this rate for itself, from now on.
-    pub fn slow_entries(&self, bytes_per_second: u64) {
+    /// Limits every later append and forwarded batch to this rate. Concurrent requests do not share the limit.
+    pub fn limit_entry_rate(&self, bytes_per_second: u64) {
         self.entry_us_per_byte.store(1_000_000 / bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Moves every clock by a second, as often as there are seconds, and tells each node what the others' clocks show.
-    pub async fn pass(&self, seconds: u64) {
+    /// Advances all clocks one second at a time, and publishes new health samples after each second.
+    pub async fn advance_seconds(&self, seconds: u64) {
         for _ in 0..seconds {
             tokio::time::sleep(Duration::from_secs(1)).await;
             for machine in self.machines.values() {
                 machine.advance(1000);
             }
-            self.tell_clocks();
+            self.publish_health();
         }
     }
 
-    /// Each node's detector has heard each other just now, its clock and what it says of its leader. Of those that are gone
-    /// nothing is heard.
-    pub fn tell_clocks(&self) {
+    /// Gives every node's failure detector a fresh sample (clock and leader) of each other running node. Killed nodes
+    /// yield no sample.
+    pub fn publish_health(&self) {
         for (node, publisher) in &self.health {
             let now = self.machines[node].host().clock.now();
             let others = self.machines.iter().filter(|(other, _)| *other != node && self.nodes.contains_key(other));
             let peers = others.map(|(other, machine)| {
                 let clock: Timestamp = machine.host().clock.now();
-                let Status { leader, leader_heard, .. } = self.nodes[other].status();
+                let ConsensusStatus { leader, leader_heard, .. } = self.nodes[other].status();
                 let leader_heard_ms = u64::try_from(leader_heard.as_millis()).unwrap();
-                let sample = Sample { clock, leader, leader_heard_ms, ..Sample::default() };
+                let sample = HealthSample { clock, leader, leader_heard_ms, ..HealthSample::default() };
                 (*other, PeerHealth { last_heard: now, rtt: self.rtt, sample, ..PeerHealth::default() })
             });
             publisher.publish(Health::new(peers.collect()));
@@ -232,7 +237,7 @@ impl Group {
     }
 }
 
-/// As a node is recorded when it joins.
+/// Returns the operation that records `node` as joining.
 pub fn joining(node: NodeId) -> Op {
     Op::PutNode(Box::new(NodeRecord {
         name: format!("n{node}"),
@@ -246,8 +251,8 @@ pub fn root() -> PrincipalArn {
     PrincipalArn::root("123456789012")
 }
 
-/// For who reads a failure, or wants the figure.
+/// Prints a line that helps to diagnose a failure or reports a measurement.
 #[expect(clippy::print_stdout, reason = "it is a test that speaks")]
-pub fn say(text: &str) {
+pub fn print_line(text: &str) {
     println!("{text}");
 }

@@ -1,4 +1,5 @@
-//! A region for disaster recovery on which others count before they acknowledge anything (`protocols.md` §2.6).
+//! Tests the settings that make acknowledgements depend on a disaster recovery region: the lease (`dr.fence`) and
+//! `dr.sync`.
 
 use std::{
     collections::BTreeSet,
@@ -12,20 +13,20 @@ use flotilla_state::{ClusterNode, Op, View};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    group::{Group, LONG, id, root, say},
-    regions::{FAR, LEASE, LEASED, NEAR, configure, cut, two_regions},
-    world::{create, has_rule},
+    fixtures::{create, has_rule},
+    group::{Group, LONG_TIMEOUT, id, print_line, root},
+    regions::{LEASE, LEASED, MAIN_NODES, RECOVERY_NODES, configure, cut_from_main_region, two_regions},
 };
-use crate::{Apart, Consensus, Consent, ProposeError};
+use crate::{Consensus, DisasterRecoveryError, PromotionConsent, ProposeError};
 
-/// One of those that are left has the words of the others.
-async fn consent(group: &Group) -> Consent {
-    let among: BTreeSet<NodeId> = FAR.into_iter().map(id).collect();
-    let deadline = Instant::now() + LONG;
+/// Retries until one node of the recovery region has collected the promises for its promotion.
+async fn consent(group: &Group) -> PromotionConsent {
+    let among: BTreeSet<NodeId> = RECOVERY_NODES.into_iter().map(id).collect();
+    let deadline = Instant::now() + LONG_TIMEOUT;
     while Instant::now() < deadline {
-        for n in FAR {
-            // They may follow a leader still, or one of them have more of the log.
-            if let Ok(consent) = group.nodes[&id(n)].stand(&among, false).await {
+        for n in RECOVERY_NODES {
+            // This fails while the nodes still follow a leader, or if another node has a longer log.
+            if let Ok(consent) = group.nodes[&id(n)].prepare_promotion(&among, false).await {
                 return consent;
             }
         }
@@ -34,21 +35,21 @@ async fn consent(group: &Group) -> Consent {
     panic!("nobody may go on");
 }
 
-const UNHEARD: ProposeError = ProposeError::Apart(Apart::Unheard);
+const NO_LEASE: ProposeError = ProposeError::DisasterRecovery(DisasterRecoveryError::Unheard);
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_hear_the_region_acknowledges_nothing() {
+async fn a_node_cut_off_from_the_recovery_region_acknowledges_nothing() {
     let group = two_regions(LEASED).await;
-    let near = NEAR.map(|n| group.nodes[&id(n)].clone());
-    cut(&group, &[4]);
+    let near = MAIN_NODES.map(|n| group.nodes[&id(n)].clone());
+    cut_from_main_region(&group, &[4]);
     tokio::time::sleep(LEASE * 2).await;
     for (n, node) in near.iter().enumerate() {
         create(node, &format!("a{n}")).await.unwrap();
     }
-    cut(&group, &FAR);
+    cut_from_main_region(&group, &RECOVERY_NODES);
     tokio::time::sleep(LEASE + Duration::from_secs(1)).await;
     for node in &near {
-        assert_eq!(create(node, "bb").await, Err(UNHEARD));
+        assert_eq!(create(node, "bb").await, Err(NO_LEASE));
         assert!(!has_rule(node, "bb"), "nothing was written");
         assert_eq!(node.lease_left(), Some(Duration::ZERO));
         node.read_barrier().await.unwrap();
@@ -57,39 +58,39 @@ async fn who_does_not_hear_the_region_acknowledges_nothing() {
     create(&near[0], "bb").await.unwrap();
 }
 
-/// Its own time stands still meanwhile, and that on the wall does not.
+/// While a machine is suspended, its monotonic clock stands still but its wall clock keeps running.
 #[tokio::test(start_paused = true)]
-async fn a_machine_that_slept_for_longer_than_the_lease_has_to_ask_first() {
+async fn a_machine_suspended_for_longer_than_the_lease_must_renew_it_first() {
     let group = two_regions(LEASED).await;
     let node = group.nodes[&id(2)].clone();
     create(&node, "aa").await.unwrap();
-    cut(&group, &FAR);
+    cut_from_main_region(&group, &RECOVERY_NODES);
     assert!(node.lease_left() > Some(LEASE / 2));
     group.machines[&id(2)].advance(i64::try_from(LEASE.as_millis()).unwrap());
-    assert_eq!(create(&node, "bb").await, Err(UNHEARD));
+    assert_eq!(create(&node, "bb").await, Err(NO_LEASE));
 }
 
-/// As of a process that is stopped between a change and its answer.
+/// Simulates a process that is paused between committing a change and acknowledging it.
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_comes_after_the_lease_is_not_given() {
+async fn a_committed_change_is_not_acknowledged_after_the_lease_expired() {
     let group = two_regions(LEASED).await;
     let node = group.nodes[&id(2)].clone();
     create(&node, "aa").await.unwrap();
-    let mut write = std::pin::pin!(create(&node, "bb"));
+    let mut pending_write = std::pin::pin!(create(&node, "bb"));
     tokio::select! {
         biased;
-        written = &mut write => panic!("it takes longer than one look: {written:?}"),
+        written = &mut pending_write => panic!("it takes longer than one look: {written:?}"),
         () = std::future::ready(()) => {}
     }
-    cut(&group, &FAR);
-    // Nobody looks after it meanwhile.
+    cut_from_main_region(&group, &RECOVERY_NODES);
+    // The write future is not polled during this sleep.
     tokio::time::sleep(LEASE + Duration::from_secs(1)).await;
     assert!(has_rule(&node, "bb"), "it was agreed on");
-    assert_eq!(write.await, Err(UNHEARD));
+    assert_eq!(pending_write.await, Err(NO_LEASE));
 }
 
-/// Writes all the time, and notes when it was told that something is done.
-async fn write(node: Arc<Consensus>, last: Arc<Mutex<(Instant, u64)>>) {
+/// Writes in a loop, and records in `last` the time of the latest acknowledgement and the number of acknowledgements.
+async fn write_forever(node: Arc<Consensus>, last: Arc<Mutex<(Instant, u64)>>) {
     for n in 0.. {
         let name = format!("n{}/r{n}", node.node).parse().unwrap();
         let op = Op::CreateRepository { name, settings: Box::new(RepositorySettings::default()) };
@@ -101,22 +102,22 @@ async fn write(node: Arc<Consensus>, last: Arc<Mutex<(Instant, u64)>>) {
     }
 }
 
-/// Invariant 15 without an operator's word: when the region goes on, the others have stopped, wherever their leader was and
-/// however the links between them went.
+/// Invariant 15 without an operator's confirmation: by the time the recovery region may be promoted, the other nodes
+/// have stopped acknowledging. This holds whichever node leads and however the links fail.
 #[tokio::test(start_paused = true)]
-async fn nobody_acknowledges_anything_when_the_region_may_go_on() {
+async fn acknowledgements_stop_before_the_recovery_region_may_be_promoted() {
     for (delay_ms, apart, hands_over) in [(0, 0, false), (20, 1, true), (10, 4, true)] {
-        say(&format!("delay {delay_ms} ms, {apart} s between two links, hands over: {hands_over}"));
+        print_line(&format!("delay {delay_ms} ms, {apart} s between two links, hands over: {hands_over}"));
         let group = two_regions(LEASED).await;
         group.hub.set_delay(Duration::from_millis(delay_ms));
         let last = Arc::new(Mutex::new((Instant::now(), 0)));
         let mut writers = JoinSet::new();
-        for n in NEAR {
-            writers.spawn(write(group.nodes[&id(n)].clone(), last.clone()));
+        for n in MAIN_NODES {
+            writers.spawn(write_forever(group.nodes[&id(n)].clone(), last.clone()));
         }
         tokio::time::sleep(Duration::from_secs(5)).await;
-        for (near, far) in NEAR.into_iter().flat_map(|near| FAR.map(|far| (near, far))) {
-            // Whoever asks is not heard, then whoever answers.
+        for (near, far) in MAIN_NODES.into_iter().flat_map(|near| RECOVERY_NODES.map(|far| (near, far))) {
+            // Drop the lease requests first, and later the responses too.
             group.hub.cut_one_way(id(near), id(far));
             tokio::time::sleep(Duration::from_secs(apart)).await;
             group.hub.cut(id(near), id(far));
@@ -126,94 +127,95 @@ async fn nobody_acknowledges_anything_when_the_region_may_go_on() {
         }
         let consent = consent(&group).await;
         tokio::time::sleep(consent.fenced_in.expect("a lease that they know")).await;
-        let goes_on = Instant::now();
+        let promoted = Instant::now();
         tokio::time::sleep(LEASE * 2).await;
         let (last, count) = *last.lock().unwrap();
         assert!(count > 20, "{count}");
-        assert!(last + Duration::from_secs(9) < goes_on, "{:?} before it", goes_on.saturating_duration_since(last));
+        assert!(last + Duration::from_secs(9) < promoted, "{:?} before it", promoted.saturating_duration_since(last));
     }
 }
 
-/// It goes on talking to all that are left, and none of them acknowledges anything.
+/// The leader keeps talking to the surviving nodes, but without a majority none of them can acknowledge anything.
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_a_lease_under_a_leader_that_was_left_with_too_few() {
+async fn a_promotion_waits_for_no_lease_if_the_leader_lost_its_majority() {
     let mut group = two_regions(LEASED).await;
     let leader = group.leader().await.node;
-    for lost in NEAR.map(id).into_iter().filter(|node| *node != leader) {
+    for lost in MAIN_NODES.map(id).into_iter().filter(|node| *node != leader) {
         group.kill(lost).await;
     }
-    group.pass(LEASE.as_secs() * 3).await;
+    group.advance_seconds(LEASE.as_secs() * 3).await;
     assert_eq!(consent(&group).await.fenced_in, Some(Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asks_for_a_lease_in_vain_is_not_waited_for() {
+async fn refused_lease_requests_do_not_delay_a_promotion() {
     let group = two_regions(LEASED).await;
     let leader = group.leader().await.node;
-    // One of those that go on without the region still reaches one node there.
-    let near = NEAR.map(id).into_iter().find(|node| *node != leader).unwrap();
-    for (one, other) in NEAR.into_iter().flat_map(|near| FAR.map(|far| (id(near), id(far)))) {
+    // One follower in the main region can still reach one node of the recovery region.
+    let near = MAIN_NODES.map(id).into_iter().find(|node| *node != leader).unwrap();
+    for (one, other) in MAIN_NODES.into_iter().flat_map(|near| RECOVERY_NODES.map(|far| (id(near), id(far)))) {
         if (one, other) != (near, id(5)) {
             group.hub.cut(one, other);
         }
     }
     let first = consent(&group).await;
-    let goes_on = &group.nodes[&group.nodes[&id(5)].promised_to().unwrap()];
+    let promoted = &group.nodes[&group.nodes[&id(5)].promised_to().unwrap()];
     tokio::time::sleep(first.fenced_in.unwrap()).await;
-    let again = goes_on.stand_again(&first.by, false).await.unwrap();
+    let again = promoted.reconfirm_promotion(&first.promised_by, false).await.unwrap();
     assert_eq!(again.fenced_in, Some(Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_ends_still_binds_and_needs_a_word_already() {
+async fn a_lease_being_disabled_still_blocks_writes_but_no_longer_fences_a_promotion() {
     let group = two_regions(Recovery { is_ending: true, ..LEASED }).await;
-    cut(&group, &FAR);
+    cut_from_main_region(&group, &RECOVERY_NODES);
     tokio::time::sleep(LEASE + Duration::from_secs(1)).await;
-    assert_eq!(create(&group.nodes[&id(1)], "aa").await, Err(UNHEARD));
+    assert_eq!(create(&group.nodes[&id(1)], "aa").await, Err(NO_LEASE));
     assert_eq!(consent(&group).await.fenced_in, None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_acknowledged_is_on_two_nodes_of_the_region() {
+async fn with_sync_an_acknowledged_change_is_on_two_recovery_nodes() {
     let group = two_regions(Recovery { sync: true, ..Recovery::default() }).await;
     let node = group.nodes[&id(1)].clone();
-    let copies = |name: &str| FAR.into_iter().filter(|n| has_rule(&group.nodes[&id(*n)], name)).count();
-    cut(&group, &[6]);
+    let copies = |name: &str| RECOVERY_NODES.into_iter().filter(|n| has_rule(&group.nodes[&id(*n)], name)).count();
+    cut_from_main_region(&group, &[6]);
     create(&node, "aa").await.unwrap();
     assert_eq!(copies("aa"), 2);
-    cut(&group, &[5]);
-    assert_eq!(create(&node, "bb").await, Err(ProposeError::Apart(Apart::Behind)));
+    cut_from_main_region(&group, &[5]);
+    assert_eq!(create(&node, "bb").await, Err(ProposeError::DisasterRecovery(DisasterRecoveryError::Behind)));
     group.hub.heal();
     create(&node, "cc").await.unwrap();
     assert!(copies("cc") >= 2);
 }
 
-/// Else a region that may go on would be forgotten, and with it that nothing may be acknowledged.
+/// Otherwise the cluster would forget a region that may be promoted, and would start acknowledging changes again.
 #[tokio::test(start_paused = true)]
-async fn only_an_operator_gives_a_silent_node_up_that_is_counted_on() {
+async fn a_silent_recovery_region_is_declared_lost_only_after_the_lease_is_disabled() {
     let group = two_regions(LEASED).await;
-    cut(&group, &FAR);
+    cut_from_main_region(&group, &RECOVERY_NODES);
     tokio::time::sleep(Duration::from_secs(120)).await;
     let leader = group.leader().await;
     let present = |view: &View| view.cluster.for_recovery().map(ClusterNode::id).count();
     assert_eq!(present(&leader.view().load()), 3);
     configure(&group, Recovery::default()).await;
     create(&leader, "aa").await.unwrap();
-    tokio::time::timeout(LONG, leader.view().wait_until(|view| present(view) == 0)).await.unwrap().unwrap();
+    tokio::time::timeout(LONG_TIMEOUT, leader.view().wait_until(|view| present(view) == 0)).await.unwrap().unwrap();
 }
 
-/// Two of three are heard, and know who they are: whoever goes on needs one of them.
+/// Two of the three recovery nodes answer and know the current membership. Any promotion needs the promise of one of
+/// them.
 #[tokio::test(start_paused = true)]
-async fn silent_nodes_that_are_counted_on_are_given_up_while_most_of_them_answer() {
+async fn a_silent_recovery_node_is_declared_lost_only_while_most_of_its_region_answers() {
     let group = two_regions(LEASED).await;
     let present = |view: &View| view.cluster.for_recovery().map(ClusterNode::id).count();
     group.isolate(id(6));
     let leader = group.leader().await;
-    tokio::time::timeout(3 * LONG, leader.view().wait_until(|view| present(view) == 2)).await.unwrap().unwrap();
+    tokio::time::timeout(3 * LONG_TIMEOUT, leader.view().wait_until(|view| present(view) == 2)).await.unwrap().unwrap();
     create(&leader, "aa").await.unwrap();
     group.isolate(id(5));
-    tokio::time::sleep(3 * LONG).await;
+    tokio::time::sleep(3 * LONG_TIMEOUT).await;
     let leader = group.leader().await;
     assert_eq!(present(&leader.view().load()), 2);
-    assert_eq!(create(&leader, "bb").await, Err(UNHEARD));
+    assert_eq!(create(&leader, "bb").await, Err(NO_LEASE));
 }

@@ -5,16 +5,16 @@ use flotilla_registry::NodeState;
 use flotilla_state::{Op, View};
 
 use super::{
-    group::{Group, LONG, id, joining, root},
-    world::{Machine, NOON, create, has_rule},
+    fixtures::{Machine, NOON, create, has_rule},
+    group::{Group, LONG_TIMEOUT, id, joining, root},
 };
-use crate::Status;
+use crate::ConsensusStatus;
 
-fn voters(status: &Status) -> BTreeSet<NodeId> {
+fn voters(status: &ConsensusStatus) -> BTreeSet<NodeId> {
     status.members.iter().filter(|member| member.is_voter).map(|member| member.node).collect()
 }
 
-fn members(status: &Status) -> BTreeSet<NodeId> {
+fn members(status: &ConsensusStatus) -> BTreeSet<NodeId> {
     status.members.iter().map(|member| member.node).collect()
 }
 
@@ -24,12 +24,12 @@ fn ids(ids: impl IntoIterator<Item = u64>) -> BTreeSet<NodeId> {
 
 #[tokio::test(start_paused = true)]
 async fn recorded_nodes_become_members_active_and_voters() {
-    let group = Group::of(5).await;
+    let group = Group::new(5).await;
     let founder = group.leader().await;
     for n in 2..=5 {
         founder.propose(&root(), None, joining(id(n))).await.unwrap();
     }
-    group.until("all vote", |status| voters(status) == ids(1..=5)).await;
+    group.wait_for_status("all vote", |status| voters(status) == ids(1..=5)).await;
     let cluster = group.leader().await.view().load().cluster.clone();
     assert!(cluster.nodes.values().all(|node| node.record.state == NodeState::Active));
     assert_eq!(cluster.voters.set, ids(1..=5));
@@ -39,7 +39,7 @@ async fn recorded_nodes_become_members_active_and_voters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_nodes_one_votes_and_of_four_three() {
+async fn two_nodes_have_one_voter_and_four_nodes_have_three() {
     let group = Group::voting(2).await;
     assert_eq!(voters(&group.leader().await.status()), ids([1]));
     create(&group.nodes[&id(2)], "from-the-learner").await.unwrap();
@@ -49,22 +49,24 @@ async fn of_two_nodes_one_votes_and_of_four_three() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_drains_gives_its_vote_away_and_a_removed_one_is_gone() {
+async fn a_draining_node_loses_its_vote_and_a_removed_node_leaves_the_group() {
     let group = Group::voting(4).await;
     let leader = group.leader().await;
     let leaves = *voters(&leader.status()).iter().find(|node| **node != leader.node).unwrap();
     let set = |state| Op::SetNodeState { node: leaves, state };
     leader.propose(&root(), None, set(NodeState::Draining)).await.unwrap();
-    group.until("another votes", |status| voters(status).len() == 3 && !voters(status).contains(&leaves)).await;
+    group
+        .wait_for_status("another votes", |status| voters(status).len() == 3 && !voters(status).contains(&leaves))
+        .await;
     assert!(members(&group.leader().await.status()).contains(&leaves), "it still hears everything");
     create(&group.nodes[&leaves], "by-the-leaver").await.unwrap();
     group.leader().await.propose(&root(), None, set(NodeState::Removed)).await.unwrap();
-    group.until("it is gone", |status| !members(status).contains(&leaves)).await;
+    group.wait_for_status("it is gone", |status| !members(status).contains(&leaves)).await;
     create(&*group.leader().await, "after").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_drains_is_followed_by_another_without_a_pause() {
+async fn a_draining_leader_is_replaced_without_pausing_writes() {
     let group = Group::voting(4).await;
     let leader = group.leader().await;
     let drain = Op::SetNodeState { node: leader.node, state: NodeState::Draining };
@@ -77,27 +79,29 @@ async fn a_leader_that_drains_is_followed_by_another_without_a_pause() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(longest < Duration::from_millis(500), "{longest:?}");
-    group.until("it votes no more", |status| !voters(status).contains(&leader.node)).await;
+    group.wait_for_status("it votes no more", |status| !voters(status).contains(&leader.node)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_stays_silent_is_lost_and_replaced() {
-    let mut group = Group::with(4, |machine| machine.config.lost_after_seconds = 60).await;
-    group.enlist().await;
+    let mut group = Group::with_config(4, |machine| machine.config.lost_after_seconds = 60).await;
+    group.join_all().await;
     let leader = group.leader().await;
     let lost = *voters(&leader.status()).iter().find(|node| **node != leader.node).unwrap();
     group.kill(lost).await;
     tokio::time::sleep(Duration::from_secs(50)).await;
     assert!(voters(&leader.status()).contains(&lost), "not yet");
-    group.until("it is replaced", |status| voters(status).len() == 3 && !voters(status).contains(&lost)).await;
-    group.until("it is gone", |status| !members(status).contains(&lost)).await;
+    group
+        .wait_for_status("it is replaced", |status| voters(status).len() == 3 && !voters(status).contains(&lost))
+        .await;
+    group.wait_for_status("it is gone", |status| !members(status).contains(&lost)).await;
     assert_eq!(leader.view().load().cluster.get(lost).unwrap().record.state, NodeState::Lost);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_in_maintenance_keeps_its_vote() {
-    let mut group = Group::with(4, |machine| machine.config.lost_after_seconds = 60).await;
-    group.enlist().await;
+    let mut group = Group::with_config(4, |machine| machine.config.lost_after_seconds = 60).await;
+    group.join_all().await;
     let leader = group.leader().await;
     let away = *voters(&leader.status()).iter().find(|node| **node != leader.node).unwrap();
     let until = Some(Timestamp(NOON + 24 * 3_600_000));
@@ -110,63 +114,64 @@ async fn a_node_in_maintenance_keeps_its_vote() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_never_returns_from_maintenance_does_not_stop_the_time() {
-    let mut group = Group::with(2, |machine| machine.config.lost_after_seconds = 60).await;
-    group.enlist().await;
+async fn a_node_that_never_returns_from_maintenance_does_not_freeze_state_time() {
+    let mut group = Group::with_config(2, |machine| machine.config.lost_after_seconds = 60).await;
+    group.join_all().await;
     let leader = group.leader().await;
     let is = |state| move |view: &View| view.cluster.get(id(2)).unwrap().record.state == state;
-    tokio::time::timeout(LONG, leader.view().wait_until(is(NodeState::Active))).await.unwrap().unwrap();
+    tokio::time::timeout(LONG_TIMEOUT, leader.view().wait_until(is(NodeState::Active))).await.unwrap().unwrap();
     let until = Some(Timestamp(NOON + 1_800_000));
     leader.propose(&root(), None, Op::SetMaintenance { node: id(2), until }).await.unwrap();
     group.kill(id(2)).await;
     group.machines[&leader.node].advance(3 * 3_600_000);
     create(&leader, "early").await.unwrap();
     assert_eq!(leader.view().load().meta.time, Timestamp(NOON), "one of two does not vouch for three hours");
-    tokio::time::timeout(3 * LONG, leader.view().wait_until(is(NodeState::Lost))).await.unwrap().unwrap();
+    tokio::time::timeout(3 * LONG_TIMEOUT, leader.view().wait_until(is(NodeState::Lost))).await.unwrap().unwrap();
     create(&leader, "late").await.unwrap();
     assert_eq!(leader.view().load().meta.time, Timestamp(NOON + 3 * 3_600_000));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_voters_that_was_cut_in_two_is_finished_by_the_next_leader() {
-    let mut group = Group::of(4).await;
+async fn an_interrupted_voter_change_is_finished_by_the_next_leader() {
+    let mut group = Group::new(4).await;
     let leader = group.leader().await;
     for n in 2..=4 {
         leader.propose(&root(), None, joining(id(n))).await.unwrap();
     }
-    // So that there is a time when the first of the two entries is there and the second is not.
+    // The delay opens a window in which the joint configuration is in the log but the final one is not.
     group.hub.set_delay(Duration::from_millis(10));
     let mut metrics = leader.raft.metrics();
     let is_joint = |joint: usize| joint == 2;
     let joint = metrics.wait_for(|now| is_joint(now.membership_config.membership().get_joint_config().len()));
-    tokio::time::timeout(LONG, joint).await.unwrap().map(drop).unwrap();
+    tokio::time::timeout(LONG_TIMEOUT, joint).await.unwrap().map(drop).unwrap();
     group.kill(leader.node).await;
     let mut again = group.start(leader.node).await;
-    let wait = |consensus: &crate::Consensus| consensus.raft.wait(Some(LONG));
+    let wait = |consensus: &crate::Consensus| consensus.raft.wait(Some(LONG_TIMEOUT));
     wait(&again)
         .metrics(|now| now.membership_config.membership().get_joint_config().len() == 1, "the change is finished")
         .await
         .unwrap();
     again = group.leader().await;
     create(&again, "after").await.unwrap();
-    group.until("they vote", |status| voters(status).len() == 3).await;
+    group.wait_for_status("they vote", |status| voters(status).len() == 3).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_learner_that_is_far_behind_gets_a_snapshot() {
     let group =
-        Group::with(2, |machine: &mut Machine| machine.config.compact_after = flotilla_base::ByteLen::kib(2)).await;
+        Group::with_config(2, |machine: &mut Machine| machine.config.compact_after = flotilla_base::ByteLen::kib(2))
+            .await;
     let leader = group.leader().await;
     for n in 0..40 {
         create(&leader, &format!("r{n}")).await.unwrap();
     }
-    let wait = leader.raft.wait(Some(LONG));
+    let wait = leader.raft.wait(Some(LONG_TIMEOUT));
     wait.metrics(|now| now.purged.is_some_and(|purged| purged.index > 5), "the log is cut").await.unwrap();
     leader.propose(&root(), None, joining(id(2))).await.unwrap();
-    group.until("it is a member", |status| members(status) == ids([1, 2])).await;
-    group.settled().await;
+    group.wait_for_status("it is a member", |status| members(status) == ids([1, 2])).await;
+    group.wait_until_applied().await;
     let learner = &group.nodes[&id(2)];
     assert!(has_rule(learner, "r0") && has_rule(learner, "r39"));
     assert!(learner.state.snapshots.current().unwrap().is_some(), "it came as a snapshot");
-    assert_eq!(super::world::state_hash(learner), super::world::state_hash(&leader));
+    assert_eq!(super::fixtures::state_hash(learner), super::fixtures::state_hash(&leader));
 }

@@ -1,4 +1,4 @@
-//! The majority is lost, and one of the others goes on (`protocols.md` §2.6).
+//! Tests forced promotion: the majority is lost, and one surviving node continues in a new epoch.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,70 +11,70 @@ use flotilla_state::{ClusterNode, Promotion, View};
 use tokio::time::Instant;
 
 use super::{
-    group::{Group, LONG, id, joining, root},
-    world::{Machine, NOON, create, has_rule, state_hash},
+    fixtures::{Machine, NOON, create, has_rule, state_hash},
+    group::{Group, LONG_TIMEOUT, id, joining, root},
 };
 use crate::{
-    Consensus, Consent, Health, PromotionError, ProposeError, Turn,
-    protocol::{Follows, NeedsWord},
+    Consensus, ConsensusHealth, PromotionConsent, PromotionError, ProposeError, RestartReason,
+    network::protocol::{FollowedLeader, NeedsPromise},
 };
 
-/// Longer than anybody follows a leader that is gone.
-const SILENCE: Duration = Duration::from_secs(5);
+/// Long enough for every follower to give up on a dead leader.
+const LEADER_EXPIRY: Duration = Duration::from_secs(5);
 
 fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// Five that vote and agree, of which 1, 2 and 3 are lost.
+/// Starts five voters, lets them agree on ten rules, and then kills nodes 1, 2 and 3.
 async fn without_majority() -> Group {
     let mut group = Group::voting(5).await;
     for n in 0..10 {
         create(&group.nodes[&id(1 + n % 5)], &format!("r{n}")).await.unwrap();
     }
-    group.settled().await;
+    group.wait_until_applied().await;
     for node in group.nodes.values() {
-        // Of what a store lost nobody could tell them any more.
-        node.state.applied().generation.durable().unwrap();
+        // Sync every state store: without a leader, a node could not learn again which entries were committed.
+        node.state.applied().generation.make_durable().unwrap();
     }
     for n in 1..=3 {
         group.kill(id(n)).await;
     }
-    tokio::time::sleep(SILENCE).await;
+    tokio::time::sleep(LEADER_EXPIRY).await;
     group
 }
 
-pub fn promotion(of: &Consensus, consent: &Consent) -> Promotion {
+pub fn promotion(of: &Consensus, consent: &PromotionConsent) -> Promotion {
     Promotion {
         cluster: ClusterId(9),
         epoch: consent.epoch,
         node: of.node,
         last: consent.last,
-        last_made: consent.last_made,
+        last_made: consent.last_term_and_leader,
         at: Timestamp(NOON),
         authority: 1,
         signature: Bytes::new(),
     }
 }
 
-async fn decide(consensus: &Consensus, among: &[u64]) {
-    let consent = consensus.stand(&ids(among), false).await.unwrap();
-    consensus.go_on(promotion(consensus, &consent)).await.unwrap();
-    assert_eq!(consensus.turned().await, Turn::Alone);
+async fn decide_promotion(consensus: &Consensus, among: &[u64]) {
+    let consent = consensus.prepare_promotion(&ids(among), false).await.unwrap();
+    consensus.commit_promotion(promotion(consensus, &consent)).await.unwrap();
+    assert_eq!(consensus.restart_required().await, RestartReason::Promoted);
 }
 
-/// As the process does it: it begins anew.
-async fn go_on(group: &mut Group, node: u64) -> Arc<Consensus> {
-    decide(&group.nodes[&id(node)], &[4, 5]).await;
+/// Promotes `node` and restarts it, as the real process does.
+async fn promote_and_restart(group: &mut Group, node: u64) -> Arc<Consensus> {
+    decide_promotion(&group.nodes[&id(node)], &[4, 5]).await;
     group.kill(id(node)).await;
     group.start(id(node)).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_acknowledged_is_there_and_writes_go_on() {
+async fn a_promoted_node_keeps_acknowledged_changes_and_accepts_writes() {
     let mut group = without_majority().await;
     let before = group.nodes[&id(4)].status();
-    let again = go_on(&mut group, 4).await;
+    let again = promote_and_restart(&mut group, 4).await;
     let view = again.view().load();
     assert_eq!(view.meta.cluster_epoch, Epoch(2));
     assert!((0..10).all(|n| has_rule(&again, &format!("r{n}"))));
@@ -85,50 +85,52 @@ async fn what_was_acknowledged_is_there_and_writes_go_on() {
     create(&again, "after").await.unwrap();
     again.read_barrier().await.unwrap();
 
-    // The other one gave its word: it neither writes nor answers for anything.
+    // Node 5 is bound by its promise, so it refuses both writes and read barriers.
     let other = group.nodes[&id(5)].clone();
     assert!(create(&other, "void").await.is_err() && other.read_barrier().await.is_err());
     group.kill(id(5)).await;
     group.machines.insert(id(6), Machine::new(id(6)));
     let newcomer = group.start(id(6)).await;
-    // As one hears it that has the address of one that is lost.
+    // A new node that has the address of a lost node receives the promotion notice meant for that node.
     let begun = again.view().load().tables().promotion().unwrap().unwrap();
     newcomer.left_behind(&begun).await.unwrap();
-    assert_eq!((newcomer.turn(), newcomer.promised_to()), (None, None), "it took part in nothing yet");
-    // So would one ask that gave its word, and lost its state since.
-    let needed = newcomer.way.peers.call::<NeedsWord>(id(4), &Epoch(2)).await.unwrap();
+    assert_eq!((newcomer.restart_reason(), newcomer.promised_to()), (None, None), "it took part in nothing yet");
+    // A node that gave a promise and then lost its state would send this request.
+    let needed = newcomer.leader_client.peers.call::<NeedsPromise>(id(4), &Epoch(2)).await.unwrap();
     assert!(needed.head, "it has been made use of");
     again.propose(&root(), None, joining(id(6))).await.unwrap();
     let is_active = |view: &View| view.cluster.get(id(6)).is_some_and(|node| node.record.state == NodeState::Active);
-    tokio::time::timeout(LONG, again.view().wait_until(is_active)).await.unwrap().unwrap();
-    group.settled().await;
+    tokio::time::timeout(LONG_TIMEOUT, again.view().wait_until(is_active)).await.unwrap().unwrap();
+    group.wait_until_applied().await;
     assert_eq!(state_hash(&group.nodes[&id(6)]), state_hash(&again));
 
-    // A newcomer goes through the epoch of before while it applies the log; only who was left there is fenced (15).
-    let as_of_before = |node: u64| Peers::new(group.hub.port(id(node)), other.view());
-    assert!(as_of_before(6).call::<Follows>(id(4), &()).await.is_ok());
-    let refused = as_of_before(5).call::<Follows>(id(4), &()).await.err().unwrap();
+    // A new node passes through the old epoch while it applies the log. Only nodes that were left in that epoch are
+    // fenced (invariant 15).
+    let old_epoch_peers = |node: u64| Peers::new(group.hub.port(id(node)), other.view());
+    assert!(old_epoch_peers(6).call::<FollowedLeader>(id(4), &()).await.is_ok());
+    let refused = old_epoch_peers(5).call::<FollowedLeader>(id(4), &()).await.err().unwrap();
     assert_eq!(refused.fault(), Some(FaultKind::Fenced));
 }
 
-/// All others come without a log, at once, and serve nobody until they have the state.
+/// After a promotion all other nodes rejoin at the same time with empty logs, and cannot serve clients until they have
+/// the state.
 #[tokio::test(start_paused = true)]
-async fn who_goes_on_has_a_snapshot_for_the_others() {
+async fn a_promoted_node_writes_a_snapshot_for_rejoining_nodes() {
     let mut group = without_majority().await;
-    let again = go_on(&mut group, 4).await;
+    let again = promote_and_restart(&mut group, 4).await;
     let begun = again.view().load().tables().promotion().unwrap().unwrap();
     let mut metrics = again.raft.metrics();
     let written = metrics.wait_for(|now| now.snapshot.is_some_and(|at| at.index > begun.last.0));
-    tokio::time::timeout(LONG, written).await.expect("a snapshot of the new epoch").unwrap();
+    tokio::time::timeout(LONG_TIMEOUT, written).await.expect("a snapshot of the new epoch").unwrap();
 }
 
-/// Whatever waits for a majority would hold up the restart, until which nobody can change anything.
+/// A request that waits for a majority would delay the restart, and no change is possible until the restart.
 #[tokio::test(start_paused = true)]
-async fn nothing_waits_for_the_lost_ones_once_it_is_decided() {
+async fn pending_requests_fail_at_once_when_a_promotion_is_decided() {
     let group = without_majority().await;
     let four = &group.nodes[&id(4)];
     let begun = Instant::now();
-    let (written, read, ()) = tokio::join!(create(four, "late"), four.read_barrier(), decide(four, &[4, 5]));
+    let (written, read, ()) = tokio::join!(create(four, "late"), four.read_barrier(), decide_promotion(four, &[4, 5]));
     assert_eq!(written, Err(ProposeError::Stopped));
     assert!(read.is_err());
     assert_eq!(create(four, "later").await, Err(ProposeError::Stopped));
@@ -136,34 +138,37 @@ async fn nothing_waits_for_the_lost_ones_once_it_is_decided() {
     assert_eq!(begun.elapsed(), Duration::ZERO);
 }
 
-/// The lost ones are asked whom they follow, as they may be back. Their silence is waited for once.
+/// The lost nodes are asked which leader they follow, because they may be back. That request times out once, and no
+/// second one is sent.
 #[tokio::test(start_paused = true)]
-async fn who_is_suspect_and_silent_is_not_asked_for_its_word() {
+async fn a_suspect_and_silent_node_is_not_asked_for_a_promise() {
     let group = Group::voting(5).await;
     for (lost, left) in [1, 2, 3].into_iter().flat_map(|lost| [4, 5].map(|left| (id(lost), id(left)))) {
         group.hub.cut_one_way(lost, left);
     }
-    tokio::time::sleep(SILENCE).await;
-    // The detector is late to hear that 5 is back.
+    tokio::time::sleep(LEADER_EXPIRY).await;
+    // The failure detector has not yet noticed that node 5 is reachable.
     group.suspect(id(4), &ids(&[1, 2, 3, 5]));
     let begun = Instant::now();
-    let consent = group.nodes[&id(4)].stand(&ids(&[4, 5]), false).await.unwrap();
-    assert_eq!((consent.by, begun.elapsed()), (ids(&[4, 5]), Follows::DEADLINE));
+    let consent = group.nodes[&id(4)].prepare_promotion(&ids(&[4, 5]), false).await.unwrap();
+    assert_eq!((consent.promised_by, begun.elapsed()), (ids(&[4, 5]), FollowedLeader::DEADLINE));
 }
 
-/// Invariant 15: they are a majority of those that were, and nothing of theirs counts any more.
+/// Invariant 15: the returning nodes are a majority of the old cluster, but must not acknowledge anything.
 #[tokio::test(start_paused = true)]
-async fn the_lost_ones_come_back_and_acknowledge_nothing() {
+async fn lost_nodes_that_return_acknowledge_nothing() {
     let mut group = without_majority().await;
-    let again = go_on(&mut group, 4).await;
+    let again = promote_and_restart(&mut group, 4).await;
     let mut old = Vec::new();
     for n in 1..=3 {
         old.push(group.start(id(n)).await);
     }
     for node in &old {
-        let told = tokio::time::timeout(LONG, node.turned()).await.expect("it hears that the others went on");
-        assert!(matches!(told, Turn::LeftBehind { .. }), "{told:?}");
-        assert!(matches!(node.status().health, Health::Stopped(_)));
+        let reason = tokio::time::timeout(LONG_TIMEOUT, node.restart_required())
+            .await
+            .expect("it hears that the others went on");
+        assert!(matches!(reason, RestartReason::LeftBehind { .. }), "{reason:?}");
+        assert!(matches!(node.status().health, ConsensusHealth::Stopped(_)));
     }
     for node in &old {
         assert!(create(node, "void").await.is_err());
@@ -175,58 +180,59 @@ async fn the_lost_ones_come_back_and_acknowledge_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_that_want_to_go_on_one_may() {
+async fn only_one_of_two_candidates_can_be_promoted() {
     let group = without_majority().await;
     let (four, five) = (&group.nodes[&id(4)], &group.nodes[&id(5)]);
     let among = ids(&[4, 5]);
-    let consent = four.stand(&among, false).await.unwrap();
-    assert_eq!((consent.epoch, &consent.by), (Epoch(2), &among));
-    let refused = five.stand(&among, false).await.unwrap_err();
+    let consent = four.prepare_promotion(&among, false).await.unwrap();
+    assert_eq!((consent.epoch, &consent.promised_by), (Epoch(2), &among));
+    let refused = five.prepare_promotion(&among, false).await.unwrap_err();
     assert!(matches!(refused, PromotionError::Promised { node: NodeId(5), to: NodeId(4) }), "{refused}");
-    assert_eq!(four.stand(&among, false).await.unwrap(), consent, "it may ask again");
+    assert_eq!(four.prepare_promotion(&among, false).await.unwrap(), consent, "it may ask again");
 
-    assert_eq!(four.withdraw().await.unwrap(), Some(id(4)));
+    assert_eq!(four.withdraw_promise().await.unwrap(), Some(id(4)));
     assert_eq!((four.promised_to(), five.promised_to()), (None, None));
-    decide(five, &[4, 5]).await;
-    assert_eq!(five.withdraw().await.unwrap(), None, "it is decided");
+    decide_promotion(five, &[4, 5]).await;
+    assert_eq!(five.withdraw_promise().await.unwrap(), None, "it is decided");
     for by_force in [false, true] {
-        let refused = four.stand(&among, by_force).await.unwrap_err();
+        let refused = four.prepare_promotion(&among, by_force).await.unwrap_err();
         assert!(matches!(refused, PromotionError::Promised { to: NodeId(5), .. }), "{refused}");
     }
 }
 
-/// One that waits for the end of a lease asks again after it: the others may be back, or the operator have thought better of it.
+/// A candidate that waits for a lease to expire asks for the promises again afterwards. By then the lost nodes may be
+/// back, or the operator may have withdrawn the promotion.
 #[tokio::test(start_paused = true)]
-async fn who_asks_again_in_vain_binds_nobody() {
+async fn a_failed_reconfirmation_releases_all_promises() {
     let mut group = without_majority().await;
     let (four, five) = (group.nodes[&id(4)].clone(), group.nodes[&id(5)].clone());
     let among = ids(&[4, 5]);
-    four.stand(&among, false).await.unwrap();
-    assert!(four.stand_again(&among, false).await.is_ok());
-    four.withdraw().await.unwrap();
-    let taken_back = four.stand_again(&among, false).await.unwrap_err();
-    assert!(matches!(taken_back, PromotionError::NotAsked), "{taken_back}");
+    four.prepare_promotion(&among, false).await.unwrap();
+    assert!(four.reconfirm_promotion(&among, false).await.is_ok());
+    four.withdraw_promise().await.unwrap();
+    let taken_back = four.reconfirm_promotion(&among, false).await.unwrap_err();
+    assert!(matches!(taken_back, PromotionError::NotPrepared), "{taken_back}");
     assert_eq!((four.promised_to(), five.promised_to()), (None, None));
 
-    four.stand(&among, false).await.unwrap();
+    four.prepare_promotion(&among, false).await.unwrap();
     assert_eq!(five.promised_to(), Some(id(4)));
     for n in 1..=3 {
         group.start(id(n)).await;
     }
     group.leader().await;
-    let needless = four.stand_again(&among, false).await.unwrap_err();
+    let needless = four.reconfirm_promotion(&among, false).await.unwrap_err();
     assert!(matches!(needless, PromotionError::HasLeader(_) | PromotionError::Majority { .. }), "{needless}");
     assert_eq!((four.promised_to(), five.promised_to()), (None, None));
 }
 
-/// As when its operator waits no more, either.
+/// The same applies when the operator stops waiting for the promotion.
 #[tokio::test(start_paused = true)]
-async fn who_is_killed_before_he_decides_binds_nobody_once_he_is_back() {
+async fn promises_to_a_candidate_killed_before_deciding_are_released_when_it_restarts() {
     let mut group = without_majority().await;
     let five = group.nodes[&id(5)].clone();
-    group.nodes[&id(4)].stand(&ids(&[4, 5]), false).await.unwrap();
+    group.nodes[&id(4)].prepare_promotion(&ids(&[4, 5]), false).await.unwrap();
     group.kill(id(4)).await;
-    tokio::time::sleep(LONG).await;
+    tokio::time::sleep(LONG_TIMEOUT).await;
     assert_eq!(five.promised_to(), Some(id(4)), "it may have decided");
     let again = group.start(id(4)).await;
     let is_free = async {
@@ -234,77 +240,81 @@ async fn who_is_killed_before_he_decides_binds_nobody_once_he_is_back() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(LONG, is_free).await.expect("it hears that nobody needs its word");
+    tokio::time::timeout(LONG_TIMEOUT, is_free).await.expect("it hears that nobody needs its word");
     assert_eq!(again.promised_to(), None);
 
-    // Who still waits keeps the word of the others.
-    again.stand(&ids(&[4, 5]), false).await.unwrap();
-    tokio::time::sleep(LONG).await;
+    // A candidate that is still running keeps the promises of the other nodes.
+    again.prepare_promotion(&ids(&[4, 5]), false).await.unwrap();
+    tokio::time::sleep(LONG_TIMEOUT).await;
     assert_eq!((again.promised_to(), five.promised_to()), (Some(id(4)), Some(id(4))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_goes_on_alone_who_need_not_or_who_lacks_something() {
+async fn a_promotion_is_refused_with_a_live_leader_a_short_log_or_too_few_promises() {
     let mut group = Group::voting(5).await;
     let leader = group.leader().await.node;
-    let others = group.everyone_but(leader);
-    let (short, whole) = (others[0], others[1]);
-    let (two, four) = (BTreeSet::from([short, whole]), others.iter().copied().collect::<BTreeSet<_>>());
-    let healthy = group.nodes[&whole].stand(&two, true).await.unwrap_err();
+    let others = group.nodes_except(leader);
+    let (short, up_to_date) = (others[0], others[1]);
+    let (two, four) = (BTreeSet::from([short, up_to_date]), others.iter().copied().collect::<BTreeSet<_>>());
+    let healthy = group.nodes[&up_to_date].prepare_promotion(&two, true).await.unwrap_err();
     assert!(matches!(healthy, PromotionError::HasLeader(_)), "{healthy}");
 
     group.isolate(short);
-    create(&group.nodes[&whole], "more").await.unwrap();
+    create(&group.nodes[&up_to_date], "more").await.unwrap();
     for lost in [leader, others[2], others[3]] {
         group.kill(lost).await;
     }
     group.hub.heal();
-    tokio::time::sleep(SILENCE).await;
-    let (short, whole) = (&group.nodes[&short], &group.nodes[&whole]);
-    let behind = short.stand(&two, true).await.unwrap_err();
-    assert!(matches!(behind, PromotionError::Behind { node, .. } if node == whole.node), "{behind}");
-    assert_eq!((short.promised_to(), whole.promised_to()), (None, None), "nobody is bound by what came to nothing");
-    let few = whole.stand(&four, false).await.unwrap_err();
+    tokio::time::sleep(LEADER_EXPIRY).await;
+    let (short, up_to_date) = (&group.nodes[&short], &group.nodes[&up_to_date]);
+    let behind = short.prepare_promotion(&two, true).await.unwrap_err();
+    assert!(matches!(behind, PromotionError::Behind { node, .. } if node == up_to_date.node), "{behind}");
+    assert_eq!(
+        (short.promised_to(), up_to_date.promised_to()),
+        (None, None),
+        "nobody is bound by what came to nothing"
+    );
+    let few = up_to_date.prepare_promotion(&four, false).await.unwrap_err();
     assert!(matches!(few, PromotionError::TooFew { promised: 2, of: 4 }), "{few}");
-    assert!(whole.stand(&four, true).await.is_ok());
+    assert!(up_to_date.prepare_promotion(&four, true).await.is_ok());
 }
 
-/// It goes on talking to the one that is left, which hears a leader.
+/// The leader keeps sending heartbeats to the one surviving follower, so that follower still reports a leader.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_left_with_too_few_is_in_nobodys_way() {
+async fn a_leader_without_a_majority_does_not_block_a_promotion() {
     let mut group = Group::voting(5).await;
     let leader = group.leader().await.node;
-    let others = group.everyone_but(leader);
+    let others = group.nodes_except(leader);
     for lost in &others[1..] {
         group.kill(*lost).await;
     }
-    tokio::time::sleep(SILENCE).await;
+    tokio::time::sleep(LEADER_EXPIRY).await;
     let among = BTreeSet::from([leader, others[0]]);
     for node in [others[0], leader] {
-        let consent = group.nodes[&node].stand(&among, false).await.unwrap();
-        assert_eq!(consent.by, among);
-        assert_eq!(group.nodes[&node].withdraw().await.unwrap(), Some(node));
+        let consent = group.nodes[&node].prepare_promotion(&among, false).await.unwrap();
+        assert_eq!(consent.promised_by, among);
+        assert_eq!(group.nodes[&node].withdraw_promise().await.unwrap(), Some(node));
     }
 }
 
-/// Whatever step a crash cuts: the next start ends what was decided, once.
+/// Whichever disk operation a crash interrupts, the next start completes the decided promotion exactly once.
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_is_cut_at_any_step_is_no_way_back() {
-    // The second has no vote: it may go on all the same.
+async fn a_decided_promotion_completes_after_power_loss_at_any_disk_step() {
+    // Node 2 is not a voter, but it may still be promoted.
     let mut group = Group::voting(2).await;
     create(&group.nodes[&id(1)], "early").await.unwrap();
-    group.settled().await;
+    group.wait_until_applied().await;
     group.kill(id(1)).await;
-    tokio::time::sleep(SILENCE).await;
-    decide(&group.nodes[&id(2)], &[2]).await;
+    tokio::time::sleep(LEADER_EXPIRY).await;
+    decide_promotion(&group.nodes[&id(2)], &[2]).await;
     group.kill(id(2)).await;
     let decided = &group.machines[&id(2)];
     for step in 1.. {
         let machine = decided.crash(None);
         machine.disk.fail(Some(Fault::cut(step)));
         let started = machine.start().await.is_ok();
-        let is_whole = machine.disk.steps() < step;
-        assert!(started || !is_whole);
+        let is_complete = machine.disk.steps() < step;
+        assert!(started || !is_complete);
         for seed in [None, Some(step)] {
             let at = format!("cut at step {step}, seed {seed:?}");
             let again = match machine.crash(seed).start().await {
@@ -315,7 +325,7 @@ async fn a_disk_that_is_cut_at_any_step_is_no_way_back() {
             assert!(has_rule(&again, "early") && again.promised_to().is_none(), "{at}");
             create(&again, "after").await.unwrap();
         }
-        if is_whole {
+        if is_complete {
             assert!(step > 10, "{step}");
             break;
         }

@@ -12,13 +12,13 @@ use flotilla_registry::{
 use flotilla_state::{COMMAND_LIMIT, IdempotencyKey, Op, Outcome};
 
 use super::{
+    fixtures::{Machine, NODE, NOON, create, has_rule, rule},
     group::{Group, root},
-    world::{Machine, NODE, NOON, create, has_rule, rule},
 };
-use crate::{Health, ProposeError, StartError, types::Proposal};
+use crate::{ConsensusHealth, ProposeError, StartError, types::Proposal};
 
 #[tokio::test(start_paused = true)]
-async fn of_two_that_race_one_is_refused_and_both_have_an_answer() {
+async fn one_of_two_conflicting_proposals_is_refused() {
     let consensus = Machine::new(NODE).founded().await;
     let (one, two, other) =
         tokio::join!(create(&consensus, "hub"), create(&consensus, "hub"), create(&consensus, "quay"));
@@ -29,7 +29,7 @@ async fn of_two_that_race_one_is_refused_and_both_have_an_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clients_mark_is_answered_once() {
+async fn a_repeated_idempotency_key_returns_the_first_result() {
     let consensus = Machine::new(NODE).founded().await;
     let by = PrincipalArn::root("123456789012");
     let key = IdempotencyKey { invocation: "i".into(), operation: "CreatePullThroughCacheRule".into(), body: [1; 32] };
@@ -41,7 +41,7 @@ async fn a_clients_mark_is_answered_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_share_entries_and_each_has_its_own_answer() {
+async fn concurrent_proposals_share_log_entries_and_get_their_own_results() {
     let consensus = Machine::new(NODE).founded().await;
     let before = consensus.status().last_log.unwrap().0;
     let mut all = tokio::task::JoinSet::new();
@@ -52,7 +52,7 @@ async fn many_share_entries_and_each_has_its_own_answer() {
     let mut done = 0;
     while let Some(answer) = all.join_next().await {
         let (n, answer) = answer.unwrap();
-        // Each has its own or is told that there are too many rules.
+        // Each caller gets either its own rule back or a refusal because there are too many rules.
         match answer {
             Ok(Outcome::Rule(rule)) => assert_eq!(rule.prefix.as_str(), format!("r{n}")),
             Err(ProposeError::Refused(Refusal::Limit { .. })) => {}
@@ -66,7 +66,7 @@ async fn many_share_entries_and_each_has_its_own_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_operation_waits_for_no_other() {
+async fn a_single_operation_is_not_delayed_for_batching() {
     let consensus = Machine::new(NODE).founded().await;
     let before = tokio::time::Instant::now();
     create(&consensus, "hub").await.unwrap();
@@ -74,14 +74,14 @@ async fn a_lone_operation_waits_for_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_does_not_fit_is_refused_and_what_fits_passes() {
+async fn only_an_operation_above_the_size_limit_is_refused_as_too_large() {
     let consensus = Machine::new(NODE).founded().await;
     let digest: Digest = format!("sha256:{}", "0".repeat(64)).parse().unwrap();
     let part = |len| Op::PutManifestPart { digest, index: 0, bytes: Bytes::from(vec![0; len]) };
     let by = PrincipalArn::system();
     let too_large = consensus.propose(&by, None, part(65 * 1024)).await;
     assert!(matches!(too_large, Err(ProposeError::TooLarge { limit: COMMAND_LIMIT, .. })), "{too_large:?}");
-    // Two that fit alone but not together.
+    // Each of these two operations fits into a log entry, but both together do not.
     let (one, two) =
         tokio::join!(consensus.propose(&by, None, part(48 * 1024)), consensus.propose(&by, None, part(48 * 1024 - 1)));
     assert!(!matches!(one, Err(ProposeError::TooLarge { .. })), "{one:?}");
@@ -89,7 +89,7 @@ async fn what_does_not_fit_is_refused_and_what_fits_passes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_that_are_longer_than_a_head_reach_who_asked() {
+async fn results_larger_than_a_message_header_reach_the_forwarding_node() {
     let group = Group::voting(3).await;
     let follower = group.follower().await;
     let prefixes: Vec<Prefix> = (0..20).map(|n| format!("t{n}").parse().unwrap()).collect();
@@ -119,11 +119,11 @@ async fn answers_that_are_longer_than_a_head_reach_who_asked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_at_once_are_told_to_come_back() {
+async fn proposals_beyond_the_pending_limit_are_refused_as_unavailable() {
     let mut machine = Machine::new(NODE);
     machine.config.max_pending = 1;
     let consensus = machine.founded().await;
-    // None of them is taken up before all have asked: they are polled in turn.
+    // `join!` polls the futures in turn, so all three are submitted before the first is processed.
     let (a, b, c) = tokio::join!(create(&consensus, "a"), create(&consensus, "b"), create(&consensus, "c"));
     assert!(a.is_ok());
     assert!([b, c].iter().any(|answer| matches!(answer, Err(ProposeError::Unavailable(_)))));
@@ -144,7 +144,7 @@ async fn state_time_follows_the_clock_but_never_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn state_time_ticks_and_is_moved_at_start() {
+async fn state_time_advances_periodically_and_at_startup() {
     let machine = Machine::new(NODE);
     let consensus = machine.founded().await;
     machine.advance(60_000);
@@ -158,13 +158,13 @@ async fn state_time_ticks_and_is_moved_at_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_committed_command_that_is_not_understood_stops_the_node_and_says_so() {
+async fn a_committed_command_of_an_unknown_version_stops_the_node_with_a_reason() {
     let machine = Machine::new(NODE);
     let consensus = machine.founded().await;
     create(&consensus, "hub").await.unwrap();
     let newer = consensus.raft.client_write(Proposal(Bytes::from_static(&[99, 1, 2, 3]))).await;
     assert!(newer.is_err());
-    let Health::Stopped(reason) = consensus.status().health else { panic!("still healthy") };
+    let ConsensusHealth::Stopped(reason) = consensus.status().health else { panic!("still healthy") };
     assert!(reason.contains("version 99") && reason.contains("upgrade"), "{reason}");
     assert_eq!(create(&consensus, "late").await, Err(ProposeError::Stopped));
     assert!(has_rule(&consensus, "hub"), "what was applied can still be read");

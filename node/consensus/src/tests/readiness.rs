@@ -1,13 +1,13 @@
 use super::{
+    fixtures::{create, has_rule},
     group::Group,
-    world::{create, has_rule},
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_node_is_ready_only_with_what_was_agreed_while_it_was_away() {
+async fn a_restarted_node_is_ready_only_after_catching_up() {
     let mut group = Group::voting(3).await;
     let leader = group.leader().await;
-    let away = group.everyone_but(leader.node)[0];
+    let away = group.nodes_except(leader.node)[0];
     group.kill(away).await;
     create(&leader, "meanwhile").await.unwrap();
     let again = group.start(away).await;
@@ -17,10 +17,10 @@ async fn a_node_is_ready_only_with_what_was_agreed_while_it_was_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_power_loss_of_all_a_node_alone_is_isolated_and_obeys_what_it_obeyed_before() {
+async fn a_node_restarted_alone_after_power_loss_is_isolated_and_keeps_its_rules() {
     let mut group = Group::voting(3).await;
     create(&*group.leader().await, "last").await.unwrap();
-    group.settled().await;
+    group.wait_until_applied().await;
     let nodes: Vec<_> = group.nodes.keys().copied().collect();
     for node in &nodes {
         group.kill(*node).await;

@@ -1,39 +1,39 @@
-//! A group with a region for disaster recovery.
+//! Test fixture: a group with a main region and a disaster recovery region.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_base::Timestamp;
 use flotilla_registry::{
-    Member, NodeRecord, NodeState, Sealed,
+    Encrypted, Member, NodeRecord, NodeState,
     document::{DocumentId, Recovery},
 };
 use flotilla_state::{Authority, Join, JoinToken, Op, View};
 
 use super::{
-    group::{Group, LONG, id, root},
-    world::{NOON, founding},
+    fixtures::{NOON, founding},
+    group::{Group, LONG_TIMEOUT, id, root},
 };
 
 pub const LEASE: Duration = Duration::from_secs(30);
-pub const NEAR: [u64; 3] = [1, 2, 3];
-pub const FAR: [u64; 3] = [4, 5, 6];
+pub const MAIN_NODES: [u64; 3] = [1, 2, 3];
+pub const RECOVERY_NODES: [u64; 3] = [4, 5, 6];
 pub const LEASED: Recovery = Recovery { lease: Some(LEASE), is_ending: false, sync: false };
 
-/// 1 to 3 vote, 4 to 6 are in a region for disaster recovery.
+/// Starts six nodes. Nodes 1 to 3 are the voters; nodes 4 to 6 are in the disaster recovery region.
 pub async fn two_regions(recovery: Recovery) -> Group {
-    two_regions_that_wait(recovery, LONG).await
+    two_regions_with_timeout(recovery, LONG_TIMEOUT).await
 }
 
-/// As [`two_regions`]; a node that is silent for `lost_after` counts as lost.
-pub async fn two_regions_that_wait(recovery: Recovery, lost_after: Duration) -> Group {
-    let group = Group::with(6, |machine| machine.config.lost_after_seconds = lost_after.as_secs()).await;
+/// Like [`two_regions`], but a node is declared lost after it has been silent for `lost_after`.
+pub async fn two_regions_with_timeout(recovery: Recovery, lost_after: Duration) -> Group {
+    let group = Group::with_config(6, |machine| machine.config.lost_after_seconds = lost_after.as_secs()).await;
     let leader = group.leader().await;
     let never = Timestamp(u64::MAX);
     let authority = Authority {
         id: 1,
         certificate: Bytes::from_static(b"DER"),
-        key: Sealed { key_id: 1, bytes: vec![1] },
+        key: Encrypted { key_id: 1, bytes: vec![1] },
         not_after: never,
         retired: false,
     };
@@ -52,15 +52,17 @@ pub async fn two_regions_that_wait(recovery: Recovery, lost_after: Duration) -> 
         leader.propose(&root(), None, op).await.unwrap();
     }
     let are_active = |view: &View| view.cluster.active(None).count() == 6;
-    tokio::time::timeout(LONG, leader.view().wait_until(are_active)).await.unwrap().unwrap();
-    group.until("three vote", |status| status.members.iter().filter(|member| member.is_voter).count() == 3).await;
+    tokio::time::timeout(LONG_TIMEOUT, leader.view().wait_until(are_active)).await.unwrap().unwrap();
+    group
+        .wait_for_status("three vote", |status| status.members.iter().filter(|member| member.is_voter).count() == 3)
+        .await;
     configure(&group, recovery).await;
-    group.settled().await;
+    group.wait_until_applied().await;
     group
 }
 
 fn join(n: u64) -> Join {
-    let dr = FAR.contains(&n);
+    let dr = RECOVERY_NODES.contains(&n);
     let region = if dr { "far" } else { "eu-central-1" };
     let record = NodeRecord {
         name: format!("n{n}"),
@@ -94,8 +96,8 @@ pub async fn configure(group: &Group, recovery: Recovery) {
     leader.propose(&root(), None, op).await.unwrap();
 }
 
-pub fn cut(group: &Group, far: &[u64]) {
-    for (near, far) in NEAR.into_iter().flat_map(|near| far.iter().map(move |far| (near, *far))) {
+pub fn cut_from_main_region(group: &Group, far: &[u64]) {
+    for (near, far) in MAIN_NODES.into_iter().flat_map(|near| far.iter().map(move |far| (near, *far))) {
         group.hub.cut(id(near), id(far));
     }
 }

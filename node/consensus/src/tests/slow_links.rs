@@ -1,15 +1,15 @@
-//! Entries that take many heartbeats to arrive (17).
+//! Tests log entries that take many heartbeat intervals to arrive (invariant 17).
 
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_state::Op;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
+    fixtures::{create, has_rule, state_hash},
     group::{Group, root},
-    world::{create, has_rule, state_hash},
 };
 
-/// Heartbeats pass in time, and [`RULES`] take seconds.
+/// A rate at which heartbeats arrive in time, but replicating [`RULES`] rules takes seconds.
 const BYTES_PER_SECOND: u64 = 1_000;
 const RULES: usize = 24;
 
@@ -21,26 +21,26 @@ async fn a_member_catches_up_over_a_slow_link() {
     for n in 0..RULES {
         create(&leader, &format!("r{n}")).await.unwrap();
     }
-    group.slow_entries(BYTES_PER_SECOND);
+    group.limit_entry_rate(BYTES_PER_SECOND);
     group.hub.heal();
-    group.settled().await;
+    group.wait_until_applied().await;
     assert_eq!(state_hash(&behind), state_hash(&leader));
 }
 
 #[tokio::test(start_paused = true)]
 async fn members_without_a_log_join_over_a_slow_link() {
-    let group = Group::of(3).await;
-    group.slow_entries(BYTES_PER_SECOND);
-    group.enlist().await;
-    group.settled().await;
+    let group = Group::new(3).await;
+    group.limit_entry_rate(BYTES_PER_SECOND);
+    group.join_all().await;
+    group.wait_until_applied().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_entry_deposes_nobody_and_counts_only_when_it_has_arrived() {
+async fn a_slow_entry_causes_no_election_and_commits_only_once_replicated() {
     let mut group = Group::voting(3).await;
     let leader = group.leader().await;
     let (term, begun) = (leader.status().term, Instant::now());
-    group.slow_entries(BYTES_PER_SECOND);
+    group.limit_entry_rate(BYTES_PER_SECOND);
     let mut creations = JoinSet::new();
     for n in 0..RULES {
         let leader = leader.clone();
@@ -51,18 +51,19 @@ async fn a_slow_entry_deposes_nobody_and_counts_only_when_it_has_arrived() {
     assert!(group.nodes.values().all(|node| node.status().term == term), "nobody stood for election");
 
     group.kill(leader.node).await;
-    group.settled().await;
+    group.wait_until_applied().await;
     for node in group.nodes.values() {
         assert!((0..RULES).all(|n| has_rule(node, &format!("r{n}"))), "what was acknowledged was on a majority (3)");
     }
 }
 
-/// It needs 2.1 s to the leader and as long to come back, as a part of a manifest does over a long link that loses packets.
+/// The operation needs 2.1 s to reach the leader and as long to be replicated back. A manifest part takes that long on
+/// a distant, lossy link.
 #[tokio::test(start_paused = true)]
-async fn an_operation_that_is_slow_on_its_way_to_the_leader_is_not_sent_anew() {
+async fn an_operation_forwarded_over_a_slow_link_is_sent_once() {
     let group = Group::voting(3).await;
     let follower = group.follower().await;
-    group.slow_entries(20 * BYTES_PER_SECOND);
+    group.limit_entry_rate(20 * BYTES_PER_SECOND);
     let digest = Digest::from_hash(Algorithm::Sha256, &[1; 32]).unwrap();
     let op = Op::PutManifestPart { digest, index: 0, bytes: vec![0; 42_000].into() };
     let (forwarded, begun) = (group.forwarded(), Instant::now());

@@ -2,14 +2,14 @@ use flotilla_base::{ByteLen, LogIndex, NodeId, store::StoreError};
 use flotilla_state::CLUSTER_VERSION;
 use openraft::storage::RaftStateMachine;
 
-use super::world::{Machine, NODE, create, has_rule, state_hash};
-use crate::{Consensus, Parts, StartError, state_machine::StateMachine, types::Vote};
+use super::fixtures::{Machine, NODE, create, has_rule, state_hash};
+use crate::{Consensus, ConsensusParts, StartError, state_machine::StateMachine, types::Vote};
 
 async fn compacted(machine: &Machine) -> std::sync::Arc<Consensus> {
     let consensus = machine.founded().await;
     let wait = consensus.raft.wait(None);
     let mut n = 0;
-    // Until the log has been cut at least once.
+    // Create rules until the log has been purged at least once.
     while consensus.raft.metrics().borrow().purged.is_none() {
         create(&consensus, &format!("r{n}")).await.unwrap();
         n += 1;
@@ -20,20 +20,20 @@ async fn compacted(machine: &Machine) -> std::sync::Arc<Consensus> {
     consensus
 }
 
-fn small() -> Machine {
+fn machine_with_small_log() -> Machine {
     let mut machine = Machine::new(NODE);
     machine.config.compact_after = ByteLen::kib(2);
     machine
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_compacted_log_and_its_snapshot_are_the_whole_state() {
-    let machine = small();
+async fn the_state_is_restored_from_the_snapshot_and_the_compacted_log() {
+    let machine = machine_with_small_log();
     let consensus = compacted(&machine).await;
     create(&consensus, "last").await.unwrap();
     let rules: Vec<_> = consensus.view().load().rules.iter().cloned().collect();
     assert!(consensus.log.purged().unwrap().index > 0);
-    // The state was never made durable: what is left is the snapshot and the log after it.
+    // The state store was never synced, so only the snapshot and the log after it survive the crash.
     let after = machine.crash(None);
     drop(consensus);
     let again = after.start().await.unwrap();
@@ -42,8 +42,8 @@ async fn a_compacted_log_and_its_snapshot_are_the_whole_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_state_is_rebuilt_and_a_lost_one_is_named() {
-    let machine = small();
+async fn a_damaged_state_is_rebuilt_unless_the_snapshot_is_damaged_too() {
+    let machine = machine_with_small_log();
     let consensus = compacted(&machine).await;
     create(&consensus, "last").await.unwrap();
     consensus.stop().await;
@@ -61,7 +61,7 @@ async fn a_damaged_state_is_rebuilt_and_a_lost_one_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_log_is_not_taken_for_an_empty_one() {
+async fn a_lost_log_is_not_treated_as_an_empty_log() {
     let machine = Machine::new(NODE);
     let consensus = machine.founded().await;
     consensus.stop().await;
@@ -72,7 +72,7 @@ async fn a_lost_log_is_not_taken_for_an_empty_one() {
 
 #[tokio::test(start_paused = true)]
 async fn an_installed_snapshot_gives_the_same_state() {
-    let leader = small();
+    let leader = machine_with_small_log();
     let consensus = compacted(&leader).await;
     let built = built(&consensus).await;
     let end = built.meta.last_log_id.unwrap();
@@ -89,7 +89,7 @@ async fn an_installed_snapshot_gives_the_same_state() {
     view.wait_until(|view| view.applied == LogIndex(end.index)).await.unwrap();
     assert_eq!(state_hash(&learner), hash);
     assert!(has_rule(&learner, "r0"));
-    // It knows its leader and has no way to it.
+    // The learner knows its leader but has no network to reach it.
     assert_eq!(learner.status().leader, Some(NODE));
     assert!(matches!(create(&learner, "forwarded").await, Err(crate::ProposeError::Unavailable(_))));
     assert!(learner.read_barrier().await.is_err());
@@ -109,7 +109,7 @@ async fn built(consensus: &Consensus) -> crate::types::Snapshot {
     openraft::RaftSnapshotBuilder::build_snapshot(&mut machine.get_snapshot_builder().await).await.unwrap()
 }
 
-/// As a transfer would bring it, with one byte changed if asked for.
+/// Copies `sent` into a receive file of `member`, as a transfer would. With `damaged`, flips one bit.
 async fn received(member: &Consensus, sent: &crate::types::Snapshot, damaged: bool) -> crate::types::Snapshot {
     let mut bytes = vec![0; usize::try_from(sent.snapshot.0.len().unwrap()).unwrap()];
     assert_eq!(sent.snapshot.0.read_at(0, &mut bytes).unwrap(), bytes.len());
@@ -122,8 +122,8 @@ async fn received(member: &Consensus, sent: &crate::types::Snapshot, damaged: bo
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfers_do_not_touch_each_other() {
-    let consensus = compacted(&small()).await;
+async fn concurrent_snapshot_transfers_use_separate_files() {
+    let consensus = compacted(&machine_with_small_log()).await;
     let sent = built(&consensus).await;
     let other = Machine::new(NodeId(8));
     let learner = other.start().await.unwrap();
@@ -138,8 +138,8 @@ async fn transfers_do_not_touch_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_transfer_costs_a_start_and_nothing_else() {
-    let consensus = compacted(&small()).await;
+async fn a_damaged_snapshot_stops_the_node_but_leaves_its_state_intact() {
+    let consensus = compacted(&machine_with_small_log()).await;
     let first = built(&consensus).await;
     create(&consensus, "more").await.unwrap();
     let second = built(&consensus).await;
@@ -150,28 +150,28 @@ async fn a_damaged_transfer_costs_a_start_and_nothing_else() {
     let hash = state_hash(&learner);
     let damaged = received(&learner, &second, true).await;
     learner.raft.install_full_snapshot(vote, damaged).await.unwrap_err();
-    let crate::Health::Stopped(reason) = learner.status().health else { panic!("still healthy") };
+    let crate::ConsensusHealth::Stopped(reason) = learner.status().health else { panic!("still healthy") };
     assert!(reason.contains("snapshot"), "{reason}");
     learner.stop().await;
 
     let again = other.start().await.unwrap();
     assert_eq!(state_hash(&again), hash);
-    let whole = received(&again, &second, false).await;
-    again.raft.install_full_snapshot(vote, whole).await.unwrap();
+    let intact = received(&again, &second, false).await;
+    again.raft.install_full_snapshot(vote, intact).await.unwrap();
     assert!(has_rule(&again, "more"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_of_a_higher_level_stops_a_program_of_before() {
-    let consensus = compacted(&small()).await;
+async fn a_snapshot_of_a_higher_level_stops_an_older_release() {
+    let consensus = compacted(&machine_with_small_log()).await;
     let sent = built(&consensus).await;
     let machine = Machine::new(NodeId(8));
-    let alone = Parts::alone(machine.node, machine.host(), Machine::dir(), machine.config.clone());
-    let old = machine.start_with(Parts { speaks: CLUSTER_VERSION - 1, ..alone }).await.unwrap();
+    let alone = ConsensusParts::alone(machine.node, machine.host(), Machine::dir(), machine.config.clone());
+    let old = machine.start_with(ConsensusParts { max_level: CLUSTER_VERSION - 1, ..alone }).await.unwrap();
     let vote = Vote::new_committed(consensus.status().term, NODE);
     let snapshot = received(&old, &sent, false).await;
     old.raft.install_full_snapshot(vote, snapshot).await.unwrap_err();
-    let crate::Health::Stopped(reason) = old.status().health else { panic!("still healthy") };
+    let crate::ConsensusHealth::Stopped(reason) = old.status().health else { panic!("still healthy") };
     assert!(reason.contains("start a newer one"), "{reason}");
     assert!(!old.view().load().is_founded(), "it shows nothing of it");
     old.stop().await;
@@ -184,7 +184,7 @@ async fn a_snapshot_of_a_higher_level_stops_a_program_of_before() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_builder_does_not_replace_a_newer_snapshot() {
-    let consensus = compacted(&small()).await;
+    let consensus = compacted(&machine_with_small_log()).await;
     let first = built(&consensus).await;
     create(&consensus, "more").await.unwrap();
     let second = built(&consensus).await;
@@ -204,32 +204,36 @@ async fn a_slow_builder_does_not_replace_a_newer_snapshot() {
     assert_eq!(learner.state.snapshots.current().unwrap().unwrap().0.last_log_id, end);
 
     learner.stop().await;
-    let without_state = Machine { stores: super::world::Stores::default(), ..other };
+    let without_state = Machine { stores: super::fixtures::Stores::default(), ..other };
     let again = without_state.start().await.unwrap();
     assert!(has_rule(&again, "more"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_cannot_be_finished_is_begun_again() {
-    let machine = small();
+async fn a_snapshot_whose_frozen_view_expires_is_retried() {
+    let machine = machine_with_small_log();
     let consensus = machine.founded().await;
-    machine.stores.melt(3);
+    machine.stores.expire_next_views(3);
     for n in 0..20 {
         create(&consensus, &format!("r{n}")).await.unwrap();
     }
     let wait = consensus.raft.wait(Some(std::time::Duration::from_secs(120)));
     wait.metrics(|now| now.snapshot.is_some(), "a snapshot in the end").await.unwrap();
-    assert_eq!(machine.stores.melting(), 0);
-    assert_eq!(consensus.status().health, crate::Health::Healthy);
+    assert_eq!(machine.stores.pending_expiries(), 0);
+    assert_eq!(consensus.status().health, crate::ConsensusHealth::Healthy);
 }
 
-/// The machine of a founded node that has stopped, after `change` of the row whose value `chosen` picks.
-async fn changed(chosen: impl Fn(&Consensus) -> bytes::Bytes, change: impl Fn(&mut Vec<u8>)) -> Machine {
+/// Founds and stops a node, then applies `change` to the one stored row whose value ends with the bytes that `chosen`
+/// returns.
+async fn machine_with_changed_row(
+    chosen: impl Fn(&Consensus) -> bytes::Bytes,
+    change: impl Fn(&mut Vec<u8>),
+) -> Machine {
     use flotilla_base::store::{Batch, Table};
     let machine = Machine::new(NODE);
     let consensus = machine.founded().await;
     consensus.stop().await;
-    let store = crate::home::Home::open(&machine.stores, 0).unwrap();
+    let store = crate::state_machine::store_factory::StoreFactory::open(&machine.stores, 0).unwrap();
     let chosen = chosen(&consensus);
     let mut found = 0;
     for table in 0..=u8::MAX {
@@ -247,37 +251,37 @@ async fn changed(chosen: impl Fn(&Consensus) -> bytes::Bytes, change: impl Fn(&m
     machine
 }
 
-fn mark(consensus: &Consensus) -> bytes::Bytes {
+fn encoded_applied_record(consensus: &Consensus) -> bytes::Bytes {
     consensus.state.applied().record.encode().unwrap()
 }
 
-fn meta(consensus: &Consensus) -> bytes::Bytes {
+fn encoded_meta(consensus: &Consensus) -> bytes::Bytes {
     flotilla_base::codec::encode(1, &consensus.view().load().meta).unwrap().into()
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreadable_mark_of_what_is_applied_is_a_damaged_state() {
-    let machine = changed(mark, |row| row.truncate(3)).await;
-    // The log still has everything: it is rebuilt.
+async fn an_unreadable_applied_record_causes_a_rebuild() {
+    let machine = machine_with_changed_row(encoded_applied_record, |row| row.truncate(3)).await;
+    // The log is still complete, so the state is rebuilt from it.
     let again = machine.start().await.unwrap();
     assert!(again.view().load().is_founded());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_newer_program_wrote_is_not_taken_for_damage() {
+async fn a_state_written_by_a_newer_release_is_not_treated_as_damaged() {
     let unknown = |error: &StartError| matches!(error, StartError::State(StoreError::UnknownVersion { .. }));
     let is_downgrade = |error: &StartError| matches!(error, StartError::Downgrade { .. });
-    // A row, and the mark within its row.
-    let row = changed(meta, |row| row[0] = 9).await;
-    let own = changed(mark, |row| row[1] = 9).await;
-    // The cluster's version speaks before a row that cannot be read.
-    let level = changed(meta, |row| {
+    // Set an unknown format version on the metadata row, and on the applied record inside its row.
+    let row = machine_with_changed_row(encoded_meta, |row| row[0] = 9).await;
+    let own = machine_with_changed_row(encoded_applied_record, |row| row[1] = 9).await;
+    // A cluster level that is too high must be reported even if another row is unreadable.
+    let level = machine_with_changed_row(encoded_meta, |row| {
         let mut newer: flotilla_state::Meta = flotilla_base::codec::decode(ByteLen::kib(1), row).unwrap().1;
         newer.cluster_version += 1;
         *row = flotilla_base::codec::encode(1, &newer).unwrap();
     })
     .await;
-    let store = crate::home::Home::open(&level.stores, 0).unwrap();
+    let store = crate::state_machine::store_factory::StoreFactory::open(&level.stores, 0).unwrap();
     let mut batch = flotilla_base::store::Batch::default();
     batch.put(flotilla_state::TABLES[2], *b"settings", "unreadable");
     store.write(batch).unwrap();
@@ -285,7 +289,7 @@ async fn what_a_newer_program_wrote_is_not_taken_for_damage() {
         [(row, &unknown as &dyn Fn(&StartError) -> bool), (own, &unknown), (level, &is_downgrade)]
     {
         let rows = |machine: &Machine| {
-            let store = crate::home::Home::open(&machine.stores, 0).unwrap();
+            let store = crate::state_machine::store_factory::StoreFactory::open(&machine.stores, 0).unwrap();
             flotilla_state::TABLES.map(|table| store.page(table, &[], 1000).unwrap())
         };
         let before = rows(&machine);
@@ -297,11 +301,11 @@ async fn what_a_newer_program_wrote_is_not_taken_for_damage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_melts_again_and_again_is_written_while_nothing_is_applied() {
-    let machine = small();
+async fn a_snapshot_whose_view_keeps_expiring_is_written_with_applying_paused() {
+    let machine = machine_with_small_log();
     let consensus = machine.founded().await;
     let state = std::sync::Arc::downgrade(&consensus.state);
-    machine.stores.melt_while(move || state.upgrade().is_some_and(|state| state.applied.try_lock().is_ok()));
+    machine.stores.expire_views_while(move || state.upgrade().is_some_and(|state| state.applied.try_lock().is_ok()));
     for n in 0..20 {
         create(&consensus, &format!("r{n}")).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! openraft's own judgement of a log and a state machine.
+//! Runs openraft's storage test suite against the log store and the state machine.
 
 use std::{path::Path, sync::Arc};
 
@@ -11,26 +11,28 @@ use prometheus_client::registry::Registry;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::world::Machine;
+use super::fixtures::Machine;
 use crate::{
     ConsensusConfig,
-    builder::Control,
     halt::Halt,
-    home::{Home, SledHome},
     log_store::LogStore,
     metrics::Metrics,
     recover::recover,
-    state_machine::StateMachine,
+    snapshot::builder::SnapshotBuilderContext,
+    state_machine::{
+        StateMachine,
+        store_factory::{SledStoreFactory, StoreFactory},
+    },
     types::{LogId, StorageError, TypeConfig},
 };
 
-fn control() -> Control {
-    Control { stopping: watch::channel(false).1, metrics: Metrics::register(&mut Registry::default()) }
+fn control() -> SnapshotBuilderContext {
+    SnapshotBuilderContext { stopping: watch::channel(false).1, metrics: Metrics::register(&mut Registry::default()) }
 }
 
-/// The suite cuts logs that no snapshot stands in for.
-fn log_alone(host: &Host, dir: &Path, whole: LogStore) -> LogStore {
-    drop(whole);
+/// Reopens the log as if a snapshot covered every entry, because the suite purges entries without taking a snapshot.
+fn reopen_purgeable(host: &Host, dir: &Path, original: LogStore) -> LogStore {
+    drop(original);
     let everything = LogId { index: u64::MAX, ..LogId::default() };
     let everything = LogId { leader_id: openraft::LeaderId::new(u64::MAX, NodeId(u64::MAX)), ..everything };
     let end = watch::channel(Some(everything)).1;
@@ -43,10 +45,10 @@ struct InMemory;
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
         let machine = Machine::new(NodeId(0));
-        let home: Arc<dyn Home> = Arc::new(machine.stores.clone());
+        let home: Arc<dyn StoreFactory> = Arc::new(machine.stores.clone());
         let found =
             recover(&machine.host(), &Machine::dir(), &machine.config, home, control(), CLUSTER_VERSION).unwrap();
-        let log = log_alone(&machine.host(), &Machine::dir(), found.log);
+        let log = reopen_purgeable(&machine.host(), &Machine::dir(), found.log);
         Ok(((), log, found.state))
     }
 }
@@ -56,10 +58,10 @@ struct OnDisk;
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
-        let home: Arc<dyn Home> = Arc::new(SledHome::open(&dir.path().join("state")).unwrap());
+        let home: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&dir.path().join("state")).unwrap());
         let (host, config) = (Host::system(), ConsensusConfig::default());
         let found = recover(&host, dir.path(), &config, home, control(), CLUSTER_VERSION).unwrap();
-        let log = log_alone(&host, dir.path(), found.log);
+        let log = reopen_purgeable(&host, dir.path(), found.log);
         Ok((dir, log, found.state))
     }
 }

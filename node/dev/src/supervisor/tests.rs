@@ -12,8 +12,11 @@ struct Line {
     dev: DevArguments,
 }
 
-/// Writes its process id, says that it serves, and lives until it is told to end or whoever started it is gone. Told when it
-/// is about to `read`, a shell would hear of it after the next line only: it sleeps a little, again and again.
+/// A shell script that stands in for a node. It writes its process id, reports that it is ready, and runs until it gets
+/// SIGTERM or its parent exits.
+///
+/// It polls with short sleeps, because a signal that arrives just before a `read` would only be handled after the next
+/// line.
 const NODE: &str = r#"#!/bin/sh
 data=$(dirname "$3")
 trap 'echo stopped >> "$data/../order"; basename "$data" >> "$data/../order"; exit 0' TERM
@@ -38,10 +41,10 @@ fn folder() -> (tempfile::TempDir, DevArguments, PathBuf) {
     (dir, arguments, program)
 }
 
-async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+async fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let found = timeout(Duration::from_secs(60), async {
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = poll() {
                 break found;
             }
             sleep(Duration::from_millis(5)).await;
@@ -55,18 +58,18 @@ fn pid(data: &Path, name: &str) -> Option<i32> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_dies_ends_no_other_and_comes_back_and_all_stop_in_order() {
+async fn a_killed_node_can_be_restarted_and_all_nodes_stop_in_reverse_order() {
     let (_dir, arguments, program) = folder();
     let (host, data) = (Host::system(), arguments.data.clone());
     let (stops, stopped) = mpsc::channel(2);
-    let story = async {
+    let scenario = async {
         eventually("the endpoints", || fs::read_to_string(data.join("endpoint")).ok()).await;
         let first = eventually("n2's start", || pid(&data, "n2")).await;
         let killed = rustix::process::Pid::from_raw(first).unwrap();
-        // Not before all have served: an earlier end is a failed start.
+        // Wait until all nodes have been ready before killing one: an earlier exit counts as a failed start.
         let answer = loop {
             let asking = data.clone();
-            match host.clone().blocking.run(move || control::ask(&asking, "restart n9")).await {
+            match host.clone().blocking.run(move || control::send_request(&asking, "restart n9")).await {
                 Some(Err(why)) if why.contains("no node") => break why,
                 _ => sleep(Duration::from_millis(5)).await,
             }
@@ -77,26 +80,26 @@ async fn one_that_dies_ends_no_other_and_comes_back_and_all_stop_in_order() {
         fs::remove_file(data.join("n2/pid")).unwrap();
         rustix::process::kill_process(killed, rustix::process::Signal::KILL).unwrap();
         let asking = data.clone();
-        let answer = host.clone().blocking.run(move || control::ask(&asking, "restart n2")).await;
+        let answer = host.clone().blocking.run(move || control::send_request(&asking, "restart n2")).await;
         assert_eq!(answer.unwrap(), Ok("http://n2".to_owned()));
         assert_ne!(eventually("n2's return", || pid(&data, "n2")).await, first);
         stops.send("test").await.unwrap();
     };
-    let (outcome, ()) = tokio::join!(supervise(&host, &arguments, 3, program, stopped), story);
+    let (outcome, ()) = tokio::join!(supervise(&host, &arguments, 3, program, stopped), scenario);
     outcome.unwrap();
     let order = fs::read_to_string(data.join("order")).unwrap();
     let names: Vec<&str> = order.lines().filter(|line| *line != "stopped").collect();
-    // n2's own restart may have stopped it before; the last three are the end.
+    // n2 may also have been stopped by its restart, so only the last three entries belong to the shutdown.
     assert_eq!(names[names.len() - 3..], ["n3", "n2", "n1"]);
     assert!(!data.join("endpoint").exists() && !data.join("control").exists());
 }
 
-/// A restart is refused until all have served.
+/// Waits until all nodes have been ready. Until then the supervisor refuses restarts, so this retries one.
 async fn sleep_until_complete(host: &Host, data: &Path) {
     let done = timeout(Duration::from_secs(60), async {
         loop {
             let asking = data.to_owned();
-            match host.clone().blocking.run(move || control::ask(&asking, "restart n3")).await {
+            match host.clone().blocking.run(move || control::send_request(&asking, "restart n3")).await {
                 Some(Ok(_)) => break,
                 _ => sleep(Duration::from_millis(5)).await,
             }
@@ -106,7 +109,7 @@ async fn sleep_until_complete(host: &Host, data: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_ends_before_all_serve_is_a_failed_start() {
+async fn a_node_that_exits_before_all_are_ready_fails_the_start() {
     let (_dir, arguments, program) = folder();
     fs::write(&program, "#!/bin/sh\ncase $3 in */n2/*) exit 3;; esac\nread -r line\n").unwrap();
     let (_stops, stopped) = mpsc::channel(2);
@@ -115,35 +118,36 @@ async fn a_node_that_ends_before_all_serve_is_a_failed_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_others_go_on_without_a_node_that_was_removed() {
+async fn the_other_nodes_keep_running_without_a_removed_node() {
     let (_dir, arguments, program) = folder();
     fs::write(&program, NODE.replacen('\n', "\ncase $3 in */n2/*) exit 64;; esac\n", 1)).unwrap();
     let (host, data) = (Host::system(), arguments.data.clone());
     let (stops, stopped) = mpsc::channel(2);
-    let story = async {
+    let scenario = async {
         sleep_until_complete(&host, &data).await;
         stops.send("test").await.unwrap();
     };
-    let (outcome, ()) = tokio::join!(supervise(&host, &arguments, 3, program, stopped), story);
+    let (outcome, ()) = tokio::join!(supervise(&host, &arguments, 3, program, stopped), scenario);
     outcome.unwrap();
 }
 
-/// Its folder was deleted after it had been removed from the cluster: were it started as it was at first, there would be two.
+/// n1 was removed from the cluster and its folder deleted. Starting it as the founder again would create a second
+/// cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_first_node_without_a_folder_asks_the_others_to_let_it_in() {
+async fn a_first_node_without_a_folder_tries_to_join_the_others() {
     let (_dir, arguments, program) = folder();
     fs::remove_dir_all(arguments.data.join("n1")).unwrap();
     let (_stops, stopped) = mpsc::channel(2);
     let host = Host::system();
     let supervised = timeout(Duration::from_secs(60), supervise(&host, &arguments, 3, program, stopped));
-    // Nobody has keys here, without which there is no token.
+    // The fake nodes have no access keys, so creating the join token fails.
     let error = supervised.await.expect("it asks as soon as one of them serves").unwrap_err();
     assert!(error.to_string().contains("n1 cannot join"), "{error}");
     assert!(!arguments.data.join("n1/pid").exists(), "it was not started");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_that_cannot_be_started_is_told_and_not_waited_for() {
+async fn a_program_that_cannot_be_started_fails_immediately() {
     let (_dir, arguments, program) = folder();
     fs::remove_file(&program).unwrap();
     let (_stops, stopped) = mpsc::channel(2);

@@ -3,18 +3,18 @@
 use flotilla_base::ByteLen;
 use flotilla_registry::upstream;
 use flotilla_service::OidcIssuer;
-use flotilla_state::BLOB_GRACE_MIN;
+use flotilla_state::MIN_BLOB_GRACE;
 
 use super::{Config, ConfigError, PeerSection, StorageConfig};
 
 /// Maximum value of `collection.grace_seconds`, the time for which unreferenced blobs are kept.
-const MONTH_SECONDS: u64 = 30 * 24 * 3600;
+const MAX_GRACE_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Minimum value of `audit.max_bytes`. A smaller audit log would be useless.
-const LOG_LEAST: ByteLen = ByteLen::mib(1);
+const MIN_AUDIT_BYTES: ByteLen = ByteLen::mib(1);
 
 /// Minimum value of `replication.bandwidth`. At a lower rate, a layer of a few hundred MiB would take hours.
-const BANDWIDTH_LEAST: ByteLen = ByteLen::kib(64);
+const MIN_BANDWIDTH: ByteLen = ByteLen::kib(64);
 
 impl Config {
     /// Validates the settings for joining a cluster.
@@ -23,7 +23,7 @@ impl Config {
     /// Fails if a join address is malformed, or if `peer.listen` is missing.
     pub fn check_joining(&self) -> Result<(), String> {
         for address in &self.cluster.join {
-            peer_address(address)?;
+            check_peer_address(address)?;
         }
         if !self.cluster.join.is_empty() && self.peer.listen.is_empty() {
             return Err("joining requires peer.listen".to_owned());
@@ -47,12 +47,14 @@ impl Config {
     fn check_peer(&self) -> Result<(), String> {
         let PeerSection { listen, advertise, .. } = &self.peer;
         for address in advertise {
-            peer_address(address)?;
+            check_peer_address(address)?;
         }
         if let Some(address) = listen.iter().find(|address| address.ip().is_unspecified())
             && advertise.is_empty()
         {
-            return Err(format!("listen: other nodes cannot dial {address}: set advertise to an address that reaches this node"));
+            return Err(format!(
+                "listen: other nodes cannot dial {address}: set advertise to an address that reaches this node"
+            ));
         }
         self.peer.transport().validate()
     }
@@ -64,7 +66,10 @@ impl Config {
         }
         let StorageConfig { high_watermark, low_watermark, .. } = self.storage;
         if low_watermark == 0 || low_watermark > high_watermark || high_watermark > 100 {
-            return value("storage.low_watermark", "must be between 1 and storage.high_watermark, which must be at most 100");
+            return value(
+                "storage.low_watermark",
+                "must be between 1 and storage.high_watermark, which must be at most 100",
+            );
         }
         if self.repair.bytes_per_second.0 == 0 || self.repair.every_seconds == 0 {
             return value("repair", "bytes_per_second and every_seconds must be at least 1");
@@ -72,7 +77,7 @@ impl Config {
         if !(1..=64).contains(&self.repair.concurrent) {
             return value("repair.concurrent", "must be 1 to 64");
         }
-        if self.replication.bandwidth.is_some_and(|bandwidth| bandwidth < BANDWIDTH_LEAST) {
+        if self.replication.bandwidth.is_some_and(|bandwidth| bandwidth < MIN_BANDWIDTH) {
             return value("replication.bandwidth", "must be at least 65536; omit it for no limit");
         }
         if !(1..=64).contains(&self.replication.concurrent) {
@@ -84,7 +89,7 @@ impl Config {
                 "cannot be combined with node.keyring_passphrase_file: set only one of them",
             );
         }
-        let grace = BLOB_GRACE_MIN.as_secs()..=MONTH_SECONDS;
+        let grace = MIN_BLOB_GRACE.as_secs()..=MAX_GRACE_SECONDS;
         if !grace.contains(&self.collection.grace_seconds) {
             return value("collection.grace_seconds", "must be 10 to 2592000");
         }
@@ -94,7 +99,7 @@ impl Config {
         if self.collection.every_seconds == 0 {
             return value("collection.every_seconds", "must be at least 1");
         }
-        if self.audit.max_bytes < LOG_LEAST {
+        if self.audit.max_bytes < MIN_AUDIT_BYTES {
             return value("audit.max_bytes", "must be at least 1048576");
         }
         if self.events.file_bytes.0 == 0 || self.events.all_files_bytes < self.events.file_bytes {
@@ -139,7 +144,7 @@ impl Config {
         if self.storage.verify_interval_seconds == 0 {
             return value("storage.verify_interval_seconds", "must be at least 1");
         }
-        crate::telemetry::check(&self.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })
+        crate::process::telemetry::check(&self.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })
     }
 }
 
@@ -147,7 +152,7 @@ impl Config {
 ///
 /// # Errors
 /// Returns a message for the operator if it does not.
-fn peer_address(text: &str) -> Result<(), String> {
+fn check_peer_address(text: &str) -> Result<(), String> {
     let fits = text.rsplit_once(':').is_some_and(|(host, port)| {
         let host_fits = match host.strip_prefix('[').map(|rest| rest.strip_suffix(']')) {
             Some(inner) => inner.is_some_and(|inner| inner.parse::<std::net::Ipv6Addr>().is_ok()),

@@ -92,7 +92,7 @@ fn executable(program: &str) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    /// Each key with a path, and the rest of a file that sets it to `PATH`.
+    /// Each configuration key that takes a path, with the TOML that sets it to `PATH`.
     const KEYS: [(&str, &str); 7] = [
         ("node.keyring_passphrase_file", "keyring_passphrase_file = 'PATH'"),
         ("node.keyring_passphrase_command", "keyring_passphrase_command = ['PATH']"),

@@ -2,45 +2,45 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
-use flotilla_peer::{Directory, Gone, Known};
+use flotilla_peer::{Departure, Directory, DirectoryEntry};
 use flotilla_registry::NodeState;
 use flotilla_runtime::{BoxFuture, Published};
 use flotilla_state::View;
 
-use super::bootstrap::Told;
+use super::seed_peers::SeedPeer;
 
 /// Looks up members for the peer transport. It prefers the seed peers until this node's own record appears in the
 /// state, and uses the state from then on. An earlier state predates this node's joining, so it may lack members or
 /// have outdated addresses.
-pub(crate) struct Members {
+pub(crate) struct MemberDirectory {
     node: NodeId,
     view: Published<View>,
-    told: Vec<Told>,
+    seeds: Vec<SeedPeer>,
     consensus: Arc<OnceLock<Weak<Consensus>>>,
 }
 
-impl Members {
+impl MemberDirectory {
     /// Creates the directory. `consensus` is filled in later, once consensus has started.
     pub(crate) fn new(
         node: NodeId,
         view: Published<View>,
-        told: Vec<Told>,
+        seeds: Vec<SeedPeer>,
         consensus: Arc<OnceLock<Weak<Consensus>>>,
     ) -> Self {
-        Self { node, view, told, consensus }
+        Self { node, view, seeds, consensus }
     }
 
-    fn told(&self, node: NodeId) -> Option<Known> {
-        let told = self.told.iter().find(|told| told.node == node)?;
-        Some(Known { addresses: told.addresses.clone(), spki: told.spki, gone: None })
+    fn seeds(&self, node: NodeId) -> Option<DirectoryEntry> {
+        let seeds = self.seeds.iter().find(|seeds| seeds.node == node)?;
+        Some(DirectoryEntry { addresses: seeds.addresses.clone(), spki: seeds.spki, gone: None })
     }
 }
 
-impl Directory for Members {
-    fn lookup(&self, node: NodeId) -> Option<Known> {
+impl Directory for MemberDirectory {
+    fn lookup(&self, node: NodeId) -> Option<DirectoryEntry> {
         let view = self.view.load();
         if view.cluster.get(self.node).is_none()
-            && let Some(known) = self.told(node)
+            && let Some(known) = self.seeds(node)
         {
             return Some(known);
         }
@@ -49,11 +49,11 @@ impl Directory for Members {
         // contacted.
         let member = known.member.as_ref()?;
         let gone = match known.record.state {
-            NodeState::Lost => Some(Gone::Lost),
-            NodeState::Removed => Some(Gone::Removed),
+            NodeState::Lost => Some(Departure::Lost),
+            NodeState::Removed => Some(Departure::Removed),
             NodeState::Joining | NodeState::Active | NodeState::Draining => None,
         };
-        Some(Known { addresses: member.peer_addresses.clone(), spki: member.spki, gone })
+        Some(DirectoryEntry { addresses: member.peer_addresses.clone(), spki: member.spki, gone })
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {

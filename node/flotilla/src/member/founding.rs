@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_admin::Authorities;
 use flotilla_base::NodeId;
-use flotilla_consensus::{Consensus, Health, ProposeError};
+use flotilla_consensus::{Consensus, ConsensusHealth, ProposeError};
 use flotilla_peer::{IDENTITY_FOLDER, NodeIdentity, NodeKey};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Host;
@@ -17,8 +17,8 @@ use super::{Addresses, MemberError};
 
 /// How long to retry, the same as for a cluster's first command. No other node can take over these proposals, and the
 /// disk may be busy.
-const CERTIFIED: Duration = Duration::from_secs(60);
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const CERTIFY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Creates the certificate authority if there is none, and issues this node's certificate. The node's record pins its
 /// key. Retries for a minute on a slow disk, and can be called again after a crash.
@@ -33,26 +33,27 @@ pub(super) async fn certify(
     authorities: &Authorities,
     key: Arc<NodeKey>,
 ) -> Result<NodeIdentity, MemberError> {
-    let until = Instant::now() + CERTIFIED;
+    let deadline = Instant::now() + CERTIFY_TIMEOUT;
     loop {
-        let certified = certify_now(host, folder, addresses, consensus, authorities, key.clone()).await;
-        let may_pass = certified.as_ref().is_err_and(is_late) && consensus.status().health == Health::Healthy;
-        if !may_pass || Instant::now() >= until {
+        let certified = try_certify(host, folder, addresses, consensus, authorities, key.clone()).await;
+        let is_transient =
+            certified.as_ref().is_err_and(is_unavailable) && consensus.status().health == ConsensusHealth::Healthy;
+        if !is_transient || Instant::now() >= deadline {
             return certified;
         }
-        sleep(ASK_EVERY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Returns whether `error` means that a proposal was not committed in time.
-fn is_late(error: &MemberError) -> bool {
+fn is_unavailable(error: &MemberError) -> bool {
     matches!(
         error,
         MemberError::Found(ProposeError::Unavailable(_)) | MemberError::Certify(ServiceError::Unavailable { .. })
     )
 }
 
-async fn certify_now(
+async fn try_certify(
     host: &Host,
     folder: &DataFolder,
     addresses: &Addresses,
@@ -60,16 +61,16 @@ async fn certify_now(
     authorities: &Authorities,
     key: Arc<NodeKey>,
 ) -> Result<NodeIdentity, MemberError> {
-    authorities.found().await.map_err(MemberError::Certify)?;
+    authorities.create_first().await.map_err(MemberError::Certify)?;
     let node = folder.record.node;
     let announce = Op::Announce {
         node,
         peer_addresses: addresses.peer.clone(),
         http_addresses: addresses.http.clone(),
-        speaks: consensus.speaks(),
+        speaks: consensus.max_level(),
     };
     consensus.propose(&PrincipalArn::system(), None, announce).await.map_err(MemberError::Found)?;
-    let identity = certificate(authorities, node, key).await?;
+    let identity = issue_certificate(authorities, node, key).await?;
     let (writer, saved, dir) = (host.clone(), identity.clone(), folder.join(IDENTITY_FOLDER));
     host.blocking.run(move || saved.save(&writer, &dir)).await?;
     tracing::info!(cluster = %identity.cluster, "this node is ready for other nodes to join");
@@ -81,11 +82,11 @@ async fn certify_now(
 ///
 /// # Errors
 /// Any [`MemberError`].
-pub(super) async fn certificate(
+pub(super) async fn issue_certificate(
     authorities: &Authorities,
     node: NodeId,
     key: Arc<NodeKey>,
 ) -> Result<NodeIdentity, MemberError> {
-    let papers = authorities.certify(node, &key.request()?).await.map_err(MemberError::Certify)?;
-    Ok(NodeIdentity::new(key, &papers.certificate, &papers.authorities)?)
+    let issued = authorities.certify(node, &key.request()?).await.map_err(MemberError::Certify)?;
+    Ok(NodeIdentity::new(key, &issued.certificate, &issued.authorities)?)
 }

@@ -7,7 +7,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, JoinAsk};
+use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, JoinParams};
 use flotilla_aws::flotilla::JoinTokenText;
 use flotilla_base::{ByteLen, Secret, causes, text};
 use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
@@ -15,16 +15,16 @@ use flotilla_runtime::{Backoff, Host, read_file};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError, data_folder::DataFolder};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{MemberError, Papers, SAY_EVERY, Told, Wish, bootstrap};
+use super::{LOG_INTERVAL, MemberError, MembershipOptions, NodeCredentials, SeedPeer, seed_peers};
 
 /// Maximum pause between join requests. Nodes rate-limit these requests per address.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// The first pause while waiting for approval, which is short because the operator may approve at once. It doubles with
 /// each attempt.
-const APPROVED_MIN: Duration = Duration::from_secs(2);
-const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: ASK_EVERY };
+const MIN_APPROVAL_PAUSE: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: MAX_RETRY_PAUSE };
 /// How long a founding node waits for each seed when it checks for an existing cluster.
-const SEED_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const SEED_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the token file. A token is one line of fewer than a hundred characters.
 const TOKEN_FILE_LIMIT: ByteLen = ByteLen::kib(4);
 
@@ -35,63 +35,63 @@ const TOKEN_FILE_LIMIT: ByteLen = ByteLen::kib(4);
 pub(super) async fn join(
     host: &Host,
     folder: &mut DataFolder,
-    wish: &Wish<'_>,
+    options: &MembershipOptions<'_>,
     key: Arc<NodeKey>,
-) -> Result<Papers, MemberError> {
-    let token = token(host, wish.config)?;
-    let seeds = &wish.config.cluster.join;
+) -> Result<NodeCredentials, MemberError> {
+    let token = token(host, options.config)?;
+    let seeds = &options.config.cluster.join;
     tracing::info!(?seeds, "joining a cluster");
-    let mut said = Said::new();
+    let mut log = ThrottledLog::new();
     let mut pause = RETRY.first;
     let admitted = loop {
-        let request = request(folder, wish, &key, token.secret())?;
+        let request = request(folder, options, &key, token.secret())?;
         match enrol::join(host, seeds, token.authority, &key, request).await {
             Ok(answer) => match EnrolAnswer::decode(&answer).map_err(MemberError::Answer)? {
                 EnrolAnswer::Admitted(admitted) => break admitted,
                 EnrolAnswer::Waiting { fingerprint } => {
                     let fingerprint = hex::encode(&fingerprint[..8]);
-                    said.again(&format!(
+                    log.info(&format!(
                         "waiting for an operator: run `flotilla node approve {fingerprint}` on a node of \
                          the cluster to admit this node"
                     ));
-                    pause = pause.max(APPROVED_MIN);
+                    pause = pause.max(MIN_APPROVAL_PAUSE);
                 }
                 EnrolAnswer::Refused(refusal) => return Err(MemberError::Refused(refusal)),
                 EnrolAnswer::Unproven | EnrolAnswer::LeftBehind => return Err(MemberError::Unproven),
             },
-            Err(error) if error.is_of_the_request() => return Err(MemberError::Enrol(error)),
-            Err(error) => said.again(&format!("waiting for a node of the cluster: {}", causes(&error))),
+            Err(error) if error.is_permanent() => return Err(MemberError::Enrol(error)),
+            Err(error) => log.info(&format!("waiting for a node of the cluster: {}", causes(&error))),
         }
         sleep(pause).await;
         pause = RETRY.next(pause);
     };
-    check_level(&admitted, wish.speaks)?;
+    check_level(&admitted, options.max_level)?;
     let (writer, dir, keys) = (host.clone(), folder.join("keyring"), admitted.keys.clone());
     let passphrase = folder.passphrase.clone();
     host.blocking.run(move || import(&writer, &dir, passphrase.as_ref(), &keys)).await?;
-    keep(host, folder, key, *admitted, wish.speaks).await
+    store_admission(host, folder, key, *admitted, options.max_level).await
 }
 
-fn check_level(admitted: &Admitted, speaks: u16) -> Result<(), MemberError> {
-    if admitted.level > speaks {
-        return Err(MemberError::Newer { cluster: admitted.level, own: speaks });
+fn check_level(admitted: &Admitted, max_level: u16) -> Result<(), MemberError> {
+    if admitted.level > max_level {
+        return Err(MemberError::Newer { cluster: admitted.level, own: max_level });
     }
     Ok(())
 }
 
 /// Logs a message when it changes, and otherwise at most once per `LOG_INTERVAL`.
-struct Said {
+struct ThrottledLog {
     text: String,
     at: Instant,
 }
 
-impl Said {
+impl ThrottledLog {
     fn new() -> Self {
         Self { text: String::new(), at: Instant::now() }
     }
 
-    fn again(&mut self, text: &str) {
-        if self.text != text || self.at.elapsed() >= SAY_EVERY {
+    fn info(&mut self, text: &str) {
+        if self.text != text || self.at.elapsed() >= LOG_INTERVAL {
             tracing::info!("{text}");
             *self = Self { text: text.to_owned(), at: Instant::now() };
         }
@@ -107,18 +107,23 @@ pub(crate) fn token(host: &Host, config: &crate::Config) -> Result<JoinTokenText
     text::decode_secret(&bytes).map_err(read)?.trim().parse().map_err(malformed)
 }
 
-fn request(folder: &DataFolder, wish: &Wish<'_>, key: &NodeKey, secret: &Secret) -> Result<Bytes, MemberError> {
-    let node = &wish.config.node;
-    let ask = JoinAsk {
+fn request(
+    folder: &DataFolder,
+    options: &MembershipOptions<'_>,
+    key: &NodeKey,
+    secret: &Secret,
+) -> Result<Bytes, MemberError> {
+    let node = &options.config.node;
+    let ask = JoinParams {
         secret: Bytes::copy_from_slice(secret.expose()),
         node: folder.record.node,
         name: node.name.clone(),
         region: node.region.clone(),
         zone: node.zone.clone(),
         certificate_request: key.request()?.into(),
-        peer_addresses: wish.addresses.peer.clone(),
-        http_addresses: wish.addresses.http.clone(),
-        speaks: wish.speaks,
+        peer_addresses: options.addresses.peer.clone(),
+        http_addresses: options.addresses.http.clone(),
+        speaks: options.max_level,
         weight: 1,
         dr: node.dr,
     };
@@ -127,37 +132,37 @@ fn request(folder: &DataFolder, wish: &Wish<'_>, key: &NodeKey, secret: &Secret)
 
 /// Stores the assigned node id, the seed peers and the certificate, in that crash-safe order. Does not import the
 /// cluster's keys: an existing keyring catches up from the other nodes once this node is connected.
-pub(super) async fn keep(
+pub(super) async fn store_admission(
     host: &Host,
     folder: &mut DataFolder,
     key: Arc<NodeKey>,
     admitted: Admitted,
-    speaks: u16,
-) -> Result<Papers, MemberError> {
-    check_level(&admitted, speaks)?;
+    max_level: u16,
+) -> Result<NodeCredentials, MemberError> {
+    check_level(&admitted, max_level)?;
     let identity = NodeIdentity::new(key, &admitted.certificate, &admitted.authorities)?;
     let members = admitted.members.iter().filter(|member| member.node != admitted.node);
-    let told: Vec<Told> = members
-        .map(|member| Told { node: member.node, addresses: member.peer_addresses.clone(), spki: member.spki })
+    let peers: Vec<SeedPeer> = members
+        .map(|member| SeedPeer { node: member.node, addresses: member.peer_addresses.clone(), spki: member.spki })
         .collect();
-    let (writer, path, saved, kept) = (host.clone(), folder.path().to_owned(), identity.clone(), told.clone());
+    let (writer, path, saved, saved_peers) = (host.clone(), folder.path().to_owned(), identity.clone(), peers.clone());
     // A request that an operator approved is assigned its own node id.
-    folder.adopt(host, admitted.node).await?;
+    folder.set_node_id(host, admitted.node).await?;
     let write = move || {
-        bootstrap::write(&writer, &path, &kept)?;
+        seed_peers::write(&writer, &path, &saved_peers)?;
         saved.save(&writer, &path.join(IDENTITY_FOLDER))?;
         Ok::<_, MemberError>(())
     };
     host.blocking.run(write).await?;
     tracing::info!(cluster = %identity.cluster, node = %identity.node, "this node is a member");
-    Ok(Papers { identity, told })
+    Ok(NodeCredentials { identity, seed_peers: peers })
 }
 
 /// Imports the cluster's keys. A conflicting keyring left by a failed start is renamed first. It protects nothing,
 /// because the folder belongs to no cluster yet.
 fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedKeys) -> Result<(), MemberError> {
     match Keyring::open_or_import(host, dir, passphrase, keys) {
-        Err(KeyringError::OtherKey { .. }) => {
+        Err(KeyringError::ConflictingKey { .. }) => {
             let aside = dir.with_extension(format!("unused-{}", host.clock.now().0));
             host.disk.rename(dir, &aside).map_err(|source| MemberError::Io {
                 operation: "rename",
@@ -179,10 +184,10 @@ pub(super) async fn refuse_second_cluster(host: &Host, seeds: &[String], key: &N
     for seed in seeds {
         // No authority has this fingerprint, so a live node reveals itself by failing the handshake instead of being
         // unreachable.
-        let asked = enrol::join(host, std::slice::from_ref(seed), [0; 32], key, Bytes::new());
-        match timeout(SEED_ANSWERS_WITHIN, asked).await {
+        let probe = enrol::join(host, std::slice::from_ref(seed), [0; 32], key, Bytes::new());
+        match timeout(SEED_PROBE_TIMEOUT, probe).await {
             Err(_) | Ok(Err(EnrolError::Unreachable { .. } | EnrolError::NoAddress | EnrolError::Socket(_))) => {}
-            Ok(_) => return Err(MemberError::SeedAnswers { seed: seed.clone() }),
+            Ok(_) => return Err(MemberError::SeedInCluster { seed: seed.clone() }),
         }
     }
     Ok(())

@@ -8,28 +8,28 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, RejoinAsk};
+use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, RejoinParams};
 use flotilla_base::{Epoch, NodeId, causes};
-use flotilla_consensus::{Consensus, Turn};
+use flotilla_consensus::{Consensus, RestartReason};
 use flotilla_peer::{EnrolError, FaultKind, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
-use flotilla_recovery::parting;
+use flotilla_recovery::divergence_point;
 use flotilla_runtime::Host;
 use flotilla_storage::data_folder::DataFolder;
 use tokio::time::{sleep, timeout};
 
-use super::{Addresses, MemberError, Papers, Told, bootstrap, joining};
+use super::{Addresses, MemberError, NodeCredentials, SeedPeer, joining, seed_peers};
 
-const ASK_EVERY: Duration = Duration::from_secs(10);
-const RENEWED_WITHIN: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 /// The folders that are set aside together: the Raft log, and the state and snapshot derived from it.
 const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
 /// Returns the other members according to this node's state. The node that reported a promotion comes first, because
 /// many of the rest may be gone, and each of those costs a timeout.
-pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<Told> {
-    let mut others = bootstrap::of(&consensus.view().load(), node);
-    if let Some(Turn::LeftBehind { by }) = consensus.turn() {
-        others.sort_by_key(|told| told.node != by);
+pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
+    let mut others = seed_peers::from_view(&consensus.view().load(), node);
+    if let Some(RestartReason::LeftBehind { by }) = consensus.restart_reason() {
+        others.sort_by_key(|stored| stored.node != by);
     }
     others
 }
@@ -45,26 +45,28 @@ pub(super) async fn renew(
     host: &Host,
     folder: &mut DataFolder,
     identity: NodeIdentity,
-    speaks: u16,
-    others: &[Told],
+    max_level: u16,
+    others: &[SeedPeer],
     seeds: &[String],
 ) -> Result<NodeIdentity, MemberError> {
-    let asking = async {
+    let renewal = async {
         loop {
-            match ask_for_papers(&identity, others, seeds).await {
+            match request_certificate(&identity, others, seeds).await {
                 Err(MemberError::Enrol(error)) => {
                     tracing::info!(error = causes(&error), "failed to renew the expired certificate; retrying");
                 }
                 answered => return answered,
             }
-            sleep(ASK_EVERY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     };
-    let Ok(admitted) = timeout(RENEWED_WITHIN, asking).await else {
-        tracing::warn!("this node's certificate has expired, and no node of the cluster renewed it: continuing without peers");
+    let Ok(admitted) = timeout(RENEW_TIMEOUT, renewal).await else {
+        tracing::warn!(
+            "this node's certificate has expired, and no node of the cluster renewed it: continuing without peers"
+        );
         return Ok(identity);
     };
-    Ok(joining::keep(host, folder, identity.key().clone(), admitted?, speaks).await?.identity)
+    Ok(joining::store_admission(host, folder, identity.key().clone(), admitted?, max_level).await?.identity)
 }
 
 /// Sends one request for a new certificate for the existing key. `seeds` are additional addresses at which to reach
@@ -72,14 +74,14 @@ pub(super) async fn renew(
 ///
 /// # Errors
 /// Any [`MemberError`]. `Enrol` means that no node gave an answer.
-pub(super) async fn ask_for_papers(
+pub(super) async fn request_certificate(
     identity: &NodeIdentity,
-    others: &[Told],
+    others: &[SeedPeer],
     seeds: &[String],
 ) -> Result<Admitted, MemberError> {
     let ask = EnrolRequest::Renew { certificate_request: identity.key().request()?.into() };
     let request = ask.encode().map_err(MemberError::Answer)?;
-    let (mut addresses, pins) = known(others);
+    let (mut addresses, pins) = addresses_and_pins(others);
     addresses.extend_from_slice(seeds);
     let answer = enrol::renew(&addresses, &pins, identity, request).await.map_err(MemberError::Enrol)?;
     admitted(identity, &answer)
@@ -98,69 +100,69 @@ pub(crate) async fn rejoin(
     host: &Host,
     folder: &mut DataFolder,
     addresses: &Addresses,
-    speaks: u16,
-    mut others: Vec<Told>,
+    max_level: u16,
+    mut others: Vec<SeedPeer>,
     is_lost: bool,
     epoch: Option<Epoch>,
-) -> Result<Papers, MemberError> {
+) -> Result<NodeCredentials, MemberError> {
     let (opener, path) = (host.clone(), folder.path().to_owned());
     let open = move || {
         let dir = path.join(IDENTITY_FOLDER);
         let key = std::sync::Arc::new(NodeKey::open_or_create(&opener, &dir)?);
         let identity = NodeIdentity::load(&opener, &dir, key)?;
-        Ok::<_, MemberError>((identity, bootstrap::read(&opener, &path)?))
+        Ok::<_, MemberError>((identity, seed_peers::read(&opener, &path)?))
     };
-    let (identity, told) = host.blocking.run(open).await?;
+    let (identity, stored) = host.blocking.run(open).await?;
     let identity = identity.ok_or_else(|| MemberError::NoCertificate(folder.path().to_owned()))?;
-    others.extend(told);
-    let (seeds, pins) = known(&others);
-    let ask = RejoinAsk {
+    others.extend(stored);
+    let (seeds, pins) = addresses_and_pins(&others);
+    let ask = RejoinParams {
         node: NodeId(host.entropy.u64()),
         certificate_request: identity.key().request()?.into(),
         peer_addresses: addresses.peer.clone(),
         http_addresses: addresses.http.clone(),
-        speaks,
+        speaks: max_level,
     };
-    let as_ever = EnrolRequest::Rejoin(Box::new(ask.clone())).encode().map_err(MemberError::Answer)?;
+    let plain_rejoin = EnrolRequest::Rejoin(Box::new(ask.clone())).encode().map_err(MemberError::Answer)?;
     let mut request = match is_lost {
         true => EnrolRequest::Return(Box::new(ask)).encode().map_err(MemberError::Answer)?,
-        false => as_ever.clone(),
+        false => plain_rejoin.clone(),
     };
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
             // The peer runs a release without promotions, which does not know `Return`. Its cluster cannot have left a
             // node behind, so a plain `Rejoin` is safe.
-            Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != as_ever => {
-                request = as_ever.clone();
+            Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != plain_rejoin => {
+                request = plain_rejoin.clone();
                 continue;
             }
-            Err(error) if error.is_of_the_request() => return Err(MemberError::Enrol(error)),
+            Err(error) if error.is_permanent() => return Err(MemberError::Enrol(error)),
             Err(error) => tracing::info!(error = causes(&error), "waiting for a node of the cluster"),
         }
-        sleep(ASK_EVERY).await;
+        sleep(RETRY_INTERVAL).await;
     };
     tracing::warn!(old = %folder.record.node, new = %admitted.node, "this node joins again under a new id");
     let (mover, path) = (host.clone(), folder.path().to_owned());
     let aside = move || {
         if let Some(epoch) = epoch {
-            parting::begin(&mover, &path, epoch);
+            divergence_point::begin(&mover, &path, epoch);
         }
-        put_aside(&mover, &path)
+        set_log_aside(&mover, &path)
     };
     host.blocking.run(aside).await?;
-    joining::keep(host, folder, identity.key().clone(), admitted, speaks).await
+    joining::store_admission(host, folder, identity.key().clone(), admitted, max_level).await
 }
 
 /// Returns the distinct addresses of `others`, in order, and their distinct key pins.
-fn known(others: &[Told]) -> (Vec<String>, Vec<[u8; 32]>) {
+fn addresses_and_pins(others: &[SeedPeer]) -> (Vec<String>, Vec<[u8; 32]>) {
     let mut addresses: Vec<String> = Vec::new();
-    for address in others.iter().flat_map(|told| &told.addresses) {
+    for address in others.iter().flat_map(|stored| &stored.addresses) {
         if !addresses.contains(address) {
             addresses.push(address.clone());
         }
     }
-    let pins: BTreeSet<_> = others.iter().map(|told| told.spki).collect();
+    let pins: BTreeSet<_> = others.iter().map(|stored| stored.spki).collect();
     (addresses, pins.into_iter().collect())
 }
 
@@ -168,8 +170,8 @@ fn known(others: &[Told]) -> (Vec<String>, Vec<[u8; 32]>) {
 fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberError> {
     match EnrolAnswer::decode(answer).map_err(MemberError::Answer)? {
         EnrolAnswer::Admitted(admitted) => {
-            let papers = identity.renewed(&admitted.certificate, &admitted.authorities)?;
-            match papers.cluster == identity.cluster {
+            let renewed = identity.renewed(&admitted.certificate, &admitted.authorities)?;
+            match renewed.cluster == identity.cluster {
                 true => Ok(*admitted),
                 false => Err(MemberError::OtherCluster),
             }
@@ -180,7 +182,7 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberEr
 }
 
 /// Renames the log, state and snapshot folders. They are kept so that `flotilla dr divergence` can read them.
-fn put_aside(host: &Host, folder: &Path) -> Result<(), MemberError> {
+fn set_log_aside(host: &Host, folder: &Path) -> Result<(), MemberError> {
     let now = host.clock.now().0;
     for name in LOG_FOLDERS {
         let (from, to) = (folder.join(name), folder.join(format!("{name}.former-{now}")));
@@ -205,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn papers_of_another_cluster_are_not_taken() {
+    fn credentials_of_another_cluster_are_rejected() {
         let now = Host::system().clock.now();
         let key = std::sync::Arc::new(NodeKey::generate().unwrap());
         let answer = |cluster: u64| {
@@ -226,18 +228,18 @@ mod tests {
         };
         let own = answer(1);
         let identity = NodeIdentity::new(key.clone(), &own.certificate, &own.authorities).unwrap();
-        let told = |answer: Admitted| EnrolAnswer::Admitted(Box::new(answer)).encode().unwrap();
-        assert!(admitted(&identity, &told(answer(1))).is_ok());
-        assert!(matches!(admitted(&identity, &told(answer(2))), Err(MemberError::OtherCluster)));
+        let stored = |answer: Admitted| EnrolAnswer::Admitted(Box::new(answer)).encode().unwrap();
+        assert!(admitted(&identity, &stored(answer(1))).is_ok());
+        assert!(matches!(admitted(&identity, &stored(answer(2))), Err(MemberError::OtherCluster)));
     }
 
     #[test]
-    fn the_log_is_put_aside_and_the_rest_stays() {
+    fn log_and_state_are_set_aside_and_blobs_stay() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["raft", "state", "blobs"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        put_aside(&Host::system(), dir.path()).unwrap();
+        set_log_aside(&Host::system(), dir.path()).unwrap();
         let mut names: Vec<String> = std::fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())

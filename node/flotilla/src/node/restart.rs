@@ -13,7 +13,7 @@ use listenfd::ListenFd;
 use rustix::io::{FdFlags, fcntl_setfd};
 
 /// Replaces this process with a new run of the same program and command line. Returns only on failure.
-pub(super) fn same_again(sockets: &[TcpListener]) -> io::Error {
+pub(super) fn reexec(sockets: &[TcpListener]) -> io::Error {
     let mut command = match std::env::current_exe() {
         Ok(program) => Command::new(program),
         Err(error) => return error,

@@ -8,23 +8,23 @@ use std::{
 
 use flotilla_oci::Digest;
 use flotilla_runtime::BoxFuture;
-use flotilla_transfer::{Barrier, REMOVALS_MOST, Removal, Surplus};
+use flotilla_transfer::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus};
 
-use super::{Collection, PAGE, PAUSE};
-use crate::{Govern, run_error::RunError};
+use super::{Collection, PAGE_PAUSE, PAGE_SIZE};
+use crate::{RaftGroup, run_error::RunError};
 
-struct Gate<'a> {
-    group: &'a dyn Govern,
+struct DeletionBarrier<'a> {
+    group: &'a dyn RaftGroup,
     grace: Duration,
     /// Whether the last read barrier failed, so that the local state may be too old to delete anything.
-    is_shut: AtomicBool,
+    has_failed: AtomicBool,
 }
 
-impl Barrier for Gate<'_> {
+impl RemovalBarrier for DeletionBarrier<'_> {
     fn pass(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let passes = self.group.barrier().await;
-            self.is_shut.store(!passes, Ordering::Relaxed);
+            self.has_failed.store(!passes, Ordering::Relaxed);
             passes
         })
     }
@@ -40,29 +40,29 @@ impl Collection {
         if self.group.is_clock_wrong() {
             return Ok(());
         }
-        self.transfer.remove_left(self.grace()).await;
-        let gate = Gate { group: &*self.group, grace: self.grace(), is_shut: AtomicBool::new(false) };
-        let (mut from, mut offered) = (Some(0), Vec::new());
+        self.transfer.remove_stale_partials(self.grace()).await;
+        let barrier = DeletionBarrier { group: &*self.group, grace: self.grace(), has_failed: AtomicBool::new(false) };
+        let (mut from, mut candidates) = (Some(0), Vec::new());
         let (mut unreferenced, mut moved) = (0, 0);
         while let Some(at) = from {
-            let page = self.transfer.surplus(at, PAGE)?;
+            let page = self.transfer.surplus(at, PAGE_SIZE)?;
             from = page.next;
-            offered.extend(page.blobs);
-            if offered.len() >= REMOVALS_MOST || from.is_none() {
-                for batch in offered.chunks(REMOVALS_MOST) {
-                    for surplus in self.offer(batch, &gate).await {
+            candidates.extend(page.blobs);
+            if candidates.len() >= MAX_REMOVAL_BATCH || from.is_none() {
+                for batch in candidates.chunks(MAX_REMOVAL_BATCH) {
+                    for surplus in self.remove_batch(batch, &barrier).await {
                         match surplus {
                             Surplus::Unreferenced => unreferenced += 1,
                             Surplus::Moved => moved += 1,
                         }
                     }
                 }
-                offered.clear();
+                candidates.clear();
             }
-            if gate.is_shut.load(Ordering::Relaxed) {
+            if barrier.has_failed.load(Ordering::Relaxed) {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
         if unreferenced + moved > 0 {
             tracing::info!(unreferenced, moved, "removed blobs that this node no longer has to keep");
@@ -71,9 +71,9 @@ impl Collection {
     }
 
     /// Tries to delete a batch of surplus blobs. Returns the reason for each blob that was deleted.
-    async fn offer(&self, batch: &[(Digest, Surplus)], gate: &Gate<'_>) -> Vec<Surplus> {
+    async fn remove_batch(&self, batch: &[(Digest, Surplus)], barrier: &DeletionBarrier<'_>) -> Vec<Surplus> {
         let digests: Vec<Digest> = batch.iter().map(|(digest, _)| *digest).collect();
-        let removals = self.transfer.remove_local(&digests, gate).await;
+        let removals = self.transfer.remove_local(&digests, barrier).await;
         let removed = batch.iter().zip(removals).filter(|(_, removal)| *removal == Removal::Removed);
         let removed: Vec<Surplus> = removed.map(|((_, surplus), _)| *surplus).collect();
         removed.iter().for_each(|surplus| self.removed.inc(*surplus));

@@ -10,36 +10,36 @@ use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use flotilla_state::{BlobRecord, Op};
 
-use super::{Collection, PAGE, PAUSE};
+use super::{Collection, PAGE_PAUSE, PAGE_SIZE};
 use crate::run_error::RunError;
 
 /// The next step for the record of an unreferenced blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum RecordAction {
     Condemn,
-    Forget,
-    ForgetOnceGone,
+    Delete,
+    DeleteOnceOffDisk,
 }
 
 /// Returns the next step for a blob that has been unreferenced for `grace`. `now` is the state's time, which stops
 /// while the cluster's clocks are unreliable.
-fn end_of(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<End> {
+fn next_action(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<RecordAction> {
     record.unreferenced_since.filter(|since| now.since(*since) >= grace)?;
-    Some(match (record.is_promised(), record.condemned) {
-        (false, _) => End::Forget,
-        (true, false) => End::Condemn,
-        (true, true) => End::ForgetOnceGone,
+    Some(match (record.is_durable(), record.condemned) {
+        (false, _) => RecordAction::Delete,
+        (true, false) => RecordAction::Condemn,
+        (true, true) => RecordAction::DeleteOnceOffDisk,
     })
 }
 
 /// Returns whether the blob was pushed, but no image references it.
-fn is_left(blob: &BlobRecord) -> bool {
+fn is_orphaned_push(blob: &BlobRecord) -> bool {
     !blob.homes.is_empty() && blob.cached_references == 0 && blob.pushed_references == 0
 }
 
 impl Collection {
     /// Unlinks pushed blobs whose manifest never arrived. Links that pulls created stay as long as the blob is cached.
-    pub(super) async fn end_links(&self) -> Result<(), RunError> {
+    pub(super) async fn unlink_orphaned_blobs(&self) -> Result<(), RunError> {
         let older_than = self.grace();
         let (mut after, mut ended) = (None, 0);
         loop {
@@ -47,11 +47,11 @@ impl Collection {
             if view.meta.cluster_version < (Op::UnlinkBlobs { links: Vec::new(), older_than }).properties().level {
                 return Ok(());
             }
-            let page = view.tables().links_page(after.as_ref(), PAGE)?;
+            let page = view.tables().links_page(after.as_ref(), PAGE_SIZE)?;
             let mut links = Vec::new();
             for (link, record) in &page {
                 if view.meta.time.since(record.linked_at) >= older_than
-                    && view.tables().blob(&link.1)?.as_ref().is_some_and(is_left)
+                    && view.tables().blob(&link.1)?.as_ref().is_some_and(is_orphaned_push)
                 {
                     links.push(link.clone());
                 }
@@ -60,11 +60,11 @@ impl Collection {
             if !links.is_empty() {
                 self.group.propose(Op::UnlinkBlobs { links, older_than }).await?;
             }
-            after = page.last().map(|(link, _)| link.clone()).filter(|_| page.len() == PAGE);
+            after = page.last().map(|(link, _)| link.clone()).filter(|_| page.len() == PAGE_SIZE);
             if after.is_none() {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
         if ended > 0 {
             tracing::info!(ended, "unlinked pushed blobs that no manifest references");
@@ -72,7 +72,7 @@ impl Collection {
         Ok(())
     }
 
-    pub(super) async fn end_records(&self) -> Result<(), RunError> {
+    pub(super) async fn delete_unreferenced_records(&self) -> Result<(), RunError> {
         let (mut after, mut condemned, mut forgotten) = (None, 0, 0);
         loop {
             let view = self.view.load();
@@ -80,15 +80,16 @@ impl Collection {
             if view.meta.cluster_version < Op::Condemn(Vec::new()).properties().level {
                 return Ok(());
             }
-            let page = view.tables().blobs_page(after.as_ref(), PAGE)?;
-            let ending = |end| {
-                let of =
-                    |(_, record): &&(Digest, BlobRecord)| end_of(record, view.meta.time, self.grace()) == Some(end);
+            let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+            let digests_for = |action| {
+                let of = |(_, record): &&(Digest, BlobRecord)| {
+                    next_action(record, view.meta.time, self.grace()) == Some(action)
+                };
                 page.iter().filter(of).map(|(digest, _)| *digest).collect::<Vec<_>>()
             };
-            let condemn = ending(End::Condemn);
-            let mut forget = ending(End::Forget);
-            forget.extend(self.gone(ending(End::ForgetOnceGone)).await?);
+            let condemn = digests_for(RecordAction::Condemn);
+            let mut forget = digests_for(RecordAction::Delete);
+            forget.extend(self.absent_everywhere(digests_for(RecordAction::DeleteOnceOffDisk)).await?);
             condemned += condemn.len();
             forgotten += forget.len();
             for (digests, op) in [(condemn, Op::Condemn as fn(_) -> _), (forget, Op::ForgetCached)] {
@@ -96,11 +97,11 @@ impl Collection {
                     self.group.propose(op(digests)).await?;
                 }
             }
-            after = page.last().map(|(digest, _)| *digest).filter(|_| page.len() == PAGE);
+            after = page.last().map(|(digest, _)| *digest).filter(|_| page.len() == PAGE_SIZE);
             if after.is_none() {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
         if condemned + forgotten > 0 {
             tracing::info!(condemned, forgotten, "removed records of blobs that no image refers to");
@@ -110,11 +111,11 @@ impl Collection {
 
     /// Returns the digests that no node has any more. An unreachable node blocks this, but a lost node does not: when
     /// it returns, it finds no record and deletes its copy.
-    async fn gone(&self, mut digests: Vec<Digest>) -> Result<Vec<Digest>, RunError> {
+    async fn absent_everywhere(&self, mut digests: Vec<Digest>) -> Result<Vec<Digest>, RunError> {
         if digests.is_empty() {
             return Ok(digests);
         }
-        let mut surveyed = self.transfer.survey_everybody(&digests).await.into_iter();
+        let mut surveyed = self.transfer.survey_all_nodes(&digests).await.into_iter();
         digests.retain(|_| surveyed.next().is_some_and(|found| found.is_complete && found.holders.is_empty()));
         let mut gone = Vec::new();
         for digest in digests {
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_ends_after_the_grace_and_a_promise_in_steps() {
+    fn after_the_grace_period_cached_records_are_dropped_and_durable_ones_condemned_first() {
         let cached = BlobRecord {
             size: Some(ByteLen(1)),
             links: 0,
@@ -146,12 +147,12 @@ mod tests {
             placement: Placement::Cached,
         };
         let grace = Duration::from_secs(60);
-        let end = |record: &BlobRecord| end_of(record, Timestamp(65_000), grace);
-        assert_eq!(end_of(&cached, Timestamp(64_999), grace), None);
-        assert_eq!(end(&cached), Some(End::Forget));
-        assert_eq!(end(&BlobRecord { unreferenced_since: None, links: 1, ..cached.clone() }), None);
+        let action = |record: &BlobRecord| next_action(record, Timestamp(65_000), grace);
+        assert_eq!(next_action(&cached, Timestamp(64_999), grace), None);
+        assert_eq!(action(&cached), Some(RecordAction::Delete));
+        assert_eq!(action(&BlobRecord { unreferenced_since: None, links: 1, ..cached.clone() }), None);
         let promised = BlobRecord { placement: Placement::Placed, ..cached };
-        assert_eq!(end(&promised), Some(End::Condemn));
-        assert_eq!(end(&BlobRecord { condemned: true, ..promised }), Some(End::ForgetOnceGone));
+        assert_eq!(action(&promised), Some(RecordAction::Condemn));
+        assert_eq!(action(&BlobRecord { condemned: true, ..promised }), Some(RecordAction::DeleteOnceOffDisk));
     }
 }

@@ -4,15 +4,15 @@
 use std::{io, path::PathBuf, time::Duration};
 
 use flotilla_registry::event::{Envelope, read_id};
-use flotilla_runtime::{LineLimits, Lines};
+use flotilla_runtime::{RotatingLog, RotationLimits};
 use flotilla_state::View;
 use serde::Deserialize;
 
 use super::Events;
 
 /// Number of events written at a time.
-const PAGE: usize = 256;
-const RETRY: Duration = Duration::from_secs(10);
+const PAGE_SIZE: usize = 256;
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 struct LastLine {
@@ -24,8 +24,8 @@ impl Events {
         let drain = self.host.tasks.drain();
         let mut view = self.view.clone();
         // Holds the open file and the number of the next event to write.
-        let mut open: Option<(Lines, u64)> = None;
-        let mut is_told = false;
+        let mut open: Option<(RotatingLog, u64)> = None;
+        let mut error_logged = false;
         while !drain.is_begun() {
             let outcome = match open.take() {
                 Some((lines, next)) => self.write_page(lines, next).await,
@@ -34,16 +34,16 @@ impl Events {
             let is_broken = outcome.is_err();
             match outcome {
                 Ok(opened) => open = Some(opened),
-                Err(error) if !is_told => {
+                Err(error) if !error_logged => {
                     tracing::error!(path = %path.display(), %error, "failed to write to the event file");
                 }
                 Err(_) => {}
             }
-            is_told = is_broken;
+            error_logged = is_broken;
             let next = open.as_ref().map_or(0, |(_, next)| *next);
             tokio::select! {
                 () = drain.begun() => {}
-                () = tokio::time::sleep(RETRY), if is_broken => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if is_broken => {}
                 _ = view.wait_until(|view| view.events.next > next), if !is_broken => {}
             }
         }
@@ -53,11 +53,11 @@ impl Events {
         }
     }
 
-    async fn open_file(&self, path: PathBuf) -> io::Result<(Lines, u64)> {
+    async fn open_file(&self, path: PathBuf) -> io::Result<(RotatingLog, u64)> {
         let (disk, view) = (self.host.disk.clone(), self.view.load());
-        let limits = LineLimits { file: self.config.file_bytes, total: self.config.all_files_bytes };
+        let limits = RotationLimits { file: self.config.file_bytes, total: self.config.all_files_bytes };
         let open = move || {
-            let lines = Lines::open(disk, &path, limits)?;
+            let lines = RotatingLog::open(disk, &path, limits)?;
             let next = lines.last()?.and_then(|line| after(&line, &view));
             // If the file is new or belongs to another cluster, start with the oldest event in the state.
             Ok((lines, next.unwrap_or(view.events.first)))
@@ -65,10 +65,10 @@ impl Events {
         self.host.blocking.run(open).await
     }
 
-    async fn write_page(&self, mut lines: Lines, next: u64) -> io::Result<(Lines, u64)> {
+    async fn write_page(&self, mut lines: RotatingLog, next: u64) -> io::Result<(RotatingLog, u64)> {
         let view = self.view.load();
         let write = move || {
-            let page = view.tables().events(next, PAGE).map_err(io::Error::other)?;
+            let page = view.tables().events(next, PAGE_SIZE).map_err(io::Error::other)?;
             let Some((last, _)) = page.last() else { return Ok((lines, next.max(view.events.next), 0)) };
             let (first, last) = (page[0].0, *last);
             let registrar = view.registrar();

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_registry::event::{EventRule, WEBHOOK_PURPOSE};
 use flotilla_runtime::BoxFuture;
-use flotilla_storage::{Keyring, OpenError};
+use flotilla_storage::{DecryptError, Keyring};
 use flotilla_upstream::{WebhookError, Webhooks};
 
 use super::Deliver;
@@ -11,7 +11,7 @@ use super::Deliver;
 #[derive(Debug, thiserror::Error)]
 pub enum DeliveryError {
     #[error("failed to decrypt the signing secret with this node's keyring")]
-    Secret(#[from] OpenError),
+    Secret(#[from] DecryptError),
     #[error(transparent)]
     Webhook(#[from] WebhookError),
 }
@@ -30,7 +30,7 @@ impl Deliver for Post {
         event: Bytes,
     ) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
-            let open = |sealed| self.keyring.open(WEBHOOK_PURPOSE, sealed);
+            let open = |sealed| self.keyring.decrypt(WEBHOOK_PURPOSE, sealed);
             let secret = rule.secret.as_ref().map(open).transpose()?;
             Ok(self.webhooks.post(&rule.url, secret.as_ref(), id, event).await?)
         })

@@ -19,14 +19,14 @@ use super::{DeliveryError, Events, window::Window};
 use crate::{metrics::Lag, run_error::RunError};
 
 /// Maximum number of concurrent deliveries to one receiver.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_DELIVERIES: usize = 4;
 
 /// How often the receiver's position is recorded. Events delivered within this interval may be sent again after a
 /// leader change.
-const NOTE_EVERY: Duration = Duration::from_secs(5);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause before delivery restarts after the events could not be read.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One line of the dead letter file.
 #[derive(Serialize)]
@@ -37,7 +37,7 @@ struct DeadLetter<'a> {
     event: &'a Envelope,
 }
 
-struct Ended {
+struct FinishedDelivery {
     number: u64,
     event: Event,
     envelope: Envelope,
@@ -49,36 +49,38 @@ pub(super) struct Receiver {
     rule: Arc<EventRule>,
     window: Window,
     /// The receiver's position as recorded in the replicated state.
-    noted: u64,
-    note_at: Instant,
+    recorded_position: u64,
+    checkpoint_at: Instant,
     lag: Lag,
 }
 
 impl Receiver {
     /// Delivers the rule's events until the rule is deleted or the node stops.
-    pub(super) async fn bring(events: Arc<Events>, rule: EventRule) {
+    pub(super) async fn run(events: Arc<Events>, rule: EventRule) {
         let name = rule.name.clone();
         if let Err(error) = Self::serve(events, rule).await {
             tracing::warn!(rule = name, error = causes(&error), "event delivery failed; retrying later");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     async fn serve(events: Arc<Events>, rule: EventRule) -> Result<(), RunError> {
-        let Some(noted) = events.view.load().tables().event_position(&rule.name)? else { return Ok(()) };
+        let Some(recorded_position) = events.view.load().tables().event_position(&rule.name)? else { return Ok(()) };
         let lag = events.metrics.lag(&rule.name);
-        let (window, rule) = (Window::new(noted), Arc::new(rule));
-        Self { events, rule, window, noted, note_at: Instant::now() + NOTE_EVERY, lag }.live().await
+        let (window, rule) = (Window::new(recorded_position), Arc::new(rule));
+        Self { events, rule, window, recorded_position, checkpoint_at: Instant::now() + CHECKPOINT_INTERVAL, lag }
+            .run_loop()
+            .await
     }
 
-    async fn live(mut self) -> Result<(), RunError> {
+    async fn run_loop(mut self) -> Result<(), RunError> {
         let drain = self.events.host.tasks.drain();
         let mut view = self.events.view.clone();
         let mut running = JoinSet::new();
         loop {
             let current = view.load();
-            self.gather(&current)?;
-            while running.len() < AT_ONCE
+            self.fill_window(&current)?;
+            while running.len() < MAX_CONCURRENT_DELIVERIES
                 && let Some((number, event)) = self.window.start(Instant::now())
             {
                 running.spawn(self.deliver(&current, number, event));
@@ -87,23 +89,23 @@ impl Receiver {
             // Release the view before waiting, because it pins an old version of the store.
             drop(current);
             let (seen, has_room) = (self.window.next(), self.window.room() > 0);
-            let starts_at = self.window.starts_at().filter(|_| running.len() < AT_ONCE);
-            let has_news = self.window.position() > self.noted;
+            let starts_at = self.window.starts_at().filter(|_| running.len() < MAX_CONCURRENT_DELIVERIES);
+            let has_advanced = self.window.position() > self.recorded_position;
             tokio::select! {
                 () = drain.begun() => {
-                    self.note().await?;
+                    self.checkpoint().await?;
                     return Ok(());
                 }
                 Some(ended) = running.join_next() => {
                     // These tasks do not panic and are never aborted, so the join does not fail.
                     if let Ok(ended) = ended {
-                        self.ended(ended).await;
+                        self.handle_result(ended).await;
                     }
                 }
                 Some(_) = view.wait_until(|view| view.events.next > seen), if has_room => {}
-                () = tokio::time::sleep_until(starts_at.unwrap_or(self.note_at)), if starts_at.is_some() => {}
-                () = tokio::time::sleep_until(self.note_at), if has_news => {
-                    if !self.note().await? {
+                () = tokio::time::sleep_until(starts_at.unwrap_or(self.checkpoint_at)), if starts_at.is_some() => {}
+                () = tokio::time::sleep_until(self.checkpoint_at), if has_advanced => {
+                    if !self.checkpoint().await? {
                         return Ok(());
                     }
                 }
@@ -112,7 +114,7 @@ impl Receiver {
     }
 
     /// Reads new events, and adds those that match the rule to the window.
-    fn gather(&mut self, view: &View) -> Result<(), RunError> {
+    fn fill_window(&mut self, view: &View) -> Result<(), RunError> {
         while self.window.room() > 0 && self.window.next() < view.events.next {
             let page = view.tables().events(self.window.next(), self.window.room())?;
             let Some((first, _)) = page.first() else {
@@ -126,7 +128,7 @@ impl Receiver {
             }
             for (number, event) in page {
                 if self.rule.wants(&event.what) {
-                    self.window.take(number, event, Instant::now());
+                    self.window.push(number, event, Instant::now());
                 } else {
                     self.window.skip_to(number.saturating_add(1));
                 }
@@ -135,17 +137,17 @@ impl Receiver {
         Ok(())
     }
 
-    fn deliver(&self, view: &View, number: u64, event: Event) -> impl Future<Output = Ended> + Send + use<> {
+    fn deliver(&self, view: &View, number: u64, event: Event) -> impl Future<Output = FinishedDelivery> + Send + use<> {
         let (events, rule) = (self.events.clone(), self.rule.clone());
         let envelope = Envelope::of(&view.registrar(), number, &event);
         async move {
             let body = Bytes::from(super::json(&envelope));
             let outcome = events.deliver.deliver(&rule, &envelope.id, body).await;
-            Ended { number, event, envelope, outcome }
+            FinishedDelivery { number, event, envelope, outcome }
         }
     }
 
-    async fn ended(&mut self, Ended { number, event, envelope, outcome }: Ended) {
+    async fn handle_result(&mut self, FinishedDelivery { number, event, envelope, outcome }: FinishedDelivery) {
         let Err(error) = outcome else {
             self.events.metrics.delivery("delivered");
             return self.window.done(number);
@@ -162,7 +164,7 @@ impl Receiver {
             failure: causes(&error),
             event: &envelope,
         };
-        match self.events.dead.write(super::json(&letter) + "\n").await {
+        match self.events.dead_letters.write(super::json(&letter) + "\n").await {
             Ok(()) => {
                 self.events.metrics.delivery("dead");
                 self.window.done(number);
@@ -175,15 +177,15 @@ impl Receiver {
     }
 
     /// Records the receiver's position in the replicated state. Returns `false` if the rule no longer exists.
-    async fn note(&mut self) -> Result<bool, RunError> {
+    async fn checkpoint(&mut self) -> Result<bool, RunError> {
         let below = self.window.position();
-        self.note_at = Instant::now() + NOTE_EVERY;
-        if below <= self.noted {
+        self.checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
+        if below <= self.recorded_position {
             return Ok(true);
         }
         let op = Op::DeliverEvents { rule: self.rule.name.clone(), below };
         match self.events.group.propose(op).await {
-            Ok(()) => self.noted = below,
+            Ok(()) => self.recorded_position = below,
             Err(ProposeError::Refused(Refusal::NoDocument(_))) => return Ok(false),
             // This is harmless: the next attempt records the position, or the next leader sends some events again.
             Err(error) => tracing::debug!(%error, "failed to record the position of an event receiver"),

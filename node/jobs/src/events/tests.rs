@@ -1,4 +1,5 @@
-//! Leaders and a receiver over one replicated state. Time is paused: it goes on when all wait.
+//! Tests of event delivery, with leaders that share one replicated state and a mock webhook. Tokio's clock is paused
+//! and advances only when all tasks wait.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +15,8 @@ use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_consensus::ProposeError;
 use flotilla_registry::{
-    document::{DocumentId, Filed},
-    event::{EventRule, Happening, read_id},
+    document::{DocumentId, DocumentType},
+    event::{EventKind, EventRule, read_id},
 };
 use flotilla_runtime::{Blocking, BoxFuture, Clock, Disk, Host, MemoryDisk, Tasks, read_file};
 use flotilla_state::Op;
@@ -24,25 +25,25 @@ use prometheus_client::registry::Registry;
 use serde_json::Value;
 
 use super::{Deliver, DeliveryError, Events, EventsParts};
-use crate::{EventsConfig, Govern, Propose, tests::world::World};
+use crate::{EventsConfig, Propose, RaftGroup, tests::world::World};
 
-/// Much longer than anything here takes.
-const AGES: Duration = Duration::from_secs(24 * 3600);
+/// A timeout that is much longer than any of these tests needs.
+const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const HOUR: Duration = Duration::from_secs(3600);
 
-struct Seat {
+struct GroupMember {
     world: Arc<World>,
     leads: AtomicBool,
 }
 
-impl Propose for Seat {
+impl Propose for GroupMember {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>> {
         self.world.propose(op)
     }
 }
 
-impl Govern for Seat {
-    fn leads(&self) -> bool {
+impl RaftGroup for GroupMember {
+    fn is_leader(&self) -> bool {
         self.leads.load(Ordering::Relaxed)
     }
 
@@ -55,64 +56,64 @@ impl Govern for Seat {
     }
 }
 
-/// A receiver that does as it is told.
+/// A mock webhook receiver whose behaviour the test controls.
 #[derive(Default)]
-struct Hook(Mutex<HookState>);
+struct MockWebhook(Mutex<WebhookState>);
 
 #[derive(Default)]
-struct HookState {
-    /// Numbers of the events, as they were taken.
-    got: Vec<u64>,
-    under_way: usize,
-    most_under_way: usize,
-    takes: Duration,
-    is_away: bool,
+struct WebhookState {
+    /// The numbers of the accepted events, in the order of acceptance.
+    accepted: Vec<u64>,
+    in_flight: usize,
+    max_in_flight: usize,
+    latency: Duration,
+    is_down: bool,
     refuses: BTreeSet<u64>,
 }
 
-impl Hook {
-    fn now(&self) -> MutexGuard<'_, HookState> {
+impl MockWebhook {
+    fn state(&self) -> MutexGuard<'_, WebhookState> {
         self.0.lock().unwrap()
     }
 }
 
-impl Deliver for Hook {
+impl Deliver for MockWebhook {
     fn deliver<'a>(&'a self, _: &'a EventRule, id: &'a str, event: Bytes) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
             let (_, number) = read_id(id).unwrap();
             let event: Value = serde_json::from_slice(&event).unwrap();
             assert_eq!((event["id"].as_str(), event["version"].as_str()), (Some(id), Some("0")));
             let takes = {
-                let mut state = self.now();
-                state.under_way += 1;
-                state.most_under_way = state.most_under_way.max(state.under_way);
-                state.takes
+                let mut state = self.state();
+                state.in_flight += 1;
+                state.max_in_flight = state.max_in_flight.max(state.in_flight);
+                state.latency
             };
             tokio::time::sleep(takes).await;
-            let mut state = self.now();
-            state.under_way -= 1;
-            if state.is_away || state.refuses.contains(&number) {
+            let mut state = self.state();
+            state.in_flight -= 1;
+            if state.is_down || state.refuses.contains(&number) {
                 return Err(WebhookError::Status(503).into());
             }
-            state.got.push(number);
+            state.accepted.push(number);
             Ok(())
         })
     }
 }
 
 struct Node {
-    seat: Arc<Seat>,
+    seat: Arc<GroupMember>,
     host: Host,
     registry: Registry,
 }
 
 struct Bench {
     world: Arc<World>,
-    hook: Arc<Hook>,
+    hook: Arc<MockWebhook>,
 }
 
 impl Bench {
-    /// With the rule `ops`, which wants everything.
+    /// Creates a bench with the event rule `ops`, which matches every event.
     fn new() -> Self {
         let bench = Self { world: World::new(), hook: Arc::default() };
         bench.put(|_| {});
@@ -147,7 +148,7 @@ impl Bench {
             tasks: Tasks::default(),
             ..Host::system()
         };
-        let seat = Arc::new(Seat { world: self.world.clone(), leads: leads.into() });
+        let seat = Arc::new(GroupMember { world: self.world.clone(), leads: leads.into() });
         let parts = EventsParts {
             host: host.clone(),
             view: self.world.views.clone(),
@@ -165,16 +166,16 @@ impl Bench {
         self.start(true, &MemoryDisk::default(), EventsConfig::default())
     }
 
-    /// One after the other, each of the image that its letter names.
-    fn happen(&self, images: &str) {
+    /// Records one event per letter of `images`, in order. The letter is the name of the event's image.
+    fn record_events(&self, images: &str) {
         for image in images.chars() {
-            let what = Happening::Block { what: image.into(), reason: String::new(), lifted: false };
+            let what = EventKind::Block { what: image.into(), reason: String::new(), lifted: false };
             self.world.run(Op::RecordEvents(vec![what])).unwrap();
         }
     }
 
-    async fn until(&self, why: &str, is: impl Fn(&HookState) -> bool) {
-        until(why, || is(&self.hook.now())).await;
+    async fn until(&self, why: &str, is: impl Fn(&WebhookState) -> bool) {
+        until(why, || is(&self.hook.state())).await;
     }
 
     fn position(&self) -> Option<u64> {
@@ -183,7 +184,7 @@ impl Bench {
 }
 
 async fn until(why: &str, is: impl Fn() -> bool) {
-    let waited = tokio::time::timeout(AGES, async {
+    let waited = tokio::time::timeout(TEST_TIMEOUT, async {
         while !is() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -191,7 +192,7 @@ async fn until(why: &str, is: impl Fn() -> bool) {
     waited.await.unwrap_or_else(|_| panic!("{why}"));
 }
 
-/// The lines of a file of JSON, by the numbers of their events.
+/// Reads a JSON Lines file and returns the event number of each line.
 fn numbers(disk: &MemoryDisk, path: &str, event: impl Fn(&Value) -> &Value) -> Vec<u64> {
     let text = read_file(disk, Path::new(path), u64::MAX).unwrap().unwrap_or_default();
     let text = String::from_utf8(text).unwrap();
@@ -200,46 +201,46 @@ fn numbers(disk: &MemoryDisk, path: &str, event: impl Fn(&Value) -> &Value) -> V
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_that_is_refused_holds_up_its_own_repository_alone() {
+async fn a_rejected_event_delays_only_its_own_repository() {
     let bench = Bench::new();
-    bench.hook.now().refuses.insert(0);
+    bench.hook.state().refuses.insert(0);
     let _leader = bench.leader();
-    bench.happen("aabab");
-    bench.until("those of the other one", |hook| hook.got.len() == 2).await;
+    bench.record_events("aabab");
+    bench.until("those of the other one", |hook| hook.accepted.len() == 2).await;
     tokio::time::sleep(HOUR / 2).await;
-    assert_eq!((bench.hook.now().got.as_slice(), bench.position()), (&[2, 4][..], Some(0)));
-    bench.hook.now().refuses.clear();
-    bench.until("all of them", |hook| hook.got.len() == 5).await;
-    assert_eq!(bench.hook.now().got, [2, 4, 0, 1, 3]);
+    assert_eq!((bench.hook.state().accepted.as_slice(), bench.position()), (&[2, 4][..], Some(0)));
+    bench.hook.state().refuses.clear();
+    bench.until("all of them", |hook| hook.accepted.len() == 5).await;
+    assert_eq!(bench.hook.state().accepted, [2, 4, 0, 1, 3]);
     until("it is noted", || bench.position() == Some(5)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_receiver_that_was_away_gets_everything_in_order() {
+async fn a_receiver_that_was_down_gets_every_event_in_order() {
     let bench = Bench::new();
-    bench.hook.now().is_away = true;
+    bench.hook.state().is_down = true;
     let disk = MemoryDisk::default();
     let leader = bench.start(true, &disk, EventsConfig::default());
-    bench.happen(&"abc".repeat(50));
+    bench.record_events(&"abc".repeat(50));
     tokio::time::sleep(HOUR / 2).await;
-    assert!(bench.hook.now().got.is_empty());
-    bench.hook.now().is_away = false;
-    bench.until("all of them", |hook| hook.got.len() == 150).await;
-    let got = std::mem::take(&mut bench.hook.now().got);
+    assert!(bench.hook.state().accepted.is_empty());
+    bench.hook.state().is_down = false;
+    bench.until("all of them", |hook| hook.accepted.len() == 150).await;
+    let got = std::mem::take(&mut bench.hook.state().accepted);
     for image in 0..3 {
         assert!(got.iter().filter(|number| *number % 3 == image).is_sorted(), "{got:?}");
     }
     assert!(disk.stat(Path::new("/events/dead-letters.jsonl")).is_err());
-    assert!(leader.metric("flotilla_event_deliveries_total{result=\"delivered\"} 150"));
+    assert!(leader.has_metric("flotilla_event_deliveries_total{result=\"delivered\"} 150"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_took_in_time_is_a_dead_letter_that_only_the_owner_reads() {
+async fn undelivered_events_expire_into_a_private_dead_letter_file() {
     let bench = Bench::new();
-    bench.hook.now().is_away = true;
+    bench.hook.state().is_down = true;
     let disk = MemoryDisk::default();
     let leader = bench.start(true, &disk, EventsConfig::default());
-    bench.happen("aab");
+    bench.record_events("aab");
     tokio::time::sleep(HOUR / 2).await;
     let letters = || numbers(&disk, "/events/dead-letters.jsonl", |line| &line["event"]);
     assert!(letters().is_empty(), "they are young");
@@ -250,27 +251,27 @@ async fn what_nobody_took_in_time_is_a_dead_letter_that_only_the_owner_reads() {
     until("three letters", || letters().len() == 3).await;
     assert_eq!(letters().into_iter().collect::<BTreeSet<_>>(), [0, 1, 2].into());
     assert_eq!(disk.stat(Path::new("/events/dead-letters.jsonl")).unwrap().mode & 0o777, 0o600);
-    bench.hook.now().is_away = false;
-    bench.happen("a");
-    bench.until("the next one", |hook| hook.got == [3]).await;
+    bench.hook.state().is_down = false;
+    bench.record_events("a");
+    bench.until("the next one", |hook| hook.accepted == [3]).await;
     until("it is noted", || bench.position() == Some(4)).await;
-    assert!(leader.metric("flotilla_event_deliveries_total{result=\"dead\"} 3"));
-    assert!(leader.metric("flotilla_events_waiting{rule=\"ops\"} 0"));
+    assert!(leader.has_metric("flotilla_event_deliveries_total{result=\"dead\"} 3"));
+    assert!(leader.has_metric("flotilla_events_waiting{rule=\"ops\"} 0"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_leader_goes_on_and_leaves_nothing_out() {
+async fn a_new_leader_continues_without_skipping_events() {
     let bench = Bench::new();
-    bench.hook.now().takes = Duration::from_secs(1);
+    bench.hook.state().latency = Duration::from_secs(1);
     let (first, second) = (bench.leader(), bench.start(false, &MemoryDisk::default(), EventsConfig::default()));
-    bench.happen(&"ab".repeat(30));
-    bench.until("some of them", |hook| hook.got.len() > 20).await;
+    bench.record_events(&"ab".repeat(30));
+    bench.until("some of them", |hook| hook.accepted.len() > 20).await;
     second.seat.leads.store(true, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
     first.seat.leads.store(false, Ordering::Relaxed);
-    let all = |hook: &HookState| hook.got.iter().collect::<BTreeSet<_>>().len() == 60;
+    let all = |hook: &WebhookState| hook.accepted.iter().collect::<BTreeSet<_>>().len() == 60;
     bench.until("all of them", all).await;
-    let got = std::mem::take(&mut bench.hook.now().got);
+    let got = std::mem::take(&mut bench.hook.state().accepted);
     let mut first_at = BTreeMap::new();
     for (at, number) in got.iter().enumerate() {
         first_at.entry(*number).or_insert(at);
@@ -284,36 +285,36 @@ async fn a_new_leader_goes_on_and_leaves_nothing_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_receiver_has_a_few_at_once_and_a_stop_notes_how_far_it_is() {
+async fn deliveries_are_limited_in_concurrency_and_a_stop_saves_the_position() {
     let bench = Bench::new();
-    bench.hook.now().takes = Duration::from_secs(10);
+    bench.hook.state().latency = Duration::from_secs(10);
     let leader = bench.leader();
-    bench.happen("abcdefgh");
-    bench.until("the first ones", |hook| hook.got.len() == 4).await;
+    bench.record_events("abcdefgh");
+    bench.until("the first ones", |hook| hook.accepted.len() == 4).await;
     assert!(leader.host.tasks.finish(Duration::from_secs(1)).await);
-    assert_eq!((bench.position(), bench.hook.now().most_under_way), (Some(4), 4));
+    assert_eq!((bench.position(), bench.hook.state().max_in_flight), (Some(4), 4));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_listens_again_after_too_long_a_time_has_missed_some() {
+async fn a_rule_disabled_for_too_long_counts_its_missed_events() {
     let bench = Bench::new();
     bench.put(|rule| rule.enabled = false);
     let leader = bench.leader();
-    let what = |n: u64| Happening::Block { what: format!("x{n}"), reason: String::new(), lifted: false };
+    let what = |n: u64| EventKind::Block { what: format!("x{n}"), reason: String::new(), lifted: false };
     for _ in 0..101 {
         bench.world.run(Op::RecordEvents((0..100).map(what).collect())).unwrap();
     }
     tokio::time::sleep(HOUR).await;
-    assert!(bench.hook.now().got.is_empty());
+    assert!(bench.hook.state().accepted.is_empty());
     bench.put(|rule| (rule.enabled, rule.repository_prefixes) = (true, vec!["y".into()]));
-    bench.happen("y");
-    bench.until("the one that is wanted", |hook| hook.got == [10_100]).await;
-    // The newest made room for itself.
-    assert!(leader.metric("flotilla_events_missed_total 101"));
+    bench.record_events("y");
+    bench.until("the one that is wanted", |hook| hook.accepted == [10_100]).await;
+    // The log had already dropped 100 events, and recording the newest one dropped another.
+    assert!(leader.has_metric("flotilla_events_missed_total 101"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_file_has_every_event_once_over_restarts_and_full_files() {
+async fn the_event_file_has_every_event_once_across_restarts_and_rotation() {
     let bench = Bench::new();
     let disk = MemoryDisk::default();
     let config = || EventsConfig {
@@ -324,15 +325,15 @@ async fn the_file_has_every_event_once_over_restarts_and_full_files() {
     };
     let written = || {
         let mut files = disk.list(Path::new("/log")).unwrap_or_default();
-        // The one without a number is the newest.
+        // The file without a numeric suffix is the newest.
         files.sort_by_key(|file| file.extension().and_then(|end| end.to_str()?.parse().ok()).unwrap_or(u64::MAX));
         let lines = files.iter().flat_map(|file| numbers(&disk, file.to_str().unwrap(), |line| line));
         (files.len(), lines.collect::<Vec<_>>())
     };
-    bench.happen("abc");
+    bench.record_events("abc");
     for round in 1..=3 {
         let node = bench.start(false, &disk, config());
-        bench.happen(&"a".repeat(10));
+        bench.record_events(&"a".repeat(10));
         until("all are written", || written().1.len() == round * 10 + 3).await;
         assert!(node.host.tasks.finish(Duration::from_secs(1)).await);
     }
@@ -342,7 +343,7 @@ async fn the_file_has_every_event_once_over_restarts_and_full_files() {
 }
 
 impl Node {
-    fn metric(&self, line: &str) -> bool {
+    fn has_metric(&self, line: &str) -> bool {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
         text.lines().any(|found| found == line)

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// Maximum number of events in the window. While one repository's event is retried, those of other repositories in the
 /// window are still sent.
-const WAITING_MOST: usize = 64;
+const MAX_WAITING: usize = 64;
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
@@ -33,8 +33,8 @@ struct Waiting {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    From(Instant),
-    UnderWay,
+    DueAt(Instant),
+    InFlight,
 }
 
 impl Window {
@@ -49,13 +49,13 @@ impl Window {
 
     /// Returns how many more events fit into the window.
     pub(super) fn room(&self) -> usize {
-        WAITING_MOST.saturating_sub(self.waiting.len())
+        MAX_WAITING.saturating_sub(self.waiting.len())
     }
 
     /// Adds an event that has to be delivered.
-    pub(super) fn take(&mut self, number: u64, event: Event, now: Instant) {
+    pub(super) fn push(&mut self, number: u64, event: Event, now: Instant) {
         self.next = self.next.max(number.saturating_add(1));
-        self.waiting.insert(number, Waiting { event, failures: 0, state: State::From(now) });
+        self.waiting.insert(number, Waiting { event, failures: 0, state: State::DueAt(now) });
     }
 
     /// Skips the unread events below `number`, which do not concern this receiver.
@@ -65,16 +65,16 @@ impl Window {
 
     /// Returns the next event that is due, and marks it as in flight.
     pub(super) fn start(&mut self, now: Instant) -> Option<(u64, Event)> {
-        let number = self.heads().find(|(_, state)| matches!(state, State::From(at) if *at <= now))?.0;
+        let number = self.heads().find(|(_, state)| matches!(state, State::DueAt(at) if *at <= now))?.0;
         let waiting = self.waiting.get_mut(&number)?;
-        waiting.state = State::UnderWay;
+        waiting.state = State::InFlight;
         Some((number, waiting.event.clone()))
     }
 
     /// Returns the earliest time at which [`Window::start`] will return an event, or `None` if no event is just waiting
     /// for its time.
     pub(super) fn starts_at(&self) -> Option<Instant> {
-        let times = self.heads().filter_map(|(_, state)| if let State::From(at) = state { Some(at) } else { None });
+        let times = self.heads().filter_map(|(_, state)| if let State::DueAt(at) = state { Some(at) } else { None });
         times.min()
     }
 
@@ -87,7 +87,7 @@ impl Window {
         if let Some(waiting) = self.waiting.get_mut(&number) {
             let wait = RETRY.delay(waiting.failures);
             waiting.failures = waiting.failures.saturating_add(1);
-            waiting.state = State::From(now + wait);
+            waiting.state = State::DueAt(now + wait);
         }
     }
 
@@ -99,7 +99,7 @@ impl Window {
     /// Returns the first waiting event of each repository.
     fn heads(&self) -> impl Iterator<Item = (u64, State)> {
         let mut places = BTreeSet::new();
-        let heads = self.waiting.iter().filter(move |(_, waiting)| places.insert(waiting.event.what.place()));
+        let heads = self.waiting.iter().filter(move |(_, waiting)| places.insert(waiting.event.what.ordering_key()));
         heads.map(|(number, waiting)| (*number, waiting.state))
     }
 }
@@ -107,12 +107,12 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use flotilla_base::Timestamp;
-    use flotilla_registry::event::Happening;
+    use flotilla_registry::event::EventKind;
 
     use super::*;
 
     fn of(place: &str) -> Event {
-        let what = Happening::Block { what: place.into(), reason: String::new(), lifted: false };
+        let what = EventKind::Block { what: place.into(), reason: String::new(), lifted: false };
         Event { at: Timestamp(0), what }
     }
 
@@ -121,11 +121,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn events_of_a_repository_go_one_after_the_other_and_others_go_on() {
+    async fn events_are_sequential_within_a_repository_and_concurrent_across_repositories() {
         let now = Instant::now();
         let mut window = Window::new(10);
         for (number, place) in [(10, "a"), (11, "a"), (13, "b"), (14, "a"), (15, "b")] {
-            window.take(number, of(place), now);
+            window.push(number, of(place), now);
         }
         assert_eq!((started(&mut window, now), window.starts_at()), (vec![10, 13], None));
         window.done(13);
@@ -142,14 +142,14 @@ mod tests {
         window.skip_to(20);
         assert_eq!(window.position(), 14);
         window.done(14);
-        assert_eq!((window.position(), window.room()), (20, WAITING_MOST));
+        assert_eq!((window.position(), window.room()), (20, MAX_WAITING));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_are_further_and_further_apart_up_to_a_minute() {
+    async fn retries_back_off_exponentially_up_to_a_minute() {
         let mut now = Instant::now();
         let mut window = Window::new(0);
-        window.take(0, of("a"), now);
+        window.push(0, of("a"), now);
         let mut waits = Vec::new();
         for _ in 0..40 {
             assert_eq!(started(&mut window, now), [0]);

@@ -10,17 +10,17 @@ use flotilla_registry::{
     document::{DocumentId, Replication as Rules},
 };
 use flotilla_state::{
-    Backfill, BackfillPage, BackfillStatus, Op, REPLICATIONS_MAX, ReplicationOutcome, ReplicationReport, View,
+    Backfill, BackfillPage, BackfillStatus, MAX_REPLICATIONS, Op, ReplicationOutcome, ReplicationReport, View,
     WaitingImage,
 };
 
-use super::{LOOK_AGAIN, LOOK_AT_LEAST, Replication, is_wanted};
+use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, Replication, is_wanted};
 use crate::run_error::RunError;
 
 /// Number of repositories examined at a time.
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 /// The pause between two pages.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
 
 /// A position in a backfill's scan, as in [`Backfill::position`].
 type Position = (Name, Option<Digest>);
@@ -28,16 +28,16 @@ type Position = (Name, Option<Digest>);
 type Images = Vec<(Name, Digest)>;
 
 impl Replication {
-    pub(super) async fn lead(self: Arc<Self>) {
+    pub(super) async fn run_leader_loop(self: Arc<Self>) {
         let drain = self.host.tasks.drain();
         let (mut view, mut swept) = (self.view.clone(), None);
         loop {
             let now = self.view.load();
             let seen = now.replication_since;
-            if self.group.leads() {
+            if self.group.is_leader() {
                 let outcome = tokio::select! {
                     () = drain.begun() => return,
-                    outcome = self.do_as_leader(&now, &mut swept) => outcome,
+                    outcome = self.leader_step(&now, &mut swept) => outcome,
                 };
                 if let Err(error) = outcome {
                     let error = &error as &dyn std::error::Error;
@@ -47,19 +47,19 @@ impl Replication {
             drop(now);
             tokio::select! {
                 () = drain.begun() => return,
-                () = tokio::time::sleep(LOOK_AGAIN) => {}
+                () = tokio::time::sleep(MIN_SCAN_INTERVAL) => {}
             }
             tokio::select! {
                 () = drain.begun() => return,
-                () = tokio::time::sleep(LOOK_AT_LEAST) => {}
-                news = view.wait_until(|view| view.replication_since != seen) => if news.is_none() { return },
+                () = tokio::time::sleep(MAX_SCAN_INTERVAL) => {}
+                changed = view.wait_until(|view| view.replication_since != seen) => if changed.is_none() { return },
             }
         }
     }
 
     /// Extends the backfills that are being prepared, and cleans the queues of regions without nodes. `swept` is the
     /// revision of the rules for which those queues were last cleaned.
-    async fn do_as_leader(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
+    async fn leader_step(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
             match backfill.status {
@@ -82,13 +82,13 @@ impl Replication {
         let mut images = Vec::new();
         loop {
             let view = self.view.load();
-            let held = view.tables().backfill(number)?;
-            if held.is_none_or(|held| held.status != BackfillStatus::Preparing) {
+            let stored = view.tables().backfill(number)?;
+            if stored.is_none_or(|stored| stored.status != BackfillStatus::Preparing) {
                 return Ok(());
             }
-            let (found, next) = images_behind(&view, &region, position.as_ref())?;
+            let (found, next) = images_after(&view, &region, position.as_ref())?;
             drop(view);
-            if next.is_none() || images.len() + found.len() > REPLICATIONS_MAX {
+            if next.is_none() || images.len() + found.len() > MAX_REPLICATIONS {
                 let position = position.clone().filter(|_| next.is_some());
                 let page = BackfillPage { number, images: std::mem::take(&mut images), position };
                 self.group.propose(Op::ExtendBackfill(Box::new(page))).await?;
@@ -98,7 +98,7 @@ impl Replication {
             }
             images.extend(found);
             position = next;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PAGE_PAUSE).await;
         }
     }
 
@@ -115,7 +115,7 @@ impl Replication {
                 if !reports.is_empty() {
                     self.group.propose(Op::RecordReplication(reports)).await?;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(PAGE_PAUSE).await;
             }
         }
         Ok(())
@@ -124,7 +124,7 @@ impl Replication {
 
 /// Returns the next batch of images after `position` that the rules replicate to the region, and the position after
 /// them. That position is `None` at the end.
-fn images_behind(
+fn images_after(
     view: &View,
     region: &str,
     position: Option<&Position>,
@@ -133,7 +133,7 @@ fn images_behind(
     let (name, after) = match position {
         Some((name, Some(after))) => (name.clone(), Some(*after)),
         behind => {
-            let page = tables.repositories(behind.map(|(name, _)| name), PAGE)?;
+            let page = tables.repositories(behind.map(|(name, _)| name), PAGE_SIZE)?;
             let is_wanted = |repository: &&Repository| view.wanted_regions(Some(&repository.name)).contains(region);
             match (page.iter().find(is_wanted), page.last()) {
                 (Some(repository), _) => (repository.name.clone(), None),
@@ -141,8 +141,8 @@ fn images_behind(
             }
         }
     };
-    let page = tables.images(&name, after.as_ref(), REPLICATIONS_MAX)?;
-    let last = page.last().filter(|_| page.len() == REPLICATIONS_MAX).map(|image| image.digest);
+    let page = tables.images(&name, after.as_ref(), MAX_REPLICATIONS)?;
+    let last = page.last().filter(|_| page.len() == MAX_REPLICATIONS).map(|image| image.digest);
     let mut images = Vec::new();
     for image in &page {
         if !tables.archive(&name, &image.digest)?.is_some_and(|record| record.archived) {
@@ -160,7 +160,7 @@ fn unwanted(
     after: Option<&WaitingImage>,
 ) -> Result<(Vec<ReplicationReport>, Option<WaitingImage>), StoreError> {
     let tables = view.tables();
-    let page = tables.waiting_page(region, after, REPLICATIONS_MAX)?;
+    let page = tables.waiting_page(region, after, MAX_REPLICATIONS)?;
     let last = page.last().map(|(image, _)| image.clone());
     let mut reports = Vec::new();
     for (image, _) in page {

@@ -7,10 +7,10 @@ use flotilla_state::WaitingImage;
 
 use super::Replication;
 
-const EVERY: Duration = Duration::from_secs(30);
+const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of rows read at a time. A count stops after `MAX_PAGES` pages.
-const PAGE: usize = 1_000;
-const PAGES: usize = 100;
+const PAGE_SIZE: usize = 1_000;
+const MAX_PAGES: usize = 100;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Backlog {
@@ -25,21 +25,21 @@ impl Replication {
         let drain = self.host.tasks.drain();
         loop {
             match self.backlog().await {
-                Ok(backlog) => self.metrics.waits(&backlog, self.host.clock.now()),
+                Ok(backlog) => self.metrics.set_backlog(&backlog, self.host.clock.now()),
                 Err(error) => tracing::debug!(%error, "failed to count the replication backlog"),
             }
             tokio::select! {
                 () = drain.begun() => return,
-                () = tokio::time::sleep(EVERY) => {}
+                () = tokio::time::sleep(COUNT_INTERVAL) => {}
             }
         }
     }
 
     async fn backlog(&self) -> Result<Backlog, StoreError> {
         let (mut backlog, mut after): (_, Option<WaitingImage>) = (Backlog::default(), None);
-        for _ in 0..PAGES {
+        for _ in 0..MAX_PAGES {
             let view = self.view.load();
-            let page = view.tables().waiting_page(&self.region(&view), after.as_ref(), PAGE)?;
+            let page = view.tables().waiting_page(&self.region(&view), after.as_ref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             for (image, size) in page.iter().filter(|(image, _)| self.transfer.leads_region(&image.digest)) {

@@ -7,17 +7,17 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::ReplicationFailure;
 use flotilla_state::{ReplicationOutcome, ReplicationReport, WaitingImage};
-use flotilla_transfer::{COPIES, Kept, Surveyed, blob_key};
+use flotilla_transfer::{COPIES, StoreOutcome, SurveyResult, blob_key};
 use tokio::task::JoinSet;
 
 use super::Replication;
 
 /// Number of attempts, taking over a minute, after which missing blobs of a cached image count as a failure. Until
 /// then, a pull may still be fetching them.
-const PULLED_AFTER: u32 = 4;
+const MISSING_BLOB_ATTEMPTS: u32 = 4;
 
 /// An image that this node has to replicate to its region.
-pub(super) struct Errand {
+pub(super) struct ReplicationTask {
     pub(super) image: WaitingImage,
     pub(super) region: String,
     pub(super) incarnation: u64,
@@ -30,110 +30,118 @@ pub(super) struct Errand {
 
 /// Why a blob was not copied, ordered from least to most specific.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Setback {
-    Unreached,
+enum CopyFailure {
+    Unreachable,
     Failed,
     /// All nodes responded, and none has the blob.
     Missing,
     Full,
 }
 
-impl Errand {
-    fn outcome(&self, worst: Option<Setback>) -> ReplicationOutcome {
+impl ReplicationTask {
+    fn outcome(&self, worst: Option<CopyFailure>) -> ReplicationOutcome {
         match worst {
             None => ReplicationOutcome::Complete,
-            Some(Setback::Full) => ReplicationOutcome::Failed(ReplicationFailure::StorageFull),
-            Some(Setback::Missing) if !self.is_cached || self.attempts >= PULLED_AFTER => {
+            Some(CopyFailure::Full) => ReplicationOutcome::Failed(ReplicationFailure::StorageFull),
+            Some(CopyFailure::Missing) if !self.is_cached || self.attempts >= MISSING_BLOB_ATTEMPTS => {
                 ReplicationOutcome::Failed(ReplicationFailure::LayersMissing)
             }
             // Report a failed copy only on a retry, because a source may simply have died in the middle of a blob.
-            Some(Setback::Failed) if self.attempts > 0 => ReplicationOutcome::Failed(ReplicationFailure::CopyFailed),
-            Some(Setback::Unreached | Setback::Missing | Setback::Failed) => ReplicationOutcome::NotYet,
+            Some(CopyFailure::Failed) if self.attempts > 0 => {
+                ReplicationOutcome::Failed(ReplicationFailure::CopyFailed)
+            }
+            Some(CopyFailure::Unreachable | CopyFailure::Missing | CopyFailure::Failed) => ReplicationOutcome::NotYet,
         }
     }
 }
 
 impl Replication {
     /// Replicates one image and returns the report. If this is cancelled, the blobs copied so far are kept.
-    pub(super) async fn bring(self: Arc<Self>, errand: Errand) -> ReplicationReport {
-        let worst = self.copy_all(&errand).await.err();
-        let outcome = errand.outcome(worst);
-        let Errand { image, region, incarnation, .. } = errand;
+    pub(super) async fn replicate_image(self: Arc<Self>, task: ReplicationTask) -> ReplicationReport {
+        let worst = self.copy_all(&task).await.err();
+        let outcome = task.outcome(worst);
+        let ReplicationTask { image, region, incarnation, .. } = task;
         tracing::debug!(repository = %image.repository, digest = %image.digest, %region, ?outcome, "replicated an image");
         ReplicationReport { region, image, incarnation, outcome }
     }
 
-    async fn copy_all(self: &Arc<Self>, errand: &Errand) -> Result<(), Setback> {
-        let digests: Vec<Digest> = errand.blobs.iter().map(|(digest, _)| *digest).collect();
+    async fn copy_all(self: &Arc<Self>, task: &ReplicationTask) -> Result<(), CopyFailure> {
+        let digests: Vec<Digest> = task.blobs.iter().map(|(digest, _)| *digest).collect();
         let surveyed = self.transfer.survey(&digests).await;
         let (mut copies, mut result) = (JoinSet::new(), Ok(()));
-        for ((digest, len), surveyed) in errand.blobs.iter().copied().zip(surveyed) {
+        for ((digest, len), surveyed) in task.blobs.iter().copied().zip(surveyed) {
             // The semaphore is never closed.
-            let Ok(place) = self.places.clone().acquire_owned().await else { return Err(Setback::Unreached) };
-            if !self.waits(errand) {
-                return Err(Setback::Unreached);
+            let Ok(slot) = self.copy_slots.clone().acquire_owned().await else { return Err(CopyFailure::Unreachable) };
+            if !self.is_still_wanted(task) {
+                return Err(CopyFailure::Unreachable);
             }
-            let (job, region) = (self.clone(), errand.region.clone());
+            let (job, region) = (self.clone(), task.region.clone());
             copies.spawn(async move {
-                let _place = place;
+                let _slot = slot;
                 job.copy(&region, digest, len, surveyed).await
             });
         }
         while let Some(ended) = copies.join_next().await {
             // These tasks do not panic and are never aborted, so the join does not fail.
-            result = worse(result, ended.unwrap_or(Err(Setback::Failed)));
+            result = worse(result, ended.unwrap_or(Err(CopyFailure::Failed)));
         }
         result
     }
 
     /// Returns whether the image is still queued and wanted. The image or its rule may have been deleted since the task
     /// started.
-    fn waits(&self, errand: &Errand) -> bool {
+    fn is_still_wanted(&self, task: &ReplicationTask) -> bool {
         let view = self.view.load();
-        let Errand { image, region, .. } = errand;
+        let ReplicationTask { image, region, .. } = task;
         let record = view.tables().replication(&image.repository, &image.digest, region);
         record.is_ok_and(|record| record.is_some_and(|record| record.wanted_at == image.wanted_at))
             && view.wanted_regions(Some(&image.repository)).contains(region)
     }
 
-    async fn copy(&self, region: &str, digest: Digest, len: ByteLen, surveyed: Surveyed) -> Result<(), Setback> {
-        let Surveyed { mut holders, mut is_complete } = surveyed;
+    async fn copy(
+        &self,
+        region: &str,
+        digest: Digest,
+        len: ByteLen,
+        surveyed: SurveyResult,
+    ) -> Result<(), CopyFailure> {
+        let SurveyResult { mut holders, mut is_complete } = surveyed;
         if matches!(self.transfer.holds(&digest).await, Ok(true)) {
             holders.insert(0, self.node);
         }
         if holders.is_empty()
-            && let Some(everybody) = self.transfer.survey_everybody(&[digest]).await.pop()
+            && let Some(everybody) = self.transfer.survey_all_nodes(&[digest]).await.pop()
         {
-            Surveyed { holders, is_complete } = everybody;
+            SurveyResult { holders, is_complete } = everybody;
         }
         if holders.is_empty() {
-            return Err(if is_complete { Setback::Missing } else { Setback::Unreached });
+            return Err(if is_complete { CopyFailure::Missing } else { CopyFailure::Unreachable });
         }
         let cluster = self.view.load().cluster.clone();
-        let is_near = |node: &NodeId| cluster.map.region_of(*node) == Some(region);
+        let is_in_region = |node: &NodeId| cluster.map.region_of(*node) == Some(region);
         let mut result = Ok(());
         for owner in cluster.map.owners(region, blob_key(&digest), COPIES).iter() {
             if holders.contains(&owner) {
                 continue;
             }
-            let comes_from_afar = !holders.iter().any(is_near);
-            let kept = match self.link.turn(self.known_len(&digest), &holders).await {
+            let is_cross_region = !holders.iter().any(is_in_region);
+            let kept = match self.limiter.acquire(self.known_len(&digest), &holders).await {
                 Some(bytes_per_second) => {
-                    self.transfer.keep_slowly_at(owner, &digest, len, &holders, bytes_per_second).await
+                    self.transfer.store_throttled_on(owner, &digest, len, &holders, bytes_per_second).await
                 }
-                None => self.transfer.keep_at(owner, &digest, len, &holders).await,
+                None => self.transfer.store_on(owner, &digest, len, &holders).await,
             };
             let copied = match kept {
-                Kept::Held => {
-                    if comes_from_afar {
-                        self.metrics.brought(len);
+                StoreOutcome::Stored => {
+                    if is_cross_region {
+                        self.metrics.copied(len);
                     }
                     holders.insert(0, owner);
                     Ok(())
                 }
-                Kept::Full => Err(Setback::Full),
-                Kept::Failed => Err(Setback::Failed),
-                Kept::Unreached => Err(Setback::Unreached),
+                StoreOutcome::Full => Err(CopyFailure::Full),
+                StoreOutcome::Failed => Err(CopyFailure::Failed),
+                StoreOutcome::Unreachable => Err(CopyFailure::Unreachable),
             };
             // Continue with the next owner even after a failure. If that one succeeds, a retry can copy from within the
             // region.
@@ -150,7 +158,7 @@ impl Replication {
     }
 }
 
-fn worse(one: Result<(), Setback>, other: Result<(), Setback>) -> Result<(), Setback> {
+fn worse(one: Result<(), CopyFailure>, other: Result<(), CopyFailure>) -> Result<(), CopyFailure> {
     match one.err().max(other.err()) {
         Some(worst) => Err(worst),
         None => Ok(()),

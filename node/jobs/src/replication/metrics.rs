@@ -63,11 +63,11 @@ impl Metrics {
         self.images.get_or_create(&ResultLabels { result }).inc();
     }
 
-    pub(super) fn brought(&self, bytes: ByteLen) {
+    pub(super) fn copied(&self, bytes: ByteLen) {
         self.bytes.inc_by(bytes.0);
     }
 
-    pub(super) fn waits(&self, backlog: &Backlog, now: Timestamp) {
+    pub(super) fn set_backlog(&self, backlog: &Backlog, now: Timestamp) {
         let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.waiting_images.set(gauge(backlog.images));
         self.waiting_bytes.set(gauge(backlog.bytes));

@@ -1,4 +1,4 @@
-//! What nobody needs any more goes, from every disk; nothing else does.
+//! Tests that garbage collection deletes unreferenced blobs from every disk, and nothing else.
 
 use std::time::Duration;
 
@@ -6,47 +6,46 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, MediaType, Name};
 use flotilla_state::{Op, Placement, PushBlob, PushImage};
-use flotilla_storage::{Found, UploadError};
-
-use flotilla_transfer::Wanted;
-use flotilla_upstream::Class;
+use flotilla_storage::{BlobLookup, UploadError};
+use flotilla_transfer::BlobRequest;
+use flotilla_upstream::Priority;
 
 use super::{
-    AGES, N1, N2, N3,
+    N1, N2, N3, TEST_TIMEOUT,
     fleet::{Fleet, LEN, content, digest_of},
 };
 use crate::RepairConfig;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Repositories for pushes.
+/// The repositories that tests push to.
 const BASE: &str = "own/base";
 const APP: &str = "own/app";
-/// Of pushed content; others count from 1.
+/// The first seed for pushed content. Other blobs use seeds counting from 1.
 const PUSHED: u64 = 1_000_000;
 
-fn without_repository(name: &str) -> Op {
+fn delete_repository(name: &str) -> Op {
     Op::DeleteRepository { name: name.parse().unwrap(), force: true }
 }
 
 impl Fleet {
-    /// Of three nodes.
+    /// Starts a fleet of three nodes.
     async fn of_three() -> Self {
         let mut fleet = Self::founded(RepairConfig::default()).await;
         for node in [N2, N3] {
             fleet.join(node).await;
-            fleet.settled().await;
+            fleet.wait_until_settled().await;
         }
         fleet
     }
 
-    /// One run after the other, the leader's first.
+    /// Runs the collection on each node in turn, starting with the leader.
     async fn collect(&self) {
         for node in [N1, N2, N3] {
             self.node(node).collection.run().await.unwrap();
         }
     }
 
-    /// With repositories for pushes.
+    /// Starts a fleet of three nodes with the repositories for pushes.
     async fn for_pushes() -> Self {
         let fleet = Self::of_three().await;
         for name in [BASE, APP] {
@@ -55,7 +54,7 @@ impl Fleet {
         fleet
     }
 
-    /// Sends the bytes of a blob to the node, which seals them.
+    /// Uploads a blob to the node `to`, which completes it but does not record it.
     async fn upload(&self, to: NodeId, seed: u64) -> Result<Digest, UploadError> {
         let (bytes, blobs) = (content(seed), &self.node(to).blobs);
         let digest = digest_of(&bytes);
@@ -65,9 +64,12 @@ impl Fleet {
         Ok(digest)
     }
 
-    /// What the node does next: a second copy, and the record. `false`: the client has to send the blob.
+    /// Performs the rest of a push: makes a second copy and records the blob. Returns `false` if the client would have
+    /// to upload it.
     async fn record(&self, on: NodeId, name: &str, digest: &Digest, from: Option<&str>) -> bool {
-        let Ok(Some(copies)) = self.node(on).transfer.secure(digest, ByteLen(LEN)).await else { return false };
+        let Ok(Some(copies)) = self.node(on).transfer.reach_write_quorum(digest, ByteLen(LEN)).await else {
+            return false;
+        };
         let (repository, incarnation) = self.repository(name);
         let push = PushBlob {
             repository,
@@ -87,7 +89,7 @@ impl Fleet {
         (name, held.incarnation)
     }
 
-    /// An image whose config is this blob.
+    /// Returns the operation that pushes an image whose config is the blob `config`.
     fn image_of(&self, name: &str, config: &Digest) -> Op {
         let kind = MediaType::OCI_MANIFEST;
         let config = format!(r#"{{"mediaType":"a/b","digest":"{config}","size":{LEN}}}"#);
@@ -104,7 +106,7 @@ impl Fleet {
         }))
     }
 
-    async fn is_held(&self, digest: &Digest) -> bool {
+    async fn is_stored(&self, digest: &Digest) -> bool {
         !self.holders(digest).await.is_empty()
     }
 
@@ -112,57 +114,57 @@ impl Fleet {
         self.view().tables().blob(digest).unwrap().is_some()
     }
 
-    /// By the jobs' own schedule.
-    async fn gone(&self, digests: &[Digest]) {
+    /// Advances time until the scheduled jobs have deleted the blobs and their records.
+    async fn wait_until_collected(&self, digests: &[Digest]) {
         let gone = async {
             for digest in digests {
-                while self.is_held(digest).await || self.is_known(digest) {
-                    self.pass(MINUTE);
+                while self.is_stored(digest).await || self.is_known(digest) {
+                    self.advance_clock(MINUTE);
                     tokio::time::sleep(MINUTE).await;
                 }
             }
         };
-        tokio::time::timeout(AGES, gone).await.expect("it goes");
+        tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("it goes");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_refers_to_goes_from_every_disk_after_the_grace() {
+async fn unreferenced_blobs_are_deleted_from_every_disk_after_the_grace_period() {
     let mut fleet = Fleet::of_three().await;
-    let mut blobs = fleet.blobs(N1, 12).await;
-    blobs.extend(fleet.promised(N2, 12).await);
+    let mut blobs = fleet.add_cached_blobs(N1, 12).await;
+    blobs.extend(fleet.add_durable_blobs(N2, 12).await);
     let (shared, own): (Vec<Digest>, Vec<Digest>) = blobs.iter().partition(|digest| digest.hash()[0] % 2 == 0);
     assert!(!shared.is_empty() && !own.is_empty());
     for digest in &shared {
         fleet.run(fleet.link("b", *digest, &[]));
     }
-    fleet.run(without_repository("hub/a"));
-    fleet.pass(MINUTE * 59);
+    fleet.run(delete_repository("hub/a"));
+    fleet.advance_clock(MINUTE * 59);
     fleet.collect().await;
     for digest in &blobs {
-        assert!(fleet.is_held(digest).await && fleet.is_known(digest), "younger than the grace");
+        assert!(fleet.is_stored(digest).await && fleet.is_known(digest), "younger than the grace");
     }
-    fleet.pass(MINUTE);
-    fleet.gone(&own).await;
+    fleet.advance_clock(MINUTE);
+    fleet.wait_until_collected(&own).await;
     for digest in &shared {
-        assert!(fleet.is_held(digest).await && fleet.is_known(digest), "another repository has it");
+        assert!(fleet.is_stored(digest).await && fleet.is_known(digest), "another repository has it");
     }
     fleet.assert_no_upstream_was_asked();
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_read_or_was_just_put_stays() {
+async fn open_and_recently_written_blobs_are_not_deleted() {
     let mut fleet = Fleet::of_three().await;
-    let blobs = fleet.blobs(N1, 3).await;
+    let blobs = fleet.add_cached_blobs(N1, 3).await;
     let node = fleet.node(N1);
-    let Found::Sealed(reader) = node.blobs.find(&blobs[0]).await.unwrap() else { panic!("it is held") };
-    fleet.run(without_repository("hub/a"));
-    fleet.pass(MINUTE * 60);
+    let BlobLookup::Complete(reader) = node.blobs.find(&blobs[0]).await.unwrap() else { panic!("it is held") };
+    fleet.run(delete_repository("hub/a"));
+    fleet.advance_clock(MINUTE * 60);
     let hex = blobs[1].hex();
     let file = format!("/blobs/sealed/{}/sha256-{hex}", &hex[..2]);
     node.host.disk.set_modified(file.as_ref(), node.host.clock.now()).unwrap();
     fleet.collect().await;
-    let held = async |digest| node.blobs.is_sealed(digest).await.unwrap();
+    let held = async |digest| node.blobs.is_complete(digest).await.unwrap();
     assert_eq!([held(&blobs[0]).await, held(&blobs[1]).await, held(&blobs[2]).await], [true, true, false]);
     drop(reader);
     fleet.collect().await;
@@ -170,19 +172,19 @@ async fn what_is_read_or_was_just_put_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_was_away_removes_what_it_still_has_and_brings_nothing_back() {
+async fn a_returning_node_deletes_collected_blobs_instead_of_restoring_them() {
     let mut fleet = Fleet::of_three().await;
-    let (cached, promised) = (fleet.blobs(N3, 6).await, fleet.promised(N3, 6).await);
-    fleet.cut(N3);
-    fleet.run(without_repository("hub/a"));
-    fleet.pass(MINUTE * 60);
+    let (cached, durable) = (fleet.add_cached_blobs(N3, 6).await, fleet.add_durable_blobs(N3, 6).await);
+    fleet.disconnect(N3);
+    fleet.run(delete_repository("hub/a"));
+    fleet.advance_clock(MINUTE * 60);
     for node in [N1, N2, N1] {
         fleet.node(node).collection.run().await.unwrap();
     }
     for digest in &cached {
         assert!(!fleet.is_known(digest) && fleet.holders(digest).await == [N3]);
     }
-    for digest in &promised {
+    for digest in &durable {
         let record = fleet.view().tables().blob(digest).unwrap().expect("until its last copy is gone");
         assert!(record.condemned);
     }
@@ -190,56 +192,56 @@ async fn who_was_away_removes_what_it_still_has_and_brings_nothing_back() {
     for node in [N1, N2] {
         fleet.node(node).job.run_now();
     }
-    fleet.gone(&[cached, promised].concat()).await;
+    fleet.wait_until_collected(&[cached, durable].concat()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_nothing_goes() {
+async fn nothing_is_deleted_without_a_majority() {
     let mut fleet = Fleet::of_three().await;
-    let blobs = fleet.blobs(N2, 6).await;
-    fleet.run(without_repository("hub/a"));
-    fleet.pass(MINUTE * 60);
+    let blobs = fleet.add_cached_blobs(N2, 6).await;
+    fleet.run(delete_repository("hub/a"));
+    fleet.advance_clock(MINUTE * 60);
     fleet.set_quorum(false);
     fleet.collect().await;
     for digest in &blobs {
-        assert!(fleet.is_held(digest).await);
+        assert!(fleet.is_stored(digest).await);
     }
     fleet.set_quorum(true);
-    fleet.gone(&blobs).await;
+    fleet.wait_until_collected(&blobs).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_that_comes_before_the_decision_wins() {
+async fn a_link_added_during_deletion_keeps_the_blob() {
     let mut fleet = Fleet::of_three().await;
-    let blobs = fleet.blobs(N1, 6).await;
-    fleet.run(without_repository("hub/a"));
-    fleet.pass(MINUTE * 60);
-    // Its record is gone and its file hidden when somebody links it again.
-    fleet.run_meanwhile(fleet.link("b", blobs[0], &[]));
+    let blobs = fleet.add_cached_blobs(N1, 6).await;
+    fleet.run(delete_repository("hub/a"));
+    fleet.advance_clock(MINUTE * 60);
+    // Link the blob again at the moment when its record is deleted and its file is hidden.
+    fleet.run_at_next_barrier(fleet.link("b", blobs[0], &[]));
     fleet.collect().await;
     assert_eq!(fleet.holders(&blobs[0]).await, [N1]);
-    fleet.gone(&blobs[1..]).await;
+    fleet.wait_until_collected(&blobs[1..]).await;
     assert_eq!(fleet.holders(&blobs[0]).await.first(), Some(&N1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_promised_leaves_a_node_when_all_its_owners_have_it() {
+async fn a_non_owner_drops_a_durable_blob_once_all_owners_have_it() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
-    let blobs = fleet.promised(N1, 30).await;
+    let blobs = fleet.add_durable_blobs(N1, 30).await;
     for node in (2..=5).map(NodeId) {
         fleet.join(node).await;
-        fleet.settled().await;
+        fleet.wait_until_settled().await;
     }
-    fleet.recorded(&blobs, &Placement::Placed).await;
+    fleet.wait_for_placement(&blobs, &Placement::Placed).await;
     let (mut left, mut stays) = (0, 0);
     for digest in &blobs {
-        let owners = fleet.keepers(digest);
+        let owners = fleet.durable_owners(digest);
         let leaves = async {
             while !fleet.holders(digest).await.iter().all(|holder| owners.contains(holder)) {
                 tokio::time::sleep(MINUTE).await;
             }
         };
-        tokio::time::timeout(AGES, leaves).await.expect("it leaves");
+        tokio::time::timeout(TEST_TIMEOUT, leaves).await.expect("it leaves");
         assert_eq!(fleet.holders(digest).await.len(), owners.len(), "no owner lost it");
         if owners.contains(&N1) { stays += 1 } else { left += 1 }
     }
@@ -247,35 +249,36 @@ async fn what_was_promised_leaves_a_node_when_all_its_owners_have_it() {
     assert_eq!(fleet.node(N1).blobs.usage().used.0, stays * LEN);
 }
 
-/// As all that are left after a promotion come back: the ring has one owner then, which has everything (7).
+/// When nodes return after a promotion, the ring has a single owner, which has every blob (invariant 7).
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_with_its_blobs_keeps_them_until_it_has_its_share() {
+async fn a_returning_node_keeps_its_blobs_until_it_is_on_the_ring() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
-    let blob = fleet.promised(N1, 1).await[0];
+    let blob = fleet.add_durable_blobs(N1, 1).await[0];
     fleet.admit("r", N2).await;
     assert_eq!(fleet.upload(N2, 1).await.unwrap(), blob);
     fleet.node(N2).collection.run().await.unwrap();
     assert_eq!(fleet.holders(&blob).await, [N1, N2]);
 }
 
-/// Nodes that come back have new places on the ring, or none yet (4).
+/// Returning nodes have new positions on the ring, or none yet (invariant 4).
 #[tokio::test(start_paused = true)]
-async fn a_pull_finds_what_was_promised_on_a_node_that_no_ring_names() {
+async fn a_pull_finds_a_durable_blob_on_a_node_outside_the_ring() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
     fleet.admit("r", N2).await;
     let digest = fleet.upload(N2, PUSHED).await.unwrap();
     fleet.run(fleet.link("a", digest, &[N1]));
-    let wanted = Wanted { digest, len: Some(ByteLen(LEN)), origin: None, class: Class::default() };
+    let wanted = BlobRequest { digest, len: Some(ByteLen(LEN)), origin: None, class: Priority::default() };
     fleet.node(N1).transfer.open(&wanted).await.map(drop).unwrap();
 }
 
-/// By how far each had come: one copy, a second one, the record of both without an answer.
+/// The pushes stop at different stages: after one copy, after two copies, and after recording the blob but before
+/// responding.
 #[tokio::test(start_paused = true)]
-async fn what_pushes_left_whose_node_was_killed_goes_after_the_grace() {
+async fn blobs_of_interrupted_pushes_are_deleted_after_the_grace_period() {
     let mut fleet = Fleet::for_pushes().await;
     let alone = fleet.upload(N1, PUSHED).await.unwrap();
     let unrecorded = fleet.upload(N1, PUSHED + 1).await.unwrap();
-    let copies = fleet.node(N1).transfer.secure(&unrecorded, ByteLen(LEN)).await.unwrap();
+    let copies = fleet.node(N1).transfer.reach_write_quorum(&unrecorded, ByteLen(LEN)).await.unwrap();
     assert_eq!(copies.map(|copies| copies.len()), Some(2));
     let unanswered = fleet.upload(N1, PUSHED + 2).await.unwrap();
     assert!(fleet.record(N1, APP, &unanswered, None).await);
@@ -286,32 +289,33 @@ async fn what_pushes_left_whose_node_was_killed_goes_after_the_grace() {
     assert!(fleet.node(N1).host.tasks.finish(MINUTE).await);
     fleet.restart(N1).await;
     let left = [alone, unrecorded, unanswered];
-    fleet.pass(MINUTE * 59);
+    fleet.advance_clock(MINUTE * 59);
     fleet.collect().await;
     for digest in &left {
-        assert!(fleet.is_held(digest).await, "younger than the grace");
+        assert!(fleet.is_stored(digest).await, "younger than the grace");
     }
-    fleet.pass(MINUTE);
-    fleet.gone(&left).await;
-    assert!(fleet.is_held(&named).await && fleet.is_known(&named), "an image names it");
+    fleet.advance_clock(MINUTE);
+    fleet.wait_until_collected(&left).await;
+    assert!(fleet.is_stored(&named).await && fleet.is_known(&named), "an image names it");
 }
 
-/// Whoever hears that his blob is kept finds it kept, whatever the collection was about to do with it.
+/// A blob whose push was acknowledged stays stored, at whichever stage of the collection the push arrives.
 #[tokio::test(start_paused = true)]
-async fn a_push_that_meets_the_collection_has_its_blob() {
+async fn a_push_that_races_with_the_collection_keeps_its_blob() {
     let fleet = Fleet::for_pushes().await;
     for moment in 0..12 {
         let seed = PUSHED + moment;
         let digest = fleet.upload(N1, seed).await.unwrap();
         assert!(fleet.record(N1, BASE, &digest, None).await);
-        // No manifest came: its link goes now, or went an hour ago and all its copies go now.
-        fleet.pass(MINUTE * 60);
+        // No manifest references the blob. On even rounds its link is now due for removal; on odd rounds its copies
+        // are.
+        fleet.advance_clock(MINUTE * 60);
         if moment % 2 == 1 {
             let links = vec![(BASE.parse().unwrap(), digest)];
             fleet.run(Op::UnlinkBlobs { links, older_than: Duration::ZERO });
-            fleet.pass(MINUTE * 60);
+            fleet.advance_clock(MINUTE * 60);
         }
-        // As clients do it: mounted where that goes, else sent, and sent again when a node was busy.
+        // Act like a client: try to mount the blob, otherwise upload it, and retry if the node was busy.
         let push = async {
             tokio::time::sleep(Duration::from_millis(5 * (moment / 2))).await;
             let mut is_kept = fleet.record(N2, APP, &digest, Some(BASE)).await;
@@ -320,7 +324,7 @@ async fn a_push_that_meets_the_collection_has_its_blob() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        let push = async { tokio::time::timeout(AGES, push).await.expect("it is pushed") };
+        let push = async { tokio::time::timeout(TEST_TIMEOUT, push).await.expect("it is pushed") };
         tokio::join!(fleet.collect(), push);
         fleet.collect().await;
         let record = fleet.view().tables().blob(&digest).unwrap().expect("a repository has it");

@@ -1,4 +1,4 @@
-//! Several nodes in one process, with one replicated state.
+//! A test cluster: several nodes in one process that share one replicated state.
 
 use std::{
     collections::BTreeMap,
@@ -9,35 +9,35 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Algorithm, Digest, Name};
-use flotilla_peer::{Health, Hub, PeerHealth, Peers, Router};
+use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeState, cache_rule::Origin};
 use flotilla_runtime::{Clock, Entropy, Host, MemoryDisk, Publisher, Tasks};
 use flotilla_state::{Join, LinkBlob, Op, Placement, View};
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, Keyring, Watermarks};
-use flotilla_transfer::{COPIES, NoRecords, Origins, PROMISED_COPIES, Refetch, Transfer, blob_key};
+use flotilla_transfer::{COPIES, DURABLE_COPIES, EvictionPolicy, NoRecords, Origins, Transfer, blob_key};
 use flotilla_upstream::{UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
 use super::{
-    AGES, N1,
-    world::{Seat, World, member, record},
+    N1, TEST_TIMEOUT,
+    world::{GroupMember, World, member, record},
 };
 use crate::{
-    Collection, CollectionConfig, CollectionParts, Link, Parts, Progress, RepairConfig, Replicas, Replication,
-    ReplicationConfig, ReplicationParts,
+    Collection, CollectionConfig, CollectionParts, CrossRegionLimiter, RepairConfig, RepairProgress, Replicas,
+    ReplicasParts, Replication, ReplicationConfig, ReplicationParts,
 };
 
-/// The region of the nodes from 11 on.
-pub(super) const FAR: &str = "far";
-/// Of each blob.
+/// The name of the second region. The first one is `r`.
+pub(super) const FAR_REGION: &str = "far";
+/// The size of each test blob, in bytes.
 pub(super) const LEN: u64 = 100_000;
 pub(super) struct Fleet {
     world: Arc<World>,
     nodes: BTreeMap<NodeId, Node>,
-    pub(super) hub: Hub,
+    pub(super) hub: MemoryNetwork,
     config: RepairConfig,
     replication: ReplicationConfig,
-    rooms: BTreeMap<NodeId, ByteLen>,
+    capacities: BTreeMap<NodeId, ByteLen>,
     seeds: u64,
 }
 
@@ -47,17 +47,17 @@ pub(super) struct Node {
     pub job: Arc<Replicas>,
     pub collection: Arc<Collection>,
     pub transfer: Arc<Transfer>,
-    pub refetch: Arc<Refetch>,
+    pub refetch: Arc<EvictionPolicy>,
     health: Publisher<Health>,
     registry: Registry,
 }
 
 impl Fleet {
-    /// With one node.
+    /// Starts a fleet with one node.
     pub(super) async fn founded(config: RepairConfig) -> Self {
-        let (world, nodes, rooms) = (World::new(), BTreeMap::new(), BTreeMap::new());
-        let (hub, replication) = (Hub::default(), ReplicationConfig::default());
-        let mut fleet = Self { world, nodes, hub, config, replication, rooms, seeds: 0 };
+        let (world, nodes, capacities) = (World::new(), BTreeMap::new(), BTreeMap::new());
+        let (hub, replication) = (MemoryNetwork::default(), ReplicationConfig::default());
+        let mut fleet = Self { world, nodes, hub, config, replication, capacities, seeds: 0 };
         fleet.start(N1, fleet.machine()).await;
         fleet
     }
@@ -72,19 +72,19 @@ impl Fleet {
         let mut registry = Registry::default();
         let config = BlobConfig {
             dir: "/blobs".into(),
-            max_bytes: self.rooms.get(&id).copied().unwrap_or(ByteLen::gib(1)),
+            max_bytes: self.capacities.get(&id).copied().unwrap_or(ByteLen::gib(1)),
             reserve: ByteLen(0),
             verify_interval: Duration::from_secs(3600),
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::default(),
         };
-        let refetch = Arc::new(Refetch::new(views.clone()).on(id));
+        let refetch = Arc::new(EvictionPolicy::new(views.clone()).for_node(id));
         let blobs = BlobStore::open(host.clone(), config, refetch.clone(), &mut registry).await.unwrap();
         let keyring = Arc::new(Keyring::open_or_create(&host, "/keyring".as_ref()).unwrap());
         let upstreams = Upstreams::new(host.clone(), UpstreamConfig::default(), &mut registry).unwrap();
         let (health, lives) = Publisher::new(Health::default());
         let peers = Peers::new(self.hub.port(id), views.clone());
-        let parts = flotilla_transfer::Parts {
+        let parts = flotilla_transfer::TransferParts {
             node: id,
             host: host.clone(),
             blobs: blobs.clone(),
@@ -97,14 +97,14 @@ impl Fleet {
         let transfer = Transfer::new(parts, &mut registry);
         transfer.confirm_handovers(refetch.handovers());
         peers.serve(Arc::new(transfer.mount(Router::new(views.clone()))));
-        let link = Arc::new(Link::new(id, views.clone(), &self.replication));
-        let parts = Parts {
+        let limiter = Arc::new(CrossRegionLimiter::new(id, views.clone(), &self.replication));
+        let parts = ReplicasParts {
             node: id,
             host: host.clone(),
             view: views.clone(),
             transfer: transfer.clone(),
             proposer: self.world.clone(),
-            link: link.clone(),
+            limiter: limiter.clone(),
             config: self.config.clone(),
         };
         let job = Replicas::start(parts, &mut registry);
@@ -113,8 +113,8 @@ impl Fleet {
             host: host.clone(),
             view: views.clone(),
             transfer: transfer.clone(),
-            group: Arc::new(Seat { node: id, world: self.world.clone() }),
-            link,
+            group: Arc::new(GroupMember { node: id, world: self.world.clone() }),
+            limiter,
             config: self.replication.clone(),
         };
         Replication::start(parts, &mut registry);
@@ -122,27 +122,27 @@ impl Fleet {
             host: host.clone(),
             view: views,
             transfer: transfer.clone(),
-            group: Arc::new(Seat { node: id, world: self.world.clone() }),
+            group: Arc::new(GroupMember { node: id, world: self.world.clone() }),
             config: CollectionConfig::default(),
         };
         let collection = Collection::start(parts, &mut registry);
         self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, registry });
     }
 
-    /// The disk stays.
+    /// Restarts a node with its existing disk.
     pub(super) async fn restart(&mut self, id: NodeId) {
         let host = Host { tasks: Tasks::default(), ..self.node(id).host.clone() };
         self.start(id, host).await;
     }
 
-    /// Of the link to each region, for nodes that start from now on.
-    pub(super) fn limit(&mut self, bandwidth: ByteLen) {
+    /// Sets the cross-region bandwidth limit for nodes started after this call.
+    pub(super) fn set_bandwidth(&mut self, bandwidth: ByteLen) {
         self.replication.bandwidth = Some(bandwidth);
     }
 
-    /// From the node's next start on.
-    pub(super) fn room(&mut self, id: NodeId, room: ByteLen) {
-        self.rooms.insert(id, room);
+    /// Sets the size of the node's blob store, effective from its next start.
+    pub(super) fn set_capacity(&mut self, id: NodeId, room: ByteLen) {
+        self.capacities.insert(id, room);
     }
 
     pub(super) fn node(&self, id: NodeId) -> &Node {
@@ -153,7 +153,7 @@ impl Fleet {
         self.join_in("r", id).await;
     }
 
-    /// It runs, and has no share yet.
+    /// Starts a node and admits it to the cluster, without putting it on the ring.
     pub(super) async fn admit(&mut self, region: &str, id: NodeId) {
         let join = Join { token: Some([1; 32]), record: record(id, region), member: member(id) };
         self.world.run(Op::Join(Box::new(join))).unwrap();
@@ -162,10 +162,10 @@ impl Fleet {
 
     pub(super) async fn join_in(&mut self, region: &str, id: NodeId) {
         self.admit(region, id).await;
-        self.set(id, NodeState::Active);
+        self.set_state(id, NodeState::Active);
     }
 
-    pub(super) fn set(&self, node: NodeId, state: NodeState) {
+    pub(super) fn set_state(&self, node: NodeId, state: NodeState) {
         self.world.run(Op::SetNodeState { node, state }).unwrap();
     }
 
@@ -175,7 +175,7 @@ impl Fleet {
         self.node(id).host.tasks.begin_drain();
     }
 
-    /// These, and nobody else.
+    /// Makes every node suspect exactly the nodes `ids`.
     pub(super) fn suspect(&self, ids: &[NodeId]) {
         let peer = |id: &NodeId| (*id, PeerHealth { suspect: true, ..PeerHealth::default() });
         for node in self.nodes.values() {
@@ -183,8 +183,8 @@ impl Fleet {
         }
     }
 
-    /// Nobody reaches the node, and nobody has found out yet.
-    pub(super) fn cut(&self, id: NodeId) {
+    /// Disconnects the node from all others, without marking it as suspect.
+    pub(super) fn disconnect(&self, id: NodeId) {
         for other in (1..=3).chain(11..=12).map(NodeId).filter(|other| *other != id) {
             self.hub.cut(id, other);
         }
@@ -194,17 +194,17 @@ impl Fleet {
         self.hub.heal();
     }
 
-    /// As many new cached blobs, which this node holds.
-    pub(super) async fn blobs(&mut self, on: NodeId, count: u64) -> Vec<Digest> {
-        self.linked(on, count, &[]).await
+    /// Creates `count` cached blobs on the node `on`.
+    pub(super) async fn add_cached_blobs(&mut self, on: NodeId, count: u64) -> Vec<Digest> {
+        self.add_blobs(on, count, &[]).await
     }
 
-    /// As many that were acknowledged there.
-    pub(super) async fn promised(&mut self, on: NodeId, count: u64) -> Vec<Digest> {
-        self.linked(on, count, &[on]).await
+    /// Creates `count` durable blobs, stored and acknowledged on the node `on`.
+    pub(super) async fn add_durable_blobs(&mut self, on: NodeId, count: u64) -> Vec<Digest> {
+        self.add_blobs(on, count, &[on]).await
     }
 
-    async fn linked(&mut self, on: NodeId, count: u64, copies: &[NodeId]) -> Vec<Digest> {
+    async fn add_blobs(&mut self, on: NodeId, count: u64, copies: &[NodeId]) -> Vec<Digest> {
         let mut digests = Vec::new();
         for _ in 0..count {
             self.seeds += 1;
@@ -219,7 +219,7 @@ impl Fleet {
         digests
     }
 
-    /// To the repository `hub/…`.
+    /// Returns the operation that links the blob to the repository `hub/NAME`.
     pub(super) fn link(&self, name: &str, digest: Digest, copies: &[NodeId]) -> Op {
         let repository: Name = format!("hub/{name}").parse().unwrap();
         let held = self.world.views.load().tables().repository(&repository).unwrap();
@@ -237,22 +237,22 @@ impl Fleet {
         self.world.run(op).unwrap();
     }
 
-    /// With the next barrier that a node waits for.
-    pub(super) fn run_meanwhile(&self, op: Op) {
-        *self.world.meanwhile.lock().unwrap() = Some(op);
+    /// Schedules `op` to run when a node next waits for a barrier.
+    pub(super) fn run_at_next_barrier(&self, op: Op) {
+        *self.world.at_next_barrier.lock().unwrap() = Some(op);
     }
 
-    /// On all clocks; that of waiting is another one.
-    pub(super) fn pass(&self, time: Duration) {
+    /// Advances the simulated wall clock and state time, by at most an hour. Tokio's timers are not affected.
+    pub(super) fn advance_clock(&self, time: Duration) {
         let passed = u64::try_from(time.as_millis()).unwrap();
         let now = self.world.now.fetch_add(passed, Ordering::Relaxed) + passed;
         self.run(Op::Tick);
         assert_eq!(self.view().meta.time, Timestamp(now), "at most an hour at once");
     }
 
-    /// Whether anybody can say what is newest.
-    pub(super) fn set_quorum(&self, there_is_one: bool) {
-        self.world.is_cut_off.store(!there_is_one, Ordering::Relaxed);
+    /// Sets whether barriers succeed, which simulates having or losing the majority.
+    pub(super) fn set_quorum(&self, has_quorum: bool) {
+        self.world.is_cut_off.store(!has_quorum, Ordering::Relaxed);
     }
 
     pub(super) fn view(&self) -> Arc<View> {
@@ -271,10 +271,10 @@ impl Fleet {
         is_settled(&self.world.views.load())
     }
 
-    /// The newest epoch is settled, or this panics after a long time.
-    pub(super) async fn settled(&self) {
+    /// Waits until the newest ring epoch is settled. Panics on timeout.
+    pub(super) async fn wait_until_settled(&self) {
         let mut views = self.world.views.clone();
-        tokio::time::timeout(AGES, views.wait_until(is_settled)).await.expect("the epoch settles").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, views.wait_until(is_settled)).await.expect("the epoch settles").unwrap();
     }
 
     pub(super) fn owners(&self, digest: &Digest) -> Vec<NodeId> {
@@ -282,25 +282,25 @@ impl Fleet {
         map.owners("r", blob_key(digest), COPIES).as_slice().to_vec()
     }
 
-    /// The owners of a blob that was promised to be kept.
-    pub(super) fn keepers(&self, digest: &Digest) -> Vec<NodeId> {
+    /// Returns the nodes that own the blob if it is durable.
+    pub(super) fn durable_owners(&self, digest: &Digest) -> Vec<NodeId> {
         let map = &self.world.views.load().cluster.map;
-        map.owners("r", blob_key(digest), PROMISED_COPIES).as_slice().to_vec()
+        map.owners("r", blob_key(digest), DURABLE_COPIES).as_slice().to_vec()
     }
 
-    /// Those that have it sealed, by their ids.
+    /// Returns the nodes that have a complete copy of the blob, sorted by id.
     pub(super) async fn holders(&self, digest: &Digest) -> Vec<NodeId> {
         let mut holders = Vec::new();
         for (id, node) in &self.nodes {
-            if node.blobs.is_sealed(digest).await.unwrap() {
+            if node.blobs.is_complete(digest).await.unwrap() {
                 holders.push(*id);
             }
         }
         holders
     }
 
-    /// Leaves the copies of the owners.
-    pub(super) async fn remove_edges(&self, digests: &[Digest]) {
+    /// Deletes the copies on nodes that do not own the blobs.
+    pub(super) async fn remove_edge_copies(&self, digests: &[Digest]) {
         for digest in digests {
             for id in self.holders(digest).await {
                 if !self.owners(digest).contains(&id) {
@@ -310,14 +310,14 @@ impl Fleet {
         }
     }
 
-    /// Waits until the records say so.
-    pub(super) async fn recorded(&self, digests: &[Digest], placement: &Placement) {
+    /// Waits until the record of each blob has the given placement.
+    pub(super) async fn wait_for_placement(&self, digests: &[Digest], placement: &Placement) {
         let mut views = self.world.views.clone();
         let recorded = views.wait_until(|view| {
             let of = |digest| view.tables().blob(digest).unwrap().unwrap().placement;
             digests.iter().all(|digest| of(digest) == *placement)
         });
-        tokio::time::timeout(AGES, recorded).await.expect("it is recorded").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, recorded).await.expect("it is recorded").unwrap();
     }
 
     pub(super) fn assert_no_upstream_was_asked(&self) {
@@ -339,12 +339,13 @@ impl Node {
         text
     }
 
-    pub(super) async fn progress_until(&self, is: impl FnMut(&Progress) -> bool) {
+    pub(super) async fn progress_until(&self, is: impl FnMut(&RepairProgress) -> bool) {
         let mut progress = self.job.progress();
-        tokio::time::timeout(AGES, progress.wait_until(is)).await.expect("the job gets there").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, progress.wait_until(is)).await.expect("the job gets there").unwrap();
     }
 
-    /// Asks twice, because the first question only has the keepers of pushed blobs verify their copies.
+    /// Returns whether each blob may be evicted. Asks twice, because the first call only makes the owners of pushed
+    /// blobs verify their copies.
     pub(super) async fn may_evict(&self, digests: &[Digest]) -> Vec<bool> {
         self.refetch.evictable(digests);
         while self.refetch.is_deciding() {
@@ -353,8 +354,8 @@ impl Node {
         self.refetch.evictable(digests)
     }
 
-    /// This many runs have ended.
-    pub(super) async fn ran(&self, runs: u64) {
+    /// Waits until the repair job has finished `runs` runs.
+    pub(super) async fn wait_for_runs(&self, runs: u64) {
         self.progress_until(|progress| progress.runs >= runs).await;
     }
 }

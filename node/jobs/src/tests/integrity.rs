@@ -1,21 +1,21 @@
-//! Damaged copies: the scrub finds them, and no node gives up a good copy for them.
+//! Tests of damaged copies: the scrub finds them, and no node deletes a good copy while the others are damaged.
 
 use std::{path::PathBuf, sync::Arc};
 
 use flotilla_admin::Integrity;
 use flotilla_oci::Digest;
-use flotilla_transfer::{Barrier, Removal};
+use flotilla_transfer::{Removal, RemovalBarrier};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{fleet::FAR, *};
+use super::{fleet::FAR_REGION, *};
 use crate::Scrub;
 
 const N4: NodeId = NodeId(4);
 
-/// All nodes share one state here, so each is always current.
-struct Passes;
+/// A barrier that always succeeds. All test nodes share one state, so each is always up to date.
+struct OpenBarrier;
 
-impl Barrier for Passes {
+impl RemovalBarrier for OpenBarrier {
     fn pass(&self) -> std::pin::Pin<Box<dyn Future<Output = bool> + Send + '_>> {
         Box::pin(async { true })
     }
@@ -41,7 +41,7 @@ impl Fleet {
         file.write_at(7, &[!byte[0]]).unwrap();
     }
 
-    /// Reads the file itself, so that the node does not learn of any damage.
+    /// Checks the file directly, so that the node does not learn of any damage.
     fn is_intact(&self, node: NodeId, digest: &Digest) -> bool {
         let bytes = flotilla_runtime::read_file(&*self.node(node).host.disk, &sealed_path(digest), LEN).unwrap();
         bytes.is_some_and(|bytes| fleet::digest_of(&bytes) == *digest)
@@ -51,34 +51,34 @@ impl Fleet {
         Scrub::start(self.node(node).job.clone(), "/scrub.json".into()).await
     }
 
-    async fn of(nodes: &[(&str, NodeId)]) -> Self {
+    async fn with_nodes(nodes: &[(&str, NodeId)]) -> Self {
         let mut fleet = Self::founded(RepairConfig::default()).await;
         for (region, node) in nodes {
             fleet.join_in(region, *node).await;
-            fleet.settled().await;
+            fleet.wait_until_settled().await;
         }
         fleet
     }
 
-    /// Returns a pushed blob that N1 and N2 keep, and of which N3, in another region, has a copy.
+    /// Starts a fleet with a pushed blob that N1 and N2 own. N3, in another region, has an extra copy.
     async fn with_a_far_copy() -> (Self, Digest) {
-        let mut fleet = Self::of(&[("r", N2), (FAR, N3)]).await;
-        let digest = fleet.blobs(N3, 1).await[0];
+        let mut fleet = Self::with_nodes(&[("r", N2), (FAR_REGION, N3)]).await;
+        let digest = fleet.add_cached_blobs(N3, 1).await[0];
         fleet.node(N1).transfer.replicate(&digest, ByteLen(LEN), &[N3]).await.unwrap();
         fleet.run(fleet.push_in("r", digest, N1));
         until("both keepers have it", async || fleet.is_intact(N2, &digest)).await;
         [N1, N2].iter().for_each(|node| fleet.node(*node).job.run_now());
-        fleet.recorded(&[digest], &Placement::Placed).await;
+        fleet.wait_for_placement(&[digest], &Placement::Placed).await;
         (fleet, digest)
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scrub_is_throttled_resumes_after_a_restart_and_comes_again_after_its_period() {
-    // A scheduled scrub then reads one blob a second: small files count as 128 KiB.
+async fn a_scrub_is_throttled_resumes_after_a_restart_and_repeats_periodically() {
+    // A scheduled scrub then reads one blob per second, because small files count as 128 KiB.
     let config = RepairConfig { scrub_bytes_per_second: ByteLen::mib(2), ..RepairConfig::default() };
     let (period, mut fleet) = (Duration::from_secs(config.scrub_every_seconds), Fleet::founded(config).await);
-    let mut blobs = fleet.blobs(N1, 40).await;
+    let mut blobs = fleet.add_cached_blobs(N1, 40).await;
     blobs.sort_unstable();
     let (scrub, begun) = (fleet.scrub(N1).await, Instant::now());
     until("half is read", async || scrub.report().scrub.is_some_and(|scrub| scrub.bytes_read >= 20 * LEN)).await;
@@ -93,18 +93,18 @@ async fn a_scrub_is_throttled_resumes_after_a_restart_and_comes_again_after_its_
     assert_eq!((report.damaged, report.blobs[0].digest), (1, blobs[39]), "it does not read the first half again");
 
     let hour = Duration::from_secs(3_600);
-    (1..period.as_secs() / 3_600).for_each(|_| fleet.pass(hour));
+    (1..period.as_secs() / 3_600).for_each(|_| fleet.advance_clock(hour));
     sleep(2 * hour).await;
     assert_eq!(scrub.report().damaged, 1);
-    fleet.pass(hour);
+    fleet.advance_clock(hour);
     sleep(2 * hour).await;
     assert_eq!(scrub.report().damaged, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_file_is_replaced_within_one_repair_round() {
-    let mut fleet = Fleet::of(&[("r", N2), ("r", N3)]).await;
-    let digest = fleet.promised(N1, 1).await[0];
+    let mut fleet = Fleet::with_nodes(&[("r", N2), ("r", N3)]).await;
+    let digest = fleet.add_durable_blobs(N1, 1).await[0];
     until("three copies", async || fleet.holders(&digest).await.len() == 3).await;
     sleep(Duration::from_secs(60)).await;
     fleet.node(N2).host.disk.remove(&sealed_path(&digest)).unwrap();
@@ -114,26 +114,27 @@ async fn a_missing_file_is_replaced_within_one_repair_round() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_need_not_keep_a_blob_removes_it_only_once_the_keepers_are_intact() {
-    let mut fleet = Fleet::of(&[("r", N2), ("r", N3), ("r", N4)]).await;
-    // A collection follows each ring that settles. The next one is ten minutes away then, so this test has no rival.
+async fn a_non_owner_removes_its_copy_only_once_the_owners_copies_are_intact() {
+    let mut fleet = Fleet::with_nodes(&[("r", N2), ("r", N3), ("r", N4)]).await;
+    // Let the collection that follows a settled ring finish. The next one is ten minutes away, so it cannot interfere.
     sleep(Duration::from_secs(60)).await;
-    let blobs = fleet.promised(N1, 20).await;
-    let digest = *blobs.iter().find(|digest| !fleet.keepers(digest).contains(&N1)).expect("a blob of the others");
-    let keepers = fleet.keepers(&digest);
-    until("three copies", async || keepers.iter().all(|node| fleet.is_intact(*node, &digest))).await;
-    keepers.iter().for_each(|node| fleet.node(*node).job.run_now());
-    fleet.recorded(&[digest], &Placement::Placed).await;
-    keepers.iter().for_each(|node| fleet.flip_byte(*node, &digest));
+    let blobs = fleet.add_durable_blobs(N1, 20).await;
+    let digest =
+        *blobs.iter().find(|digest| !fleet.durable_owners(digest).contains(&N1)).expect("a blob of the others");
+    let owners = fleet.durable_owners(&digest);
+    until("three copies", async || owners.iter().all(|node| fleet.is_intact(*node, &digest))).await;
+    owners.iter().for_each(|node| fleet.node(*node).job.run_now());
+    fleet.wait_for_placement(&[digest], &Placement::Placed).await;
+    owners.iter().for_each(|node| fleet.flip_byte(*node, &digest));
 
-    let remove = async || fleet.node(N1).transfer.remove_local(&[digest], &Passes).await;
-    assert_eq!(remove().await, [Removal::Unsure]);
-    until("the keepers are repaired", async || keepers.iter().all(|node| fleet.is_intact(*node, &digest))).await;
+    let remove = async || fleet.node(N1).transfer.remove_local(&[digest], &OpenBarrier).await;
+    assert_eq!(remove().await, [Removal::Unconfirmed]);
+    until("the keepers are repaired", async || owners.iter().all(|node| fleet.is_intact(*node, &digest))).await;
     until("the copy goes", async || remove().await == [Removal::Removed]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_of_a_pushed_blob_is_not_evicted_while_its_keepers_have_damaged_ones() {
+async fn a_copy_of_a_pushed_blob_is_not_evicted_while_the_owners_copies_are_damaged() {
     let (fleet, digest) = Fleet::with_a_far_copy().await;
     [N1, N2].iter().for_each(|node| fleet.flip_byte(*node, &digest));
     assert_eq!(fleet.node(N3).may_evict(&[digest]).await, [false]);

@@ -1,4 +1,4 @@
-//! Cached metadata that nobody uses any more.
+//! Tests of deleting cached images and repositories that are no longer used.
 
 use bytes::Bytes;
 use flotilla_oci::{Digest, MediaType};
@@ -6,12 +6,12 @@ use flotilla_registry::{cache_rule::Origin, repository::Mutability};
 use flotilla_state::{ImportImage, Op, TagUpdate};
 
 use super::{fleet::digest_of, *};
-use crate::retention::{Forgotten, forget};
+use crate::retention::{DeletedCounts, delete_unused};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl Fleet {
-    /// An image that nobody else has, pulled from `hub/NAME` by its tag or its digest.
+    /// Imports a unique image into `hub/NAME`, by tag or by digest.
     fn import(&self, name: &str, tag: Option<&str>) -> Digest {
         let config = digest_of(format!("{name}{tag:?}").as_bytes());
         let manifest = format!(
@@ -46,27 +46,27 @@ impl Fleet {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_no_tag_names_and_nobody_pulls_is_forgotten_and_so_is_what_it_leaves_empty() {
+async fn unused_untagged_images_are_deleted_along_with_emptied_repositories() {
     let fleet = Fleet::founded(RepairConfig::default()).await;
     let (tagged, untagged) = (fleet.import("app", Some("v1")), fleet.import("app", None));
     let (alone, frozen) = (fleet.import("old", None), fleet.import("frozen", None));
     let mutability = Mutability::Immutable;
     fleet.run(Op::PutMutability { name: "hub/frozen".parse().unwrap(), mutability });
-    let run = async || forget(fleet.world(), &fleet.world().views, HOUR * 2).await.unwrap();
-    fleet.pass(HOUR);
-    assert_eq!(run().await, Forgotten::default(), "it is not long ago");
-    fleet.pass(HOUR);
+    let run = async || delete_unused(fleet.world(), &fleet.world().views, HOUR * 2).await.unwrap();
+    fleet.advance_clock(HOUR);
+    assert_eq!(run().await, DeletedCounts::default(), "it is not long ago");
+    fleet.advance_clock(HOUR);
     let young = fleet.import("app", Some("v2"));
-    assert_eq!(run().await, Forgotten { images: 3, repositories: 1 });
+    assert_eq!(run().await, DeletedCounts { images: 3, repositories: 1 });
     assert!(fleet.is_image("app", &tagged) && fleet.is_image("app", &young) && !fleet.is_image("app", &untagged));
     assert!(!fleet.is_image("old", &alone) && !fleet.is_repository("old"));
     assert!(!fleet.is_image("frozen", &frozen) && fleet.is_repository("frozen"), "somebody has changed its settings");
 
-    // What could not come back stays.
+    // Without its rule the image could not be fetched again, so it is kept.
     let last = fleet.import("last", None);
     fleet.run(Op::DeleteCacheRule { prefix: "hub".parse().unwrap() });
-    fleet.pass(HOUR);
-    fleet.pass(HOUR);
-    assert_eq!(run().await, Forgotten::default());
+    fleet.advance_clock(HOUR);
+    fleet.advance_clock(HOUR);
+    assert_eq!(run().await, DeletedCounts::default());
     assert!(fleet.is_image("last", &last));
 }

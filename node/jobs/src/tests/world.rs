@@ -1,4 +1,4 @@
-//! The one replicated state of several nodes, and who proposes to it.
+//! A stand-in for Raft: one replicated state that all test nodes share and propose to.
 
 use std::sync::{
     Arc, Mutex,
@@ -8,11 +8,11 @@ use std::sync::{
 use bytes::Bytes;
 use flotilla_base::{
     BootId, ClusterId, LogIndex, NodeId, OpId, Timestamp,
-    store::{Memory, Store},
+    store::{InMemoryStore, Store},
 };
 use flotilla_consensus::ProposeError;
 use flotilla_registry::{
-    Member, NodeRecord, NodeState, Sealed,
+    Encrypted, Member, NodeRecord, NodeState,
     access::{AccessKey, PrincipalArn},
     cache_rule::CacheRule,
 };
@@ -22,32 +22,32 @@ use flotilla_state::{
 };
 
 use super::N1;
-use crate::{Govern, Propose};
+use crate::{Propose, RaftGroup};
 
 const START: Timestamp = Timestamp(1_800_000_000_000);
 
-/// The state that all nodes see at once.
+/// The shared state. Every node sees each change immediately.
 pub(crate) struct World {
-    store: Arc<Memory>,
+    store: Arc<InMemoryStore>,
     view: Publisher<View>,
     pub(crate) views: Published<View>,
     applied: Mutex<u64>,
-    /// Of the state and of all clocks.
+    /// The simulated time of the state and of every node's clock, in milliseconds.
     pub(crate) now: Arc<AtomicU64>,
     pub(super) is_cut_off: AtomicBool,
-    /// Happens while the next node waits for its barrier.
-    pub(super) meanwhile: Mutex<Option<Op>>,
+    /// An operation to run when a node next waits for a barrier.
+    pub(super) at_next_barrier: Mutex<Option<Op>>,
 }
 
-/// A node's place in the group. The first one leads.
-pub(super) struct Seat {
+/// One node's handle on the simulated Raft group. The first node is the leader.
+pub(super) struct GroupMember {
     pub(super) node: NodeId,
     pub(super) world: Arc<World>,
 }
 
 impl World {
     pub(crate) fn new() -> Arc<Self> {
-        let store = Arc::new(Memory::default());
+        let store = Arc::new(InMemoryStore::default());
         let (view, views) = Publisher::new(View::load(store.clone()).unwrap());
         let world = Self {
             store,
@@ -56,7 +56,7 @@ impl World {
             applied: Mutex::new(0),
             now: Arc::new(START.0.into()),
             is_cut_off: AtomicBool::new(false),
-            meanwhile: Mutex::new(None),
+            at_next_barrier: Mutex::new(None),
         };
         for op in [
             Op::Found(Box::new(Founding {
@@ -67,7 +67,7 @@ impl World {
                 root_key: AccessKey {
                     id: "FLOTILLA0001".into(),
                     principal: PrincipalArn::root("000000000000"),
-                    secret: Sealed { key_id: 1, bytes: vec![1] },
+                    secret: Encrypted { key_id: 1, bytes: vec![1] },
                     generation: 1,
                     enabled: true,
                     created_at: START,
@@ -77,7 +77,7 @@ impl World {
             Op::PutAuthority(Box::new(Authority {
                 id: 1,
                 certificate: Bytes::from_static(b"DER"),
-                key: Sealed { key_id: 1, bytes: vec![1] },
+                key: Encrypted { key_id: 1, bytes: vec![1] },
                 not_after: Timestamp(START.0 * 2),
                 retired: false,
             })),
@@ -121,14 +121,14 @@ impl Propose for World {
     }
 }
 
-impl Propose for Seat {
+impl Propose for GroupMember {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>> {
         self.world.propose(op)
     }
 }
 
-impl Govern for Seat {
-    fn leads(&self) -> bool {
+impl RaftGroup for GroupMember {
+    fn is_leader(&self) -> bool {
         self.node == N1
     }
 
@@ -137,7 +137,7 @@ impl Govern for Seat {
     }
 
     fn barrier(&self) -> BoxFuture<'_, bool> {
-        let meanwhile = self.world.meanwhile.lock().unwrap().take();
+        let meanwhile = self.world.at_next_barrier.lock().unwrap().take();
         if let Some(op) = meanwhile {
             self.world.run(op).unwrap();
         }

@@ -15,19 +15,19 @@ use quinn::{
 };
 use tokio::{net::lookup_host, time::timeout};
 
-use super::{ANSWER, FAULT, LIMIT_BYTES};
+use super::{ANSWER, FAULT, MAX_PAYLOAD_BYTES};
 use crate::{
-    Fault, FaultKind, IdentityError, NodeIdentity, NodeKey, PeerMetrics, Refusal,
+    Fault, FaultKind, IdentityError, NodeIdentity, NodeKey, PeerMetrics, PeerRefusal,
     identity::{join_client_config, renew_client_config},
     quic::{SERVER_NAME, bind},
 };
 
-const RESOLVE: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout per address, covering the handshake, the request and the response. The server takes at most 10 s to
 /// respond.
-const ATTEMPT: Duration = Duration::from_secs(15);
-const ADDRESSES: usize = 16;
-const DONE: VarInt = VarInt::from_u32(0);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_ADDRESSES: usize = 16;
+const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
@@ -43,7 +43,7 @@ pub enum EnrolError {
     #[error("{address} did not prove that it belongs to the expected cluster: {reason}")]
     NotTrusted { address: String, reason: String },
     #[error("{address} refused this node: {refusal}")]
-    Refused { address: String, refusal: Refusal },
+    Refused { address: String, refusal: PeerRefusal },
     /// The server received the request and answered with an error.
     #[error("{address} answered with an error")]
     Fault { address: String, source: Fault },
@@ -54,10 +54,12 @@ pub enum EnrolError {
 impl EnrolError {
     /// Returns whether every node would give the same error, as it would for a removed node, so that trying another
     /// address is pointless. A server that is busy or has its own problem does not count.
-    pub fn is_of_the_request(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
             Self::Fault { source, .. } => !matches!(source.kind, FaultKind::Busy | FaultKind::Failed),
-            Self::NoAddress | Self::TooLong(_) | Self::Tls(_) | Self::Refused { refusal: Refusal::Removed, .. } => true,
+            Self::NoAddress | Self::TooLong(_) | Self::Tls(_) | Self::Refused { refusal: PeerRefusal::Removed, .. } => {
+                true
+            }
             Self::Socket(_) | Self::NotTrusted { .. } | Self::Refused { .. } | Self::Unreachable { .. } => false,
         }
     }
@@ -78,7 +80,7 @@ pub async fn join(
 ) -> Result<Bytes, EnrolError> {
     let refusals = PeerMetrics::default().refusals;
     let tls = join_client_config(authority, key, host.clock.clone(), refusals).map_err(EnrolError::Tls)?;
-    ask(addresses, tls, request).await
+    try_addresses(addresses, tls, request).await
 }
 
 /// Like [`join`], for a current or former member. The server is trusted if it has one of the keys in `pins`.
@@ -93,11 +95,11 @@ pub async fn renew(
 ) -> Result<Bytes, EnrolError> {
     let refusals = PeerMetrics::default().refusals;
     let tls = renew_client_config(identity, pins, refusals).map_err(EnrolError::Tls)?;
-    ask(addresses, tls, request).await
+    try_addresses(addresses, tls, request).await
 }
 
-async fn ask(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) -> Result<Bytes, EnrolError> {
-    if request.len() > LIMIT_BYTES {
+async fn try_addresses(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) -> Result<Bytes, EnrolError> {
+    if request.len() > MAX_PAYLOAD_BYTES {
         return Err(EnrolError::TooLong(request.len()));
     }
     let tls = QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires");
@@ -106,7 +108,7 @@ async fn ask(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) ->
     let mut tried = 0;
     for name in addresses {
         let unreachable = |reason: String| EnrolError::Unreachable { address: name.clone(), reason };
-        let resolved = match timeout(RESOLVE, lookup_host(name)).await {
+        let resolved = match timeout(RESOLVE_TIMEOUT, lookup_host(name)).await {
             Ok(Ok(resolved)) => resolved,
             Ok(Err(error)) => {
                 last = unreachable(error.to_string());
@@ -118,13 +120,13 @@ async fn ask(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) ->
             }
         };
         for address in resolved {
-            if tried == ADDRESSES {
+            if tried == MAX_ADDRESSES {
                 return Err(last);
             }
             tried += 1;
-            last = match timeout(ATTEMPT, attempt(name, address, config.clone(), &request)).await {
+            last = match timeout(ATTEMPT_TIMEOUT, attempt(name, address, config.clone(), &request)).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) if error.is_of_the_request() => return Err(error),
+                Ok(Err(error)) if error.is_permanent() => return Err(error),
                 Ok(Err(error)) => error,
                 Err(_) => unreachable("it did not answer in time".to_owned()),
             };
@@ -149,16 +151,16 @@ async fn attempt(name: &str, to: SocketAddr, config: ClientConfig, request: &Byt
         ConnectionError::ApplicationClosed(_) => {
             EnrolError::Unreachable { address: name.to_owned(), reason: error.to_string() }
         }
-        error => failed(name, &error),
+        error => to_enrol_error(name, &error),
     })?;
-    let answer = converse(name, &connection, request).await;
-    connection.close(DONE, b"");
+    let answer = send_request(name, &connection, request).await;
+    connection.close(CLOSE_DONE, b"");
     answer
 }
 
-async fn converse(name: &str, connection: &Connection, request: &Bytes) -> Result<Bytes, EnrolError> {
-    let cut = |reason: String| EnrolError::Unreachable { address: name.to_owned(), reason };
-    let (mut send, mut recv) = connection.open_bi().await.map_err(|error| failed(name, &error))?;
+async fn send_request(name: &str, connection: &Connection, request: &Bytes) -> Result<Bytes, EnrolError> {
+    let unreachable = |reason: String| EnrolError::Unreachable { address: name.to_owned(), reason };
+    let (mut send, mut recv) = connection.open_bi().await.map_err(|error| to_enrol_error(name, &error))?;
     // A write error is ignored here. If the server refused, the read below reports why.
     if send.write_chunk(request.clone()).await.is_ok() {
         let _ = send.finish();
@@ -166,31 +168,33 @@ async fn converse(name: &str, connection: &Connection, request: &Bytes) -> Resul
     let mut kind = [0];
     match recv.read_exact(&mut kind).await {
         Ok(()) => {}
-        Err(ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error))) => return Err(failed(name, &error)),
-        Err(error) => return Err(cut(error.to_string())),
+        Err(ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error))) => {
+            return Err(to_enrol_error(name, &error));
+        }
+        Err(error) => return Err(unreachable(error.to_string())),
     }
-    let rest = recv.read_to_end(LIMIT_BYTES).await.map_err(|error| match error {
-        ReadToEndError::Read(quinn::ReadError::ConnectionLost(error)) => failed(name, &error),
-        other => cut(other.to_string()),
+    let rest = recv.read_to_end(MAX_PAYLOAD_BYTES).await.map_err(|error| match error {
+        ReadToEndError::Read(quinn::ReadError::ConnectionLost(error)) => to_enrol_error(name, &error),
+        other => unreachable(other.to_string()),
     })?;
     match kind {
         [ANSWER] => Ok(rest.into()),
         [FAULT] => match super::decode_fault(&rest) {
             Some(source) => Err(EnrolError::Fault { address: name.to_owned(), source }),
-            None => Err(cut("its response is malformed".to_owned())),
+            None => Err(unreachable("its response is malformed".to_owned())),
         },
-        _ => Err(cut("its response is malformed".to_owned())),
+        _ => Err(unreachable("its response is malformed".to_owned())),
     }
 }
 
-fn failed(name: &str, error: &ConnectionError) -> EnrolError {
+fn to_enrol_error(name: &str, error: &ConnectionError) -> EnrolError {
     let address = name.to_owned();
     match error {
         // These codes are TLS alerts (RFC 9001, section 4.8), which mean that this side rejected the certificate.
         ConnectionError::TransportError(error) if (0x100..0x200).contains(&u64::from(error.code)) => {
             EnrolError::NotTrusted { address, reason: error.reason.clone() }
         }
-        ConnectionError::ApplicationClosed(close) => match Refusal::of_code(close.error_code) {
+        ConnectionError::ApplicationClosed(close) => match PeerRefusal::from_code(close.error_code) {
             Some(refusal) => EnrolError::Refused { address, refusal },
             None => EnrolError::Unreachable { address, reason: error.to_string() },
         },

@@ -11,66 +11,66 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_runtime::Recent;
+use flotilla_runtime::TtlCache;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
 
-use super::{ANSWER, Enrol, FAULT, LIMIT_BYTES, Proven, encode_fault};
-use crate::{Fault, FaultKind, Refusal, quic::who};
+use super::{ANSWER, Enrol, FAULT, MAX_PAYLOAD_BYTES, ProvenIdentity, encode_fault};
+use crate::{Fault, FaultKind, PeerRefusal, quic::rate_limit_key};
 
 /// The timeout for reading the request and sending the response.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent requests, from all addresses together.
-const AT_A_TIME: usize = 8;
+const MAX_CONCURRENT: usize = 8;
 /// Number of those request slots that are reserved for members.
-const KEPT: usize = 2;
+const RESERVED_FOR_MEMBERS: usize = 2;
 /// Maximum number of requests from one address per `WINDOW`.
-const PER_ADDRESS: u32 = 10;
+const MAX_PER_ADDRESS: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
-const ADDRESSES: usize = 4096;
+const MAX_TRACKED_ADDRESSES: usize = 4096;
 /// How long to wait for the client to close the connection, which it does after reading the response.
-const READ: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Limits join requests per address and in total, reserving slots for members.
-pub(crate) struct Doorman {
-    inside: Arc<AtomicUsize>,
+pub(crate) struct JoinRateLimiter {
+    in_flight: Arc<AtomicUsize>,
     /// The number of requests from each address, and when its window ends. Members are counted separately from unknown
     /// nodes at the same address.
-    recent: Recent<(IpAddr, bool), (u32, Instant)>,
+    recent: TtlCache<(IpAddr, bool), (u32, Instant)>,
 }
 
 /// A guard that counts one request as in flight.
-struct Inside(Arc<AtomicUsize>);
+struct RequestSlot(Arc<AtomicUsize>);
 
-impl Drop for Inside {
+impl Drop for RequestSlot {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Default for Doorman {
+impl Default for JoinRateLimiter {
     fn default() -> Self {
-        Self { inside: Arc::default(), recent: Recent::new(ADDRESSES) }
+        Self { in_flight: Arc::default(), recent: TtlCache::new(MAX_TRACKED_ADDRESSES) }
     }
 }
 
-impl Doorman {
-    fn admit(&self, from: IpAddr, is_member: bool) -> Option<Inside> {
-        let (who, now) = ((who(from), is_member), Instant::now());
-        let (came, until) = self.recent.get(&who).unwrap_or((0, now + WINDOW));
-        if came >= PER_ADDRESS {
+impl JoinRateLimiter {
+    fn admit(&self, from: IpAddr, is_member: bool) -> Option<RequestSlot> {
+        let (key, now) = ((rate_limit_key(from), is_member), Instant::now());
+        let (count, until) = self.recent.get(&key).unwrap_or((0, now + WINDOW));
+        if count >= MAX_PER_ADDRESS {
             return None;
         }
-        let inside = self.inside.fetch_add(1, Ordering::Relaxed);
-        let inside = (inside, Inside(self.inside.clone()));
-        let most = if is_member { AT_A_TIME } else { AT_A_TIME - KEPT };
-        if inside.0 >= most {
+        let in_flight = self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let in_flight = (in_flight, RequestSlot(self.in_flight.clone()));
+        let limit = if is_member { MAX_CONCURRENT } else { MAX_CONCURRENT - RESERVED_FOR_MEMBERS };
+        if in_flight.0 >= limit {
             return None;
         }
         // New requests do not extend the window, because a node that waits for approval asks every ten seconds for
         // hours.
-        self.recent.put(who, (came + 1, until), until.saturating_duration_since(now));
-        Some(inside.1)
+        self.recent.put(key, (count + 1, until), until.saturating_duration_since(now));
+        Some(in_flight.1)
     }
 }
 
@@ -79,38 +79,40 @@ impl Doorman {
 /// # Errors
 /// The [`PeerRefusal`] with which to close the connection.
 pub(crate) async fn answer(
-    doorman: &Doorman,
+    limiter: &JoinRateLimiter,
     enrol: Option<&Arc<dyn Enrol>>,
     connection: &Connection,
-    proven: Proven,
-) -> Result<(), Refusal> {
+    proven: ProvenIdentity,
+) -> Result<(), PeerRefusal> {
     // Convert an IPv4-mapped IPv6 address back to IPv4, because join tokens can be restricted to networks.
     let from = connection.remote_address();
     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-    let enrol = enrol.ok_or(Refusal::NoEnrolment)?;
-    let _inside = doorman.admit(from.ip(), proven.node.is_some()).ok_or(Refusal::Crowded)?;
-    let sent = timeout(DEADLINE, converse(enrol, connection, from, proven)).await.map_err(|_| Refusal::Silent)??;
+    let enrol = enrol.ok_or(PeerRefusal::NoEnrolment)?;
+    let _slot = limiter.admit(from.ip(), proven.node.is_some()).ok_or(PeerRefusal::Crowded)?;
+    let sent = timeout(REQUEST_TIMEOUT, handle_request(enrol, connection, from, proven))
+        .await
+        .map_err(|_| PeerRefusal::Silent)??;
     if sent {
-        let _ = timeout(READ, connection.closed()).await;
+        let _ = timeout(CLOSE_TIMEOUT, connection.closed()).await;
     }
     Ok(())
 }
 
-async fn converse(
+async fn handle_request(
     enrol: &Arc<dyn Enrol>,
     connection: &Connection,
     from: SocketAddr,
-    proven: Proven,
-) -> Result<bool, Refusal> {
+    proven: ProvenIdentity,
+) -> Result<bool, PeerRefusal> {
     let streams: Result<(SendStream, RecvStream), _> = connection.accept_bi().await;
     let Ok((mut send, mut recv)) = streams else { return Ok(false) };
-    let request = match recv.read_to_end(LIMIT_BYTES).await {
+    let request = match recv.read_to_end(MAX_PAYLOAD_BYTES).await {
         Ok(request) => request,
-        Err(quinn::ReadToEndError::TooLong) => return Err(Refusal::Oversized),
+        Err(quinn::ReadToEndError::TooLong) => return Err(PeerRefusal::Oversized),
         Err(quinn::ReadToEndError::Read(_)) => return Ok(false),
     };
     let answer = enrol.enrol(from, proven, request.into()).await.and_then(|answer| match answer.len() {
-        ..=LIMIT_BYTES => Ok(answer),
+        ..=MAX_PAYLOAD_BYTES => Ok(answer),
         long => Err(Fault::new(FaultKind::Failed, format!("the response of {long} bytes is too long"))),
     });
     let (kind, rest) = match answer {
@@ -129,18 +131,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_asks_too_often_waits_a_minute_and_few_are_inside_at_a_time() {
-        let doorman = Doorman::default();
+    async fn join_requests_are_limited_per_address_and_in_total_with_slots_reserved_for_members() {
+        let limiter = JoinRateLimiter::default();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
-        let stranger = |from: IpAddr| doorman.admit(from, false);
-        for _ in 0..PER_ADDRESS {
+        let stranger = |from: IpAddr| limiter.admit(from, false);
+        for _ in 0..MAX_PER_ADDRESS {
             assert!(stranger(one).is_some());
         }
         assert!(stranger(one).is_none());
-        let others: Vec<_> =
-            (2..2 + AT_A_TIME - KEPT).map(|n| stranger(format!("10.0.0.{n}").parse().unwrap()).unwrap()).collect();
+        let others: Vec<_> = (2..2 + MAX_CONCURRENT - RESERVED_FOR_MEMBERS)
+            .map(|n| stranger(format!("10.0.0.{n}").parse().unwrap()).unwrap())
+            .collect();
         assert!(stranger("10.0.1.1".parse().unwrap()).is_none(), "the room is full");
-        assert!(doorman.admit(one, true).is_some(), "members have places of their own");
+        assert!(limiter.admit(one, true).is_some(), "members have places of their own");
         drop(others);
         assert!(stranger("10.0.1.1".parse().unwrap()).is_some());
         tokio::time::advance(WINDOW).await;
@@ -148,11 +151,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_now_and_then_is_never_turned_away() {
-        let doorman = Doorman::default();
+    async fn an_address_below_the_rate_limit_is_always_admitted() {
+        let limiter = JoinRateLimiter::default();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
-        for count in 0..10 * PER_ADDRESS {
-            assert!(doorman.admit(one, false).is_some(), "after {count}");
+        for count in 0..10 * MAX_PER_ADDRESS {
+            assert!(limiter.admit(one, false).is_some(), "after {count}");
             tokio::time::advance(Duration::from_secs(10)).await;
         }
     }

@@ -29,7 +29,7 @@ pub struct ClusterAuthority {
 
 /// A newly issued node certificate, with the values to store in the node's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate in DER.
     pub certificate: Bytes,
     pub spki: [u8; 32],
@@ -50,10 +50,10 @@ impl ClusterAuthority {
     pub(super) fn create_named(name: String, now: Timestamp) -> Result<Self, IdentityError> {
         let key = KeyPair::generate().map_err(IdentityError::Make)?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(name);
+        params.distinguished_name = common_name(name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        params.not_before = before(now);
+        params.not_before = backdated(now);
         params.not_after = date(now.plus(AUTHORITY_LIFETIME));
         let certificate = params.self_signed(&key).map_err(IdentityError::Make)?;
         Ok(Self { certificate: certificate.der().clone(), key })
@@ -68,7 +68,7 @@ impl ClusterAuthority {
         let der = PrivatePkcs8KeyDer::from(key.expose());
         let key = KeyPair::try_from(&der).map_err(IdentityError::Make)?;
         if certificate::spki_pin(certificate)? != certificate::sha256(&key.subject_public_key_info()) {
-            return Err(IdentityError::OtherKey);
+            return Err(IdentityError::KeyMismatch);
         }
         Ok(Self { certificate: CertificateDer::from(certificate.to_vec()), key })
     }
@@ -112,22 +112,22 @@ impl ClusterAuthority {
         cluster: ClusterId,
         serial: u64,
         now: Timestamp,
-    ) -> Result<Issued, IdentityError> {
+    ) -> Result<IssuedCertificate, IdentityError> {
         let key = certificate::parse_request(request)?.public_key;
         let not_after = now.plus(NODE_LIFETIME);
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(format!("flotilla node {node}"));
+        params.distinguished_name = common_name(format!("flotilla node {node}"));
         let uri = certificate::name(cluster, node).try_into().map_err(IdentityError::Make)?;
         params.subject_alt_names = vec![SanType::URI(uri)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.serial_number = Some(SerialNumber::from(serial));
-        params.not_before = before(now);
+        params.not_before = backdated(now);
         params.not_after = date(not_after);
         params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_ca_cert_der(&self.certificate, &self.key).map_err(IdentityError::Make)?;
         let issued = params.signed_by(&key, &issuer).map_err(IdentityError::Make)?;
-        Ok(Issued {
+        Ok(IssuedCertificate {
             certificate: Bytes::copy_from_slice(issued.der()),
             spki: certificate::sha256(&key.subject_public_key_info()),
             serial,
@@ -136,13 +136,13 @@ impl ClusterAuthority {
     }
 }
 
-pub(super) fn named(name: String) -> DistinguishedName {
+pub(super) fn common_name(name: String) -> DistinguishedName {
     let mut out = DistinguishedName::new();
     out.push(DnType::CommonName, name);
     out
 }
 
-pub(super) fn before(now: Timestamp) -> OffsetDateTime {
+pub(super) fn backdated(now: Timestamp) -> OffsetDateTime {
     date(Timestamp(now.0.saturating_sub(CLOCK_SLACK.as_millis() as u64)))
 }
 

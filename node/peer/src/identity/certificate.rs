@@ -37,7 +37,7 @@ fn hex64(text: &str) -> Option<u64> {
 /// [`IdentityError::NotNodeCertificate`] if the bytes are not a certificate.
 pub fn spki_pin(certificate: &[u8]) -> Result<[u8; 32], IdentityError> {
     let der = CertificateDer::from(certificate);
-    let parsed = EndEntityCert::try_from(&der).map_err(|_| IdentityError::NotOurs)?;
+    let parsed = EndEntityCert::try_from(&der).map_err(|_| IdentityError::NotNodeCertificate)?;
     Ok(pin(&parsed))
 }
 

@@ -10,7 +10,7 @@ use super::{IdentityError, certificate, pem, read};
 
 const LABEL: &str = "PRIVATE KEY";
 /// The permission bits for group and others.
-const FOREIGN_BITS: u32 = 0o077;
+const GROUP_OTHER_BITS: u32 = 0o077;
 
 pub struct NodeKey(KeyPair);
 
@@ -36,7 +36,7 @@ impl NodeKey {
         host.disk.create_private_dir(folder).map_err(failed("create", folder))?;
         if let Some(content) = read(host, &path)? {
             let mode = host.disk.stat(&path).map_err(failed("examine", &path))?.mode;
-            if mode & FOREIGN_BITS != 0 {
+            if mode & GROUP_OTHER_BITS != 0 {
                 return Err(IdentityError::Exposed { path, mode });
             }
             let malformed = |reason| IdentityError::Malformed { path: path.clone(), reason };
@@ -66,7 +66,7 @@ impl NodeKey {
 
     /// Returns a self-signed certificate without names. It lets a joining node prove in the handshake that it owns the
     /// key.
-    pub(super) fn bare_certificate(&self) -> Result<CertificateDer<'static>, IdentityError> {
+    pub(super) fn self_signed_certificate(&self) -> Result<CertificateDer<'static>, IdentityError> {
         let made = CertificateParams::default().self_signed(&self.0).map_err(IdentityError::Make)?;
         Ok(made.der().clone())
     }

@@ -8,7 +8,7 @@ use flotilla_runtime::{Host, write_private_file};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
 use super::{
-    IdentityError, NodeKey, Proof, Trust,
+    IdentityError, NodeKey, TrustStore, VerifiedCertificate,
     certificate::{self, fingerprint},
     pem, read,
 };
@@ -36,11 +36,13 @@ impl NodeIdentity {
     /// certificate is accepted, because it can be renewed.
     pub fn new(key: Arc<NodeKey>, certificate: &[u8], authorities: &[Bytes]) -> Result<Self, IdentityError> {
         if certificate::spki_pin(certificate)? != key.pin() {
-            return Err(IdentityError::OtherKey);
+            return Err(IdentityError::KeyMismatch);
         }
         let certificate = CertificateDer::from(certificate.to_vec());
         let mut authorities: Vec<_> = authorities.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
-        let proven = |authority: &CertificateDer<'static>| Proof::of(&certificate, std::slice::from_ref(authority));
+        let proven = |authority: &CertificateDer<'static>| {
+            VerifiedCertificate::verify(&certificate, std::slice::from_ref(authority))
+        };
         let issuer = authorities.iter().position(|authority| proven(authority).is_some());
         let issuer = issuer.ok_or(IdentityError::NoAuthority)?;
         authorities.swap(0, issuer);
@@ -119,7 +121,7 @@ impl NodeIdentity {
         self.key.tls()
     }
 
-    pub(crate) fn trust(&self, host: &Host) -> Trust {
-        Trust::new(self.cluster, self.authorities.clone(), host.clock.clone())
+    pub(crate) fn trust(&self, host: &Host) -> TrustStore {
+        TrustStore::new(self.cluster, self.authorities.clone(), host.clock.clone())
     }
 }

@@ -9,7 +9,7 @@ use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsag
 
 use super::{
     ClusterAuthority, IdentityError,
-    authority::{before, date, named},
+    authority::{backdated, common_name, date},
     pem,
 };
 
@@ -63,11 +63,11 @@ impl ServerAuthority {
     pub fn issue(&self, names: Vec<String>, serial: u64, now: Timestamp) -> Result<ServerCertificate, IdentityError> {
         let not_after = now.plus(LIFETIME);
         let mut params = CertificateParams::new(names).map_err(IdentityError::Make)?;
-        params.distinguished_name = named("flotilla registry".to_owned());
+        params.distinguished_name = common_name("flotilla registry".to_owned());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.serial_number = Some(SerialNumber::from(serial));
-        params.not_before = before(now);
+        params.not_before = backdated(now);
         params.not_after = date(not_after);
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().map_err(IdentityError::Make)?;

@@ -22,8 +22,8 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use super::{IdentityError, JOIN_ALPN, NodeIdentity, NodeKey, PEER_ALPN, Trust, fingerprint, spki_pin};
-use crate::{Refusal, metrics::Refusals};
+use super::{IdentityError, JOIN_ALPN, NodeIdentity, NodeKey, PEER_ALPN, TrustStore, fingerprint, spki_pin};
+use crate::{PeerRefusal, metrics::RefusalCounter};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
@@ -47,10 +47,10 @@ pub(crate) fn server_config(identity: &NodeIdentity) -> Result<ServerConfig, Ide
 /// Returns the client configuration for a member that dials another member.
 pub(crate) fn client_config(
     identity: &NodeIdentity,
-    trust: Arc<Trust>,
-    refusals: Refusals,
+    trust: Arc<TrustStore>,
+    refusals: RefusalCounter,
 ) -> Result<ClientConfig, IdentityError> {
-    client(Whom::Members(trust), refusals, (identity.chain(), identity.private_key()), PEER_ALPN)
+    client(ServerTrust::Members(trust), refusals, (identity.chain(), identity.private_key()), PEER_ALPN)
 }
 
 /// Returns the client configuration for a joining node, which only knows an authority's fingerprint.
@@ -58,10 +58,10 @@ pub(crate) fn join_client_config(
     authority: [u8; 32],
     key: &NodeKey,
     clock: flotilla_runtime::Clock,
-    refusals: Refusals,
+    refusals: RefusalCounter,
 ) -> Result<ClientConfig, IdentityError> {
-    let own = (vec![key.bare_certificate()?], key.tls());
-    client(Whom::IssuedBy { authority, clock }, refusals, own, JOIN_ALPN)
+    let own = (vec![key.self_signed_certificate()?], key.tls());
+    client(ServerTrust::IssuedBy { authority, clock }, refusals, own, JOIN_ALPN)
 }
 
 /// Returns the client configuration for a returning node. It trusts only the pinned keys, because an authority may have
@@ -69,14 +69,19 @@ pub(crate) fn join_client_config(
 pub(crate) fn renew_client_config(
     identity: &NodeIdentity,
     pins: &[[u8; 32]],
-    refusals: Refusals,
+    refusals: RefusalCounter,
 ) -> Result<ClientConfig, IdentityError> {
-    client(Whom::Pinned(pins.to_vec()), refusals, (identity.chain(), identity.private_key()), JOIN_ALPN)
+    client(ServerTrust::Pinned(pins.to_vec()), refusals, (identity.chain(), identity.private_key()), JOIN_ALPN)
 }
 
-type Own = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-fn client(trust: Whom, refusals: Refusals, (chain, key): Own, alpn: &[u8]) -> Result<ClientConfig, IdentityError> {
+fn client(
+    trust: ServerTrust,
+    refusals: RefusalCounter,
+    (chain, key): ChainAndKey,
+    alpn: &[u8],
+) -> Result<ClientConfig, IdentityError> {
     let verifier = Arc::new(Verifier { provider: provider(), trust, refusals });
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
@@ -91,16 +96,16 @@ fn client(trust: Whom, refusals: Refusals, (chain, key): Own, alpn: &[u8]) -> Re
     Ok(config)
 }
 
-enum Whom {
-    Members(Arc<Trust>),
+enum ServerTrust {
+    Members(Arc<TrustStore>),
     IssuedBy { authority: [u8; 32], clock: flotilla_runtime::Clock },
     Pinned(Vec<[u8; 32]>),
 }
 
 struct Verifier {
     provider: Arc<CryptoProvider>,
-    trust: Whom,
-    refusals: Refusals,
+    trust: ServerTrust,
+    refusals: RefusalCounter,
 }
 
 impl std::fmt::Debug for Verifier {
@@ -110,26 +115,27 @@ impl std::fmt::Debug for Verifier {
 }
 
 impl Verifier {
-    fn decide(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<(), Error> {
+    fn verify(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<(), Error> {
         let decided = match &self.trust {
-            Whom::Members(trust) => trust.identify(own).map(|_| ()),
-            Whom::Pinned(pins) => match spki_pin(own) {
+            ServerTrust::Members(trust) => trust.identify(own).map(|_| ()),
+            ServerTrust::Pinned(pins) => match spki_pin(own) {
                 Ok(pin) if pins.contains(&pin) => Ok(()),
-                _ => Err(Refusal::WrongKey),
+                _ => Err(PeerRefusal::WrongKey),
             },
-            Whom::IssuedBy { authority, clock } => {
+            ServerTrust::IssuedBy { authority, clock } => {
                 let named = rest.iter().find(|found| fingerprint(found) == *authority);
-                named.ok_or(Refusal::ForeignAuthority).and_then(|named| {
-                    let proof = super::Proof::of(own, std::slice::from_ref(named)).ok_or(Refusal::ForeignAuthority)?;
-                    if clock.now() > proof.not_after { Err(Refusal::Expired) } else { Ok(()) }
+                named.ok_or(PeerRefusal::ForeignAuthority).and_then(|named| {
+                    let proof = super::VerifiedCertificate::verify(own, std::slice::from_ref(named))
+                        .ok_or(PeerRefusal::ForeignAuthority)?;
+                    if clock.now() > proof.not_after { Err(PeerRefusal::Expired) } else { Ok(()) }
                 })
             }
         };
         decided.map_err(|refusal| {
             self.refusals.count(refusal);
             let error = match refusal {
-                Refusal::ForeignAuthority => CertificateError::UnknownIssuer,
-                Refusal::Expired => CertificateError::Expired,
+                PeerRefusal::ForeignAuthority => CertificateError::UnknownIssuer,
+                PeerRefusal::Expired => CertificateError::Expired,
                 other => CertificateError::Other(OtherError(Arc::new(other))),
             };
             Error::InvalidCertificate(error)
@@ -147,7 +153,7 @@ fn verify_signature(
 }
 
 /// The error for the TLS 1.2 methods, which the traits require although TLS 1.2 is disabled.
-const NOT_1_2: Error = Error::InvalidMessage(InvalidMessage::UnexpectedMessage("a TLS 1.2 message"));
+const TLS12_UNSUPPORTED: Error = Error::InvalidMessage(InvalidMessage::UnexpectedMessage("a TLS 1.2 message"));
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
@@ -158,7 +164,7 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.decide(own, rest).map(|()| ServerCertVerified::assertion())
+        self.verify(own, rest).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -167,7 +173,7 @@ impl ServerCertVerifier for Verifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(NOT_1_2)
+        Err(TLS12_UNSUPPORTED)
     }
 
     fn verify_tls13_signature(
@@ -213,7 +219,7 @@ impl ClientCertVerifier for AnyKey {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(NOT_1_2)
+        Err(TLS12_UNSUPPORTED)
     }
 
     fn verify_tls13_signature(

@@ -6,11 +6,11 @@ use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert};
 
 use super::certificate::{names, pin};
-use crate::Refusal;
+use crate::PeerRefusal;
 
 /// A node's id and key, from a certificate that a trusted authority issued.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Proof {
+pub(crate) struct VerifiedCertificate {
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
     pub(crate) spki: [u8; 32],
@@ -19,22 +19,22 @@ pub(crate) struct Proof {
 
 /// The contents of a certificate whose issuer was not checked. The handshake proves the key. The names only count if a
 /// node's record pins that key.
-pub(crate) struct Claim {
+pub(crate) struct UnverifiedCertificate {
     pub(crate) names: Option<(ClusterId, NodeId)>,
     pub(crate) spki: [u8; 32],
 }
 
 /// The trusted authorities and the expected cluster, with a clock for checking expiry.
-pub(crate) struct Trust {
+pub(crate) struct TrustStore {
     cluster: ClusterId,
     authorities: Vec<CertificateDer<'static>>,
     clock: Clock,
 }
 
-impl Proof {
+impl VerifiedCertificate {
     /// Verifies the certificate, and returns `None` if none of the authorities issued it. An expired certificate is
     /// accepted, so the caller must check `not_after`.
-    pub(super) fn of(certificate: &CertificateDer<'_>, authorities: &[CertificateDer<'_>]) -> Option<Self> {
+    pub(super) fn verify(certificate: &CertificateDer<'_>, authorities: &[CertificateDer<'_>]) -> Option<Self> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         let anchors: Vec<TrustAnchor<'_>> =
             authorities.iter().filter_map(|authority| anchor_from_trusted_cert(authority).ok()).collect();
@@ -55,36 +55,36 @@ impl Proof {
     }
 }
 
-impl Claim {
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+impl UnverifiedCertificate {
+    pub(crate) fn parse(certificate: &CertificateDer<'_>) -> Option<Self> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         Some(Self { names: names(&parsed), spki: pin(&parsed) })
     }
 }
 
-impl Trust {
+impl TrustStore {
     pub(crate) fn new(cluster: ClusterId, authorities: Vec<CertificateDer<'static>>, clock: Clock) -> Self {
         Self { cluster, authorities, clock }
     }
 
     /// Checks the certificate's issuer and cluster, but not its expiry.
-    pub(crate) fn identify(&self, certificate: &CertificateDer<'_>) -> Result<Proof, Refusal> {
-        let proof = Proof::of(certificate, &self.authorities).ok_or(Refusal::ForeignAuthority)?;
+    pub(crate) fn identify(&self, certificate: &CertificateDer<'_>) -> Result<VerifiedCertificate, PeerRefusal> {
+        let proof = VerifiedCertificate::verify(certificate, &self.authorities).ok_or(PeerRefusal::ForeignAuthority)?;
         if proof.cluster != self.cluster {
-            return Err(Refusal::ForeignCluster);
+            return Err(PeerRefusal::ForeignCluster);
         }
         Ok(proof)
     }
 
-    pub(crate) fn check(&self, certificate: &CertificateDer<'_>) -> Result<Proof, Refusal> {
+    pub(crate) fn check(&self, certificate: &CertificateDer<'_>) -> Result<VerifiedCertificate, PeerRefusal> {
         let proof = self.identify(certificate)?;
-        if self.is_over(&proof) {
-            return Err(Refusal::Expired);
+        if self.is_expired(&proof) {
+            return Err(PeerRefusal::Expired);
         }
         Ok(proof)
     }
 
-    pub(crate) fn is_over(&self, proof: &Proof) -> bool {
+    pub(crate) fn is_expired(&self, proof: &VerifiedCertificate) -> bool {
         self.clock.now() > proof.not_after
     }
 }

@@ -7,27 +7,27 @@ use tokio::{task::JoinSet, time::timeout};
 use tracing::Instrument;
 
 use super::{
-    gate::{HalfOpen, Verdict},
-    greet::Ungreeted,
+    greet::GreetingError,
+    handshake_limiter::{HalfOpen, HandshakeDecision},
     serve,
-    shared::Shared,
+    shared::QuicShared,
 };
 use crate::{
-    Refusal, enrol,
-    identity::{JOIN_ALPN, Proof},
+    PeerRefusal, enrol,
+    identity::{JOIN_ALPN, VerifiedCertificate},
 };
 
 /// The timeout for the handshake, and again for admission and greeting. Admission may wait 2 s for a read barrier.
-const GREETED: Duration = Duration::from_secs(6);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(6);
 const ENROLMENT_WINDOW: u32 = 128 << 10;
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
+pub(super) async fn run(shared: Arc<QuicShared>, endpoint: Endpoint) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             incoming = endpoint.accept() => match incoming {
-                Some(incoming) => begin(&shared, &mut connections, incoming),
+                Some(incoming) => on_incoming(&shared, &mut connections, incoming),
                 None => return,
             },
             Some(_) = connections.join_next() => {}
@@ -35,64 +35,66 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
     }
 }
 
-fn begin(shared: &Arc<Shared>, connections: &mut JoinSet<()>, incoming: Incoming) {
+fn on_incoming(shared: &Arc<QuicShared>, connections: &mut JoinSet<()>, incoming: Incoming) {
     let from = incoming.remote_address().ip().to_canonical();
-    match shared.gate.judge(from, incoming.remote_address_validated()) {
-        Verdict::Begin(half_open) => {
+    match shared.handshake_limiter.check(from, incoming.remote_address_validated()) {
+        HandshakeDecision::Accept(half_open) => {
             let shared = shared.clone();
             let span = tracing::debug_span!("peer", address = %from);
-            connections.spawn(async move { meet(&shared, incoming, half_open).await }.instrument(span));
+            connections.spawn(async move { handle_connection(&shared, incoming, half_open).await }.instrument(span));
         }
-        Verdict::Prove => {
-            shared.metrics.proofs.inc();
+        HandshakeDecision::Retry => {
+            shared.metrics.address_retries.inc();
             // This fails if the client was already sent a retry. It will then try again by itself.
             drop(incoming.retry());
         }
-        Verdict::Refuse => {
-            shared.metrics.refusals.count(Refusal::Crowded);
-            shared.logged.refused(from, Refusal::Crowded, "its handshake was not started");
+        HandshakeDecision::Refuse => {
+            shared.metrics.refusals.count(PeerRefusal::Crowded);
+            shared.refusal_log.refused(from, PeerRefusal::Crowded, "its handshake was not started");
             incoming.refuse();
         }
     }
 }
 
-async fn meet(shared: &Arc<Shared>, incoming: Incoming, half_open: HalfOpen) {
+async fn handle_connection(shared: &Arc<QuicShared>, incoming: Incoming, half_open: HalfOpen) {
     let from = incoming.remote_address().ip().to_canonical();
     let Ok(connecting) = incoming.accept() else { return };
-    let connection = match timeout(GREETED, connecting).await {
+    let connection = match timeout(SETUP_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) => return shared.logged.failed(from, &error),
-        Err(_) => return refused(shared, from, Refusal::Silent),
+        Ok(Err(error)) => return shared.refusal_log.handshake_failed(from, &error),
+        Err(_) => return record_refusal(shared, from, PeerRefusal::Silent),
     };
     if is_enrolment(&connection) {
         drop(half_open);
         // The window is large enough for the longest request in one flight.
         connection.set_receive_window(VarInt::from_u32(ENROLMENT_WINDOW));
-        let answered = match shared.proven(&connection) {
-            Ok(proven) => enrol::answer(&shared.doorman, shared.enrol.get(), &connection, proven).await,
+        let answered = match shared.identify_for_enrolment(&connection) {
+            Ok(proven) => enrol::answer(&shared.join_limiter, shared.enrol.get(), &connection, proven).await,
             Err(refusal) => Err(refusal),
         };
         if let Err(refusal) = answered {
-            drop(shared.turn_away(&connection, refusal));
+            drop(shared.refuse_connection(&connection, refusal));
         }
         return;
     }
-    let met = timeout(GREETED, greeted(shared, &connection)).await;
+    let admitted = timeout(SETUP_TIMEOUT, admit_and_greet(shared, &connection)).await;
     drop(half_open);
-    match met {
-        Ok(Ok((proof, met))) => {
-            shared.gate.met(from);
-            serve::serve(shared.clone(), connection, proof, met).await;
+    match admitted {
+        Ok(Ok((proof, admitted))) => {
+            shared.handshake_limiter.record_member(from);
+            serve::serve(shared.clone(), connection, proof, admitted).await;
         }
-        Ok(Err(Ungreeted::Refused(refusal))) => drop(shared.turn_away(&connection, refusal)),
-        Ok(Err(Ungreeted::Gone(error))) => tracing::debug!(address = %from, %error, "a node disconnected before the greeting was complete"),
-        Err(_) => drop(shared.turn_away(&connection, Refusal::Silent)),
+        Ok(Err(GreetingError::Refused(refusal))) => drop(shared.refuse_connection(&connection, refusal)),
+        Ok(Err(GreetingError::Closed(error))) => {
+            tracing::debug!(address = %from, %error, "a node disconnected before the greeting was complete")
+        }
+        Err(_) => drop(shared.refuse_connection(&connection, PeerRefusal::Silent)),
     }
 }
 
-fn refused(shared: &Shared, from: IpAddr, refusal: Refusal) {
+fn record_refusal(shared: &QuicShared, from: IpAddr, refusal: PeerRefusal) {
     shared.metrics.refusals.count(refusal);
-    shared.logged.refused(from, refusal, "its handshake did not finish in time");
+    shared.refusal_log.refused(from, refusal, "its handshake did not finish in time");
 }
 
 fn is_enrolment(connection: &Connection) -> bool {
@@ -100,13 +102,16 @@ fn is_enrolment(connection: &Connection) -> bool {
     data.and_then(|data| data.protocol).is_some_and(|protocol| protocol == JOIN_ALPN)
 }
 
-async fn greeted(shared: &Shared, connection: &Connection) -> Result<(Proof, serve::Met), Ungreeted> {
-    let Some(context) = shared.context.get() else { return Err(Ungreeted::Refused(Refusal::Unknown)) };
-    let proof = shared.admit(connection).await.map_err(Ungreeted::Refused)?;
+async fn admit_and_greet(
+    shared: &QuicShared,
+    connection: &Connection,
+) -> Result<(VerifiedCertificate, serve::AdmittedPeer), GreetingError> {
+    let Some(context) = shared.context.get() else { return Err(GreetingError::Refused(PeerRefusal::Unknown)) };
+    let proof = shared.admit(connection).await.map_err(GreetingError::Refused)?;
     if proof.node == shared.credentials().identity.node {
-        return Err(Ungreeted::Refused(Refusal::WrongNode));
+        return Err(GreetingError::Refused(PeerRefusal::WrongNode));
     }
-    let hello = shared.be_greeted(connection, context, &proof).await?;
-    let met = serve::Met { node: proof.node, boot: hello.boot, class: hello.class.into() };
-    Ok((proof, met))
+    let hello = shared.accept_greeting(connection, context, &proof).await?;
+    let admitted = serve::AdmittedPeer { node: proof.node, boot: hello.boot, class: hello.class.into() };
+    Ok((proof, admitted))
 }

@@ -5,30 +5,30 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_runtime::{ByteStream, StreamError, join};
+use flotilla_runtime::{ByteStream, StreamError, concat_bytes};
 use futures_util::StreamExt as _;
 use prometheus_client::metrics::counter::Counter;
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout;
 
 /// The reset code for a stream that its sender cancelled.
-pub(super) const CANCELLED: VarInt = VarInt::from_u32(1);
+pub(super) const RESET_CANCELLED: VarInt = VarInt::from_u32(1);
 /// The reset code for a body whose source failed.
-pub(super) const SOURCE_FAILED: VarInt = VarInt::from_u32(2);
+pub(super) const RESET_SOURCE_FAILED: VarInt = VarInt::from_u32(2);
 /// The reset code for a stream that made no progress for [`BODY_IDLE_TIMEOUT`].
-pub(super) const SILENT: VarInt = VarInt::from_u32(3);
+pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 
 /// The longest time that a body may go without transferring a byte.
-pub(crate) const SILENCE: Duration = Duration::from_secs(10);
+pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of packets that are merged into one chunk. The reader then handles one chunk per 90 KiB (400 KiB with
 /// jumbo frames) instead of one per packet. Merging also keeps a small slice from pinning a 64 KiB receive buffer.
-const JOINED_PACKETS: usize = 64;
+const MAX_PACKETS_PER_CHUNK: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
-    #[error("no data was transferred for {} s", SILENCE.as_secs())]
-    Silent,
+    #[error("no data was transferred for {} s", BODY_IDLE_TIMEOUT.as_secs())]
+    IdleTimeout,
     #[error("cannot read from the other node")]
     Read(#[source] ReadError),
     #[error("cannot write to the other node")]
@@ -38,16 +38,16 @@ pub(super) enum BodyError {
 }
 
 /// The sending half of a stream.
-pub(super) struct Sending {
+pub(super) struct SendHalf {
     stream: SendStream,
     /// The reset code that is sent if this is dropped before it is finished.
     code: VarInt,
     finished: bool,
 }
 
-impl Sending {
+impl SendHalf {
     pub(super) fn new(stream: SendStream) -> Self {
-        Self { stream, code: CANCELLED, finished: false }
+        Self { stream, code: RESET_CANCELLED, finished: false }
     }
 
     /// Resolves when the other side stops reading or disconnects.
@@ -65,12 +65,12 @@ impl Sending {
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BodyError> {
         let mut rest = [bytes];
         while !rest[0].is_empty() {
-            match timeout(SILENCE, self.stream.write_chunks(&mut rest)).await {
+            match timeout(BODY_IDLE_TIMEOUT, self.stream.write_chunks(&mut rest)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(BodyError::Write(error)),
                 Err(_) => {
-                    self.code = SILENT;
-                    return Err(BodyError::Silent);
+                    self.code = RESET_IDLE;
+                    return Err(BodyError::IdleTimeout);
                 }
             }
         }
@@ -84,7 +84,7 @@ impl Sending {
     pub(super) async fn send(mut self, body: &mut ByteStream, sent: &Counter) -> Result<(), BodyError> {
         while let Some(chunk) = body.chunk().await {
             let chunk = chunk.map_err(|error| {
-                self.code = SOURCE_FAILED;
+                self.code = RESET_SOURCE_FAILED;
                 BodyError::Source(error)
             })?;
             let len = chunk.len() as u64;
@@ -100,7 +100,7 @@ impl Sending {
     }
 }
 
-impl Drop for Sending {
+impl Drop for SendHalf {
     fn drop(&mut self) {
         if !self.finished {
             // This fails only if the stream is already closed.
@@ -114,7 +114,7 @@ pub(super) fn receive(stream: RecvStream, received: Counter) -> ByteStream {
     let failed = |error| StreamError(Box::new(error));
     let chunks = futures_util::stream::unfold(Some((stream, received)), move |state| async move {
         let (mut stream, received) = state?;
-        match timeout(SILENCE, next(&mut stream)).await {
+        match timeout(BODY_IDLE_TIMEOUT, next_chunk(&mut stream)).await {
             Ok(Ok(Some(chunk))) => {
                 received.inc_by(chunk.len() as u64);
                 Some((Ok(chunk), Some((stream, received))))
@@ -122,8 +122,8 @@ pub(super) fn receive(stream: RecvStream, received: Counter) -> ByteStream {
             Ok(Ok(None)) => None,
             Ok(Err(error)) => Some((Err(failed(BodyError::Read(error))), None)),
             Err(_) => {
-                let _ = stream.stop(SILENT);
-                Some((Err(failed(BodyError::Silent)), None))
+                let _ = stream.stop(RESET_IDLE);
+                Some((Err(failed(BodyError::IdleTimeout)), None))
             }
         }
     });
@@ -131,12 +131,12 @@ pub(super) fn receive(stream: RecvStream, received: Counter) -> ByteStream {
     ByteStream::new(chunks.fuse())
 }
 
-async fn next(stream: &mut RecvStream) -> Result<Option<Bytes>, ReadError> {
-    let mut packets: [Bytes; JOINED_PACKETS] = std::array::from_fn(|_| Bytes::new());
+async fn next_chunk(stream: &mut RecvStream) -> Result<Option<Bytes>, ReadError> {
+    let mut packets: [Bytes; MAX_PACKETS_PER_CHUNK] = std::array::from_fn(|_| Bytes::new());
     let Some(count) = stream.read_chunks(&mut packets).await? else { return Ok(None) };
     let packets = &mut packets[..count];
     if let [only] = packets {
         return Ok(Some(std::mem::take(only)));
     }
-    Ok(Some(join(packets)))
+    Ok(Some(concat_bytes(packets)))
 }

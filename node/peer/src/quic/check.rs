@@ -11,22 +11,22 @@ use tokio::{
 };
 
 use super::{
-    admission::presented,
-    dial::{SERVER_NAME, endpoint},
-    shared::Shared,
+    admission::peer_certificate,
+    dial::{SERVER_NAME, endpoint_for},
+    shared::QuicShared,
 };
-use crate::{Class, Refusal};
+use crate::{Class, PeerRefusal};
 
-const RESOLVE: Duration = Duration::from_secs(2);
-const HANDSHAKE: Duration = Duration::from_secs(3);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for MTU discovery. It takes a while because a lost probe is only resent after a timeout.
-const PROBING: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(50);
-const DONE: VarInt = VarInt::from_u32(0);
+const MTU_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 
 /// The result of a successful connectivity test.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct ConnectivityReport {
     /// The member that answered at the address.
     pub node: NodeId,
     pub address: SocketAddr,
@@ -50,29 +50,29 @@ pub enum CheckError {
     Handshake { address: SocketAddr, source: ConnectionError },
     /// The node answered but failed authentication.
     #[error("{address} is refused: {refusal}")]
-    Refused { address: SocketAddr, refusal: Refusal },
+    Refused { address: SocketAddr, refusal: PeerRefusal },
 }
 
 /// Tests the connection to the node at `name`. Without a directory, as in a tool that only has a node's credentials,
 /// the certificate is verified but not compared with the node's record. Takes about 2 s if the attempted MTU is not
 /// reached. Cancel safe.
-pub(super) async fn check(shared: &Shared, name: &str) -> Result<Checked, CheckError> {
+pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<ConnectivityReport, CheckError> {
     let unresolved = || CheckError::Resolve(name.to_owned());
-    let resolved = timeout(RESOLVE, lookup_host(name)).await;
+    let resolved = timeout(RESOLVE_TIMEOUT, lookup_host(name)).await;
     let address = resolved.ok().and_then(Result::ok).and_then(|mut found| found.next()).ok_or_else(unresolved)?;
-    let from = endpoint(&shared.endpoints, address).ok_or(CheckError::NoListener(address))?;
+    let from = endpoint_for(&shared.endpoints, address).ok_or(CheckError::NoListener(address))?;
     // Use the bulk class, because that is where large packets matter.
     let connecting = from.connect_with(shared.credentials().client(Class::Bulk), address, SERVER_NAME);
     let connecting = connecting.map_err(|_| CheckError::NoListener(address))?;
-    let connection = match timeout(HANDSHAKE, connecting).await {
+    let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(ConnectionError::TimedOut)) | Err(_) => return Err(CheckError::Silent(address)),
         Ok(Err(source)) => return Err(CheckError::Handshake { address, source }),
     };
     let proof = match shared.context.get() {
         Some(_) => shared.admit(&connection).await,
-        None => presented(&connection)
-            .ok_or(Refusal::NoCertificate)
+        None => peer_certificate(&connection)
+            .ok_or(PeerRefusal::NoCertificate)
             .and_then(|certificate| shared.credentials().trust.check(&certificate)),
     };
     let proof = proof.map_err(|refusal| {
@@ -80,15 +80,15 @@ pub(super) async fn check(shared: &Shared, name: &str) -> Result<Checked, CheckE
         CheckError::Refused { address, refusal }
     })?;
     let tried_mtu = shared.config.mtu();
-    let _ = timeout(PROBING, grown(&connection, tried_mtu)).await;
+    let _ = timeout(MTU_PROBE_TIMEOUT, wait_for_mtu(&connection, tried_mtu)).await;
     let mtu = connection.stats().path.current_mtu;
-    let checked = Checked { node: proof.node, address, rtt: connection.rtt(), mtu, tried_mtu };
-    connection.close(DONE, b"");
+    let checked = ConnectivityReport { node: proof.node, address, rtt: connection.rtt(), mtu, tried_mtu };
+    connection.close(CLOSE_DONE, b"");
     Ok(checked)
 }
 
-async fn grown(connection: &Connection, to: u16) {
+async fn wait_for_mtu(connection: &Connection, to: u16) {
     while connection.stats().path.current_mtu < to {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

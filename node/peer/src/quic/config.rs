@@ -11,7 +11,7 @@ use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, Va
 use serde::Deserialize;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::congestion::TolerantConfig;
+use super::congestion::LossTolerantConfig;
 use crate::Class;
 
 /// `[peer]`: how this node communicates with other nodes over UDP.
@@ -32,43 +32,43 @@ pub struct PeerConfig {
 
 /// The largest MTU that allows segmentation offload. quinn passes ten segments to the kernel at once, and together they
 /// must stay below 64 KiB.
-const LARGEST_SEGMENTED: u16 = 6553;
+const MAX_OFFLOAD_MTU: u16 = 6553;
 const SMALLEST_MTU: u16 = 1200;
 const LARGEST_MTU: u16 = 65527;
 /// The maximum for `loss_tolerance`. A link that loses more is broken or congested, and sending at full speed makes
 /// that worse.
 const LARGEST_LOSS_TOLERANCE: f64 = 0.1;
-const ETHERNET: u16 = 1452;
-const JUMBO: u16 = 6500;
+const ETHERNET_MTU: u16 = 1452;
+const JUMBO_MTU: u16 = 6500;
 /// The requested size of each socket's send and receive buffer. The kernel limits it to `net.core.rmem_max` and
 /// `wmem_max`.
 const SOCKET_BUFFER: usize = 4 << 20;
-const IDLE: Duration = Duration::from_secs(12);
-const KEEP_ALIVE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The round-trip time that is assumed before the first response. A lost first packet is resent after three times this.
-const FIRST_RTT: Duration = Duration::from_millis(100);
+const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// The initial congestion window in bytes, which is paced over one round trip. With the usual ten packets, a link to
 /// another region would take two more round trips to fill.
-const FIRST_FLIGHT: u64 = 64 << 10;
+const INITIAL_WINDOW: u64 = 64 << 10;
 /// The stream limit and receive window of a connection until its greeting is complete.
-pub(super) const STRANGER_STREAMS: u32 = 1;
-pub(super) const STRANGER_WINDOW: u32 = 64 << 10;
+pub(super) const PRE_GREETING_STREAMS: u32 = 1;
+pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 
 /// The flow-control windows and the stream limit of one connection. A peer has at most one connection per class, so
 /// these also bound its memory use and limit it to 256 streams in total.
 #[derive(Clone, Copy)]
-pub(super) struct Budget {
-    pub(super) stream: u32,
-    pub(super) connection: u32,
-    pub(super) streams: u32,
+pub(super) struct ConnectionLimits {
+    pub(super) stream_window: u32,
+    pub(super) connection_window: u32,
+    pub(super) max_streams: u32,
 }
 
-impl Budget {
-    pub(super) fn of(class: Class) -> Self {
+impl ConnectionLimits {
+    pub(super) fn for_class(class: Class) -> Self {
         match class {
-            Class::Raft => Self { stream: 2 << 20, connection: 4 << 20, streams: 32 },
-            Class::Control => Self { stream: 2 << 20, connection: 4 << 20, streams: 96 },
-            Class::Bulk => Self { stream: 16 << 20, connection: 64 << 20, streams: 128 },
+            Class::Raft => Self { stream_window: 2 << 20, connection_window: 4 << 20, max_streams: 32 },
+            Class::Control => Self { stream_window: 2 << 20, connection_window: 4 << 20, max_streams: 96 },
+            Class::Bulk => Self { stream_window: 16 << 20, connection_window: 64 << 20, max_streams: 128 },
         }
     }
 }
@@ -92,12 +92,12 @@ impl PeerConfig {
 
     pub(super) fn mtu(&self) -> u16 {
         let local = !self.listen.is_empty() && self.listen.iter().all(|address| address.ip().is_loopback());
-        self.mtu.unwrap_or(if local { JUMBO } else { ETHERNET }).max(SMALLEST_MTU)
+        self.mtu.unwrap_or(if local { JUMBO_MTU } else { ETHERNET_MTU }).max(SMALLEST_MTU)
     }
 
     pub(super) fn endpoint(&self) -> EndpointConfig {
         let mut config = EndpointConfig::default();
-        config.max_udp_payload_size(self.mtu().max(ETHERNET)).expect("quinn accepts 1200 to 65527");
+        config.max_udp_payload_size(self.mtu().max(ETHERNET_MTU)).expect("quinn accepts 1200 to 65527");
         config
     }
 
@@ -109,33 +109,33 @@ impl PeerConfig {
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(mtu);
         config.mtu_discovery_config(Some(discovery));
-        config.enable_segmentation_offload(mtu <= LARGEST_SEGMENTED);
-        config.max_idle_timeout(Some(IdleTimeout::try_from(IDLE).expect("12 s is a valid QUIC idle timeout")));
-        config.keep_alive_interval(Some(KEEP_ALIVE));
-        config.initial_rtt(FIRST_RTT);
+        config.enable_segmentation_offload(mtu <= MAX_OFFLOAD_MTU);
+        config.max_idle_timeout(Some(IdleTimeout::try_from(IDLE_TIMEOUT).expect("12 s is a valid QUIC idle timeout")));
+        config.keep_alive_interval(Some(KEEP_ALIVE_INTERVAL));
+        config.initial_rtt(INITIAL_RTT);
         let mut congestion = CubicConfig::default();
-        congestion.initial_window(FIRST_FLIGHT);
+        congestion.initial_window(INITIAL_WINDOW);
         let (cubic, tolerance) = (Arc::new(congestion), self.loss_tolerance);
         match tolerance > 0.0 {
-            true => config.congestion_controller_factory(Arc::new(TolerantConfig { cubic, tolerance })),
+            true => config.congestion_controller_factory(Arc::new(LossTolerantConfig { cubic, tolerance })),
             false => config.congestion_controller_factory(cubic),
         };
         // Without fairness, one large blob would starve all other streams on the connection.
         config.send_fairness(true);
         config.max_concurrent_uni_streams(VarInt::from_u32(0));
         config.datagram_receive_buffer_size(None);
-        let budget = Budget::of(class.unwrap_or(Class::Bulk));
-        config.stream_receive_window(VarInt::from_u32(budget.stream));
-        config.send_window(u64::from(budget.connection));
+        let limits = ConnectionLimits::for_class(class.unwrap_or(Class::Bulk));
+        config.stream_receive_window(VarInt::from_u32(limits.stream_window));
+        config.send_window(u64::from(limits.connection_window));
         match class {
             // Requests only go from the dialling side to the accepting side, so the dialler allows no incoming streams.
             Some(_) => {
-                config.receive_window(VarInt::from_u32(budget.connection));
+                config.receive_window(VarInt::from_u32(limits.connection_window));
                 config.max_concurrent_bidi_streams(VarInt::from_u32(0));
             }
             None => {
-                config.receive_window(VarInt::from_u32(STRANGER_WINDOW));
-                config.max_concurrent_bidi_streams(VarInt::from_u32(STRANGER_STREAMS));
+                config.receive_window(VarInt::from_u32(PRE_GREETING_WINDOW));
+                config.max_concurrent_bidi_streams(VarInt::from_u32(PRE_GREETING_STREAMS));
             }
         }
         Arc::new(config)
@@ -160,14 +160,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_large_where_that_is_known_to_work() {
+    fn the_mtu_is_jumbo_only_on_loopback_unless_configured() {
         let config = |listen: &[&str], mtu| PeerConfig {
             listen: listen.iter().map(|address| address.parse().unwrap()).collect(),
             mtu,
             ..PeerConfig::default()
         };
-        assert_eq!(config(&["127.0.0.1:1", "[::1]:1"], None).mtu(), JUMBO);
-        assert_eq!(config(&["127.0.0.1:1", "10.0.0.1:1"], None).mtu(), ETHERNET);
+        assert_eq!(config(&["127.0.0.1:1", "[::1]:1"], None).mtu(), JUMBO_MTU);
+        assert_eq!(config(&["127.0.0.1:1", "10.0.0.1:1"], None).mtu(), ETHERNET_MTU);
         assert_eq!(config(&["0.0.0.0:1"], Some(6500)).mtu(), 6500);
         assert!(config(&[], None).validate().is_ok());
         for mtu in [1199, 65528] {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_may_ask_256_things_at_a_time() {
-        assert_eq!(Class::ALL.map(|class| Budget::of(class).streams).iter().sum::<u32>(), 256);
+    fn a_peer_may_open_256_streams_in_total() {
+        assert_eq!(Class::ALL.map(|class| ConnectionLimits::for_class(class).max_streams).iter().sum::<u32>(), 256);
     }
 }

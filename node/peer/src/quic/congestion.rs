@@ -16,47 +16,47 @@ use quinn_proto::RttEstimator;
 
 /// The minimum round-trip time for tolerating losses. On shorter paths CUBIC recovers quickly anyway, and queueing
 /// delay cannot be told apart from a busy CPU.
-const FAR: Duration = Duration::from_millis(10);
+const MIN_RTT: Duration = Duration::from_millis(10);
 /// A round trip that exceeds the minimum by this factor indicates a queue. CUBIC then keeps 0.7 of its window, which
 /// still nearly fills the link.
-const QUEUED: f64 = 1.25;
+const QUEUEING_RTT_FACTOR: f64 = 1.25;
 /// The loss rate is averaged over about this many recent packets. At 2 % loss that is 10 ± 2 packets, which is clearly
 /// distinguishable from 5 %.
 const HORIZON_PACKETS: f64 = 512.0;
 
-pub(super) struct TolerantConfig {
+pub(super) struct LossTolerantConfig {
     pub(super) cubic: Arc<CubicConfig>,
     /// The tolerated loss, as a fraction of the bytes sent.
     pub(super) tolerance: f64,
 }
 
 #[derive(Clone)]
-struct Tolerant {
+struct LossTolerantCubic {
     cubic: Cubic,
     tolerance: f64,
     mtu: u16,
     /// The moving average of the fraction of bytes lost.
-    lost_share: f64,
+    loss_rate: f64,
     /// The time until which the path counts as having no queue. This keeps a single late acknowledgement from counting
     /// as one.
     clear_until: Option<Instant>,
 }
 
-impl ControllerFactory for TolerantConfig {
+impl ControllerFactory for LossTolerantConfig {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Tolerant::new(&self, now, mtu))
+        Box::new(LossTolerantCubic::new(&self, now, mtu))
     }
 }
 
-impl Tolerant {
-    fn new(config: &TolerantConfig, now: Instant, mtu: u16) -> Self {
+impl LossTolerantCubic {
+    fn new(config: &LossTolerantConfig, now: Instant, mtu: u16) -> Self {
         let cubic = Cubic::new(config.cubic.clone(), now, mtu);
-        Self { cubic, tolerance: config.tolerance, mtu, lost_share: 0.0, clear_until: None }
+        Self { cubic, tolerance: config.tolerance, mtu, loss_rate: 0.0, clear_until: None }
     }
 
     fn delivered(&mut self, now: Instant, bytes: u64, round_trip: Duration, shortest: Duration) {
-        self.lost_share *= 1.0 - self.weight(bytes);
-        if shortest >= FAR && round_trip <= shortest.mul_f64(QUEUED) {
+        self.loss_rate *= 1.0 - self.weight(bytes);
+        if shortest >= MIN_RTT && round_trip <= shortest.mul_f64(QUEUEING_RTT_FACTOR) {
             self.clear_until = Some(now + shortest / 2);
         }
     }
@@ -66,17 +66,17 @@ impl Tolerant {
     }
 }
 
-impl Controller for Tolerant {
+impl Controller for LossTolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.delivered(now, bytes, now.saturating_duration_since(sent), rtt.min());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.lost_share += (1.0 - self.lost_share) * self.weight(lost_bytes);
+        self.loss_rate += (1.0 - self.loss_rate) * self.weight(lost_bytes);
         let is_ecn = lost_bytes == 0;
         let is_queued = self.clear_until.is_none_or(|until| now > until);
-        if is_persistent || is_ecn || is_queued || self.lost_share > self.tolerance {
+        if is_persistent || is_ecn || is_queued || self.loss_rate > self.tolerance {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -110,10 +110,14 @@ mod tests {
     const MTU: u16 = 1452;
     const PACKET: u64 = MTU as u64;
 
-    /// After 5,000 packets, one each millisecond; and the time then.
-    fn driven(shortest_ms: u64, round_trip_ms: fn(u64) -> u64, loses_one_in: u64) -> (Tolerant, Instant) {
+    /// Simulates 5,000 packets, one per millisecond. Returns the congestion controller and the final time.
+    fn simulate_traffic(
+        shortest_ms: u64,
+        round_trip_ms: fn(u64) -> u64,
+        loses_one_in: u64,
+    ) -> (LossTolerantCubic, Instant) {
         let mut now = Instant::now();
-        let mut path = Tolerant::new(&TolerantConfig { cubic: Arc::default(), tolerance: 0.05 }, now, MTU);
+        let mut path = LossTolerantCubic::new(&LossTolerantConfig { cubic: Arc::default(), tolerance: 0.05 }, now, MTU);
         for packet in 1..=5_000 {
             now += Duration::from_millis(1);
             let [round_trip, shortest] = [round_trip_ms(packet), shortest_ms].map(Duration::from_millis);
@@ -125,29 +129,32 @@ mod tests {
         (path, now)
     }
 
-    fn has_yielded(path: &Tolerant) -> bool {
+    fn has_reduced_window(path: &LossTolerantCubic) -> bool {
         path.window() < path.initial_window()
     }
 
     #[test]
-    fn few_losses_on_a_long_path_without_a_queue_are_no_congestion() {
-        assert!(!has_yielded(&driven(80, |_| 82, 50).0));
-        assert!(!has_yielded(&driven(80, |packet| if packet % 50 > 40 { 150 } else { 82 }, 50).0), "some are late");
+    fn rare_losses_on_a_long_path_without_queueing_do_not_reduce_the_window() {
+        assert!(!has_reduced_window(&simulate_traffic(80, |_| 82, 50).0));
+        assert!(
+            !has_reduced_window(&simulate_traffic(80, |packet| if packet % 50 > 40 { 150 } else { 82 }, 50).0),
+            "some are late"
+        );
     }
 
     #[test]
-    fn all_other_losses_are() {
-        assert!(has_yielded(&driven(80, |_| 82, 15).0), "too many");
-        assert!(has_yielded(&driven(80, |packet| 80 + packet / 100, 50).0), "a queue grows");
-        assert!(has_yielded(&driven(2, |_| 2, 50).0), "within a region");
+    fn frequent_losses_queueing_or_a_short_path_reduce_the_window() {
+        assert!(has_reduced_window(&simulate_traffic(80, |_| 82, 15).0), "too many");
+        assert!(has_reduced_window(&simulate_traffic(80, |packet| 80 + packet / 100, 50).0), "a queue grows");
+        assert!(has_reduced_window(&simulate_traffic(2, |_| 2, 50).0), "within a region");
     }
 
     #[test]
-    fn marks_and_persistent_congestion_are_always_obeyed() {
+    fn ecn_marks_and_persistent_congestion_always_reduce_the_window() {
         for (is_persistent, lost_bytes) in [(true, PACKET), (false, 0)] {
-            let (mut path, now) = driven(80, |_| 82, 50);
+            let (mut path, now) = simulate_traffic(80, |_| 82, 50);
             path.on_congestion_event(now, now, is_persistent, lost_bytes);
-            assert!(has_yielded(&path));
+            assert!(has_reduced_window(&path));
         }
     }
 }

@@ -13,20 +13,20 @@ use flotilla_runtime::{BoxFuture, ByteStream};
 use quinn::{Connection, RecvStream};
 
 use super::{
-    body::{BodyError, Sending, receive},
+    body::{BodyError, SendHalf, receive},
     frame,
-    shared::Shared,
+    shared::QuicShared,
 };
 use crate::{Class, PeerError, Request, Response, metrics::Direction};
 
 type Upload = BoxFuture<'static, Result<(), BodyError>>;
 
 /// Sends a request and waits for the response's head. Dropping the future, or the response's body, resets the stream.
-pub(super) async fn exchange(shared: &Arc<Shared>, to: NodeId, request: Request) -> Result<Response, PeerError> {
+pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Request) -> Result<Response, PeerError> {
     let class = request.class;
     let failed = |error: &dyn std::error::Error| PeerError::unreachable(to, causes(error));
     let header = frame::request(request.kind, request.seen, &request.head).map_err(|error| failed(&error))?;
-    let (sending, mut recv) = begin(shared, to, class, [header, request.head]).await?;
+    let (sending, mut recv) = start_request(shared, to, class, [header, request.head]).await?;
     shared.metrics.exchange(class, Direction::Out);
     let sent = shared.metrics.bytes(class, Direction::Out);
     let mut body = request.body;
@@ -35,7 +35,7 @@ pub(super) async fn exchange(shared: &Arc<Shared>, to: NodeId, request: Request)
         let answer = frame::read_response(&mut recv);
         let mut answer = std::pin::pin!(answer);
         poll_fn(|cx| {
-            if let Poll::Ready(Err(error)) = advance(&mut upload, cx) {
+            if let Poll::Ready(Err(error)) = poll_upload(&mut upload, cx) {
                 return Poll::Ready(Err(failed(&error)));
             }
             answer.as_mut().poll(cx).map_err(|error| failed(&error))
@@ -48,24 +48,24 @@ pub(super) async fn exchange(shared: &Arc<Shared>, to: NodeId, request: Request)
 
 /// Opens a stream and writes the request's head. If the connection turns out to have just closed, dials once more. That
 /// is safe because the request never arrived completely.
-async fn begin(
-    shared: &Arc<Shared>,
+async fn start_request(
+    shared: &Arc<QuicShared>,
     to: NodeId,
     class: Class,
     head: [Bytes; 2],
-) -> Result<(Sending, RecvStream), PeerError> {
+) -> Result<(SendHalf, RecvStream), PeerError> {
     let link = shared.link(to, class);
     let first = link.connection(shared).await?;
-    let asked = match ask(&first, head.clone()).await {
-        Err(_) if first.close_reason().is_some() => ask(&link.connection(shared).await?, head).await,
-        asked => asked,
+    let result = match write_head(&first, head.clone()).await {
+        Err(_) if first.close_reason().is_some() => write_head(&link.connection(shared).await?, head).await,
+        result => result,
     };
-    asked.map_err(|error| PeerError::unreachable(to, causes(&error)))
+    result.map_err(|error| PeerError::unreachable(to, causes(&error)))
 }
 
-async fn ask(connection: &Connection, head: [Bytes; 2]) -> Result<(Sending, RecvStream), BodyError> {
+async fn write_head(connection: &Connection, head: [Bytes; 2]) -> Result<(SendHalf, RecvStream), BodyError> {
     let (send, recv) = connection.open_bi().await.map_err(|ended| BodyError::Write(ended.into()))?;
-    let mut sending = Sending::new(send);
+    let mut sending = SendHalf::new(send);
     for bytes in head {
         sending.write(bytes).await?;
     }
@@ -74,7 +74,7 @@ async fn ask(connection: &Connection, head: [Bytes; 2]) -> Result<(Sending, Recv
 
 /// Polls the upload of the request body. Write errors are ignored, because a peer that stops reading the body may still
 /// respond.
-fn advance(upload: &mut Option<Upload>, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+fn poll_upload(upload: &mut Option<Upload>, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
     let Some(running) = upload else { return Poll::Pending };
     match Pin::new(running).poll(cx) {
         Poll::Ready(outcome) => {
@@ -95,7 +95,7 @@ fn with_upload(mut answer: ByteStream, mut upload: Option<Upload>) -> ByteStream
         return answer;
     }
     ByteStream::new(futures_util::stream::poll_fn(move |cx| {
-        if let Poll::Ready(Err(error)) = advance(&mut upload, cx) {
+        if let Poll::Ready(Err(error)) = poll_upload(&mut upload, cx) {
             return Poll::Ready(Some(Err(flotilla_runtime::StreamError(Box::new(error)))));
         }
         answer.poll_chunk(cx)

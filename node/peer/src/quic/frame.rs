@@ -5,13 +5,13 @@
 
 use bytes::{Bytes, BytesMut};
 use flotilla_base::{
-    BootId, ByteLen, ClusterId, Epoch, NodeId, Seen,
+    AppliedPosition, BootId, ByteLen, ClusterId, Epoch, NodeId,
     codec::{self, CodecError},
 };
 use quinn::{ReadError, ReadExactError, RecvStream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{Fault, Kind, Refusal, router::HEAD_LIMIT};
+use crate::{Fault, Kind, PeerRefusal, router::HEAD_LIMIT};
 
 const FORMAT: u8 = 1;
 const REQUEST_LIMIT: usize = 64;
@@ -23,7 +23,7 @@ const HELLO_LIMIT: usize = 2 << 10;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RequestHeader {
     pub(super) kind: Kind,
-    pub(super) seen: Seen,
+    pub(super) seen: AppliedPosition,
     pub(super) head_bytes: u32,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Hello {
     /// The highest cluster version that the sender supports.
     pub(super) level: u16,
     pub(super) class: WireClass,
-    pub(super) marks: Bytes,
+    pub(super) payload: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,16 +62,16 @@ pub(super) enum FrameError {
     #[error("malformed frame")]
     Malformed(#[source] CodecError),
     #[error("the stream was interrupted")]
-    Cut(#[source] ReadError),
+    Interrupted(#[source] ReadError),
 }
 
 impl FrameError {
     /// Returns the refusal that this error counts as, or `None` if the other side merely disconnected.
-    pub(super) fn refusal(&self) -> Option<Refusal> {
+    pub(super) fn refusal(&self) -> Option<PeerRefusal> {
         match self {
-            Self::TooLong { .. } => Some(Refusal::Oversized),
-            Self::Malformed(_) | Self::Ended => Some(Refusal::Malformed),
-            Self::Cut(_) => None,
+            Self::TooLong { .. } => Some(PeerRefusal::Oversized),
+            Self::Malformed(_) | Self::Ended => Some(PeerRefusal::Malformed),
+            Self::Interrupted(_) => None,
         }
     }
 }
@@ -97,7 +97,7 @@ impl From<WireClass> for crate::Class {
 }
 
 /// Encodes a record with its length prefix.
-fn record<T: Serialize>(value: &T, limit: usize) -> Result<Bytes, FrameError> {
+fn encode_record<T: Serialize>(value: &T, limit: usize) -> Result<Bytes, FrameError> {
     let body = codec::encode(FORMAT, value).map_err(FrameError::Malformed)?;
     let too_long = FrameError::TooLong { found: body.len(), limit };
     let len = u16::try_from(body.len()).ok().filter(|len| usize::from(*len) <= limit).ok_or(too_long)?;
@@ -108,7 +108,7 @@ async fn read_record<T: DeserializeOwned>(from: &mut RecvStream, limit: usize) -
     let mut len = [0; 2];
     from.read_exact(&mut len).await.map_err(|error| match error {
         ReadExactError::FinishedEarly(_) => FrameError::Ended,
-        ReadExactError::ReadError(error) => FrameError::Cut(error),
+        ReadExactError::ReadError(error) => FrameError::Interrupted(error),
     })?;
     let body = read_bytes(from, record_len(len, limit)?).await?;
     decode(&body, limit)
@@ -130,7 +130,7 @@ pub fn rewrite_frames(bytes: &[u8]) -> [Option<Bytes>; 3] {
     fn rewrite<T: Serialize + DeserializeOwned>(bytes: &[u8], limit: usize) -> Option<Bytes> {
         let (len, rest) = bytes.split_first_chunk()?;
         let body = rest.get(..record_len(*len, limit).ok()?)?;
-        record(&decode::<T>(body, limit).ok()?, limit).ok()
+        encode_record(&decode::<T>(body, limit).ok()?, limit).ok()
     }
     [
         rewrite::<Hello>(bytes, HELLO_LIMIT),
@@ -140,16 +140,16 @@ pub fn rewrite_frames(bytes: &[u8]) -> [Option<Bytes>; 3] {
 }
 
 async fn read_bytes(from: &mut RecvStream, len: usize) -> Result<Bytes, FrameError> {
-    let mut gathered = BytesMut::new();
-    while gathered.len() < len {
-        let chunk = from.read_chunk(len - gathered.len(), true).await.map_err(FrameError::Cut)?;
+    let mut buffer = BytesMut::new();
+    while buffer.len() < len {
+        let chunk = from.read_chunk(len - buffer.len(), true).await.map_err(FrameError::Interrupted)?;
         let chunk = chunk.ok_or(FrameError::Ended)?.bytes;
-        if gathered.is_empty() && chunk.len() == len {
+        if buffer.is_empty() && chunk.len() == len {
             return Ok(chunk);
         }
-        gathered.extend_from_slice(&chunk);
+        buffer.extend_from_slice(&chunk);
     }
-    Ok(gathered.freeze())
+    Ok(buffer.freeze())
 }
 
 async fn read_head(from: &mut RecvStream, head_bytes: u32) -> Result<Bytes, FrameError> {
@@ -166,8 +166,8 @@ fn head_len(head: &Bytes) -> Result<u32, FrameError> {
     u32::try_from(head.len()).ok().filter(|len| u64::from(*len) <= HEAD_LIMIT.0).ok_or(too_long)
 }
 
-pub(super) fn request(kind: Kind, seen: Seen, head: &Bytes) -> Result<Bytes, FrameError> {
-    record(&RequestHeader { kind, seen, head_bytes: head_len(head)? }, REQUEST_LIMIT)
+pub(super) fn request(kind: Kind, seen: AppliedPosition, head: &Bytes) -> Result<Bytes, FrameError> {
+    encode_record(&RequestHeader { kind, seen, head_bytes: head_len(head)? }, REQUEST_LIMIT)
 }
 
 pub(super) async fn read_request(from: &mut RecvStream) -> Result<(RequestHeader, Bytes), FrameError> {
@@ -177,13 +177,13 @@ pub(super) async fn read_request(from: &mut RecvStream) -> Result<(RequestHeader
 }
 
 pub(super) fn answer(head: &Bytes) -> Result<Bytes, FrameError> {
-    record(&ResponseHeader::Answer { head_bytes: head_len(head)? }, RESPONSE_LIMIT)
+    encode_record(&ResponseHeader::Answer { head_bytes: head_len(head)? }, RESPONSE_LIMIT)
 }
 
 pub(super) fn fault(mut fault: Fault) -> Result<Bytes, FrameError> {
     let end = fault.message.floor_char_boundary(MESSAGE_LIMIT);
     fault.message.truncate(end);
-    record(&ResponseHeader::Fault(fault), RESPONSE_LIMIT)
+    encode_record(&ResponseHeader::Fault(fault), RESPONSE_LIMIT)
 }
 
 pub(super) async fn read_response(from: &mut RecvStream) -> Result<Result<Bytes, Fault>, FrameError> {
@@ -194,7 +194,7 @@ pub(super) async fn read_response(from: &mut RecvStream) -> Result<Result<Bytes,
 }
 
 pub(super) fn hello(hello: &Hello) -> Result<Bytes, FrameError> {
-    record(hello, HELLO_LIMIT)
+    encode_record(hello, HELLO_LIMIT)
 }
 
 pub(super) async fn read_hello(from: &mut RecvStream) -> Result<Hello, FrameError> {

@@ -5,37 +5,37 @@ use flotilla_runtime::BoxFuture;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream};
 
 use super::{
-    body::Sending,
+    body::SendHalf,
     frame::{self, FrameError, Hello},
-    shared::{Context, Shared},
+    shared::{ClusterContext, QuicShared},
 };
-use crate::{Class, Peer, Refusal, identity::Proof};
+use crate::{Class, Peer, PeerRefusal, identity::VerifiedCertificate};
 
 /// The reason why a greeting failed.
-pub(super) enum Ungreeted {
+pub(super) enum GreetingError {
     /// This side refused the peer, and must close the connection with this reason.
-    Refused(Refusal),
+    Refused(PeerRefusal),
     /// The connection was closed.
-    Gone(ConnectionError),
+    Closed(ConnectionError),
 }
 
-impl From<FrameError> for Ungreeted {
+impl From<FrameError> for GreetingError {
     fn from(error: FrameError) -> Self {
         match &error {
-            FrameError::Cut(ReadError::ConnectionLost(reason)) => Self::Gone(reason.clone()),
-            _ => Self::Refused(error.refusal().unwrap_or(Refusal::Malformed)),
+            FrameError::Interrupted(ReadError::ConnectionLost(reason)) => Self::Closed(reason.clone()),
+            _ => Self::Refused(error.refusal().unwrap_or(PeerRefusal::Malformed)),
         }
     }
 }
 
-impl From<ConnectionError> for Ungreeted {
+impl From<ConnectionError> for GreetingError {
     fn from(error: ConnectionError) -> Self {
-        Self::Gone(error)
+        Self::Closed(error)
     }
 }
 
-impl Shared {
-    fn hello(&self, context: &Context, class: Class) -> Hello {
+impl QuicShared {
+    fn hello(&self, context: &ClusterContext, class: Class) -> Hello {
         let credentials = self.credentials();
         Hello {
             cluster: credentials.identity.cluster,
@@ -44,64 +44,69 @@ impl Shared {
             boot: self.boot,
             level: self.level,
             class: class.into(),
-            marks: context.greeting.own(),
+            payload: context.greeting.own(),
         }
     }
 
     /// Checks the peer's greeting. The ids in it are only informational, and must match the certificate.
-    fn judge(&self, context: &Context, proof: &Proof, hello: &Hello) -> Result<(), Ungreeted> {
+    fn check_hello(
+        &self,
+        context: &ClusterContext,
+        proof: &VerifiedCertificate,
+        hello: &Hello,
+    ) -> Result<(), GreetingError> {
         if hello.node != proof.node || hello.cluster != proof.cluster {
-            return Err(Ungreeted::Refused(Refusal::Malformed));
+            return Err(GreetingError::Refused(PeerRefusal::Malformed));
         }
-        context.greeting.check(Peer { node: proof.node }, &hello.marks).map_err(Ungreeted::Refused)
+        context.greeting.check(Peer { node: proof.node }, &hello.payload).map_err(GreetingError::Refused)
     }
 
     /// Greets as the dialling side, which sends first.
     pub(super) async fn greet(
         &self,
         connection: &Connection,
-        context: &Context,
-        proof: &Proof,
+        context: &ClusterContext,
+        proof: &VerifiedCertificate,
         class: Class,
-    ) -> Result<Hello, Ungreeted> {
+    ) -> Result<Hello, GreetingError> {
         let (send, mut recv) = connection.open_bi().await?;
-        self.say(send, context, class).await?;
+        self.send_hello(send, context, class).await?;
         let theirs = match frame::read_hello(&mut recv).await {
             Ok(theirs) => theirs,
             // A refusing peer sends no greeting. The stream may end before the connection does, so wait for the close,
             // which carries the reason.
-            Err(FrameError::Ended | FrameError::Cut(ReadError::Reset(_))) => {
+            Err(FrameError::Ended | FrameError::Interrupted(ReadError::Reset(_))) => {
                 return Err(connection.closed().await.into());
             }
             Err(error) => return Err(error.into()),
         };
-        self.judge(context, proof, &theirs)?;
+        self.check_hello(context, proof, &theirs)?;
         Ok(theirs)
     }
 
     /// Greets as the accepting side. It checks the peer's greeting first, so that a refused peer is sent nothing.
-    pub(super) async fn be_greeted(
+    pub(super) async fn accept_greeting(
         &self,
         connection: &Connection,
-        context: &Context,
-        proof: &Proof,
-    ) -> Result<Hello, Ungreeted> {
+        context: &ClusterContext,
+        proof: &VerifiedCertificate,
+    ) -> Result<Hello, GreetingError> {
         let (send, mut recv): (SendStream, RecvStream) = connection.accept_bi().await?;
         let theirs = frame::read_hello(&mut recv).await?;
-        self.judge(context, proof, &theirs)?;
-        self.say(send, context, theirs.class.into()).await?;
+        self.check_hello(context, proof, &theirs)?;
+        self.send_hello(send, context, theirs.class.into()).await?;
         Ok(theirs)
     }
 
-    fn say<'a>(
+    fn send_hello<'a>(
         &'a self,
         stream: SendStream,
-        context: &'a Context,
+        context: &'a ClusterContext,
         class: Class,
-    ) -> BoxFuture<'a, Result<(), Ungreeted>> {
+    ) -> BoxFuture<'a, Result<(), GreetingError>> {
         Box::pin(async move {
             let own = frame::hello(&self.hello(context, class))?;
-            let mut sending = Sending::new(stream);
+            let mut sending = SendHalf::new(stream);
             // A write error is ignored here. A closed connection shows up in the next read or the next stream.
             if sending.write(own).await.is_ok() {
                 sending.finish();

@@ -10,54 +10,56 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     dial,
-    serve::{AGAIN, REPLACED},
-    shared::Shared,
+    serve::{CLOSE_REDIAL, CLOSE_REPLACED},
+    shared::QuicShared,
 };
-use crate::{Class, PeerError, Refusal, identity::Proof, metrics::Direction};
+use crate::{Class, PeerError, PeerRefusal, identity::VerifiedCertificate, metrics::Direction};
 
 /// After a failure: doubled with each further one, up to `max`. Until then exchanges fail at once.
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// The delay before dialling again after a persistent refusal, which the peer would only repeat.
-const REFUSED: Duration = Duration::from_secs(10);
+const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
     pub(super) class: Class,
-    state: watch::Sender<State>,
+    state: watch::Sender<LinkState>,
 }
 
-enum State {
+enum LinkState {
     Idle,
     Dialling,
-    Up { connection: Connection, boot: BootId, proof: Proof },
+    Up { connection: Connection, boot: BootId, proof: VerifiedCertificate },
     Down { until: Instant, failures: u32, reason: Arc<str> },
 }
 
 /// The reason why dialling failed.
-pub(super) struct Unlinked {
+pub(super) struct DialError {
     pub(super) reason: String,
-    pub(super) refusal: Option<Refusal>,
+    pub(super) refusal: Option<PeerRefusal>,
 }
 
 impl Link {
     pub(super) fn new(node: NodeId, class: Class) -> Self {
-        Self { node, class, state: watch::Sender::new(State::Idle) }
+        Self { node, class, state: watch::Sender::new(LinkState::Idle) }
     }
 
     /// Returns the open connection, dialling if there is none. Cancel safe: a started dial continues.
-    pub(super) async fn connection(self: &Arc<Self>, shared: &Arc<Shared>) -> Result<Connection, PeerError> {
+    pub(super) async fn connection(self: &Arc<Self>, shared: &Arc<QuicShared>) -> Result<Connection, PeerError> {
         let mut state = self.state.subscribe();
         loop {
-            if let Some(failures) = self.begin() {
+            if let Some(failures) = self.try_start_dial() {
                 let (link, of) = (self.clone(), shared.clone());
                 shared.host.tasks.spawn("peer link", async move { link.run(&of, failures).await });
             }
             match &*state.borrow_and_update() {
-                State::Up { connection, .. } if connection.close_reason().is_none() => return Ok(connection.clone()),
-                State::Down { until, reason, .. } if *until > Instant::now() => {
+                LinkState::Up { connection, .. } if connection.close_reason().is_none() => {
+                    return Ok(connection.clone());
+                }
+                LinkState::Down { until, reason, .. } if *until > Instant::now() => {
                     return Err(PeerError::unreachable(self.node, &**reason));
                 }
-                State::Idle | State::Down { .. } => continue,
+                LinkState::Idle | LinkState::Down { .. } => continue,
                 _ => {}
             }
             // This cannot fail, because `self` holds the sender.
@@ -67,16 +69,16 @@ impl Link {
 
     /// Claims the right to dial, and returns the number of failures so far. Returns `None` if there is a connection, a
     /// dial is running, or the backoff has not ended.
-    fn begin(&self) -> Option<u32> {
+    fn try_start_dial(&self) -> Option<u32> {
         let mut begun = None;
         self.state.send_if_modified(|state| {
             begun = match state {
-                State::Idle => Some(0),
-                State::Down { until, failures, .. } if *until <= Instant::now() => Some(*failures),
+                LinkState::Idle => Some(0),
+                LinkState::Down { until, failures, .. } if *until <= Instant::now() => Some(*failures),
                 _ => None,
             };
             if begun.is_some() {
-                *state = State::Dialling;
+                *state = LinkState::Dialling;
             }
             begun.is_some()
         });
@@ -84,25 +86,25 @@ impl Link {
     }
 
     /// Dials, and then watches the connection until it closes.
-    async fn run(&self, shared: &Shared, failures: u32) {
-        let linked = tokio::select! {
-            linked = dial::dial(shared, self.node, self.class) => linked,
-            () = shared.closing.cancelled() => Err(Unlinked { reason: "this node is stopping".to_owned(), refusal: None }),
+    async fn run(&self, shared: &QuicShared, failures: u32) {
+        let dialed = tokio::select! {
+            dialed = dial::dial(shared, self.node, self.class) => dialed,
+            () = shared.closing.cancelled() => Err(DialError { reason: "this node is stopping".to_owned(), refusal: None }),
         };
-        let (connection, boot, proof) = match linked {
-            Ok(linked) => linked,
-            Err(unlinked) => {
-                let pause = match unlinked.refusal {
-                    Some(refusal) if refusal.stays() => REFUSED,
+        let (connection, boot, proof) = match dialed {
+            Ok(dialed) => dialed,
+            Err(dial_error) => {
+                let pause = match dial_error.refusal {
+                    Some(refusal) if refusal.is_persistent() => REFUSED_BACKOFF,
                     _ => RETRY.delay(failures),
                 };
                 // Add jitter, because many nodes may have lost the same peer at once.
                 let pause = Backoff::jitter(pause, &shared.host.entropy);
-                self.down(pause, failures.saturating_add(1), &unlinked.reason);
+                self.set_down(pause, failures.saturating_add(1), &dial_error.reason);
                 return;
             }
         };
-        self.state.send_replace(State::Up { connection: connection.clone(), boot, proof });
+        self.state.send_replace(LinkState::Up { connection: connection.clone(), boot, proof });
         let open = shared.metrics.connections(self.class, Direction::Out);
         open.inc();
         let reason = connection.closed().await;
@@ -110,16 +112,16 @@ impl Link {
         shared.metrics.forget_path(self.node, self.class);
         if !matches!(reason, ConnectionError::LocallyClosed) {
             tracing::debug!(peer = %self.node, class = self.class.label(), %reason, "connection to a node ended");
-            shared.told(self.node, connection.remote_address().ip(), &reason);
+            shared.handle_close_reason(self.node, connection.remote_address().ip(), &reason);
             if self.class == Class::Control && !is_alive(&reason) {
-                shared.lost.tell(self.node);
+                shared.disconnects.notify(self.node);
             }
         }
-        self.down(Duration::ZERO, 0, &format!("the connection ended: {reason}"));
+        self.set_down(Duration::ZERO, 0, &format!("the connection ended: {reason}"));
     }
 
-    fn down(&self, pause: Duration, failures: u32, reason: &str) {
-        self.state.send_replace(State::Down { until: Instant::now() + pause, failures, reason: reason.into() });
+    fn set_down(&self, pause: Duration, failures: u32, reason: &str) {
+        self.state.send_replace(LinkState::Down { until: Instant::now() + pause, failures, reason: reason.into() });
     }
 
     /// Handles a connection from the peer with boot id `boot`. Closes this link if it leads to an earlier run of the
@@ -127,25 +129,25 @@ impl Link {
     pub(super) fn peer_started(&self, boot: BootId) {
         let mut dead = None;
         self.state.send_if_modified(|state| match state {
-            State::Up { connection, boot: known, .. } if *known != boot => {
+            LinkState::Up { connection, boot: known, .. } if *known != boot => {
                 dead = Some(connection.clone());
                 false
             }
-            State::Down { .. } => {
-                *state = State::Idle;
+            LinkState::Down { .. } => {
+                *state = LinkState::Idle;
                 true
             }
             _ => false,
         });
         if let Some(connection) = dead {
-            connection.close(REPLACED, b"the node was restarted");
+            connection.close(CLOSE_REPLACED, b"the node was restarted");
         }
     }
 
     /// Returns the currently open connection, if any.
-    pub(super) fn open(&self) -> Option<(Connection, Proof)> {
+    pub(super) fn open(&self) -> Option<(Connection, VerifiedCertificate)> {
         match &*self.state.borrow() {
-            State::Up { connection, proof, .. } if connection.close_reason().is_none() => {
+            LinkState::Up { connection, proof, .. } if connection.close_reason().is_none() => {
                 Some((connection.clone(), proof.clone()))
             }
             _ => None,
@@ -154,11 +156,11 @@ impl Link {
 
     /// Returns whether the link is neither connected nor dialling.
     pub(super) fn is_unused(&self) -> bool {
-        matches!(&*self.state.borrow(), State::Idle | State::Down { .. })
+        matches!(&*self.state.borrow(), LinkState::Idle | LinkState::Down { .. })
     }
 }
 
 /// Returns whether the close code shows that the peer is still running and only wants a new connection.
 fn is_alive(closed: &ConnectionError) -> bool {
-    matches!(closed, ConnectionError::ApplicationClosed(close) if [AGAIN, REPLACED].contains(&close.error_code))
+    matches!(closed, ConnectionError::ApplicationClosed(close) if [CLOSE_REDIAL, CLOSE_REPLACED].contains(&close.error_code))
 }

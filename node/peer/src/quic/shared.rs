@@ -13,57 +13,60 @@ use quinn::{
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{BindError, PeerConfig, QuicParts, gate::Gate, link::Link, logged::Logged, serve::Incoming};
+use super::{
+    BindError, PeerConfig, QuicParts, handshake_limiter::HandshakeLimiter, link::Link, refusal_log::RefusalLog,
+    serve::IncomingConnection,
+};
 use crate::{
     Class, Directory, Enrol, Greeting, IdentityError, NodeIdentity, PeerMetrics, Router,
-    enrol::Doorman,
-    identity::{Trust, client_config, server_config},
+    enrol::JoinRateLimiter,
+    identity::{TrustStore, client_config, server_config},
 };
 
 /// Maximum number of queued disconnect notifications. Further ones are dropped, and the failure detector notices
 /// through its pings.
-const LOSSES: usize = 256;
+const MAX_QUEUED_DISCONNECTS: usize = 256;
 
 /// The state shared by all tasks of the QUIC transport.
-pub(super) struct Shared {
+pub(super) struct QuicShared {
     pub(super) host: Host,
     pub(super) config: PeerConfig,
     pub(super) boot: BootId,
     pub(super) level: u16,
     pub(super) metrics: PeerMetrics,
     pub(super) endpoints: Vec<Endpoint>,
-    pub(super) context: OnceLock<Context>,
+    pub(super) context: OnceLock<ClusterContext>,
     pub(super) router: OnceLock<Arc<Router>>,
     pub(super) enrol: OnceLock<Arc<dyn Enrol>>,
-    pub(super) gate: Gate,
-    pub(super) doorman: Doorman,
-    pub(super) logged: Logged,
-    pub(super) lost: Losses,
+    pub(super) handshake_limiter: HandshakeLimiter,
+    pub(super) join_limiter: JoinRateLimiter,
+    pub(super) refusal_log: RefusalLog,
+    pub(super) disconnects: DisconnectNotifier,
     pub(super) closing: CancellationToken,
     /// When the directory was last asked to catch up.
-    pub(super) refreshed: Mutex<Option<Instant>>,
-    credentials: Mutex<Arc<Credentials>>,
+    pub(super) last_refresh: Mutex<Option<Instant>>,
+    credentials: Mutex<Arc<TlsCredentials>>,
     links: Mutex<BTreeMap<(NodeId, Class), Arc<Link>>>,
     /// The incoming connections, at most one per peer and class.
-    pub(super) incoming: Mutex<BTreeMap<(NodeId, Class), Arc<Incoming>>>,
+    pub(super) incoming: Mutex<BTreeMap<(NodeId, Class), Arc<IncomingConnection>>>,
 }
 
 /// The dependencies that only become available once the node's state is open.
-pub(super) struct Context {
+pub(super) struct ClusterContext {
     pub(super) view: Published<View>,
     pub(super) directory: Arc<dyn Directory>,
     pub(super) greeting: Arc<dyn Greeting>,
 }
 
 /// The identity and TLS configurations used for handshakes. They are always replaced together.
-pub(super) struct Credentials {
+pub(super) struct TlsCredentials {
     pub(super) identity: NodeIdentity,
-    pub(super) trust: Arc<Trust>,
+    pub(super) trust: Arc<TrustStore>,
     clients: BTreeMap<Class, ClientConfig>,
     server: ServerConfig,
 }
 
-impl Credentials {
+impl TlsCredentials {
     fn new(
         host: &Host,
         config: &PeerConfig,
@@ -72,16 +75,17 @@ impl Credentials {
     ) -> Result<Self, IdentityError> {
         let trust = Arc::new(identity.trust(host));
         let tls = client_config(&identity, trust.clone(), metrics.refusals.clone())?;
-        let tls = Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires"));
+        let tls =
+            Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires"));
         let clients = Class::ALL.map(|class| (class, client(tls.clone(), config.transport(Some(class)))));
         let tls = server_config(&identity)?;
         let tls = QuicServerConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires");
         let mut server = ServerConfig::with_crypto(Arc::new(tls));
         server.transport_config(config.transport(None));
-        server.max_incoming(super::gate::WAITING);
+        server.max_incoming(super::handshake_limiter::MAX_QUEUED);
         server
-            .incoming_buffer_size(super::gate::WAITING_BYTES)
-            .incoming_buffer_size_total(super::gate::ALL_WAITING_BYTES);
+            .incoming_buffer_size(super::handshake_limiter::MAX_QUEUED_BYTES)
+            .incoming_buffer_size_total(super::handshake_limiter::MAX_TOTAL_QUEUED_BYTES);
         // Connection migration is disabled. A node whose address changes dials again.
         server.migration(false);
         Ok(Self { identity, trust, clients: clients.into(), server })
@@ -99,15 +103,15 @@ fn client(tls: Arc<QuicClientConfig>, transport: Arc<TransportConfig>) -> Client
 }
 
 /// Locks a mutex for a single map operation. Never hold the guard across an await.
-pub(super) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Ignoring poisoning is safe: each holder of the lock makes a single call on the map.
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
+impl QuicShared {
     pub(super) fn new(parts: QuicParts, endpoints: Vec<Endpoint>) -> Result<Self, BindError> {
         let QuicParts { host, config, identity, boot, level, metrics } = parts;
-        let credentials = Credentials::new(&host, &config, &metrics, identity)?;
+        let credentials = TlsCredentials::new(&host, &config, &metrics, identity)?;
         Ok(Self {
             host,
             config,
@@ -118,32 +122,32 @@ impl Shared {
             context: OnceLock::new(),
             router: OnceLock::new(),
             enrol: OnceLock::new(),
-            gate: Gate::default(),
-            doorman: Doorman::default(),
-            logged: Logged::default(),
-            lost: Losses::default(),
+            handshake_limiter: HandshakeLimiter::default(),
+            join_limiter: JoinRateLimiter::default(),
+            refusal_log: RefusalLog::default(),
+            disconnects: DisconnectNotifier::default(),
             closing: CancellationToken::new(),
-            refreshed: Mutex::default(),
+            last_refresh: Mutex::default(),
             credentials: Mutex::new(Arc::new(credentials)),
             links: Mutex::default(),
             incoming: Mutex::default(),
         })
     }
 
-    pub(super) fn credentials(&self) -> Arc<Credentials> {
+    pub(super) fn credentials(&self) -> Arc<TlsCredentials> {
         lock(&self.credentials).clone()
     }
 
     pub(super) fn set_identity(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
-        let new = Credentials::new(&self.host, &self.config, &self.metrics, identity)?;
+        let new = TlsCredentials::new(&self.host, &self.config, &self.metrics, identity)?;
         *lock(&self.credentials) = Arc::new(new);
         if self.router.get().is_some() {
-            self.accept_from_now_on();
+            self.start_accepting();
         }
         Ok(())
     }
 
-    pub(super) fn accept_from_now_on(&self) {
+    pub(super) fn start_accepting(&self) {
         let server = self.credentials().server.clone();
         for endpoint in &self.endpoints {
             endpoint.set_server_config(Some(server.clone()));
@@ -165,16 +169,16 @@ impl Shared {
 
 /// Notifies the failure detector of nodes whose connection has closed.
 #[derive(Default)]
-pub(super) struct Losses(Mutex<Option<mpsc::Sender<NodeId>>>);
+pub(super) struct DisconnectNotifier(Mutex<Option<mpsc::Sender<NodeId>>>);
 
-impl Losses {
+impl DisconnectNotifier {
     pub(super) fn subscribe(&self) -> Option<mpsc::Receiver<NodeId>> {
-        let (tx, rx) = mpsc::channel(LOSSES);
+        let (tx, rx) = mpsc::channel(MAX_QUEUED_DISCONNECTS);
         *lock(&self.0) = Some(tx);
         Some(rx)
     }
 
-    pub(super) fn tell(&self, node: NodeId) {
+    pub(super) fn notify(&self, node: NodeId) {
         if let Some(tx) = &*lock(&self.0) {
             let _ = tx.try_send(node);
         }

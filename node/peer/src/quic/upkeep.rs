@@ -8,13 +8,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::shared::{Shared, lock};
+use super::shared::{QuicShared, lock};
 use crate::Class;
 
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(shared: Arc<Shared>) {
-    let mut ticks = interval(EVERY);
+pub(super) async fn run(shared: Arc<QuicShared>) {
+    let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lost = BTreeMap::new();
     loop {
@@ -27,10 +27,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-fn recheck(shared: &Shared) {
+fn recheck(shared: &QuicShared) {
     for link in &shared.links() {
         if let Some((connection, proof)) = link.open() {
-            shared.hold_to_account(&connection, &proof);
+            shared.recheck_admission(&connection, &proof);
         }
         let known = shared.context.get().and_then(|context| context.directory.lookup(link.node));
         if known.is_none_or(|known| known.gone.is_some()) && link.is_unused() {
@@ -39,20 +39,20 @@ fn recheck(shared: &Shared) {
     }
     let incoming: Vec<_> = lock(&shared.incoming).values().cloned().collect();
     for incoming in incoming {
-        shared.hold_to_account(&incoming.connection, &incoming.proof);
+        shared.recheck_admission(&incoming.connection, &incoming.proof);
     }
 }
 
-type Lost = BTreeMap<(flotilla_base::NodeId, Class, usize), u64>;
+type LostPacketCounts = BTreeMap<(flotilla_base::NodeId, Class, usize), u64>;
 
-fn publish_paths(shared: &Shared, before: &Lost) -> Lost {
-    let mut now = Lost::new();
+fn publish_paths(shared: &QuicShared, before: &LostPacketCounts) -> LostPacketCounts {
+    let mut now = LostPacketCounts::new();
     for link in shared.links() {
         if let Some((connection, _)) = link.open() {
             let key = (link.node, link.class, connection.stable_id());
             let lost = before.get(&key).copied().unwrap_or(0);
             let path = connection.stats().path;
-            now.insert(key, shared.metrics.path(link.node, link.class, &path, lost));
+            now.insert(key, shared.metrics.observe_path(link.node, link.class, &path, lost));
         }
     }
     now

@@ -1,16 +1,17 @@
-//! Figures for `docs/performance.md`: `cargo test --release -p flotilla-peer -- --ignored --nocapture bench`.
+//! Measures the throughput figures for `docs/performance.md`. Run with `cargo test --release -p flotilla-peer --
+//! --ignored --nocapture bench`.
 
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::world::{Pour, Poured, With, World};
+use super::fixtures::{BodyProtocol, BodyRequest, NodeOptions, World};
 use crate::PeerConfig;
 
 const TOTAL: u64 = 1 << 30;
 const RUNS: usize = 5;
 
-/// User and system time of this process, which is both sides.
+/// Returns the user and system CPU time of this process, which runs both the sender and the receiver.
 fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
@@ -19,7 +20,7 @@ fn cpu() -> Duration {
 }
 
 #[expect(clippy::print_stderr, reason = "the result")]
-fn tell(what: &str, mut runs: Vec<(Duration, Duration)>) {
+fn print_median(what: &str, mut runs: Vec<(Duration, Duration)>) {
     runs.sort();
     let (wall, cpu) = runs[runs.len() / 2];
     let gib_per_second = TOTAL as f64 / (1u64 << 30) as f64 / wall.as_secs_f64();
@@ -31,16 +32,17 @@ async fn peers(mtu: u16) -> Vec<(Duration, Duration)> {
     let listen = vec!["127.0.0.1:0".parse().unwrap()];
     let node = |id| {
         let config = PeerConfig { listen: listen.clone(), mtu: Some(mtu), ..PeerConfig::default() };
-        world.node_with(id, With { config, ..world.plain() })
+        world.node_with(id, NodeOptions { config, ..world.default_options() })
     };
     let (one, two) = (node(1), node(2));
-    one.peers.call::<Pour>(two.id, &Poured::Make { bytes: 1 }).await.unwrap();
-    // The size of packets is found by probing.
+    one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Generate { bytes: 1 }).await.unwrap();
+    // Give MTU discovery time to finish.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut runs = Vec::new();
     for _ in 0..RUNS {
         let (wall, before) = (Instant::now(), cpu());
-        let mut body = one.peers.call::<Pour>(two.id, &Poured::Make { bytes: TOTAL }).await.unwrap().body;
+        let mut body =
+            one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Generate { bytes: TOTAL }).await.unwrap().body;
         let mut got = 0;
         while let Some(chunk) = body.chunk().await {
             got += chunk.unwrap().len() as u64;
@@ -63,7 +65,7 @@ async fn tcp() -> Vec<(Duration, Duration)> {
         let (wall, before) = (Instant::now(), cpu());
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(async move {
-            let mut body = super::world::made(TOTAL, None, ());
+            let mut body = super::fixtures::generated_body(TOTAL, None, ());
             while let Some(chunk) = body.chunk().await {
                 server.write_all(&chunk.unwrap()).await.unwrap();
             }
@@ -80,9 +82,9 @@ async fn tcp() -> Vec<(Duration, Duration)> {
 
 #[ignore = "measures; run it alone, in release"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bench_of_a_gibibyte() {
-    tell("QUIC, MTU 1452", peers(1452).await);
-    tell("QUIC, MTU 6500 (jumbo, loopback)", peers(6500).await);
-    tell("QUIC, MTU 8952 (not segmented)", peers(8952).await);
-    tell("TCP, plain", tcp().await);
+async fn bench_transfer_one_gibibyte() {
+    print_median("QUIC, MTU 1452", peers(1452).await);
+    print_median("QUIC, MTU 6500 (jumbo, loopback)", peers(6500).await);
+    print_median("QUIC, MTU 8952 (not segmented)", peers(8952).await);
+    print_median("TCP, plain", tcp().await);
 }

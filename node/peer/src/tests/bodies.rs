@@ -1,32 +1,35 @@
 use bytes::Bytes;
 use flotilla_runtime::ByteStream;
 
-use super::world::{Pour, Poured, World, hash, made};
-use crate::{PeerError, quic::SILENCE};
+use super::fixtures::{BodyProtocol, BodyRequest, World, generated_body, hash};
+use crate::{PeerError, quic::BODY_IDLE_TIMEOUT};
 
 const LARGE: u64 = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sixty_four_mebibytes_arrive_whole_each_way_and_both_at_once() {
+async fn a_64_mib_body_arrives_intact_in_each_direction_and_in_both_at_once() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
-    let expected = hash(&mut made(LARGE, None, ())).await.unwrap();
-    let made_there = one.peers.call::<Pour>(two.id, &Poured::Make { bytes: LARGE }).await.unwrap();
+    let expected = hash(&mut generated_body(LARGE, None, ())).await.unwrap();
+    let made_there = one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Generate { bytes: LARGE }).await.unwrap();
     let mut body = made_there.body;
     assert_eq!(hash(&mut body).await.unwrap(), expected);
-    let sent = one.peers.send::<Pour>(two.id, &Poured::Hash, made(LARGE, None, ())).await.unwrap();
+    let sent =
+        one.peers.send::<BodyProtocol>(two.id, &BodyRequest::Hash, generated_body(LARGE, None, ())).await.unwrap();
     assert_eq!(sent.head, expected);
-    let echoed = one.peers.send::<Pour>(two.id, &Poured::Echo, made(LARGE, None, ())).await.unwrap();
+    let echoed =
+        one.peers.send::<BodyProtocol>(two.id, &BodyRequest::Echo, generated_body(LARGE, None, ())).await.unwrap();
     let mut body = echoed.body;
     assert_eq!(hash(&mut body).await.unwrap(), expected, "the answer begins before the request has ended");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_body_ends_at_once_and_a_small_one_is_whole() {
+async fn empty_and_one_byte_bodies_are_echoed_exactly() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
     for body in [Bytes::new(), Bytes::from_static(b"x")] {
-        let answer = one.peers.send::<Pour>(two.id, &Poured::Echo, ByteStream::from(body.clone())).await.unwrap();
+        let answer =
+            one.peers.send::<BodyProtocol>(two.id, &BodyRequest::Echo, ByteStream::from(body.clone())).await.unwrap();
         let mut echoed = answer.body;
         let chunk = echoed.chunk().await.transpose().unwrap().unwrap_or_default();
         assert_eq!(chunk, body);
@@ -35,15 +38,17 @@ async fn an_empty_body_ends_at_once_and_a_small_one_is_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_whose_source_fails_is_cut_and_never_ends_cleanly() {
+async fn a_body_whose_source_fails_ends_with_an_error() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
-    // More than is sent ahead of the reader: a stream that is cut takes what was not read with it, the head too.
-    let answer = one.peers.call::<Pour>(two.id, &Poured::Break { after: 24 << 20 }).await.unwrap();
+    // Fail only after more bytes than flow control lets the sender buffer. A stream reset discards unread data, which
+    // could include the response header.
+    let answer = one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Fail { after: 24 << 20 }).await.unwrap();
     let mut body = answer.body;
     let error = hash(&mut body).await.unwrap_err();
     assert!(error.to_string().contains("cut"));
-    let error = one.peers.send::<Pour>(two.id, &Poured::Hash, made(LARGE, Some(1 << 20), ())).await;
+    let error =
+        one.peers.send::<BodyProtocol>(two.id, &BodyRequest::Hash, generated_body(LARGE, Some(1 << 20), ())).await;
     let error = error.err().unwrap();
     assert!(matches!(error, PeerError::Unreachable { .. } | PeerError::Fault { .. }), "{error}");
     assert_eq!(one.say(&two, "still here").await.unwrap(), "1 to 2: still here", "only the stream was reset");
@@ -53,7 +58,7 @@ async fn a_body_whose_source_fails_is_cut_and_never_ends_cleanly() {
 async fn a_dropped_body_stops_the_other_side() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
-    let answer = one.peers.call::<Pour>(two.id, &Poured::Make { bytes: u64::MAX }).await.unwrap();
+    let answer = one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Generate { bytes: u64::MAX }).await.unwrap();
     let mut body = answer.body;
     body.chunk().await.unwrap().unwrap();
     drop(body);
@@ -61,7 +66,7 @@ async fn a_dropped_body_stops_the_other_side() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_exchanges_share_a_connection_beyond_its_budget_of_streams() {
+async fn more_exchanges_than_the_stream_limit_all_complete() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
     let (one, two) = (&one, &two);
@@ -71,13 +76,13 @@ async fn many_exchanges_share_a_connection_beyond_its_budget_of_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_that_falls_silent_is_given_up_on_both_sides() {
+async fn a_stalled_body_times_out_on_both_sides() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
     let began = tokio::time::Instant::now();
-    let mut body = one.peers.call::<Pour>(two.id, &Poured::Stall).await.unwrap().body;
+    let mut body = one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Stall).await.unwrap().body;
     let error = hash(&mut body).await.unwrap_err();
-    assert!(began.elapsed() >= SILENCE, "{:?}", began.elapsed());
+    assert!(began.elapsed() >= BODY_IDLE_TIMEOUT, "{:?}", began.elapsed());
     assert!(std::error::Error::source(&error).unwrap().to_string().contains("nothing moved"));
     assert_eq!(two.echo.drops().await, "stall");
 }

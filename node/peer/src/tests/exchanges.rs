@@ -1,5 +1,5 @@
-use super::world::{Hang, PATIENCE, World};
-use crate::{CheckError, FaultKind, Gone, PeerError, Refusal};
+use super::fixtures::{Hang, TEST_TIMEOUT, World};
+use crate::{CheckError, Departure, FaultKind, PeerError, PeerRefusal};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_exchange_both_ways_and_each_knows_the_other_by_its_certificate() {
@@ -11,7 +11,7 @@ async fn two_nodes_exchange_both_ways_and_each_knows_the_other_by_its_certificat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fault_reaches_the_asker_and_a_long_message_is_cut() {
+async fn a_fault_reaches_the_requester_and_a_long_message_is_truncated() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
     let error = one.say(&two, "fail").await.unwrap_err();
@@ -28,18 +28,18 @@ async fn a_dropped_exchange_is_dropped_on_the_other_side() {
     let mut call = Box::pin(one.peers.call::<Hang>(two.id, &()));
     tokio::select! {
         _ = &mut call => panic!("it never answers"),
-        told = two.echo.drops() => assert_eq!(told, "asked"),
+        event = two.echo.drops() => assert_eq!(event, "asked"),
     }
     drop(call);
     assert_eq!(two.echo.drops().await, "hang");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_to_a_node_can_be_looked_at() {
+async fn a_connectivity_check_reports_the_node_and_mtu_or_the_failure() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
-    // The size of packets is tried out for a moment only, and a busy machine may need more than one.
-    let looked = async {
+    // MTU probing runs only briefly, so on a busy machine the check may need several attempts.
+    let checked = async {
         loop {
             match one.quic.check(&two.quic.addresses()[0].to_string()).await {
                 Ok(found) if found.mtu == found.tried_mtu => return found,
@@ -48,14 +48,14 @@ async fn the_way_to_a_node_can_be_looked_at() {
             }
         }
     };
-    let found = tokio::time::timeout(PATIENCE, looked).await.unwrap();
+    let found = tokio::time::timeout(TEST_TIMEOUT, checked).await.unwrap();
     assert_eq!((found.node, found.tried_mtu), (two.id, 6500));
     let mute = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let silent = one.quic.check(&mute.local_addr().unwrap().to_string()).await.unwrap_err();
     assert!(matches!(silent, CheckError::Silent(_)), "{silent}");
     let nowhere = one.quic.check("no-such-host.invalid:1").await.unwrap_err();
     assert!(matches!(nowhere, CheckError::Resolve(_)), "{nowhere}");
-    world.members.edit(two.id, |known| known.gone = Some(Gone::Removed));
+    world.members.edit(two.id, |known| known.gone = Some(Departure::Removed));
     let gone = one.quic.check(&two.quic.addresses()[0].to_string()).await.unwrap_err();
-    assert!(matches!(gone, CheckError::Refused { refusal: Refusal::Removed, .. }), "{gone}");
+    assert!(matches!(gone, CheckError::Refused { refusal: PeerRefusal::Removed, .. }), "{gone}");
 }

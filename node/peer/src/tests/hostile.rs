@@ -1,4 +1,4 @@
-//! What a member that went bad, or a stranger, may send.
+//! Tests malformed and malicious input from a faulty member or from a non-member.
 
 use std::sync::Arc;
 
@@ -6,31 +6,31 @@ use bytes::Bytes;
 use quinn::{ClientConfig, Connection, Endpoint, crypto::rustls::QuicClientConfig};
 
 use super::{
-    admission::Strict,
-    world::{Node, With, World, until},
+    admission::StrictGreeting,
+    fixtures::{Node, NodeOptions, World, until},
 };
 use crate::{
-    Class, NodeIdentity, NodeKey, PeerMetrics, Refusal,
+    Class, NodeIdentity, NodeKey, PeerMetrics, PeerRefusal,
     identity::{PEER_ALPN, client_config},
 };
 
-/// A raw client with the papers of a member.
-struct Raw {
+/// A bare QUIC connection on which a test can send arbitrary bytes.
+struct RawClient {
     _endpoint: Endpoint,
     connection: Connection,
 }
 
-async fn raw(world: &World, identity: &NodeIdentity, to: &Node) -> Raw {
+async fn raw(world: &World, identity: &NodeIdentity, to: &Node) -> RawClient {
     let trust = Arc::new(identity.trust(&world.host));
     let tls = client_config(identity, trust, PeerMetrics::default().refusals).unwrap();
     let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let connection = endpoint.connect_with(config, to.quic.addresses()[0], "x.invalid").unwrap().await.unwrap();
-    Raw { _endpoint: endpoint, connection }
+    RawClient { _endpoint: endpoint, connection }
 }
 
-impl Raw {
-    /// Sends the bytes on a new stream; the answer, or why the connection ended.
+impl RawClient {
+    /// Sends the bytes on a new stream. Returns the response, or the error that ended the stream or connection.
     async fn send(&self, bytes: &[u8]) -> Result<Vec<u8>, String> {
         let (mut send, mut recv) = self.connection.open_bi().await.map_err(|error| error.to_string())?;
         let _ = send.write_chunk(Bytes::copy_from_slice(bytes)).await;
@@ -38,45 +38,45 @@ impl Raw {
         recv.read_to_end(4096).await.map_err(|error| error.to_string())
     }
 
-    async fn refused_with(&self) -> Option<Refusal> {
+    async fn refused_with(&self) -> Option<PeerRefusal> {
         match self.connection.closed().await {
-            quinn::ConnectionError::ApplicationClosed(close) => Refusal::of_code(close.error_code),
+            quinn::ConnectionError::ApplicationClosed(close) => PeerRefusal::from_code(close.error_code),
             _ => None,
         }
     }
 }
 
 fn member(world: &World, id: u64) -> NodeIdentity {
-    let with = world.plain();
-    let identity = world.papers(id, &with);
-    let known = crate::Known { addresses: Vec::new(), spki: identity.key().pin(), gone: None };
+    let with = world.default_options();
+    let identity = world.issue_identity(id, &with);
+    let known = crate::DirectoryEntry { addresses: Vec::new(), spki: identity.key().pin(), gone: None };
     world.members.insert(identity.node, known);
     identity
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_greeting_that_is_none_ends_the_connection_with_a_reason() {
+async fn an_invalid_greeting_closes_the_connection_with_a_reason() {
     let world = World::new();
     let one = world.node(1);
     let bad = member(&world, 2);
     for (greeting, refusal) in [
-        (&b"\xff\xffnonsense"[..], Refusal::Oversized),
-        (&b"\x00\x04\x01\xff\xff\xff"[..], Refusal::Malformed),
-        (&b"\x00"[..], Refusal::Malformed),
+        (&b"\xff\xffnonsense"[..], PeerRefusal::Oversized),
+        (&b"\x00\x04\x01\xff\xff\xff"[..], PeerRefusal::Malformed),
+        (&b"\x00"[..], PeerRefusal::Malformed),
     ] {
         let raw = raw(&world, &bad, &one).await;
-        // The end of the stream may come before that of the connection.
+        // The stream may end cleanly before the connection is closed, so accept an error or an empty response.
         assert!(raw.send(greeting).await.unwrap_or_default().is_empty());
         assert_eq!(raw.refused_with().await, Some(refusal));
-        assert!(one.refused(refusal) > 0);
+        assert!(one.refusal_count(refusal) > 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_is_refused_with_a_certificate_of_its_own_and_without_any() {
+async fn a_client_with_a_self_signed_certificate_or_none_is_refused() {
     let world = World::new();
     let one = world.node(1);
-    for refusal in [Refusal::ForeignAuthority, Refusal::NoCertificate] {
+    for refusal in [PeerRefusal::ForeignAuthority, PeerRefusal::NoCertificate] {
         let mut tls = crate::identity::join_client_config(
             one.quic.identity().fingerprint(),
             &NodeKey::generate().unwrap(),
@@ -84,16 +84,16 @@ async fn a_stranger_is_refused_with_a_certificate_of_its_own_and_without_any() {
             PeerMetrics::default().refusals,
         )
         .unwrap();
-        if refusal == Refusal::NoCertificate {
+        if refusal == PeerRefusal::NoCertificate {
             tls.client_auth_cert_resolver = Arc::new(NoCertificate);
         }
         tls.alpn_protocols = vec![PEER_ALPN.to_vec()];
         let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
         let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
         let connection = endpoint.connect_with(config, one.quic.addresses()[0], "x.invalid").unwrap().await.unwrap();
-        let raw = Raw { _endpoint: endpoint, connection };
+        let raw = RawClient { _endpoint: endpoint, connection };
         assert_eq!(raw.refused_with().await, Some(refusal));
-        assert_eq!(one.refused(refusal), 1);
+        assert_eq!(one.refusal_count(refusal), 1);
     }
 }
 
@@ -110,9 +110,9 @@ impl rustls::client::ResolvesClientCert for NoCertificate {
     }
 }
 
-/// Closes a handshake in the name of whoever is dialled, as anybody can who sees its first packet: the keys derive from what
-/// stands in it (RFC 9001, section 5.2).
-async fn close_in_its_name(socket: &tokio::net::UdpSocket, refusal: Refusal) {
+/// Answers a handshake with a forged close packet, as if it came from the dialled node. Any observer of the first
+/// packet can do this, because the Initial keys derive from its contents (RFC 9001, section 5.2).
+async fn forge_close(socket: &tokio::net::UdpSocket, refusal: PeerRefusal) {
     let mut first = [0; 2048];
     let (_, dialler) = socket.recv_from(&mut first).await.unwrap();
     let (to, rest) = first[6..].split_at(usize::from(first[5]));
@@ -132,45 +132,45 @@ async fn close_in_its_name(socket: &tokio::net::UdpSocket, refusal: Refusal) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_answers_at_a_members_address_cannot_say_that_this_node_was_removed() {
+async fn a_forged_close_packet_cannot_tell_a_node_that_it_was_removed() {
     let world = World::new();
-    let told = Arc::new(Strict::default());
-    let one = world.node_with(1, With { greeting: told.clone(), ..world.plain() });
+    let greeting = Arc::new(StrictGreeting::default());
+    let one = world.node_with(1, NodeOptions { greeting: greeting.clone(), ..world.default_options() });
     let two = world.node(2);
     let forger = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let there = forger.local_addr().unwrap().to_string();
     world.members.edit(two.id, |known| known.addresses = vec![there]);
-    let (said, ()) = tokio::join!(one.say(&two, "hello"), close_in_its_name(&forger, Refusal::Removed));
-    let reason = said.unwrap_err().to_string();
+    let (result, ()) = tokio::join!(one.say(&two, "hello"), forge_close(&forger, PeerRefusal::Removed));
+    let reason = result.unwrap_err().to_string();
     assert!(reason.contains("closed by peer"), "the packet is taken for what it says: {reason}");
-    assert_eq!(*told.told.lock().unwrap(), []);
+    assert_eq!(*greeting.refusals.lock().unwrap(), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frame_that_is_none_costs_its_stream_and_not_the_connection() {
+async fn an_invalid_frame_fails_its_stream_but_not_the_connection() {
     let world = World::new();
     let one = world.node(1);
-    // Greets as a member does, by its own port; then sends what no port would.
-    let with = With { ..world.plain() };
-    let identity = world.papers(2, &with);
+    // Connect and greet as a normal member, then send invalid frames on that connection.
+    let with = NodeOptions { ..world.default_options() };
+    let identity = world.issue_identity(2, &with);
     let two = world.start(identity, with);
     two.say(&one, "hello").await.unwrap();
-    let raw = Raw { _endpoint: two.quic.endpoint(), connection: two.quic.connection(one.id, Class::Control) };
+    let raw = RawClient { _endpoint: two.quic.endpoint(), connection: two.quic.connection(one.id, Class::Control) };
     let answer = raw.send(b"\x00\x03\x01\x01").await.unwrap();
     assert!(!answer.is_empty(), "a fault");
-    assert_eq!(one.refused(Refusal::Malformed), 1);
+    assert_eq!(one.refusal_count(PeerRefusal::Malformed), 1);
     raw.send(b"\x7f\xff").await.unwrap();
-    assert_eq!(one.refused(Refusal::Oversized), 1);
-    // A head of 2 GiB is refused before anything is kept for it.
+    assert_eq!(one.refusal_count(PeerRefusal::Oversized), 1);
+    // A frame that announces a 2 GiB header is refused before any memory is allocated for it.
     let header = flotilla_base::codec::encode(1, &(0x7001u16, (0u64, 0u64), 0x8000_0000u32)).unwrap();
     let len = u16::try_from(header.len()).unwrap().to_be_bytes();
     raw.send(&[&len, header.as_slice()].concat()).await.unwrap();
-    until("it is counted", || one.refused(Refusal::Oversized) == 2).await;
+    until("it is counted", || one.refusal_count(PeerRefusal::Oversized) == 2).await;
     assert_eq!(two.say(&one, "still here").await.unwrap(), "2 to 1: still here");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn datagrams_of_noise_change_nothing() {
+async fn garbage_datagrams_are_ignored() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
     let noise = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -180,7 +180,7 @@ async fn datagrams_of_noise_change_nothing() {
     assert_eq!(two.say(&one, "hello").await.unwrap(), "2 to 1: hello");
 }
 
-/// Passes the first datagram of a client on and swallows every answer: a handshake that never ends.
+/// Starts a handshake that never completes, by forwarding a client's first datagram and ignoring all responses.
 async fn half_open(to: std::net::SocketAddr) -> tokio::net::UdpSocket {
     let mute = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
@@ -203,9 +203,10 @@ async fn half_open(to: std::net::SocketAddr) -> tokio::net::UdpSocket {
 async fn half_open_handshakes_do_not_lock_members_out() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
-    // Each is given up after some seconds: on a slow machine it takes more of them until there are enough at once.
+    // Half-open handshakes time out after a few seconds, so a slow machine needs more of them before the node starts
+    // validating addresses.
     let mut kept = Vec::new();
-    while one.metrics.proofs.get() == 0 {
+    while one.metrics.address_retries.get() == 0 {
         kept.push(half_open(one.quic.addresses()[0]).await);
     }
     assert_eq!(two.say(&one, "through").await.unwrap(), "2 to 1: through");

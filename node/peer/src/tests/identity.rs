@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flotilla_base::{ClusterId, NodeId, Secret, Timestamp};
 use flotilla_runtime::{Disk as _, Fault, Host, MemoryDisk, RealDisk};
 
-use super::world::{CLUSTER, papers};
+use super::fixtures::{CLUSTER, issue_identity};
 use crate::{ClusterAuthority, IdentityError, NodeIdentity, NodeKey, fingerprint, is_signed, request_pin, spki_pin};
 
 const NOW: Timestamp = Timestamp(1_800_000_000_123);
@@ -32,12 +32,12 @@ fn an_authority_that_was_stored_issues_as_before() {
     assert_eq!(identity.not_after(), issued.not_after);
     assert_eq!(issued.not_after.since(NOW).as_secs() / 3600, 90 * 24 - 1, "90 days, to the second");
     let other = authority(2);
-    assert!(matches!(ClusterAuthority::open(other.certificate(), &made.key()), Err(IdentityError::OtherKey)));
+    assert!(matches!(ClusterAuthority::open(other.certificate(), &made.key()), Err(IdentityError::KeyMismatch)));
     assert!(ClusterAuthority::open(made.certificate(), &Secret::from("no key".to_owned())).is_err());
 }
 
 #[test]
-fn what_an_authority_signed_is_its_word_and_no_others() {
+fn a_signature_is_valid_only_for_its_message_and_authority() {
     let (one, two) = (authority(1), authority(2));
     let signature = one.sign(b"so it is").unwrap();
     assert!(is_signed(one.certificate(), b"so it is", &signature));
@@ -49,7 +49,7 @@ fn what_an_authority_signed_is_its_word_and_no_others() {
 }
 
 #[test]
-fn a_request_counts_only_if_its_own_key_signed_it() {
+fn a_certificate_request_with_an_invalid_signature_is_refused() {
     let mut request = NodeKey::generate().unwrap().request().unwrap();
     let last = request.len() - 1;
     request[last] ^= 1;
@@ -60,7 +60,7 @@ fn a_request_counts_only_if_its_own_key_signed_it() {
 }
 
 #[test]
-fn papers_must_fit_together() {
+fn the_key_certificate_and_authorities_of_an_identity_must_match() {
     let (one, two) = (authority(1), authority(2));
     let key = Arc::new(NodeKey::generate().unwrap());
     let issued = one.issue(&key.request().unwrap(), NodeId(5), CLUSTER, 1, NOW).unwrap();
@@ -70,14 +70,14 @@ fn papers_must_fit_together() {
     assert!(matches!(made(&key, &[der(&two)]), Err(IdentityError::NoAuthority)));
     assert!(matches!(made(&key, &[]), Err(IdentityError::NoAuthority)));
     let stranger = Arc::new(NodeKey::generate().unwrap());
-    assert!(matches!(made(&stranger, &[der(&one)]), Err(IdentityError::OtherKey)));
+    assert!(matches!(made(&stranger, &[der(&one)]), Err(IdentityError::KeyMismatch)));
     assert_eq!(made(&key, &[der(&two), der(&one)]).unwrap(), fingerprint(one.certificate()), "the issuer leads");
-    let own = papers(&one, 5, ClusterId(7), key, NOW);
+    let own = issue_identity(&one, 5, ClusterId(7), key, NOW);
     assert_eq!(own.cluster, ClusterId(7));
 }
 
 #[test]
-fn papers_and_key_are_found_again_and_a_key_that_others_can_read_is_refused() {
+fn a_saved_identity_loads_again_and_a_key_readable_by_others_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path().join("identity");
     let host = Host::system();
@@ -98,7 +98,7 @@ fn papers_and_key_are_found_again_and_a_key_that_others_can_read_is_refused() {
 }
 
 #[test]
-fn a_cut_while_the_key_is_made_leaves_a_key_or_none() {
+fn power_loss_during_key_creation_leaves_a_valid_key_or_none() {
     let folder = Path::new("/identity");
     for step in 1.. {
         let disk = MemoryDisk::default();

@@ -5,16 +5,16 @@ use flotilla_base::NodeId;
 use super::ring::{keys, node};
 use crate::{ClusterMap, RingKey, RingNode};
 
-fn at(region: &str, id: u64, zone: usize) -> RingNode {
+fn node_in_region(region: &str, id: u64, zone: usize) -> RingNode {
     RingNode { region: region.into(), ..node(id, zone, 1) }
 }
 
 fn region(name: &str, ids: std::ops::Range<u64>) -> Vec<RingNode> {
-    ids.map(|id| at(name, id, id as usize % 2)).collect()
+    ids.map(|id| node_in_region(name, id, id as usize % 2)).collect()
 }
 
 #[test]
-fn an_empty_map_answers_nothing() {
+fn an_empty_map_has_no_owners_or_lease_members() {
     let map = ClusterMap::default();
     let key = RingKey(1);
     assert_eq!((map.epoch(), map.nodes().len(), map.regions().count()), (0, 0, 0));
@@ -37,8 +37,8 @@ fn a_region_has_a_ring_of_its_own() {
 }
 
 #[test]
-fn whoever_has_no_share_owns_nothing_and_has_a_region() {
-    let idle = RingNode { weight: 0, ..at("c", 20, 0) };
+fn a_node_with_zero_weight_owns_nothing_but_has_a_region() {
+    let idle = RingNode { weight: 0, ..node_in_region("c", 20, 0) };
     let map = ClusterMap::new(vec![(1, [region("a", 0..3), vec![idle]].concat())]);
     assert_eq!((map.region_of(NodeId(20)), map.share(NodeId(20))), (Some("c"), 0.0));
     assert_eq!(map.regions().collect::<Vec<_>>(), ["a"]);
@@ -49,8 +49,8 @@ fn whoever_has_no_share_owns_nothing_and_has_a_region() {
 }
 
 #[test]
-fn unsettled_epochs_are_asked_and_keep_their_owners() {
-    let leaving = RingNode { weight: 0, ..at("a", 1, 1) };
+fn owners_of_unsettled_epochs_stay_owners_and_are_in_the_read_set() {
+    let leaving = RingNode { weight: 0, ..node_in_region("a", 1, 1) };
     let (old, new) = (region("a", 0..4), [region("a", 2..8), vec![leaving]].concat());
     let map = ClusterMap::new(vec![(4, old.clone()), (5, new.clone())]);
     let (before, now) = (ClusterMap::new(vec![(4, old)]), ClusterMap::new(vec![(5, new)]));
@@ -72,7 +72,7 @@ fn unsettled_epochs_are_asked_and_keep_their_owners() {
 }
 
 #[test]
-fn a_lease_is_decided_by_three_or_by_one() {
+fn a_lease_has_three_members_or_one() {
     for (count, members) in [(1, 1), (2, 1), (3, 3), (7, 3)] {
         let map = ClusterMap::new(vec![(1, region("a", 0..count))]);
         for key in keys(20) {
@@ -83,7 +83,7 @@ fn a_lease_is_decided_by_three_or_by_one() {
 }
 
 #[test]
-fn a_region_for_disaster_recovery_decides_for_itself_only() {
+fn recovery_nodes_are_lease_members_only_for_their_own_region() {
     let dr = region("dr", 10..14).into_iter().map(|node| RingNode { dr: true, ..node });
     let dr: Vec<RingNode> = dr.collect();
     let map = ClusterMap::new(vec![(1, [region("a", 0..3), region("b", 5..6), dr.clone()].concat())]);
@@ -102,9 +102,9 @@ fn a_region_for_disaster_recovery_decides_for_itself_only() {
 }
 
 #[test]
-fn an_equal_ring_is_not_made_again() {
+fn an_unchanged_ring_is_reused() {
     let first = ClusterMap::new(vec![(1, [region("a", 0..3), region("b", 5..8)].concat())]);
-    let next = first.renewed(vec![(2, [region("a", 0..3), region("b", 5..9)].concat()), (1, first.nodes().to_vec())]);
+    let next = first.rebuild(vec![(2, [region("a", 0..3), region("b", 5..9)].concat()), (1, first.nodes().to_vec())]);
     let ring = |map: &ClusterMap, epoch: usize, region: &str| map.ring_at(epoch, region);
     assert!(std::sync::Arc::ptr_eq(&ring(&first, 0, "a"), &ring(&next, 0, "a")));
     assert!(std::sync::Arc::ptr_eq(&ring(&first, 0, "b"), &ring(&next, 1, "b")));

@@ -1,11 +1,11 @@
-//! Properties of one region's ring, seen through the map.
+//! Tests the properties of a single region's ring, through `ClusterMap`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::NodeId;
 use proptest::prelude::*;
 
-use crate::{ClusterMap, OWNERS_MAX, RingKey, RingNode, moved_share, ring_diff};
+use crate::{ClusterMap, MAX_OWNERS, RingKey, RingNode, moved_share, ring_diff};
 
 const REGION: &str = "local";
 
@@ -21,9 +21,9 @@ pub(super) fn keys(count: u64) -> impl Iterator<Item = RingKey> {
     (0..count).map(|n| RingKey::of(&n.to_be_bytes()))
 }
 
-/// Nodes with random ids over some zones, which may be of different sizes.
-fn nodes(most: usize) -> impl Strategy<Value = Vec<RingNode>> {
-    prop::collection::btree_map(any::<u64>(), (0usize..4, 1u32..4), 1..=most)
+/// Generates up to `limit` nodes with random ids and weights, in zones that may differ in size.
+fn nodes(limit: usize) -> impl Strategy<Value = Vec<RingNode>> {
+    prop::collection::btree_map(any::<u64>(), (0usize..4, 1u32..4), 1..=limit)
         .prop_map(|nodes| nodes.into_iter().map(|(id, (zone, weight))| node(id, zone, weight)).collect())
 }
 
@@ -39,7 +39,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     #[test]
-    fn weights_are_followed(ids in prop::collection::btree_set(any::<u64>(), 8)) {
+    fn shares_are_proportional_to_weights(ids in prop::collection::btree_set(any::<u64>(), 8)) {
         let nodes: Vec<RingNode> = ids.iter().zip([1, 2, 3, 4, 1, 2, 3, 4]).map(|(id, weight)| node(*id, 0, weight)).collect();
         let map = map(&nodes);
         for node in &nodes {
@@ -65,14 +65,14 @@ proptest! {
     }
 
     #[test]
-    fn fewer_candidates_are_the_first_of_more(nodes in nodes(12), start: u64) {
+    fn a_shorter_candidate_list_is_a_prefix_of_a_longer_one(nodes in nodes(12), start: u64) {
         let map = map(&nodes);
         for key in keys(20).map(|key| RingKey(key.0 ^ start)) {
             let all = map.candidates(REGION, key, usize::MAX);
-            prop_assert_eq!(all.len(), nodes.len().min(OWNERS_MAX));
-            for most in 0..=OWNERS_MAX {
-                let some = map.candidates(REGION, key, most);
-                prop_assert_eq!(some.as_slice(), &all.as_slice()[..most.min(all.len())]);
+            prop_assert_eq!(all.len(), nodes.len().min(MAX_OWNERS));
+            for limit in 0..=MAX_OWNERS {
+                let some = map.candidates(REGION, key, limit);
+                prop_assert_eq!(some.as_slice(), &all.as_slice()[..limit.min(all.len())]);
             }
         }
     }
@@ -88,7 +88,7 @@ proptest! {
     }
 
     #[test]
-    fn a_change_moves_what_it_must(
+    fn removing_a_node_moves_about_its_share_of_keys(
         ids in prop::collection::btree_set(any::<u64>(), 3..12),
         zones in 1usize..4,
         copies in 1usize..4,
@@ -99,7 +99,8 @@ proptest! {
         let (with, without) = (map(&nodes), map(rest));
         let mut moved = 0;
         for key in keys(2_000) {
-            // Who goes loses his keys, and each is somebody else's then; nobody else loses any but to a better zone.
+            // Every key that changes owners gains as many as it loses. With a single zone, only the removed node loses
+            // keys.
             let Some(diff) = ring_diff(&with, &without, REGION, key, copies) else { continue };
             prop_assert_eq!(diff.gained.len(), diff.lost.len());
             moved += diff.gained.len();
@@ -107,18 +108,21 @@ proptest! {
                 prop_assert_eq!(diff.lost.as_slice(), &[last.id]);
             }
         }
-        // With zones the share of a zone is one over the zones, however few nodes carry it.
+        // With several zones, each zone holds an equal share however few nodes it has, so one node may hold a whole
+        // zone's share.
         let fair = if zones == 1 { 1.0 / nodes.len() as f64 } else { 1.0 / zones.min(nodes.len()) as f64 };
         let part = moved as f64 / (2_000 * copies) as f64;
         prop_assert!(part <= fair * 1.35 + 0.02, "{part} moved, fair is {fair}");
-        // Both are counts of some thousand keys: with three nodes they differ by 0.013 as a rule, which is one sigma.
+        // Both values are sampled from a few thousand keys. With three nodes, the standard deviation of their
+        // difference is 0.013.
         let estimate = moved_share(&with, &without, REGION, copies);
         prop_assert!((estimate - part).abs() < 0.09, "{estimate} estimated, {part} counted");
     }
 
-    /// A lost node's epoch may take the place of an unsettled one: whoever has a copy by that one is asked all the same.
+    /// The epoch of a node's loss may replace an unsettled epoch. This property ensures that reads still reach the
+    /// remaining owners of the replaced ring.
     #[test]
-    fn who_stays_is_an_owner_still_when_others_go(nodes in nodes(10), gone in prop::collection::vec(any::<bool>(), 10), copies in 1usize..4) {
+    fn remaining_owners_stay_owners_when_other_nodes_leave(nodes in nodes(10), gone in prop::collection::vec(any::<bool>(), 10), copies in 1usize..4) {
         let rest: Vec<RingNode> = nodes.iter().zip(&gone).filter(|(_, gone)| !**gone).map(|(node, _)| node.clone()).collect();
         prop_assume!(!rest.is_empty());
         let (before, after) = (map(&nodes), map(&rest));
@@ -130,8 +134,8 @@ proptest! {
     }
 
     #[test]
-    fn a_node_that_comes_takes_its_share_only(each in 2usize..5, zones in 1usize..4, seed: u64) {
-        // One more in each zone, so that the zones stay equal.
+    fn added_nodes_take_only_their_share_of_keys(each in 2usize..5, zones in 1usize..4, seed: u64) {
+        // Add one node to each zone, so that the zones stay equal in size.
         let ids = ids(seed, zones * (each + 1)).enumerate();
         let all: Vec<RingNode> = ids.map(|(n, id)| node(id, n % zones, 1)).collect();
         let before = map(&all[..zones * each]);
@@ -141,7 +145,8 @@ proptest! {
     }
 }
 
-/// Equal zones, and nobody above one part in the number of copies. Fixed seeds: a tenth is likely, not certain.
+/// Uses zones of equal size, in which no node's fair share exceeds `1 / copies`. The seeds are fixed because staying
+/// within 10 % is likely but not guaranteed.
 #[test]
 fn every_node_keeps_its_share_within_a_tenth() {
     const KEYS: u64 = 100_000;
@@ -173,16 +178,17 @@ fn every_node_keeps_its_share_within_a_tenth() {
 }
 
 #[test]
-fn two_nodes_at_one_position_and_keys_at_the_ends_have_owners() {
+fn keys_at_both_ends_of_the_ring_have_owners() {
     let map = map(&[node(1, 0, 1), node(2, 0, 1)]);
     for key in [0, 1, u64::MAX] {
         assert_eq!(map.owners(REGION, RingKey(key), 2).len(), 2);
     }
 }
 
-/// Placement is a format: every node of a mixed cluster must see the same owners.
+/// Placement must never change between releases, because all nodes of a mixed-version cluster must compute the same
+/// owners.
 #[test]
-fn owners_stay_what_they_ever_were() {
+fn owners_match_the_recorded_values() {
     let map = map(&[node(1, 0, 1), node(2, 1, 1), node(3, 1, 2), node(4, 2, 1)]);
     let owners: Vec<Vec<u64>> =
         keys(4).map(|key| map.candidates(REGION, key, 4).iter().map(|node| node.0).collect()).collect();
@@ -191,7 +197,7 @@ fn owners_stay_what_they_ever_were() {
 }
 
 #[test]
-fn a_large_ring_is_made_quickly() {
+fn a_large_ring_can_be_built() {
     let nodes: Vec<RingNode> = (0..32).map(|n| node(RingKey::of(&[n]).0, usize::from(n) % 3, 16)).collect();
     let map = map(&nodes);
     assert_eq!(map.owners(REGION, RingKey(7), 3).len(), 3);

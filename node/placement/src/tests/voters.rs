@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use flotilla_base::NodeId;
 use proptest::prelude::*;
 
-use crate::{Fate, VoterCandidate, choose_voters};
+use crate::{NodeDisposition, VoterCandidate, choose_voters};
 
 fn node(id: u64, zone: &str) -> VoterCandidate {
     VoterCandidate {
@@ -14,7 +14,7 @@ fn node(id: u64, zone: &str) -> VoterCandidate {
         dr: false,
         alive: true,
         lag: Some(0),
-        fate: Fate::Stays,
+        disposition: NodeDisposition::Staying,
     }
 }
 
@@ -22,8 +22,8 @@ fn set(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-fn fated(node: VoterCandidate, fate: Fate) -> VoterCandidate {
-    VoterCandidate { alive: fate != Fate::Lost, fate, ..node }
+fn with_disposition(node: VoterCandidate, disposition: NodeDisposition) -> VoterCandidate {
+    VoterCandidate { alive: disposition != NodeDisposition::Lost, disposition, ..node }
 }
 
 #[test]
@@ -38,9 +38,9 @@ fn voters_are_an_odd_number_spread_over_zones() {
         (&five, set(&[1]), 1, set(&[1])),
         (&five, set(&[1]), 5, set(&[1, 2, 3, 4, 5])),
         (&five, set(&[1, 4, 5]), 3, set(&[1, 4, 5])),
-        // One exchange mends the spread.
+        // One voter is swapped to improve the spread over zones.
         (&five, set(&[1, 2, 3]), 3, set(&[2, 3, 4])),
-        // Fewer are wanted: the crowded zone gives one up.
+        // When fewer voters are wanted, the zone with the most voters loses them first.
         (&five, set(&[1, 2, 3, 4, 5]), 3, set(&[1, 4, 5])),
     ] {
         assert_eq!(choose_voters(nodes, &current, wanted), expected, "{current:?} of {}", nodes.len());
@@ -48,37 +48,43 @@ fn voters_are_an_odd_number_spread_over_zones() {
 }
 
 #[test]
-fn a_newcomer_is_alive_and_near_the_end_of_the_log() {
+fn a_new_voter_must_be_alive_and_caught_up() {
     let far = VoterCandidate { lag: Some(100), ..node(2, "b") };
     let unknown = VoterCandidate { lag: None, ..node(2, "b") };
     let dead = VoterCandidate { alive: false, ..node(2, "b") };
-    for poor in [far, unknown, dead] {
-        let nodes = [node(1, "a"), poor.clone(), node(3, "c")];
-        assert_eq!(choose_voters(&nodes, &set(&[1]), 3), set(&[1]), "{poor:?}");
-        let nodes = [node(1, "a"), poor.clone(), node(3, "c"), node(4, "a")];
-        assert_eq!(choose_voters(&nodes, &set(&[1]), 3), set(&[1, 3, 4]), "{poor:?}");
-        // A voter that it is stays one: an outage ends.
-        let nodes = [node(1, "a"), poor.clone(), node(3, "c"), node(4, "c")];
-        assert_eq!(choose_voters(&nodes, &set(&[1, 2, 3]), 3), set(&[1, 2, 3]), "{poor:?}");
+    for unfit in [far, unknown, dead] {
+        let nodes = [node(1, "a"), unfit.clone(), node(3, "c")];
+        assert_eq!(choose_voters(&nodes, &set(&[1]), 3), set(&[1]), "{unfit:?}");
+        let nodes = [node(1, "a"), unfit.clone(), node(3, "c"), node(4, "a")];
+        assert_eq!(choose_voters(&nodes, &set(&[1]), 3), set(&[1, 3, 4]), "{unfit:?}");
+        // An existing voter keeps its vote even while it lags or is down, because outages are temporary.
+        let nodes = [node(1, "a"), unfit.clone(), node(3, "c"), node(4, "c")];
+        assert_eq!(choose_voters(&nodes, &set(&[1, 2, 3]), 3), set(&[1, 2, 3]), "{unfit:?}");
     }
 }
 
 #[test]
-fn the_lost_are_replaced_and_the_leaving_go() {
+fn lost_voters_are_replaced_and_leaving_voters_are_removed() {
     let (a, b, c) = (node(1, "a"), node(2, "b"), node(3, "c"));
     let all = set(&[1, 2, 3]);
-    // Without a replacement a loss makes no voter fewer, a wish does.
-    assert_eq!(choose_voters(&[a.clone(), b.clone(), fated(c.clone(), Fate::Lost)], &all, 3), all);
-    assert_eq!(choose_voters(&[a.clone(), b.clone(), fated(c.clone(), Fate::Leaves)], &all, 3), set(&[1]));
+    // Without a replacement, a lost voter stays in the set, but a voter that leaves on purpose shrinks it.
+    assert_eq!(
+        choose_voters(&[a.clone(), b.clone(), with_disposition(c.clone(), NodeDisposition::Lost)], &all, 3),
+        all
+    );
+    assert_eq!(
+        choose_voters(&[a.clone(), b.clone(), with_disposition(c.clone(), NodeDisposition::Leaving)], &all, 3),
+        set(&[1])
+    );
     assert_eq!(choose_voters(&[a.clone(), b.clone()], &all, 3), set(&[1]));
-    for fate in [Fate::Lost, Fate::Leaves] {
-        let nodes = [a.clone(), b.clone(), fated(c.clone(), fate), node(4, "b")];
+    for fate in [NodeDisposition::Lost, NodeDisposition::Leaving] {
+        let nodes = [a.clone(), b.clone(), with_disposition(c.clone(), fate), node(4, "b")];
         assert_eq!(choose_voters(&nodes, &all, 3), set(&[1, 2, 4]), "{fate:?}");
     }
-    // The last one cannot go before another can take over.
-    let last = [fated(a.clone(), Fate::Leaves), VoterCandidate { lag: None, ..b.clone() }];
+    // The last voter cannot leave until another node can take over.
+    let last = [with_disposition(a.clone(), NodeDisposition::Leaving), VoterCandidate { lag: None, ..b.clone() }];
     assert_eq!(choose_voters(&last, &set(&[1]), 3), set(&[1]));
-    assert_eq!(choose_voters(&[fated(a, Fate::Leaves), b], &set(&[1]), 3), set(&[2]));
+    assert_eq!(choose_voters(&[with_disposition(a, NodeDisposition::Leaving), b], &set(&[1]), 3), set(&[2]));
 }
 
 #[test]
@@ -90,7 +96,8 @@ fn a_region_for_disaster_recovery_does_not_vote() {
     assert_eq!(choose_voters(&alone, &set(&[2]), 3), set(&[2, 3, 4]));
 }
 
-/// After a promotion there. One voter, in the region that has just failed, would be worse than its three.
+/// This is the situation after a promotion in the recovery region. Its three voters are safer than a single voter in
+/// the region that has just failed.
 #[test]
 fn a_region_for_disaster_recovery_votes_until_enough_others_are_back() {
     let dr = |id| VoterCandidate { dr: true, home: false, region: "dr".into(), ..node(id, &format!("z{id}")) };
@@ -98,14 +105,14 @@ fn a_region_for_disaster_recovery_votes_until_enough_others_are_back() {
     let mut voters = set(&[4, 5, 6]);
     for (back, of_recovery) in [(1, 2), (2, 3), (3, 0)] {
         nodes.push(node(back, &format!("z{back}")));
-        voters = settled(&nodes, voters);
+        voters = converged_voters(&nodes, voters);
         assert!(voters.len() >= 3, "{voters:?}");
         assert_eq!(voters.intersection(&set(&[4, 5, 6])).count(), of_recovery, "{voters:?}");
     }
 }
 
-/// The one to which the choices come.
-fn settled(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+/// Applies `choose_voters` repeatedly, and returns the set that it converges to.
+fn converged_voters(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     for _ in 0..20 {
         voters = choose_voters(nodes, &voters, 5);
     }
@@ -113,7 +120,7 @@ fn settled(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<N
 }
 
 #[test]
-fn any_of_three_regions_may_be_lost_and_of_two_the_one_that_is_not_home() {
+fn a_majority_survives_losing_any_of_three_regions_or_the_non_home_one_of_two() {
     let regions = |names: &[&str], count: u64| -> Vec<VoterCandidate> {
         let nodes = (1..=count).zip(names.iter().cycle());
         let of = |(id, region): (u64, &&str)| {
@@ -127,11 +134,11 @@ fn any_of_three_regions_may_be_lost_and_of_two_the_one_that_is_not_home() {
     };
     for first in 1..=6 {
         let three = regions(&["home", "east", "west"], 6);
-        let voters = settled(&three, set(&[first]));
+        let voters = converged_voters(&three, set(&[first]));
         assert!(voters.len() == 5 && ["home", "east", "west"].iter().all(|lost| votes(&three, &voters, lost) <= 2));
         for (count, at_home) in [(4, 2), (6, 3)] {
             let two = regions(&["east", "home"], count);
-            let voters = settled(&two, set(&[first.min(count)]));
+            let voters = converged_voters(&two, set(&[first.min(count)]));
             assert_eq!(votes(&two, &voters, "home"), at_home, "{voters:?} of {count}");
         }
     }
@@ -139,15 +146,15 @@ fn any_of_three_regions_may_be_lost_and_of_two_the_one_that_is_not_home() {
 
 proptest! {
     #[test]
-    fn sets_settle_and_shrink_only_by_a_wish(
+    fn the_voter_set_converges_and_shrinks_only_on_request(
         facts in prop::collection::vec((0u8..3, 0u8..3, any::<bool>(), 0u64..200, 0u8..6, any::<bool>()), 1..9),
         wanted in prop::sample::select(vec![1usize, 3, 5]),
     ) {
         let nodes: Vec<VoterCandidate> = facts.iter().zip(1..).map(|((region, zone, alive, lag, fate, _), id)| {
-            let fate = match fate { 0 => Fate::Leaves, 1 => Fate::Lost, _ => Fate::Stays };
+            let disposition = match fate { 0 => NodeDisposition::Leaving, 1 => NodeDisposition::Lost, _ => NodeDisposition::Staying };
             let (region, zone) = (format!("r{region}"), format!("z{zone}"));
             let home = region == "r0";
-            VoterCandidate { region, home, alive: *alive, lag: Some(*lag), fate, ..node(id, &zone) }
+            VoterCandidate { region, home, alive: *alive, lag: Some(*lag), disposition, ..node(id, &zone) }
         }).collect();
         let voting = facts.iter().zip(1..).filter(|(facts, _)| facts.5).map(|(_, id)| NodeId(id));
         let current: BTreeSet<NodeId> = voting.take(5).collect();
@@ -155,7 +162,7 @@ proptest! {
         let mut set = current.clone();
         for _ in 0..40 {
             let next = choose_voters(&nodes, &set, wanted);
-            let leaving = set.iter().filter(|id| nodes[id.0 as usize - 1].fate == Fate::Leaves).count();
+            let leaving = set.iter().filter(|id| nodes[id.0 as usize - 1].disposition == NodeDisposition::Leaving).count();
             let left = set.len() - leaving;
             let least = if leaving == 0 { left } else { left - usize::from(left > 0 && left.is_multiple_of(2)) }.min(wanted);
             prop_assert!(next.len() >= least, "{set:?} -> {next:?}");

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::BackupError;
 
 /// Minimum length of a backup passphrase in characters, as the API requires.
-const PASSPHRASE_LEAST: usize = 12;
-const PASSPHRASE_MOST: usize = 1024;
+const MIN_PASSPHRASE_CHARS: usize = 12;
+const MAX_PASSPHRASE_CHARS: usize = 1024;
 const PASSPHRASE_FILE_LIMIT: ByteLen = ByteLen::kib(64);
 
 #[derive(Args)]
@@ -96,10 +96,10 @@ pub(crate) enum BlobChoice {
 }
 
 impl BlobChoice {
-    pub(super) fn takes(self, record: &BlobRecord) -> bool {
+    pub(super) fn includes(self, record: &BlobRecord) -> bool {
         match self {
-            Self::Pushed => record.is_held() && record.is_promised(),
-            Self::All => record.is_held(),
+            Self::Pushed => record.is_referenced() && record.is_durable(),
+            Self::All => record.is_referenced(),
             Self::None => false,
         }
     }
@@ -113,7 +113,7 @@ pub(super) fn new_passphrase(file: Option<&Path>) -> Result<Option<Secret>, Back
     if has_valid_length(&passphrase) {
         Ok(Some(passphrase))
     } else {
-        Err(BackupError::UnfitPassphrase(path.to_owned()))
+        Err(BackupError::InvalidPassphrase(path.to_owned()))
     }
 }
 
@@ -123,7 +123,7 @@ pub(super) fn passphrase(file: Option<&Path>) -> Result<Option<Passphrase>, Back
     let passphrase = Passphrase::of(read(path)?.expose());
     // Earlier versions counted a byte order mark as a character.
     if !passphrase.forms().any(has_valid_length) {
-        return Err(BackupError::UnfitPassphrase(path.to_owned()));
+        return Err(BackupError::InvalidPassphrase(path.to_owned()));
     }
     Ok(Some(passphrase))
 }
@@ -131,13 +131,15 @@ pub(super) fn passphrase(file: Option<&Path>) -> Result<Option<Passphrase>, Back
 fn read(path: &Path) -> Result<Secret, BackupError> {
     match File::open(path).and_then(|file| text::read_bytes(file, PASSPHRASE_FILE_LIMIT)) {
         Ok(bytes) => Ok(Secret::new(bytes)),
-        Err(error) if error.kind() == ErrorKind::FileTooLarge => Err(BackupError::UnfitPassphrase(path.to_owned())),
+        Err(error) if error.kind() == ErrorKind::FileTooLarge => Err(BackupError::InvalidPassphrase(path.to_owned())),
         Err(error) => Err(BackupError::io("read", path)(error)),
     }
 }
 
 fn has_valid_length(passphrase: &Secret) -> bool {
-    passphrase.expose_str().is_some_and(|text| (PASSPHRASE_LEAST..=PASSPHRASE_MOST).contains(&text.chars().count()))
+    passphrase
+        .expose_str()
+        .is_some_and(|text| (MIN_PASSPHRASE_CHARS..=MAX_PASSPHRASE_CHARS).contains(&text.chars().count()))
 }
 
 #[cfg(test)]
@@ -145,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_passphrase_is_a_line_of_some_length() {
+    fn a_new_passphrase_is_trimmed_and_its_length_is_checked() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("passphrase");
         let read = |text: &str| {
@@ -155,7 +157,7 @@ mod tests {
         assert_eq!(read("correct horse battery\r\n").unwrap(), "correct horse battery");
         assert_eq!(read("\u{feff}correct horse battery\r\n \r\n").unwrap(), "correct horse battery");
         for unfit in ["", "\n", "horse\n", &"x".repeat(5000)] {
-            assert!(matches!(read(unfit), Err(BackupError::UnfitPassphrase(_))), "{unfit}");
+            assert!(matches!(read(unfit), Err(BackupError::InvalidPassphrase(_))), "{unfit}");
         }
         assert!(passphrase(None).unwrap().is_none());
     }

@@ -6,37 +6,37 @@ use flotilla_base::store::StoreError;
 use flotilla_consensus::{SnapshotError, StateRows};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::Settings;
-use flotilla_state::{BlobRecord, KnownRow, Meta};
+use flotilla_state::{BackupRow, BlobRecord, Meta};
 use flotilla_storage::Checksum;
 use serde::Serialize;
 
 use super::{
     BackupError,
-    folder::{BackupFolder, Kept},
+    folder::{BackupEntry, BackupFolder},
 };
 
 /// Maximum number of missing blobs that are listed by digest. The rest are only counted.
-const NAMED_MOST: usize = 100;
+const MAX_LISTED_BLOBS: usize = 100;
 
 /// An open state file of a backup, whose rows are read page by page.
-pub(super) struct State<'a> {
+pub(super) struct BackupState<'a> {
     folder: &'a BackupFolder,
-    kept: &'a Kept,
+    entry: &'a BackupEntry,
     pub(super) file: File,
 }
 
 /// A summary of a backup's state, produced by reading and verifying the entire file.
-pub(super) struct Contents {
+pub(super) struct StateSummary {
     pub(super) meta: Meta,
     pub(super) settings: Settings,
     pub(super) images: u64,
-    pub(super) blobs: Holdings,
+    pub(super) blobs: BlobCounts,
 }
 
 /// The blobs that a backup's state refers to, counted by where they are available.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Holdings {
+pub(super) struct BlobCounts {
     /// Number of blobs in the backup folder.
     pub(super) held: u64,
     pub(super) held_in_bytes: u64,
@@ -48,15 +48,15 @@ pub(super) struct Holdings {
     pub(super) missing_blobs: BTreeMap<String, String>,
 }
 
-impl<'a> State<'a> {
+impl<'a> BackupState<'a> {
     /// Opens the state file of the backup `entry`.
     ///
     /// # Errors
     /// Fails if the file is missing or cannot be opened.
-    pub(super) fn open(folder: &'a BackupFolder, kept: &'a Kept) -> Result<Self, BackupError> {
-        let path = folder.state(kept);
+    pub(super) fn open(folder: &'a BackupFolder, entry: &'a BackupEntry) -> Result<Self, BackupError> {
+        let path = folder.state(entry);
         let file = File::open(&path).map_err(BackupError::io("open", path))?;
-        Ok(Self { folder, kept, file })
+        Ok(Self { folder, entry, file })
     }
 
     /// Starts reading the rows from the beginning.
@@ -64,7 +64,7 @@ impl<'a> State<'a> {
     /// # Errors
     /// [`BackupError::State`].
     pub(super) fn rows(&self) -> Result<StateRows<'_>, BackupError> {
-        StateRows::over(&self.file).map_err(|error| self.unusable(error))
+        StateRows::over(&self.file).map_err(|error| self.state_error(error))
     }
 
     /// Returns the next page of rows, without those that are irrelevant to backups. Returns `None` at the end of the
@@ -72,86 +72,86 @@ impl<'a> State<'a> {
     ///
     /// # Errors
     /// [`BackupError::State`].
-    pub(super) fn page(&self, rows: &mut StateRows<'_>) -> Result<Option<Vec<KnownRow>>, BackupError> {
-        let Some(page) = rows.page().map_err(|error| self.unusable(error))? else { return Ok(None) };
-        let known = page.iter().map(|(table, key, row)| KnownRow::read(*table, key, row));
-        let known = known.filter(|row| !matches!(row, Ok(KnownRow::Other))).collect::<Result<_, StoreError>>();
-        known.map(Some).map_err(|error| self.unusable(error.into()))
+    pub(super) fn page(&self, rows: &mut StateRows<'_>) -> Result<Option<Vec<BackupRow>>, BackupError> {
+        let Some(page) = rows.page().map_err(|error| self.state_error(error))? else { return Ok(None) };
+        let known = page.iter().map(|(table, key, row)| BackupRow::read(*table, key, row));
+        let known = known.filter(|row| !matches!(row, Ok(BackupRow::Other))).collect::<Result<_, StoreError>>();
+        known.map(Some).map_err(|error| self.state_error(error.into()))
     }
 
-    fn unusable(&self, source: SnapshotError) -> BackupError {
-        BackupError::State { path: self.folder.state(self.kept), source }
+    fn state_error(&self, source: SnapshotError) -> BackupError {
+        BackupError::State { path: self.folder.state(self.entry), source }
     }
 
     /// Reads the entire state, and checks which of its blobs exist in the folder. Does not read the blobs.
     ///
     /// # Errors
     /// [`BackupError::State`], also if a manifest does not match its digest.
-    pub(super) fn look_through(&self) -> Result<Contents, BackupError> {
-        let damaged = |what| self.unusable(SnapshotError::Damaged(what));
-        let (mut meta, mut settings, mut images, mut blobs) = (None, Settings::default(), 0, Holdings::default());
+    pub(super) fn summarize(&self) -> Result<StateSummary, BackupError> {
+        let damaged = |what| self.state_error(SnapshotError::Damaged(what));
+        let (mut meta, mut settings, mut images, mut blobs) = (None, Settings::default(), 0, BlobCounts::default());
         let mut rows = self.rows()?;
         while let Some(page) = self.page(&mut rows)? {
             for row in page {
                 match row {
-                    KnownRow::Meta(found) => meta = Some(found),
-                    KnownRow::Settings(found) => settings = found,
-                    KnownRow::Image => images += 1,
-                    KnownRow::Manifest(digest, bytes) => {
+                    BackupRow::Meta(found) => meta = Some(found),
+                    BackupRow::Settings(found) => settings = found,
+                    BackupRow::Image => images += 1,
+                    BackupRow::Manifest(digest, bytes) => {
                         let mut sum = Checksum::of(&digest);
                         sum.update(&bytes);
                         if !sum.matches(&digest) {
                             return Err(damaged("a manifest does not match its digest"));
                         }
                     }
-                    KnownRow::Blob(digest, record) => blobs.count(self.folder, &digest, &record)?,
-                    KnownRow::Link(name, digest) => blobs.name(&name, &digest),
-                    KnownRow::Other => {}
+                    BackupRow::Blob(digest, record) => blobs.count(self.folder, &digest, &record)?,
+                    BackupRow::Link(name, digest) => blobs.note_repository(&name, &digest),
+                    BackupRow::Other => {}
                 }
             }
         }
         match meta {
-            Some(meta) if meta.cluster.is_some() => Ok(Contents { meta, settings, images, blobs }),
+            Some(meta) if meta.cluster.is_some() => Ok(StateSummary { meta, settings, images, blobs }),
             _ => Err(damaged("it has no cluster id")),
         }
     }
 }
 
-impl Holdings {
+impl BlobCounts {
     fn count(&mut self, folder: &BackupFolder, digest: &Digest, record: &BlobRecord) -> Result<(), BackupError> {
         match folder.blob_len(digest, record.size)? {
             Some(len) => {
                 self.held += 1;
                 self.held_in_bytes = self.held_in_bytes.saturating_add(len);
             }
-            None => self.miss(digest, record),
+            None => self.count_absent(digest, record),
         }
         Ok(())
     }
 
-    fn miss(&mut self, digest: &Digest, record: &BlobRecord) {
+    fn count_absent(&mut self, digest: &Digest, record: &BlobRecord) {
         // A blob that is no longer referenced does not count as missing.
-        if !record.is_held() {
+        if !record.is_referenced() {
             return;
         }
-        if !record.is_promised() {
+        if !record.is_durable() {
             self.upstream += 1;
             return;
         }
         self.missing += 1;
-        if self.missing_blobs.len() < NAMED_MOST {
+        if self.missing_blobs.len() < MAX_LISTED_BLOBS {
             self.missing_blobs.insert(digest.to_string(), String::new());
         }
     }
 
     /// Reclassifies a blob that was counted as present but turned out to be damaged.
-    pub(super) fn lose(&mut self, digest: &Digest, record: &BlobRecord, len: u64) {
+    pub(super) fn count_damaged(&mut self, digest: &Digest, record: &BlobRecord, len: u64) {
         self.held = self.held.saturating_sub(1);
         self.held_in_bytes = self.held_in_bytes.saturating_sub(len);
-        self.miss(digest, record);
+        self.count_absent(digest, record);
     }
 
-    fn name(&mut self, name: &Name, digest: &Digest) {
+    fn note_repository(&mut self, name: &Name, digest: &Digest) {
         if !self.missing_blobs.is_empty()
             && let Some(repository) = self.missing_blobs.get_mut(&digest.to_string())
             && repository.is_empty()

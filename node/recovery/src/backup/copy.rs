@@ -3,16 +3,16 @@
 use std::{fs::File, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ByteRange};
-use flotilla_cli::{Progress, Step};
+use flotilla_cli::{Progress, ProgressUpdate};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
-use flotilla_state::KnownRow;
+use flotilla_state::BackupRow;
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, StorageError, Watermarks, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
 
 use super::{
     BackupError,
-    contents::{Contents, Holdings, State},
+    contents::{BackupState, BlobCounts, StateSummary},
     folder::BackupFolder,
 };
 
@@ -21,9 +21,9 @@ const READ_BYTES: u64 = 1 << 20;
 const NO_LIMIT: ByteLen = ByteLen(1 << 60);
 
 /// An [`Evictable`] that allows no eviction.
-struct Nothing;
+struct NeverEvictable;
 
-impl Evictable for Nothing {
+impl Evictable for NeverEvictable {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
         vec![false; digests.len()]
     }
@@ -39,43 +39,47 @@ async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> 
         reuse_after: Duration::from_secs(60),
         watermarks: Watermarks::NONE,
     };
-    Ok(BlobStore::open(host.clone(), config, Arc::new(Nothing), &mut Registry::default()).await?)
+    Ok(BlobStore::open(host.clone(), config, Arc::new(NeverEvictable), &mut Registry::default()).await?)
 }
 
 /// Copies every blob that the state refers to and the backup contains. Damaged blobs are counted as absent.
 pub(super) async fn copy(
     host: &Host,
     folder: &BackupFolder,
-    state: &State<'_>,
-    contents: &Contents,
+    state: &BackupState<'_>,
+    contents: &StateSummary,
     data: &DataFolder,
     progress: &mut Progress,
-) -> Result<Holdings, BackupError> {
+) -> Result<BlobCounts, BackupError> {
     let store = open(host, data).await?;
-    let mut holdings = contents.blobs.clone();
-    let (count, all) = (holdings.held, holdings.held_in_bytes);
-    let text = format!("{count} blobs, {}", ByteLen(all));
+    let mut blob_counts = contents.blobs.clone();
+    let (count, total_bytes) = (blob_counts.held, blob_counts.held_in_bytes);
+    let text = format!("{count} blobs, {}", ByteLen(total_bytes));
     let mut done = 0u64;
     let mut rows = state.rows()?;
     while let Some(page) = state.page(&mut rows)? {
         for row in page {
-            let KnownRow::Blob(digest, record) = row else { continue };
+            let BackupRow::Blob(digest, record) = row else { continue };
             let Some(len) = folder.blob_len(&digest, record.size)? else { continue };
             let path = folder.blob(&digest);
             let source = File::open(&path).map_err(BackupError::io("open", path))?;
             match put(&store, &digest, &source, len).await {
                 // An earlier attempt may already have copied the blob.
-                Ok(()) | Err(StorageError::Sealed { .. }) => {}
+                Ok(()) | Err(StorageError::AlreadyComplete { .. }) => {}
                 Err(StorageError::Mismatch { .. } | StorageError::Incomplete { .. } | StorageError::TooLong { .. }) => {
-                    holdings.lose(&digest, &record, len);
+                    blob_counts.count_damaged(&digest, &record, len);
                 }
                 Err(error) => return Err(error.into()),
             }
             done = done.saturating_add(len);
-            progress.show(&Step { text: text.clone(), part: Some((done, all)), seconds_left: None });
+            progress.show(&ProgressUpdate {
+                text: text.clone(),
+                fraction: Some((done, total_bytes)),
+                seconds_left: None,
+            });
         }
     }
-    Ok(holdings)
+    Ok(blob_counts)
 }
 
 async fn put(store: &BlobStore, digest: &Digest, source: &File, len: u64) -> Result<(), StorageError> {

@@ -8,24 +8,26 @@ use std::{
 };
 
 use flotilla_base::{ByteLen, Timestamp};
-use flotilla_cli::{ClientOptions, DrillOptions, Progress, Puller, Step, connect, facts};
+use flotilla_cli::{ClientOptions, DrillOptions, Progress, ProgressUpdate, Puller, connect, facts};
 use flotilla_runtime::{Host, Tasks};
 use flotilla_storage::data_folder::DataFolder;
 use serde::Serialize;
 
 use super::{
-    BackupError, Told,
+    BackupError, Report,
     arguments::{BlobChoice, passphrase},
+    create,
     folder::BackupFolder,
-    images::{self, Images},
-    restore::{self, Place, Restored, seconds},
-    take,
+    images,
+    images::ImageCounts,
+    restore,
+    restore::{RestoreReport, RestoreTarget, seconds},
 };
 use crate::{RunningNode, StartNode, root_keys};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Drilled {
+pub(super) struct DrillReport {
     log_index: u64,
     /// The recovery point: the age of the backup when the drill started.
     rpo_seconds: f64,
@@ -35,7 +37,7 @@ pub(super) struct Drilled {
     /// Seconds from the start of the restore until the last image was pulled.
     rto_seconds: f64,
     blobs_in_bytes: u64,
-    images: Images,
+    images: ImageCounts,
 }
 
 /// The drill's temporary folder and node. The caller must call [`Scratch::stop_node`] however the drill ends. Dropping
@@ -55,7 +57,7 @@ impl Scratch {
     }
 
     /// Stops the node, if one was started.
-    pub(super) async fn end(&mut self) {
+    pub(super) async fn stop_node(&mut self) {
         if let Some(node) = self.node.take() {
             node.stop.await;
         }
@@ -73,7 +75,7 @@ impl Drop for Scratch {
     }
 }
 
-impl Told for Drilled {
+impl Report for DrillReport {
     fn text(&self) -> String {
         let (images, last) = (&self.images, self.rto_seconds);
         let served = match self.rto_first_image_seconds {
@@ -86,7 +88,10 @@ impl Told for Drilled {
             ("RTO", Some(format!("{served}, with {} of blobs", ByteLen(self.blobs_in_bytes)))),
             (
                 "images",
-                Some(format!("{} served, {} will be fetched from their upstreams again", images.whole, images.of_upstream)),
+                Some(format!(
+                    "{} served, {} will be fetched from their upstreams again",
+                    images.whole, images.of_upstream
+                )),
             ),
             ("withheld", withheld),
         ]);
@@ -94,7 +99,7 @@ impl Told for Drilled {
         incomplete.fold(facts, |text, line| text + &line)
     }
 
-    fn trouble(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         let incomplete = self.images.incomplete;
         (incomplete > 0).then(|| format!("{incomplete} images could not be served"))
     }
@@ -103,35 +108,35 @@ impl Told for Drilled {
 pub(super) async fn drill(
     options: &DrillOptions,
     client: &ClientOptions,
-    speaks: u16,
+    max_level: u16,
     start_node: StartNode,
     scratch: &mut Scratch,
     progress: &mut Progress,
-) -> Result<Drilled, BackupError> {
+) -> Result<DrillReport, BackupError> {
     let host = Host::system();
     let dir = scratch.make(&host, &options.scratch.clone().unwrap_or_else(std::env::temp_dir))?;
     let from = match &options.from {
         Some(from) => from.clone(),
         None => {
             let (node, to) = (connect(client, options.data.as_deref())?, dir.join("backup"));
-            let wish = take::Wish { blobs: BlobChoice::Pushed, passphrase: None, keep: None };
-            take::take(&node, &to, &wish, progress).await?;
+            let backup_options = create::BackupOptions { blobs: BlobChoice::Pushed, passphrase: None, keep: None };
+            create::create(&node, &to, &backup_options, progress).await?;
             to
         }
     };
-    let begun = host.clock.now();
+    let started = host.clock.now();
     let folder = BackupFolder::open(&from)?;
-    let kept = folder.find(None)?;
+    let entry = folder.find(None)?;
     let passphrase = passphrase(options.passphrase_file.as_deref())?;
     let data = dir.join("data");
-    let place = Place { data: &data, name: "drill", region: None, zone: "a", speaks };
-    let restored = restore::restore(&folder, kept, passphrase.as_ref(), &place, progress).await?;
-    let images = serve(&data, &restored, speaks, start_node, scratch, progress).await?;
-    let took = |until: Timestamp| seconds(until.since(begun));
+    let target = RestoreTarget { data: &data, name: "drill", region: None, zone: "a", max_level };
+    let restored = restore::restore(&folder, entry, passphrase.as_ref(), &target, progress).await?;
+    let images = serve(&data, &restored, max_level, start_node, scratch, progress).await?;
+    let took = |until: Timestamp| seconds(until.since(started));
     let (first, last) = images.served.unzip();
-    Ok(Drilled {
+    Ok(DrillReport {
         log_index: restored.log_index,
-        rpo_seconds: seconds(begun.since(kept.taken_at_ms)),
+        rpo_seconds: seconds(started.since(entry.taken_at_ms)),
         rto_first_image_seconds: first.map(took),
         rto_seconds: took(last.unwrap_or_else(|| host.clock.now())),
         blobs_in_bytes: restored.blobs.held_in_bytes,
@@ -143,19 +148,19 @@ pub(super) async fn drill(
 /// [`Scratch::stop_node`] is called.
 pub(super) async fn serve(
     data: &Path,
-    restored: &Restored,
-    speaks: u16,
+    restored: &RestoreReport,
+    max_level: u16,
     start_node: StartNode,
     scratch: &mut Scratch,
     progress: &mut Progress,
-) -> Result<Images, BackupError> {
-    progress.show(&Step { text: "starting a node".into(), ..Step::default() });
+) -> Result<ImageCounts, BackupError> {
+    progress.show(&ProgressUpdate { text: "starting a node".into(), ..ProgressUpdate::default() });
     let host = Host { tasks: Tasks::default(), ..Host::system() };
-    let folder = DataFolder::take(&host, data)?;
+    let folder = DataFolder::acquire(&host, data)?;
     let keyring = folder.keyring(&host)()?;
-    let node = start_node(host, folder, restored.region.clone(), speaks).await.map_err(BackupError::Serve)?;
+    let node = start_node(host, folder, restored.region.clone(), max_level).await.map_err(BackupError::Serve)?;
     let node = scratch.node.insert(node);
-    let root = root_keys::of_state(node.consensus.view().load().tables(), &keyring)?;
+    let root = root_keys::from_state(node.consensus.view().load().tables(), &keyring)?;
     let puller = Puller::new(node.address, &root.id, &root.secret)?;
     images::pull_all(node, &puller, restored.images, progress).await
 }

@@ -17,13 +17,13 @@ pub(crate) enum BackupError {
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("{} holds no backup", .0.display())]
-    None(PathBuf),
+    NoBackup(PathBuf),
     #[error("{} cannot be read: if a newer flotilla wrote it, run that one", path.display())]
     Index { path: PathBuf, source: serde_json::Error },
     #[error("{} is of format {found}, and this program knows {known}: run a newer flotilla", path.display())]
     Format { path: PathBuf, found: u32, known: u32 },
-    #[error("{} holds backups of cluster {held}, but this is cluster {asked}: use a separate folder", path.display())]
-    OtherCluster { path: PathBuf, held: String, asked: String },
+    #[error("{} holds backups of cluster {existing}, but this is cluster {requested}: use a separate folder", path.display())]
+    OtherCluster { path: PathBuf, existing: String, requested: String },
     #[error("another backup is being made in {}", .0.display())]
     InUse(PathBuf),
     #[error("there is no backup of entry {0}; backup.json lists the available backups")]
@@ -31,7 +31,7 @@ pub(crate) enum BackupError {
     #[error("{} cannot be used", path.display())]
     State { path: PathBuf, source: SnapshotError },
     #[error("the node sent fewer bytes than it announced")]
-    Cut,
+    Truncated,
     #[error(
         "this backup was made without a passphrase and has no keys: omit --passphrase-file, and root gets \
          new keys"
@@ -40,7 +40,7 @@ pub(crate) enum BackupError {
     #[error("cannot decrypt {}: the passphrase is wrong, or the file is damaged", .0.display())]
     Passphrase(PathBuf),
     #[error("{} holds no valid passphrase: it must have 12 to 1,024 characters", .0.display())]
-    UnfitPassphrase(PathBuf),
+    InvalidPassphrase(PathBuf),
     #[error(transparent)]
     Folder(#[from] FolderError),
     #[error("cannot create the keyring")]
@@ -82,7 +82,7 @@ impl BackupError {
     pub(super) fn exit_code(&self) -> ExitCode {
         match self {
             Self::Node(error) => error.exit_code(),
-            Self::Usage(_) | Self::UnfitPassphrase(_) | Self::None(_) | Self::NoEntry(_) => ExitCode::from(2),
+            Self::Usage(_) | Self::InvalidPassphrase(_) | Self::NoBackup(_) | Self::NoEntry(_) => ExitCode::from(2),
             _ => ExitCode::FAILURE,
         }
     }

@@ -41,13 +41,13 @@ struct Index {
     format: u32,
     cluster_id: String,
     account_id: String,
-    backups: Vec<Kept>,
+    backups: Vec<BackupEntry>,
 }
 
 /// One backup's entry in `backup.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Kept {
+pub(super) struct BackupEntry {
     /// The index of the last log entry that the backup's state includes.
     pub(super) log_index: u64,
     /// The time of the backup's state, in milliseconds since the Unix epoch.
@@ -58,7 +58,7 @@ pub(super) struct Kept {
 }
 
 /// A backup folder that is locked for writing.
-pub(super) struct Writing {
+pub(super) struct BackupWriter {
     pub(super) folder: BackupFolder,
     disk: Arc<dyn Disk>,
     _lock: File,
@@ -78,7 +78,7 @@ impl BackupFolder {
     /// # Errors
     /// [`BackupError::NoBackup`], [`BackupError::Index`] or [`BackupError::Format`].
     pub(super) fn open(path: &Path) -> Result<Self, BackupError> {
-        Self::read(path)?.ok_or_else(|| BackupError::None(path.to_owned()))
+        Self::read(path)?.ok_or_else(|| BackupError::NoBackup(path.to_owned()))
     }
 
     fn read(path: &Path) -> Result<Option<Self>, BackupError> {
@@ -99,7 +99,7 @@ impl BackupFolder {
         Ok(Some(Self { path: path.to_owned(), index }))
     }
 
-    pub(super) fn backups(&self) -> &[Kept] {
+    pub(super) fn backups(&self) -> &[BackupEntry] {
         &self.index.backups
     }
 
@@ -107,23 +107,23 @@ impl BackupFolder {
     ///
     /// # Errors
     /// Fails if there is no such backup.
-    pub(super) fn find(&self, at: Option<u64>) -> Result<&Kept, BackupError> {
+    pub(super) fn find(&self, at: Option<u64>) -> Result<&BackupEntry, BackupError> {
         match at {
-            Some(at) => self.index.backups.iter().find(|kept| kept.log_index == at).ok_or(BackupError::NoEntry(at)),
-            None => self.index.backups.last().ok_or_else(|| BackupError::None(self.path.clone())),
+            Some(at) => self.index.backups.iter().find(|backup| backup.log_index == at).ok_or(BackupError::NoEntry(at)),
+            None => self.index.backups.last().ok_or_else(|| BackupError::NoBackup(self.path.clone())),
         }
     }
 
-    fn of(&self, kept: &Kept) -> PathBuf {
-        self.path.join(format!("{:012}", kept.log_index))
+    fn folder_of(&self, backup: &BackupEntry) -> PathBuf {
+        self.path.join(format!("{:012}", backup.log_index))
     }
 
-    pub(super) fn state(&self, kept: &Kept) -> PathBuf {
-        self.of(kept).join("state")
+    pub(super) fn state(&self, backup: &BackupEntry) -> PathBuf {
+        self.folder_of(backup).join("state")
     }
 
-    pub(super) fn keys(&self, kept: &Kept) -> PathBuf {
-        self.of(kept).join("keys")
+    pub(super) fn keys(&self, backup: &BackupEntry) -> PathBuf {
+        self.folder_of(backup).join("keys")
     }
 
     /// Returns every possible blob folder with its algorithm. There is one per algorithm and pair of leading hex
@@ -165,14 +165,14 @@ fn name_of(algorithm: Algorithm) -> &'static str {
 
 /// Returns whether `folder` is a backup, judged by its name and all of its files. The operator may keep other folders
 /// beside the backups.
-fn is_of_backup(folder: &Path) -> bool {
+fn is_backup_folder(folder: &Path) -> bool {
     let is_entry = |name: &str| name.len() >= 12 && name.bytes().all(|byte| byte.is_ascii_digit());
     let is_known = |file: fs::DirEntry| matches!(file.file_name().to_str(), Some("state" | "keys" | "keys.tmp"));
     folder.file_name().and_then(OsStr::to_str).is_some_and(is_entry)
         && fs::read_dir(folder).is_ok_and(|mut files| files.all(|file| file.is_ok_and(is_known)))
 }
 
-impl Writing {
+impl BackupWriter {
     /// Opens or creates the backup folder of the given cluster, and locks it.
     ///
     /// # Errors
@@ -197,10 +197,10 @@ impl Writing {
             },
         };
         let folder = BackupFolder::read(path)?.unwrap_or_else(new);
-        let held = &folder.index.cluster_id;
-        if held != cluster_id {
-            let (held, asked) = (held.clone(), cluster_id.to_owned());
-            return Err(BackupError::OtherCluster { path: path.to_owned(), held, asked });
+        let existing = &folder.index.cluster_id;
+        if existing != cluster_id {
+            let (existing, requested) = (existing.clone(), cluster_id.to_owned());
+            return Err(BackupError::OtherCluster { path: path.to_owned(), existing, requested });
         }
         Ok(Self { folder, disk: host.disk.clone(), _lock: lock })
     }
@@ -226,8 +226,8 @@ impl Writing {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn put_keys(&self, kept: &Kept, keys: &[u8]) -> Result<(), BackupError> {
-        let path = self.folder.keys(kept);
+    pub(super) fn put_keys(&self, backup: &BackupEntry, keys: &[u8]) -> Result<(), BackupError> {
+        let path = self.folder.keys(backup);
         write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))
     }
 
@@ -236,10 +236,10 @@ impl Writing {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn put(&mut self, kept: Kept) -> Result<(), BackupError> {
-        self.folder.index.backups.retain(|other| other.log_index != kept.log_index);
-        self.folder.index.backups.push(kept);
-        self.folder.index.backups.sort_by_key(|kept| kept.log_index);
+    pub(super) fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
+        self.folder.index.backups.retain(|other| other.log_index != backup.log_index);
+        self.folder.index.backups.push(backup);
+        self.folder.index.backups.sort_by_key(|backup| backup.log_index);
         self.write_index()?;
         self.remove_unlisted()
     }
@@ -249,8 +249,8 @@ impl Writing {
         let root = &self.folder.path;
         for entry in fs::read_dir(root).map_err(BackupError::io("list", root))? {
             let path = entry.map_err(BackupError::io("list", root))?.path();
-            let is_listed = self.folder.backups().iter().any(|kept| self.folder.of(kept) == path);
-            if !is_listed && is_of_backup(&path) {
+            let is_listed = self.folder.backups().iter().any(|backup| self.folder.folder_of(backup) == path);
+            if !is_listed && is_backup_folder(&path) {
                 fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
             }
         }
@@ -262,15 +262,15 @@ impl Writing {
     ///
     /// # Errors
     /// Fails on a disk error. The backups that are still listed remain complete.
-    pub(super) fn forget_older(&mut self, keep: usize) -> Result<usize, BackupError> {
+    pub(super) fn remove_older(&mut self, keep: usize) -> Result<usize, BackupError> {
         let backups = &mut self.folder.index.backups;
-        let older: Vec<Kept> = backups.drain(..backups.len().saturating_sub(keep)).collect();
+        let older: Vec<BackupEntry> = backups.drain(..backups.len().saturating_sub(keep)).collect();
         if older.is_empty() {
             return Ok(0);
         }
         self.write_index()?;
-        for kept in &older {
-            let path = self.folder.of(kept);
+        for backup in &older {
+            let path = self.folder.folder_of(backup);
             fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
         }
         Ok(older.len())
@@ -278,8 +278,8 @@ impl Writing {
 
     fn write_index(&self) -> Result<(), BackupError> {
         let path = self.folder.path.join(INDEX);
-        let text =
-            serde_json::to_vec_pretty(&self.folder.index).expect("the index has only string keys, so serialising cannot fail");
+        let text = serde_json::to_vec_pretty(&self.folder.index)
+            .expect("the index has only string keys, so serialising cannot fail");
         write_file(&*self.disk, &path, &text).map_err(BackupError::io("write", path))
     }
 }

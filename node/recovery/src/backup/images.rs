@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use flotilla_base::Timestamp;
-use flotilla_cli::{CliError, CopyError, Progress, Puller, Step};
+use flotilla_cli::{CliError, CopyError, Progress, ProgressUpdate, Puller};
 use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::image::{ImageRecord, Provenance};
 use flotilla_state::Tables;
-use flotilla_storage::Found;
+use flotilla_storage::BlobLookup;
 use serde::Serialize;
 
 use super::BackupError;
@@ -16,13 +16,13 @@ use crate::RunningNode;
 /// Number of repositories or images read from the state per page.
 const PAGE: usize = 256;
 /// Maximum number of incomplete images that are listed by name.
-const NAMED_MOST: usize = 100;
+const MAX_LISTED_IMAGES: usize = 100;
 /// The HTTP status for an image that is blocked, or that a policy denies to all callers.
 const FORBIDDEN: u16 = 403;
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Images {
+pub(super) struct ImageCounts {
     /// Number of images that were pulled with all of their blobs.
     pub(super) whole: u64,
     /// Number of cached images that lack blobs, which the first pull will fetch from the upstream.
@@ -38,108 +38,108 @@ pub(super) struct Images {
     pub(super) served: Option<(Timestamp, Timestamp)>,
 }
 
-enum Standing {
-    Whole,
-    OfUpstream,
+enum ImageStatus {
+    Complete,
+    NeedsUpstream,
     Withheld,
     Incomplete(String),
     /// The image was deleted during the drill.
-    Gone,
+    Deleted,
 }
 
 /// The state of one pass over all images.
-struct Walk<'a> {
+struct ImageChecker<'a> {
     node: &'a RunningNode,
     tables: Tables<'a>,
     puller: &'a Puller,
-    images: Images,
+    images: ImageCounts,
 }
 
 /// Checks and pulls all images, one at a time. `total` is their number, for the progress display.
 pub(super) async fn pull_all(
     node: &RunningNode,
     puller: &Puller,
-    all: u64,
+    total: u64,
     progress: &mut Progress,
-) -> Result<Images, BackupError> {
+) -> Result<ImageCounts, BackupError> {
     let view = node.consensus.view().load();
-    let mut walk = Walk { node, tables: view.tables(), puller, images: Images::default() };
+    let mut checker = ImageChecker { node, tables: view.tables(), puller, images: ImageCounts::default() };
     let (mut done, mut repository) = (0u64, None);
     loop {
-        let repositories = walk.tables.repositories(repository.as_ref(), PAGE)?;
-        let Some(last) = repositories.last() else { return Ok(walk.images) };
+        let repositories = checker.tables.repositories(repository.as_ref(), PAGE)?;
+        let Some(last) = repositories.last() else { return Ok(checker.images) };
         repository = Some(last.name.clone());
         for repository in &repositories {
             let mut image: Option<Digest> = None;
             loop {
-                let images = walk.tables.images(&repository.name, image.as_ref(), PAGE)?;
+                let images = checker.tables.images(&repository.name, image.as_ref(), PAGE)?;
                 let Some(last) = images.last() else { break };
                 image = Some(last.digest);
                 for image in &images {
-                    walk.look_at(&repository.name, image).await?;
+                    checker.check(&repository.name, image).await?;
                     done = done.saturating_add(1);
                     let text = "pulling images".to_owned();
-                    progress.show(&Step { text, part: Some((done, all)), seconds_left: None });
+                    progress.show(&ProgressUpdate { text, fraction: Some((done, total)), seconds_left: None });
                 }
             }
         }
     }
 }
 
-impl Walk<'_> {
-    async fn look_at(&mut self, repository: &Name, image: &ImageRecord) -> Result<(), BackupError> {
-        let standing = match self.lies_there(repository, image).await? {
-            Standing::Whole => self.is_served(repository, image).await?,
-            standing => standing,
+impl ImageChecker<'_> {
+    async fn check(&mut self, repository: &Name, image: &ImageRecord) -> Result<(), BackupError> {
+        let image_status = match self.check_blobs(repository, image).await? {
+            ImageStatus::Complete => self.try_pull(repository, image).await?,
+            image_status => image_status,
         };
         let images = &mut self.images;
-        match standing {
-            Standing::Whole => {
+        match image_status {
+            ImageStatus::Complete => {
                 let now = self.node.host.clock.now();
                 images.whole += 1;
                 images.served = Some((images.served.map_or(now, |(first, _)| first), now));
             }
-            Standing::OfUpstream => images.of_upstream += 1,
-            Standing::Withheld => images.withheld += 1,
-            Standing::Incomplete(why) => {
+            ImageStatus::NeedsUpstream => images.of_upstream += 1,
+            ImageStatus::Withheld => images.withheld += 1,
+            ImageStatus::Incomplete(why) => {
                 images.incomplete += 1;
-                if images.incomplete_images.len() < NAMED_MOST {
+                if images.incomplete_images.len() < MAX_LISTED_IMAGES {
                     images.incomplete_images.insert(format!("{repository}@{}", image.digest), why);
                 }
             }
-            Standing::Gone => {}
+            ImageStatus::Deleted => {}
         }
         Ok(())
     }
 
     /// Checks that each of the image's blobs is in the store and linked to the repository, so that it can be served
     /// without an upstream. The store verified the digests when the blobs were copied.
-    async fn lies_there(&self, repository: &Name, image: &ImageRecord) -> Result<Standing, BackupError> {
+    async fn check_blobs(&self, repository: &Name, image: &ImageRecord) -> Result<ImageStatus, BackupError> {
         if self.tables.archive(repository, &image.digest)?.is_some_and(|record| record.archived) {
-            return Ok(Standing::Withheld);
+            return Ok(ImageStatus::Withheld);
         }
         let bytes = self.tables.manifest_bytes(&image.digest)?;
         let Some(manifest) = bytes.and_then(|bytes| Manifest::parse(None, &bytes).ok()) else {
-            return Ok(Standing::Incomplete("its manifest is missing".to_owned()));
+            return Ok(ImageStatus::Incomplete("its manifest is missing".to_owned()));
         };
         for blob in &manifest.blobs {
             let is_linked = self.tables.link(repository, &blob.digest)?.is_some();
-            if is_linked && matches!(self.node.blobs.look(&blob.digest).await?, Found::Sealed(_)) {
+            if is_linked && matches!(self.node.blobs.peek(&blob.digest).await?, BlobLookup::Complete(_)) {
                 continue;
             }
             return Ok(match image.provenance {
-                Provenance::Pushed => Standing::Incomplete(format!("{} is missing", blob.digest)),
-                Provenance::Cached => Standing::OfUpstream,
+                Provenance::Pushed => ImageStatus::Incomplete(format!("{} is missing", blob.digest)),
+                Provenance::Cached => ImageStatus::NeedsUpstream,
             });
         }
-        Ok(Standing::Whole)
+        Ok(ImageStatus::Complete)
     }
 
-    async fn is_served(&self, repository: &Name, image: &ImageRecord) -> Result<Standing, BackupError> {
+    async fn try_pull(&self, repository: &Name, image: &ImageRecord) -> Result<ImageStatus, BackupError> {
         let why = match self.puller.pull(repository.as_str(), &image.digest.to_string()).await {
-            Ok(()) => return Ok(Standing::Whole),
+            Ok(()) => return Ok(ImageStatus::Complete),
             Err(CliError::Copy(CopyError::Refused { status, .. })) if status.as_u16() == FORBIDDEN => {
-                return Ok(Standing::Withheld);
+                return Ok(ImageStatus::Withheld);
             }
             Err(error @ CliError::Copy(_)) => error.chain(),
             // This error concerns the node, not this image, so abort the drill.
@@ -147,7 +147,7 @@ impl Walk<'_> {
         };
         // The drill node applies lifecycle policies, so an image that expired since the backup may just have been
         // deleted.
-        let is_there = self.tables.image(repository, &image.digest)?.is_some();
-        Ok(if is_there { Standing::Incomplete(why) } else { Standing::Gone })
+        let still_exists = self.tables.image(repository, &image.digest)?.is_some();
+        Ok(if still_exists { ImageStatus::Incomplete(why) } else { ImageStatus::Deleted })
     }
 }

@@ -1,4 +1,4 @@
-//! From a state to a backup, and from there to a node that starts.
+//! Tests that back up a node's state and restore it to a node that starts.
 
 use std::{
     fs,
@@ -18,15 +18,15 @@ use tempfile::TempDir;
 
 use super::{
     arguments::BlobChoice,
-    folder::{Kept, Writing},
-    images::Images,
-    restore::{Place, Restored},
+    folder::{BackupEntry, BackupWriter},
+    images::ImageCounts,
+    restore::{RestoreReport, RestoreTarget},
     *,
 };
 use crate::test_node;
 
 const PASSPHRASE: &str = "correct horse battery staple";
-/// Config and layer of the one image.
+/// The digest and content of the test image's config and layer.
 const BLOBS: [(&str, &[u8]); 2] = [
     ("sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad", b"abc"),
     ("sha256:b94d27b9934d3e08a52e52d7da7dabfac484efe37a5380ee9088f7ace2efcde9", b"hello world"),
@@ -45,8 +45,8 @@ fn passphrase() -> Secret {
     Secret::from(PASSPHRASE.to_owned())
 }
 
-/// A cluster of one node with an image that was pushed, and where its backups go.
-struct Site {
+/// A single-node cluster with one pushed image, and a folder for its backups.
+struct Fixture {
     dir: TempDir,
     host: Host,
     consensus: Arc<Consensus>,
@@ -54,18 +54,18 @@ struct Site {
     _data: DataFolder,
 }
 
-impl Site {
+impl Fixture {
     async fn new() -> Self {
         let (dir, host) = (tempfile::tempdir().unwrap(), Host::system());
-        let data = DataFolder::take(&host, &dir.path().join("old")).unwrap();
+        let data = DataFolder::acquire(&host, &dir.path().join("old")).unwrap();
         let keyring = Keyring::open_or_create(&host, &data.join("keyring")).unwrap();
-        // A busy machine takes seconds to sync its disk, and a proposal has five.
+        // Use an in-memory disk: a busy machine can take seconds to sync, and a proposal times out after five.
         let in_memory = Host { disk: Arc::new(MemoryDisk::default()), ..host.clone() };
         let consensus = restore::start(&in_memory, &data, CLUSTER_VERSION).await.unwrap();
         test_node::found(&host, &data, &keyring, &consensus).await;
-        let site = Self { dir, host, consensus, keyring, _data: data };
-        site.push().await;
-        site
+        let fixture = Self { dir, host, consensus, keyring, _data: data };
+        fixture.push().await;
+        fixture
     }
 
     async fn propose(&self, op: Op) {
@@ -107,16 +107,16 @@ impl Site {
         self.dir.path().join("backup")
     }
 
-    fn begin(&self, cluster: &str) -> Result<Writing, BackupError> {
-        Writing::begin(&self.host, &self.backups(), cluster, "000000000000")
+    fn begin(&self, cluster: &str) -> Result<BackupWriter, BackupError> {
+        BackupWriter::begin(&self.host, &self.backups(), cluster, "000000000000")
     }
 
-    /// As a node's answers make it.
-    async fn back_up(&self, has_keys: bool) -> Kept {
+    /// Writes a backup directly, with the content that a node's API would return.
+    async fn back_up(&self, has_keys: bool) -> BackupEntry {
         let state = self.consensus.export().await.unwrap();
         let cluster = state.meta.cluster.unwrap().to_string();
-        let mut writing = self.begin(&cluster).unwrap();
-        let kept = Kept {
+        let mut writer = self.begin(&cluster).unwrap();
+        let entry = BackupEntry {
             log_index: state.applied.0,
             taken_at_ms: state.meta.time,
             state_in_bytes: state.len.0,
@@ -125,42 +125,43 @@ impl Site {
         };
         let mut bytes = vec![0; usize::try_from(state.len.0).unwrap()];
         assert_eq!(state.file.read_at(0, &mut bytes).unwrap(), bytes.len());
-        put(&writing, &bytes, &writing.folder.state(&kept));
+        put(&writer, &bytes, &writer.folder.state(&entry));
         for (digest, bytes) in BLOBS {
-            put(&writing, bytes, &writing.folder.blob(&digest.parse().unwrap()));
+            put(&writer, bytes, &writer.folder.blob(&digest.parse().unwrap()));
         }
         if has_keys {
-            writing.put_keys(&kept, &self.keyring.export().wrap(&self.host, &passphrase())).unwrap();
+            writer.put_keys(&entry, &self.keyring.export().wrap(&self.host, &passphrase())).unwrap();
         }
-        writing.put(kept.clone()).unwrap();
-        kept
+        writer.commit(entry.clone()).unwrap();
+        entry
     }
 
-    async fn restore(&self, to: &str, passphrase: Option<Secret>) -> Result<Restored, BackupError> {
+    async fn restore(&self, to: &str, passphrase: Option<Secret>) -> Result<RestoreReport, BackupError> {
         let folder = BackupFolder::open(&self.backups())?;
         let data = self.dir.path().join(to);
-        let place = Place { data: &data, name: "n9", region: Some("eu-west-1"), zone: "a", speaks: CLUSTER_VERSION };
+        let place =
+            RestoreTarget { data: &data, name: "n9", region: Some("eu-west-1"), zone: "a", max_level: CLUSTER_VERSION };
         let passphrase = passphrase.map(|file| Passphrase::of(file.expose()));
         let passphrase = passphrase.as_ref();
         restore::restore(&folder, folder.find(None)?, passphrase, &place, &mut Progress::new()).await
     }
 
-    /// What a drill finds there.
-    async fn serve(&self, to: &str, restored: &Restored) -> Images {
+    /// Starts the restored node and checks its images, as a restore drill does.
+    async fn serve(&self, to: &str, restored: &RestoreReport) -> ImageCounts {
         let (data, mut scratch) = (self.dir.path().join(to), Scratch::default());
         let images =
             drill::serve(&data, restored, CLUSTER_VERSION, test_node::start, &mut scratch, &mut Progress::new()).await;
-        scratch.end().await;
+        scratch.stop_node().await;
         images.unwrap()
     }
 
-    fn taken(&self, to: &str) -> DataFolder {
-        DataFolder::take(&self.host, &self.dir.path().join(to)).unwrap()
+    fn lock_folder(&self, to: &str) -> DataFolder {
+        DataFolder::acquire(&self.host, &self.dir.path().join(to)).unwrap()
     }
 }
 
-fn put(writing: &Writing, bytes: &[u8], path: &Path) {
-    let mut file = writing.new_file().unwrap();
+fn put(writer: &BackupWriter, bytes: &[u8], path: &Path) {
+    let mut file = writer.new_file().unwrap();
     file.write(bytes).unwrap();
     file.finish(path).unwrap();
 }
@@ -173,141 +174,141 @@ fn damage(path: &Path) {
 }
 
 #[tokio::test]
-async fn what_is_restored_starts_and_has_every_image_and_every_key() {
-    let site = Site::new().await;
-    site.back_up(true).await;
-    let wrong = site.restore("new", Some(Secret::from("another passphrase".to_owned()))).await.unwrap_err();
-    assert!(matches!(wrong, BackupError::Passphrase(_)) && !site.dir.path().join("new").exists(), "{wrong}");
+async fn a_restored_node_starts_with_its_images_and_keys() {
+    let fixture = Fixture::new().await;
+    fixture.back_up(true).await;
+    let wrong = fixture.restore("new", Some(Secret::from("another passphrase".to_owned()))).await.unwrap_err();
+    assert!(matches!(wrong, BackupError::Passphrase(_)) && !fixture.dir.path().join("new").exists(), "{wrong}");
 
-    let restored = site.restore("new", Some(passphrase())).await.unwrap();
-    assert_eq!((restored.images, restored.blobs.held, restored.trouble()), (1, 2, None));
-    let old = site.consensus.view().load();
+    let restored = fixture.restore("new", Some(passphrase())).await.unwrap();
+    assert_eq!((restored.images, restored.blobs.held, restored.problem()), (1, 2, None));
+    let old = fixture.consensus.view().load();
     assert_ne!(restored.cluster_id, old.meta.cluster.unwrap().to_string());
-    let data = site.taken("new");
-    let keyring = Keyring::open_or_create(&site.host, &data.join("keyring")).unwrap();
-    let consensus = restore::start(&site.host, &data, CLUSTER_VERSION).await.unwrap();
+    let data = fixture.lock_folder("new");
+    let keyring = Keyring::open_or_create(&fixture.host, &data.join("keyring")).unwrap();
+    let consensus = restore::start(&fixture.host, &data, CLUSTER_VERSION).await.unwrap();
     let view = consensus.view().load();
     let keys = view.tables().access_keys(None, 10).unwrap();
     assert_eq!(keys, old.tables().access_keys(None, 10).unwrap());
-    assert!(keyring.open(ACCESS_KEY_PURPOSE, &keys[0].secret).is_ok());
+    assert!(keyring.decrypt(ACCESS_KEY_PURPOSE, &keys[0].secret).is_ok());
     assert_eq!(view.cluster.nodes.values().map(|node| node.record.name.as_str()).collect::<Vec<_>>(), ["n9"]);
     consensus.stop().await;
     drop(data);
-    let again = site.restore("new", Some(passphrase())).await.unwrap_err();
+    let again = fixture.restore("new", Some(passphrase())).await.unwrap_err();
     assert!(matches!(again, BackupError::Folder(_)), "{again}");
 }
 
 #[tokio::test]
 async fn a_backup_opens_if_its_passphrase_was_the_undecoded_file() {
-    let site = Site::new().await;
-    let kept = site.back_up(true).await;
-    let folder = BackupFolder::open(&site.backups()).unwrap();
-    let file = site.dir.path().join("passphrase");
-    // The content of the file, and the passphrase that earlier versions made of it.
+    let fixture = Fixture::new().await;
+    let entry = fixture.back_up(true).await;
+    let folder = BackupFolder::open(&fixture.backups()).unwrap();
+    let file = fixture.dir.path().join("passphrase");
+    // Each case has the file's content and the passphrase that earlier versions derived from it.
     for (content, used) in [
         ("\u{feff}eleven long\r\n", "\u{feff}eleven long"),
         ("retyped without a mark\n", "\u{feff}retyped without a mark"),
         ("\u{feff}\r\ntwo lines\r\nof text\r\n \r\n", "\u{feff}\r\ntwo lines\r\nof text\r\n "),
     ] {
-        let wrapped = site.keyring.export().wrap(&site.host, &Secret::from(used.to_owned()));
-        fs::write(folder.keys(&kept), wrapped).unwrap();
+        let wrapped = fixture.keyring.export().wrap(&fixture.host, &Secret::from(used.to_owned()));
+        fs::write(folder.keys(&entry), wrapped).unwrap();
         fs::write(&file, content).unwrap();
         let passphrase = arguments::passphrase(Some(&file)).unwrap();
-        let keys = restore::open_keys(&folder, &kept, passphrase.as_ref()).unwrap();
-        assert!(keys == Some(site.keyring.export()), "{content:?}");
+        let keys = restore::decrypt_keys(&folder, &entry, passphrase.as_ref()).unwrap();
+        assert!(keys == Some(fixture.keyring.export()), "{content:?}");
     }
 }
 
 #[tokio::test]
-async fn what_is_restored_is_served() {
-    let site = Site::new().await;
-    site.back_up(true).await;
-    let restored = site.restore("new", Some(passphrase())).await.unwrap();
-    let images = site.serve("new", &restored).await;
+async fn restored_images_are_served() {
+    let fixture = Fixture::new().await;
+    fixture.back_up(true).await;
+    let restored = fixture.restore("new", Some(passphrase())).await.unwrap();
+    let images = fixture.serve("new", &restored).await;
     assert_eq!((images.whole, images.of_upstream, images.incomplete), (1, 0, 0), "{images:?}");
     assert!(images.served.is_some_and(|(first, last)| first == last));
 }
 
 #[tokio::test]
 async fn without_the_keys_root_gets_new_ones() {
-    let site = Site::new().await;
-    site.back_up(false).await;
-    let none = site.restore("new", Some(passphrase())).await.unwrap_err();
+    let fixture = Fixture::new().await;
+    fixture.back_up(false).await;
+    let none = fixture.restore("new", Some(passphrase())).await.unwrap_err();
     assert!(matches!(none, BackupError::NoKeys), "{none}");
-    let restored = site.restore("new", None).await.unwrap();
-    let data = site.taken("new");
+    let restored = fixture.restore("new", None).await.unwrap();
+    let data = fixture.lock_folder("new");
     assert!(restored.text().contains(&data.join("credentials").display().to_string()), "{}", restored.text());
-    let keyring = Keyring::open_or_create(&site.host, &data.join("keyring")).unwrap();
-    let consensus = restore::start(&site.host, &data, CLUSTER_VERSION).await.unwrap();
+    let keyring = Keyring::open_or_create(&fixture.host, &data.join("keyring")).unwrap();
+    let consensus = restore::start(&fixture.host, &data, CLUSTER_VERSION).await.unwrap();
     let keys = consensus.view().load().tables().access_keys(None, 10).unwrap();
     assert_eq!(keys.len(), 1);
-    let secret = keyring.open(ACCESS_KEY_PURPOSE, &keys[0].secret).unwrap();
+    let secret = keyring.decrypt(ACCESS_KEY_PURPOSE, &keys[0].secret).unwrap();
     let credentials = fs::read_to_string(data.join("credentials")).unwrap();
     assert!(credentials.contains(&keys[0].id) && credentials.contains(secret.expose_str().unwrap()));
     consensus.stop().await;
 }
 
 #[tokio::test]
-async fn damage_is_named_and_takes_nothing_else_along() {
-    let site = Site::new().await;
-    let kept = site.back_up(false).await;
-    let folder = BackupFolder::open(&site.backups()).unwrap();
-    let verify = || verify::verify(&site.backups(), &mut Progress::new()).unwrap();
-    assert_eq!(verify().trouble(), None);
+async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
+    let fixture = Fixture::new().await;
+    let entry = fixture.back_up(false).await;
+    let folder = BackupFolder::open(&fixture.backups()).unwrap();
+    let verify = || verify::verify(&fixture.backups(), &mut Progress::new()).unwrap();
+    assert_eq!(verify().problem(), None);
 
     let layer: Digest = BLOBS[1].0.parse().unwrap();
     damage(&folder.blob(&layer));
     let found = verify();
-    assert!(found.trouble().is_some() && found.text().contains(&layer.hex()), "{}", found.text());
-    let restored = site.restore("without-a-layer", None).await.unwrap();
+    assert!(found.problem().is_some() && found.text().contains(&layer.hex()), "{}", found.text());
+    let restored = fixture.restore("without-a-layer", None).await.unwrap();
     assert_eq!((restored.blobs.held, restored.blobs.missing), (1, 1));
-    assert!(restored.trouble().is_some() && restored.text().contains(BLOBS[1].0), "{}", restored.text());
-    let images = site.serve("without-a-layer", &restored).await;
+    assert!(restored.problem().is_some() && restored.text().contains(BLOBS[1].0), "{}", restored.text());
+    let images = fixture.serve("without-a-layer", &restored).await;
     assert_eq!((images.whole, images.incomplete), (0, 1));
     assert!(images.incomplete_images.values().all(|why| why.contains(BLOBS[1].0)), "{images:?}");
 
     fs::remove_file(folder.blob(&layer)).unwrap();
     let found = verify();
-    assert!(found.trouble().is_some() && found.text().contains("own/app"), "{}", found.text());
+    assert!(found.problem().is_some() && found.text().contains("own/app"), "{}", found.text());
 
-    damage(&folder.state(&kept));
+    damage(&folder.state(&entry));
     assert!(verify().text().contains("DAMAGED"));
-    let refused = site.restore("nothing", None).await.unwrap_err();
+    let refused = fixture.restore("nothing", None).await.unwrap_err();
     assert!(matches!(refused, BackupError::State { .. }), "{refused}");
-    assert!(!site.dir.path().join("nothing").exists());
+    assert!(!fixture.dir.path().join("nothing").exists());
 }
 
 #[tokio::test]
-async fn older_backups_go_with_what_only_they_had() {
-    let site = Site::new().await;
-    let first = site.back_up(false).await;
-    let other = site.begin("another").map(drop).unwrap_err();
+async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
+    let fixture = Fixture::new().await;
+    let first = fixture.back_up(false).await;
+    let other = fixture.begin("another").map(drop).unwrap_err();
     assert!(matches!(other, BackupError::OtherCluster { .. }), "{other}");
-    site.propose(Op::Tick).await;
-    // One that was cut before it was on the list, and something of somebody else.
-    let (cut, foreign) = (site.backups().join("000000000001"), site.backups().join("123456789012"));
+    fixture.propose(Op::Tick).await;
+    // Add a backup that was interrupted before it was listed, and an unrelated folder.
+    let (cut, foreign) = (fixture.backups().join("000000000001"), fixture.backups().join("123456789012"));
     for (folder, file) in [(&cut, "state"), (&foreign, "notes")] {
         fs::create_dir(folder).unwrap();
         fs::write(folder.join(file), "x").unwrap();
     }
-    let second = site.back_up(false).await;
+    let second = fixture.back_up(false).await;
     assert!(!cut.exists() && foreign.exists());
-    let folder = BackupFolder::open(&site.backups()).unwrap();
+    let folder = BackupFolder::open(&fixture.backups()).unwrap();
     assert_eq!(
-        folder.backups().iter().map(|kept| kept.log_index).collect::<Vec<_>>(),
+        folder.backups().iter().map(|entry| entry.log_index).collect::<Vec<_>>(),
         [first.log_index, second.log_index]
     );
     assert!(folder.find(Some(first.log_index)).is_ok() && matches!(folder.find(Some(0)), Err(BackupError::NoEntry(0))));
 
-    let cluster = site.consensus.view().load().meta.cluster.unwrap().to_string();
-    let mut writing = site.begin(&cluster).unwrap();
-    assert!(matches!(site.begin(&cluster).map(drop), Err(BackupError::InUse(_))));
-    let nobodys = writing.folder.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap());
-    put(&writing, b"x", &nobodys);
-    assert_eq!(keep::keep(&mut writing, 1).unwrap(), 1);
-    assert!(!nobodys.exists() && !folder.state(&first).exists() && folder.state(&second).exists());
+    let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
+    let mut writer = fixture.begin(&cluster).unwrap();
+    assert!(matches!(fixture.begin(&cluster).map(drop), Err(BackupError::InUse(_))));
+    let unreferenced = writer.folder.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap());
+    put(&writer, b"x", &unreferenced);
+    assert_eq!(retention::keep(&mut writer, 1).unwrap(), 1);
+    assert!(!unreferenced.exists() && !folder.state(&first).exists() && folder.state(&second).exists());
     for (digest, _) in BLOBS {
         assert!(folder.blob(&digest.parse().unwrap()).exists());
     }
-    assert_eq!(BackupFolder::open(&site.backups()).unwrap().backups().len(), 1);
+    assert_eq!(BackupFolder::open(&fixture.backups()).unwrap().backups().len(), 1);
 }

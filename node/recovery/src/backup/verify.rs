@@ -3,26 +3,26 @@
 use std::{fs::File, io::Read, path::Path};
 
 use flotilla_base::{ByteLen, Timestamp};
-use flotilla_cli::{Progress, Step, age, table};
+use flotilla_cli::{Progress, ProgressUpdate, age, table};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
 use flotilla_storage::Checksum;
 use serde::Serialize;
 
 use super::{
-    BackupError, Told,
+    BackupError, Report,
     arguments::BlobChoice,
-    contents::{Holdings, State},
+    contents::{BackupState, BlobCounts},
     folder::BackupFolder,
-    keep::digests,
+    retention::digests,
 };
 
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Verified {
-    backups: Vec<Backup>,
+pub(super) struct VerifyReport {
+    backups: Vec<VerifiedBackup>,
     blobs: u64,
     blobs_in_bytes: u64,
     /// The paths of the blob files that do not match their digest. Once they are deleted, the next backup copies those
@@ -34,7 +34,7 @@ pub(super) struct Verified {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Backup {
+struct VerifiedBackup {
     log_index: u64,
     taken_at_ms: Timestamp,
     state_in_bytes: u64,
@@ -46,12 +46,12 @@ struct Backup {
     damage: Option<String>,
     /// Whether the backup was made with blobs, that is, not with `--blobs none`.
     has_blobs: bool,
-    blobs: Holdings,
+    blobs: BlobCounts,
 }
 
-impl Told for Verified {
+impl Report for VerifyReport {
     fn text(&self) -> String {
-        let row = |backup: &Backup| {
+        let row = |backup: &VerifiedBackup| {
             [
                 backup.log_index.to_string(),
                 age(backup.taken_at_ms.seconds(), self.now),
@@ -73,7 +73,7 @@ impl Told for Verified {
         text + &self.backups.last().map(|newest| newest.blobs.missing_text()).unwrap_or_default()
     }
 
-    fn trouble(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count();
         let newest = self.backups.last().filter(|newest| newest.has_blobs);
         match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
@@ -84,42 +84,45 @@ impl Told for Verified {
     }
 }
 
-pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<Verified, BackupError> {
+pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport, BackupError> {
     let folder = BackupFolder::open(dir)?;
-    let mut verified = Verified {
+    let mut verified = VerifyReport {
         backups: Vec::new(),
         blobs: 0,
         blobs_in_bytes: 0,
         damaged_blobs: Vec::new(),
         now: Host::system().clock.now(),
     };
-    for kept in folder.backups() {
-        progress.show(&Step { text: format!("the state of entry {}", kept.log_index), ..Step::default() });
-        let (images, blobs, damage) = match State::open(&folder, kept).and_then(|state| state.look_through()) {
+    for entry in folder.backups() {
+        progress.show(&ProgressUpdate {
+            text: format!("the state of entry {}", entry.log_index),
+            ..ProgressUpdate::default()
+        });
+        let (images, blobs, damage) = match BackupState::open(&folder, entry).and_then(|state| state.summarize()) {
             Ok(contents) => (Some(contents.images), contents.blobs, None),
-            Err(error) => (None, Holdings::default(), Some(error.chain())),
+            Err(error) => (None, BlobCounts::default(), Some(error.chain())),
         };
-        verified.backups.push(Backup {
-            log_index: kept.log_index,
-            taken_at_ms: kept.taken_at_ms,
-            state_in_bytes: kept.state_in_bytes,
-            has_keys: kept.has_keys,
+        verified.backups.push(VerifiedBackup {
+            log_index: entry.log_index,
+            taken_at_ms: entry.taken_at_ms,
+            state_in_bytes: entry.state_in_bytes,
+            has_keys: entry.has_keys,
             images,
             damage,
-            has_blobs: kept.blobs != BlobChoice::None,
+            has_blobs: entry.blobs != BlobChoice::None,
             blobs,
         });
     }
     let folders: Vec<_> = folder.blob_folders().collect();
     for (number, (algorithm, path)) in folders.iter().enumerate() {
         // Digests are spread evenly over the folders, so the folder number measures progress.
-        let part = Some((number as u64, folders.len() as u64));
-        progress.show(&Step { text: "blobs".into(), part, seconds_left: None });
+        let fraction = Some((number as u64, folders.len() as u64));
+        progress.show(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
         for (digest, file) in digests(algorithm, path)? {
-            let (is_right, len) = hash(&digest, &file)?;
+            let (is_intact, len) = hash(&digest, &file)?;
             verified.blobs += 1;
             verified.blobs_in_bytes = verified.blobs_in_bytes.saturating_add(len);
-            if !is_right {
+            if !is_intact {
                 verified.damaged_blobs.push(file.display().to_string());
             }
         }

@@ -5,7 +5,7 @@ use flotilla_cli::CliError;
 use flotilla_consensus::FormerLogError;
 use flotilla_oci::Digest;
 
-use crate::parting::PartingError;
+use crate::divergence_point::PartingError;
 
 /// An error from listing void changes or replaying an image.
 #[derive(Debug, thiserror::Error)]
@@ -20,8 +20,10 @@ pub(super) enum DivergenceError {
     Name(String),
     #[error("'{0}' names no tag: write --as REPOSITORY:TAG")]
     NoTag(String),
-    #[error("no push of '{0}' is listed: run `flotilla dr divergence` to see the list, and use --after to see \
-         later entries")]
+    #[error(
+        "no push of '{0}' is listed: run `flotilla dr divergence` to see the list, and use --after to see \
+         later entries"
+    )]
     Unlisted(String),
     #[error("the log has no manifest of {0}: push the image again from where it was built")]
     NoManifest(Digest),
@@ -31,10 +33,10 @@ pub(super) enum DivergenceError {
     )]
     NoLayers { count: usize, first: Digest },
     #[error(
-        "'{name}' now points to {held}: use --force to move the tag to the replayed image, or --as \
+        "'{name}' now points to {current}: use --force to move the tag to the replayed image, or --as \
          REPOSITORY:TAG to replay it under another name"
     )]
-    Taken { name: String, held: String },
+    TagTaken { name: String, current: String },
     #[error("cannot start the runtime")]
     Runtime(#[source] io::Error),
 }

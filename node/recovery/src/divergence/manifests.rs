@@ -9,7 +9,7 @@ use flotilla_state::Op;
 
 /// A manifest found in the log, as raw bytes and parsed.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct LoggedManifest {
     pub(super) digest: Digest,
     pub(super) bytes: Bytes,
     pub(super) content: Manifest,
@@ -17,19 +17,19 @@ pub(super) struct Known {
 
 /// Collects the parts of manifests that span several log entries, until the push operation that completes them.
 #[derive(Debug, Default)]
-pub(super) struct Parts(BTreeMap<Digest, BTreeMap<u16, Bytes>>);
+pub(super) struct ManifestParts(BTreeMap<Digest, BTreeMap<u16, Bytes>>);
 
 /// All manifests found in a log. They take two to three times as much memory as they do in the log.
 #[derive(Debug, Default)]
 pub(super) struct Manifests {
-    known: BTreeMap<Digest, Known>,
-    parts: Parts,
+    by_digest: BTreeMap<Digest, LoggedManifest>,
+    parts: ManifestParts,
 }
 
-impl Parts {
+impl ManifestParts {
     /// Processes one operation. Returns the manifest if `op` pushes an image whose bytes are in `op` or in earlier
     /// parts.
-    pub(super) fn pushed(&mut self, op: &Op) -> Option<Known> {
+    pub(super) fn process(&mut self, op: &Op) -> Option<LoggedManifest> {
         let push = match op {
             Op::PushImage(push) => push,
             Op::PutManifestPart { digest, index, bytes } => {
@@ -38,38 +38,38 @@ impl Parts {
             }
             _ => return None,
         };
-        let bytes = push.bytes.clone().or_else(|| self.whole(&push.digest, push.len))?;
+        let bytes = push.bytes.clone().or_else(|| self.assemble(&push.digest, push.len))?;
         // An unparsable manifest was also refused when it was pushed.
         let content = Manifest::parse(Some(&push.media_type.0), &bytes).ok()?;
-        Some(Known { digest: push.digest, bytes, content })
+        Some(LoggedManifest { digest: push.digest, bytes, content })
     }
 
-    fn whole(&mut self, digest: &Digest, len: ByteLen) -> Option<Bytes> {
-        let whole: Vec<u8> = self.0.remove(digest)?.into_values().flatten().collect();
-        (whole.len() as u64 == len.0).then(|| whole.into())
+    fn assemble(&mut self, digest: &Digest, len: ByteLen) -> Option<Bytes> {
+        let joined: Vec<u8> = self.0.remove(digest)?.into_values().flatten().collect();
+        (joined.len() as u64 == len.0).then(|| joined.into())
     }
 }
 
 impl Manifests {
     pub(super) fn note(&mut self, op: &Op) {
-        if let Some(known) = self.parts.pushed(op) {
-            self.known.insert(known.digest, known);
+        if let Some(manifest) = self.parts.process(op) {
+            self.by_digest.insert(manifest.digest, manifest);
         }
     }
 
     /// Returns the image's manifest and all manifests that it refers to, children before parents, so the image's own is
     /// last. Children that are not in the log are skipped, because they may have existed before. The result is empty if
     /// the image's own manifest is not in the log.
-    pub(super) fn of(&self, image: &Digest) -> Vec<&Known> {
+    pub(super) fn in_push_order(&self, image: &Digest) -> Vec<&LoggedManifest> {
         let (mut open, mut done, mut ordered) = (vec![(*image, false)], BTreeSet::new(), Vec::new());
         while let Some((digest, is_ready)) = open.pop() {
-            let Some(known) = self.known.get(&digest).filter(|_| !done.contains(&digest)) else { continue };
-            if is_ready || known.content.children.is_empty() {
+            let Some(manifest) = self.by_digest.get(&digest).filter(|_| !done.contains(&digest)) else { continue };
+            if is_ready || manifest.content.children.is_empty() {
                 done.insert(digest);
-                ordered.push(known);
+                ordered.push(manifest);
             } else {
                 open.push((digest, true));
-                open.extend(known.content.children.iter().map(|child| (child.digest, false)));
+                open.extend(manifest.content.children.iter().map(|child| (child.digest, false)));
             }
         }
         ordered
@@ -78,8 +78,8 @@ impl Manifests {
     /// Returns the config and layer digests of the image and its child images, or `None` if its manifest is not in the
     /// log.
     pub(super) fn layers_of(&self, image: &Digest) -> Option<BTreeSet<Digest>> {
-        let manifests = self.of(image);
-        let layers = manifests.iter().flat_map(|known| &known.content.blobs).map(|blob| blob.digest);
+        let manifests = self.in_push_order(image);
+        let layers = manifests.iter().flat_map(|manifest| &manifest.content.blobs).map(|blob| blob.digest);
         (!manifests.is_empty()).then(|| layers.collect())
     }
 }
@@ -120,33 +120,33 @@ mod tests {
     }
 
     #[test]
-    fn what_others_name_comes_first_and_once() {
+    fn referenced_manifests_are_listed_once_and_before_their_index() {
         let mut manifests = Manifests::default();
         let long = image(3, 4);
-        // As a manifest comes that is too long for one entry; its first push lost a part.
+        // A manifest that is too long for one log entry arrives in parts. Its first push is missing a part.
         let (first, last) = long.split_at(20);
         manifests.note(&Op::PutManifestPart { digest: digest(12), index: 1, bytes: last.to_owned().into() });
         manifests.note(&push(12, MediaType::OCI_MANIFEST, &long, true));
-        assert!(manifests.of(&digest(12)).is_empty());
+        assert!(manifests.in_push_order(&digest(12)).is_empty());
         for (index, part) in [(1, last), (0, first)] {
             manifests.note(&Op::PutManifestPart { digest: digest(12), index, bytes: part.to_owned().into() });
         }
         for op in [
             push(12, MediaType::OCI_MANIFEST, &long, true),
             push(11, MediaType::OCI_MANIFEST, &image(1, 2), false),
-            // 13 was there before.
+            // Manifest 13 was pushed before this log begins.
             push(21, MediaType::OCI_INDEX, &index(&[11, 12, 13]), false),
             push(31, MediaType::OCI_INDEX, &index(&[11, 21]), false),
-            // Another tag of it.
+            // Manifest 12 is pushed again, as for a second tag.
             push(12, MediaType::OCI_MANIFEST, &long, true),
             push(41, MediaType::OCI_MANIFEST, "{}", false),
         ] {
             manifests.note(&op);
         }
-        let order: Vec<Digest> = manifests.of(&digest(31)).iter().map(|known| known.digest).collect();
+        let order: Vec<Digest> = manifests.in_push_order(&digest(31)).iter().map(|manifest| manifest.digest).collect();
         let place = |n: u8| order.iter().position(|found| *found == digest(n)).unwrap();
         assert_eq!((order.len(), place(21), place(31)), (4, 2, 3), "{order:?}");
-        assert_eq!(manifests.of(&digest(12))[0].bytes, long);
+        assert_eq!(manifests.in_push_order(&digest(12))[0].bytes, long);
         assert_eq!(manifests.layers_of(&digest(31)), Some([1, 2, 3, 4].map(digest).into()));
         assert_eq!((manifests.layers_of(&digest(41)), manifests.layers_of(&digest(13))), (None, None));
     }

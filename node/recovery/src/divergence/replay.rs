@@ -11,19 +11,19 @@ use flotilla_aws::{
     ecr::{DescribeImages, DescribeImagesInput, ImageIdentifier, PutImage, PutImageInput},
     flotilla::{AdoptLayer, AdoptLayerInput, FindLayers, FindLayersInput},
 };
-use flotilla_cli::{CliError, Client, DivergenceOptions, Progress, Step};
+use flotilla_cli::{CliError, Client, DivergenceOptions, Progress, ProgressUpdate};
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use serde::Serialize;
 
-use super::{Divergence, error::DivergenceError, manifests::Known};
-use crate::patience::ask;
+use super::{Divergence, error::DivergenceError, manifests::LoggedManifest};
+use crate::retry::call_with_retry;
 
 /// Maximum number of digests per `FindLayers` call.
-const LAYERS_AT_ONCE: usize = 1_000;
+const MAX_LAYERS_PER_CALL: usize = 1_000;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Replayed {
+pub(super) struct ReplayReport {
     repository_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     image_tag: Option<String>,
@@ -32,7 +32,7 @@ pub(super) struct Replayed {
     was_there: bool,
 }
 
-impl Replayed {
+impl ReplayReport {
     pub(super) fn text(&self) -> String {
         let tag = self.image_tag.as_ref().map_or_else(String::new, |tag| format!(":{tag}"));
         let was_there = if self.was_there { "  (already present)" } else { "" };
@@ -46,7 +46,7 @@ pub(super) async fn replay(
     image: &str,
     options: &DivergenceOptions,
     node: &Client,
-) -> Result<Replayed, DivergenceError> {
+) -> Result<ReplayReport, DivergenceError> {
     let (repository, reference) = parse(image)?;
     // If the image name was pushed several times, use the latest push.
     let push = found.logs.iter().rev().find_map(|log| {
@@ -57,7 +57,7 @@ pub(super) async fn replay(
                     Reference::Digest(digest) => push.digest == *digest,
                 }
         })?;
-        Some((push.digest, log.manifests.of(&push.digest)))
+        Some((push.digest, log.manifests.in_push_order(&push.digest)))
     });
     let (digest, manifests) = push.ok_or_else(|| DivergenceError::Unlisted(image.to_owned()))?;
     let Some((own, others)) = manifests.split_last() else { return Err(DivergenceError::NoManifest(digest)) };
@@ -68,24 +68,24 @@ pub(super) async fn replay(
             (_, Reference::Digest(_)) => return Err(DivergenceError::NoTag(to.clone())),
         },
     };
-    let mut replayed = Replayed {
+    let mut replayed = ReplayReport {
         repository_name: repository.to_string(),
         image_tag: tag.as_ref().map(Tag::to_string),
         image_digest: digest.to_string(),
         was_there: true,
     };
     if let Some(tag) = &tag
-        && let Some(held) = held_by(node, &repository, tag).await?
+        && let Some(current) = resolve_tag(node, &repository, tag).await?
     {
-        if held == replayed.image_digest {
+        if current == replayed.image_digest {
             return Ok(replayed);
         }
         if !options.force {
-            return Err(DivergenceError::Taken { name: format!("{repository}:{tag}"), held });
+            return Err(DivergenceError::TagTaken { name: format!("{repository}:{tag}"), current });
         }
     }
     let layers: BTreeSet<Digest> =
-        manifests.iter().flat_map(|known| &known.content.blobs).map(|blob| blob.digest).collect();
+        manifests.iter().flat_map(|manifest| &manifest.content.blobs).map(|blob| blob.digest).collect();
     let missing = missing_layers(node, &layers).await?;
     if let Some(first) = missing.first() {
         return Err(DivergenceError::NoLayers { count: missing.len(), first: *first });
@@ -94,10 +94,10 @@ pub(super) async fn replay(
     let adopted = adopt(node, &repository, &layers, &mut progress).await;
     progress.end();
     adopted?;
-    for known in others {
-        put(node, &repository, known, None).await?;
+    for manifest in others {
+        put_manifest(node, &repository, manifest, None).await?;
     }
-    replayed.was_there = put(node, &repository, own, tag.as_ref()).await?;
+    replayed.was_there = put_manifest(node, &repository, own, tag.as_ref()).await?;
     Ok(replayed)
 }
 
@@ -111,8 +111,8 @@ fn parse(image: &str) -> Result<(Name, Reference), DivergenceError> {
 pub(super) async fn missing_layers(node: &Client, layers: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>, CliError> {
     let digests: Vec<String> = layers.iter().map(Digest::to_string).collect();
     let mut missing = BTreeSet::new();
-    for asked in digests.chunks(LAYERS_AT_ONCE) {
-        let found = node.call::<FindLayers>(&FindLayersInput { layer_digests: asked.to_vec() }).await?;
+    for batch in digests.chunks(MAX_LAYERS_PER_CALL) {
+        let found = node.call::<FindLayers>(&FindLayersInput { layer_digests: batch.to_vec() }).await?;
         missing.extend(found.missing_layers.iter().filter_map(|digest| digest.parse::<Digest>().ok()));
     }
     Ok(missing)
@@ -125,11 +125,11 @@ async fn adopt(
     layers: &BTreeSet<Digest>,
     progress: &mut Progress,
 ) -> Result<(), DivergenceError> {
-    let all = layers.len() as u64;
+    let total = layers.len() as u64;
     for (done, layer) in (0..).zip(layers) {
-        progress.show(&Step { text: "layers".into(), part: Some((done, all)), seconds_left: None });
+        progress.show(&ProgressUpdate { text: "layers".into(), fraction: Some((done, total)), seconds_left: None });
         let input = AdoptLayerInput { repository_name: repository.to_string(), layer_digest: layer.to_string() };
-        if !ask::<AdoptLayer>(node, &input).await?.adopted {
+        if !call_with_retry::<AdoptLayer>(node, &input).await?.adopted {
             return Err(DivergenceError::NoLayers { count: 1, first: *layer });
         }
     }
@@ -137,38 +137,47 @@ async fn adopt(
 }
 
 /// Pushes one manifest. Returns whether the repository already had it under this tag.
-async fn put(node: &Client, repository: &Name, known: &Known, tag: Option<&Tag>) -> Result<bool, DivergenceError> {
+async fn put_manifest(
+    node: &Client,
+    repository: &Name,
+    manifest: &LoggedManifest,
+    tag: Option<&Tag>,
+) -> Result<bool, DivergenceError> {
     let input = PutImageInput {
         repository_name: repository.to_string(),
         // A manifest is JSON, so the conversion is lossless. Invalid UTF-8 would change the digest, and the push would
         // be refused.
-        image_manifest: String::from_utf8_lossy(&known.bytes).into_owned(),
-        image_manifest_media_type: Some(known.content.media_type.0.clone()),
+        image_manifest: String::from_utf8_lossy(&manifest.bytes).into_owned(),
+        image_manifest_media_type: Some(manifest.content.media_type.0.clone()),
         image_tag: tag.map(Tag::to_string),
-        image_digest: Some(known.digest.to_string()),
+        image_digest: Some(manifest.digest.to_string()),
         ..PutImageInput::default()
     };
-    match ask::<PutImage>(node, &input).await {
+    match call_with_retry::<PutImage>(node, &input).await {
         Ok(_) => Ok(false),
-        Err(error) if is(&error, ErrorCode::IMAGE_ALREADY_EXISTS) => Ok(true),
+        Err(error) if has_code(&error, ErrorCode::IMAGE_ALREADY_EXISTS) => Ok(true),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Returns the digest that `tag` currently points to, if the tag exists.
-async fn held_by(node: &Client, repository: &Name, tag: &Tag) -> Result<Option<String>, DivergenceError> {
+async fn resolve_tag(node: &Client, repository: &Name, tag: &Tag) -> Result<Option<String>, DivergenceError> {
     let input = DescribeImagesInput {
         repository_name: repository.to_string(),
         image_ids: Some(vec![ImageIdentifier { image_digest: None, image_tag: Some(tag.to_string()) }]),
         ..DescribeImagesInput::default()
     };
-    match ask::<DescribeImages>(node, &input).await {
+    match call_with_retry::<DescribeImages>(node, &input).await {
         Ok(found) => Ok(found.image_details.into_iter().next().map(|image| image.image_digest)),
-        Err(error) if is(&error, ErrorCode::IMAGE_NOT_FOUND) || is(&error, ErrorCode::REPOSITORY_NOT_FOUND) => Ok(None),
+        Err(error)
+            if has_code(&error, ErrorCode::IMAGE_NOT_FOUND) || has_code(&error, ErrorCode::REPOSITORY_NOT_FOUND) =>
+        {
+            Ok(None)
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-fn is(error: &CliError, code: ErrorCode) -> bool {
+fn has_code(error: &CliError, code: ErrorCode) -> bool {
     matches!(error, CliError::Call(error) if error.code() == Some(code.0))
 }

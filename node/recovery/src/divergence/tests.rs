@@ -2,7 +2,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, ClusterId, Epoch, NodeId};
-use flotilla_consensus::{Consensus, ConsensusConfig, Parts};
+use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts};
 use flotilla_oci::MediaType;
 use flotilla_registry::image::ImageId;
 use flotilla_runtime::{Host, MemoryDisk, read_file};
@@ -11,11 +11,11 @@ use flotilla_storage::{BlobStore, Keyring, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
 
 use super::*;
-use crate::{RunningNode, parting::Found, test_node};
+use crate::{RunningNode, divergence_point::RejoinedCluster, test_node};
 
-/// Of `abc`, which is all that the images are made of.
+/// The digest of `abc`, the only blob of the test images.
 const LAYER: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-/// By their tags.
+/// The tag and digest of each test image.
 const IMAGES: [(&str, &str); 2] = [
     ("v1", "sha256:1d9b2145e3f2898ad73125eeaa8a1f29747658fe7502663a131167fb7892089a"),
     ("v2", "sha256:366329503eb22a6baf7fe41df1fdc6624127d56bf43a672a7f8bc08d551a9e93"),
@@ -26,7 +26,7 @@ fn ci() -> PrincipalArn {
     PrincipalArn::user("000000000000", "ci")
 }
 
-/// A busy disk may need longer than a proposal waits for it, and does it all the same.
+/// Creates a repository and waits until it exists. On a busy disk the proposal may time out and still be applied.
 async fn create(consensus: &Consensus, name: &str) {
     let name: Name = name.parse().unwrap();
     let op = Op::CreateRepository { name: name.clone(), settings: Box::default() };
@@ -50,14 +50,16 @@ fn push(tag: &str, digest: &str) -> Op {
     }))
 }
 
-/// The folder of a node that others went on without after it had created `own/early`; its log, which is put aside.
+/// Sets up the folder of a node that missed a forced promotion, which happened after `own/early` was created. Returns
+/// the promotion and the path of the log that was set aside.
 async fn left_behind(host: &Host, dir: &Path) -> (Promotion, PathBuf) {
-    let folder = DataFolder::take(host, dir).unwrap();
+    let folder = DataFolder::acquire(host, dir).unwrap();
     let keyring = Keyring::open_or_create(host, &folder.join("keyring")).unwrap();
-    // A busy machine takes seconds to sync its disk, and a proposal has five: the log is laid there when it is whole.
+    // A busy machine can take seconds to sync, and a proposal times out after five. So write the log in memory and copy
+    // it to disk at the end.
     let disk = MemoryDisk::default();
     let in_memory = Host { disk: Arc::new(disk.clone()), ..host.clone() };
-    let parts = Parts::alone(folder.record.node, in_memory, dir.to_owned(), ConsensusConfig::default());
+    let parts = ConsensusParts::alone(folder.record.node, in_memory, dir.to_owned(), ConsensusConfig::default());
     let consensus = Consensus::start(parts, &mut Registry::default()).await.unwrap();
     test_node::found(host, &folder, &keyring, &consensus).await;
     create(&consensus, "own/early").await;
@@ -65,7 +67,7 @@ async fn left_behind(host: &Host, dir: &Path) -> (Promotion, PathBuf) {
         cluster: ClusterId(1),
         epoch: Epoch(2),
         node: NodeId(4),
-        // Raft's own figures may lag behind.
+        // Use the view's index, because Raft's own metrics may lag behind.
         last: consensus.view().load().applied,
         last_made: (consensus.status().term, folder.record.node),
         at: host.clock.now(),
@@ -74,7 +76,7 @@ async fn left_behind(host: &Host, dir: &Path) -> (Promotion, PathBuf) {
     };
 
     create(&consensus, "own/app").await;
-    // Refused or not, they were asked for.
+    // The pushes are in the log whether or not they are refused.
     for (tag, digest) in IMAGES {
         let _ = consensus.propose(&ci(), None, push(tag, digest)).await;
     }
@@ -88,13 +90,13 @@ async fn left_behind(host: &Host, dir: &Path) -> (Promotion, PathBuf) {
     for file in disk.list(&raft).unwrap() {
         fs::write(&file, read_file(&disk, &file, u64::MAX).unwrap().unwrap()).unwrap();
     }
-    parting::begin(host, dir, Epoch(1));
+    divergence_point::begin(host, dir, Epoch(1));
     let log = dir.join(format!("raft.former-{}", host.clock.now().0));
     host.disk.rename(&raft, &log).unwrap();
     (promotion, log)
 }
 
-/// As the push left it.
+/// Opens the node's blob store and adds the layer, as the push would have.
 async fn with_layer(host: &Host, dir: &Path) -> BlobStore {
     let blobs = test_node::open_blobs(host, &dir.join("blobs")).await;
     let mut writer = blobs.begin(&LAYER.parse().unwrap(), ByteLen(3)).await.unwrap();
@@ -103,32 +105,32 @@ async fn with_layer(host: &Host, dir: &Path) -> BlobStore {
     blobs
 }
 
-/// The folder's node when it is back: here in a cluster that knows nothing of before.
-async fn back(host: &Host, dir: &Path) -> RunningNode {
-    let folder = DataFolder::take(host, dir).unwrap();
+/// Starts the folder's node again, in a new cluster that has none of the earlier state.
+async fn restart_in_new_cluster(host: &Host, dir: &Path) -> RunningNode {
+    let folder = DataFolder::acquire(host, dir).unwrap();
     test_node::start(host.clone(), folder, test_node::REGION.into(), CLUSTER_VERSION).await.unwrap()
 }
 
 #[tokio::test]
-async fn what_was_asked_for_after_the_others_went_on_is_told() {
+async fn changes_logged_after_the_promotion_are_reported() {
     let (dir, host) = (tempfile::tempdir().unwrap(), Host::system());
     let (promotion, _) = left_behind(&host, dir.path()).await;
-    let read = |after| look(dir.path(), after).unwrap().logs.remove(0);
+    let read = |after| read_divergence(dir.path(), after).unwrap().logs.remove(0);
     let early = read(None);
-    assert_eq!((early.reason, early.changes.len()), (Reason::NotJoinedYet, 0));
+    assert_eq!((early.reason, early.changes.len()), (SetAsideReason::NotJoinedYet, 0));
     let all = read(Some(0));
     assert!(all.changes.iter().any(|change| change.resource == "repository/own/early"), "who asks may know better");
 
-    let found = Found { epoch: Epoch(2), promotion: Some(promotion) };
-    parting::complete(&host, dir.path(), &found).unwrap();
+    let found = RejoinedCluster { epoch: Epoch(2), promotion: Some(promotion) };
+    divergence_point::complete(&host, dir.path(), &found).unwrap();
     let log = read(None);
-    let told: Vec<_> = log
+    let reported: Vec<_> = log
         .changes
         .iter()
         .map(|change| (change.change.as_str(), change.resource.as_str(), change.digest.as_deref()))
         .collect();
     assert_eq!(
-        told,
+        reported,
         [
             ("CreateRepository", "repository/own/app", None),
             ("PushImage", "repository/own/app:v1", Some(DIGEST)),
@@ -138,14 +140,14 @@ async fn what_was_asked_for_after_the_others_went_on_is_told() {
         ]
     );
     assert!(log.changes.iter().all(|change| change.principal.ends_with(":user/ci")), "{log:?}");
-    assert_eq!((log.reason, &log.trouble, log.gone_up_to), (Reason::Promotion, &None, None));
+    assert_eq!((log.reason, &log.trouble, log.gone_up_to), (SetAsideReason::Promotion, &None, None));
     let text = log.text();
     assert!(text.contains("in epoch 2") && text.contains(DIGEST), "{text}");
     assert!(read(Some(log.changes[4].log_index)).changes.is_empty());
 }
 
 #[tokio::test]
-async fn damage_is_named_and_hides_nothing_before_it() {
+async fn a_damaged_log_segment_is_named_in_the_report() {
     let (dir, host) = (tempfile::tempdir().unwrap(), Host::system());
     let (_, log) = left_behind(&host, dir.path()).await;
     let files = host.disk.list(&log).unwrap();
@@ -153,55 +155,57 @@ async fn damage_is_named_and_hides_nothing_before_it() {
     let mut bytes = fs::read(segment).unwrap();
     bytes[40] ^= 1;
     fs::write(segment, bytes).unwrap();
-    let trouble = look(dir.path(), Some(0)).unwrap().logs.remove(0).trouble.unwrap();
+    let trouble = read_divergence(dir.path(), Some(0)).unwrap().logs.remove(0).trouble.unwrap();
     assert!(trouble.contains(&segment.display().to_string()), "{trouble}");
 }
 
 #[test]
-fn a_folder_without_such_a_log_has_nothing_to_tell() {
+fn a_folder_without_a_former_log_gives_an_empty_report() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(look(dir.path(), None).unwrap().logs.is_empty());
-    assert!(look(&dir.path().join("none"), None).is_err());
+    assert!(read_divergence(dir.path(), None).unwrap().logs.is_empty());
+    assert!(read_divergence(&dir.path().join("none"), None).is_err());
     fs::create_dir(dir.path().join("raft.former-1")).unwrap();
-    let log = look(dir.path(), None).unwrap().logs.remove(0);
+    let log = read_divergence(dir.path(), None).unwrap().logs.remove(0);
     assert!(log.text().contains("promotion.lastIndex"), "as an earlier program left it: {}", log.text());
 }
 
 #[tokio::test]
-async fn a_void_image_is_pushed_again_without_its_layers_and_takes_no_tag_unasked() {
+async fn replay_needs_no_layer_upload_and_overwrites_a_tag_only_if_forced() {
     let (dir, host) = (tempfile::tempdir().unwrap(), Host::system());
     let (promotion, _) = left_behind(&host, dir.path()).await;
-    parting::complete(&host, dir.path(), &Found { epoch: Epoch(2), promotion: Some(promotion) }).unwrap();
-    // There may be no snapshot yet.
+    divergence_point::complete(&host, dir.path(), &RejoinedCluster { epoch: Epoch(2), promotion: Some(promotion) })
+        .unwrap();
+    // There may be no snapshot yet, so ignore errors.
     for name in ["state", "snapshot"] {
         let _ = host.disk.rename(&dir.path().join(name), &dir.path().join(format!("{name}.former")));
     }
     let client = connect(&ClientOptions::default(), Some(dir.path())).unwrap();
-    let judged = async || {
-        let mut found = look(dir.path(), None).unwrap();
-        found.judge(&client).await;
+    let replay_statuses = async || {
+        let mut found = read_divergence(dir.path(), None).unwrap();
+        found.check_replayable(&client).await;
         found.logs[0].changes.iter().filter_map(|change| change.replay).collect::<Vec<_>>()
     };
-    assert_eq!(judged().await, [Replay::Unknown; 2], "no node runs");
+    assert_eq!(replay_statuses().await, [ReplayStatus::Unknown; 2], "no node runs");
     drop(with_layer(&host, dir.path()).await);
-    let node = back(&host, dir.path()).await;
+    let node = restart_in_new_cluster(&host, dir.path()).await;
     let consensus = &node.consensus;
-    assert_eq!(judged().await, [Replay::Possible; 2]);
+    assert_eq!(replay_statuses().await, [ReplayStatus::Possible; 2]);
 
     let replay = async |image: &str, to: Option<&str>, force| {
         let (replay, to) = (Some(image.to_owned()), to.map(str::to_owned));
         let options = DivergenceOptions { replay, to, force, ..DivergenceOptions::default() };
-        answer(dir.path(), &options, &ClientOptions::default()).await.map(|answer| answer.text)
+        execute(dir.path(), &options, &ClientOptions::default()).await.map(|answer| answer.text)
     };
     assert!(matches!(replay("own/app:v1", None, false).await, Err(DivergenceError::Node(_))), "no such repository");
     create(consensus, "own/app").await;
     let [(_, first), (_, second)] = IMAGES;
-    // What takes a busy disk too long is asked for again, and is there by then.
-    let said = replay("own/app:v1", None, false).await.unwrap();
-    assert!(said.starts_with(&format!("own/app:v1  {first}")), "{said}");
+    // If a busy disk makes a call time out, the command retries and then finds the image present. So only check the
+    // start of the output.
+    let output = replay("own/app:v1", None, false).await.unwrap();
+    assert!(output.starts_with(&format!("own/app:v1  {first}")), "{output}");
     assert_eq!(replay("own/app:v1", None, false).await.unwrap(), format!("own/app:v1  {first}  (was there)\n"));
     let taken = replay("own/app:v2", Some("own/app:v1"), false).await;
-    assert!(matches!(taken, Err(DivergenceError::Taken { held, .. }) if held == first));
+    assert!(matches!(taken, Err(DivergenceError::TagTaken { current, .. }) if current == first));
     let named = |tag: &str| {
         let (name, tag): (Name, Tag) = ("own/app".parse().unwrap(), tag.parse().unwrap());
         consensus.view().load().tables().tag(&name, &tag).unwrap().map(|tag| tag.digest.to_string())
@@ -221,18 +225,19 @@ async fn a_void_image_is_pushed_again_without_its_layers_and_takes_no_tag_unaske
 }
 
 #[tokio::test]
-async fn the_layers_of_void_images_stay_for_a_week() {
+async fn the_layers_of_void_images_are_kept_for_a_week() {
     let (dir, host) = (tempfile::tempdir().unwrap(), Host::system());
     let (promotion, log) = left_behind(&host, dir.path()).await;
     let blobs = with_layer(&host, dir.path()).await;
     let stays = async || {
-        keep_replayable(&host, dir.path(), &blobs).await;
-        blobs.is_guarded(&LAYER.parse().unwrap())
+        retain_replayable_layers(&host, dir.path(), &blobs).await;
+        blobs.is_retained(&LAYER.parse().unwrap())
     };
     assert!(stays().await, "what is void is not known yet");
-    parting::complete(&host, dir.path(), &Found { epoch: Epoch(2), promotion: Some(promotion) }).unwrap();
+    divergence_point::complete(&host, dir.path(), &RejoinedCluster { epoch: Epoch(2), promotion: Some(promotion) })
+        .unwrap();
     assert!(stays().await);
-    let old = host.clock.now().0 - u64::try_from(keep::KEPT_FOR.as_millis()).unwrap();
+    let old = host.clock.now().0 - u64::try_from(retention::RETENTION.as_millis()).unwrap();
     host.disk.rename(&log, &dir.path().join(format!("raft.former-{old}"))).unwrap();
     assert!(!stays().await);
 }

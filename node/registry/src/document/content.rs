@@ -23,7 +23,7 @@ pub struct CacheRuleContent {
 
 impl CacheRuleContent {
     /// Returns the default options for a rule.
-    pub fn plain(prefix: Prefix) -> Self {
+    pub fn defaults(prefix: Prefix) -> Self {
         let on_upstream_missing = OnUpstreamMissing::default();
         Self { prefix, allow_push: false, offline: false, on_upstream_missing, max_bytes: None }
     }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_s_name_says_what_is_blocked() {
+    fn the_name_of_a_block_encodes_its_repository_and_reference() {
         let repository: Name = "hub/a".parse().unwrap();
         let digest = format!("sha256:{}", "ab".repeat(32));
         for (reference, what) in [

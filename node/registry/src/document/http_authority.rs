@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Sealed;
+use crate::Encrypted;
 
 /// The purpose under which the authority's key is encrypted.
 pub const HTTP_AUTHORITY_PURPOSE: &str = "http authority";
@@ -14,5 +14,5 @@ pub struct HttpAuthority {
     /// The authority's certificate, in DER.
     pub certificate: Vec<u8>,
     /// The encrypted PKCS#8 private key.
-    pub key: Sealed,
+    pub key: Encrypted,
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The inline and attached policies of a user or a role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PolicySet {
+pub struct IdentityPolicies {
     /// The texts of the inline policies as sent, by name.
     pub inline: BTreeMap<String, String>,
     /// ARNs of the attached managed policies: AWS's built-in ones, and this account's, which cannot be deleted while
@@ -26,7 +26,7 @@ pub struct User {
     pub path: String,
     /// The unique id, `AIDA…`. A recreated user gets a new one.
     pub id: String,
-    pub policies: PolicySet,
+    pub policies: IdentityPolicies,
     pub tags: BTreeMap<String, String>,
 }
 
@@ -42,7 +42,7 @@ pub struct Role {
     pub max_session: Duration,
     /// The trust policy, which says which principals may assume the role.
     pub trust: String,
-    pub policies: PolicySet,
+    pub policies: IdentityPolicies,
     pub tags: BTreeMap<String, String>,
 }
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policies_are_named_by_the_end_of_their_arn() {
+    fn the_name_of_a_policy_is_the_last_segment_of_its_arn() {
         let policy = ManagedPolicy { name: "pull".into(), path: "/teams/a/".into(), ..ManagedPolicy::default() };
         assert_eq!(ManagedPolicy::name_in(&policy.arn("000000000000")), Some("pull"));
         for other in ["arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryReadOnly", "arn:aws:iam::0:role/a", "pull"] {

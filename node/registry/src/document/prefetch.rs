@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::Prefix;
 
 /// A platform that no client has pulled for this long is no longer prefetched.
-const PLATFORM_LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+const PLATFORM_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The last pull of a platform is recorded at most this often, because each record is a Raft write.
-const RECORD_EVERY: Duration = Duration::from_secs(24 * 3600);
+const RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of platforms that are remembered for one rule.
 const MAX_PLATFORMS: usize = 16;
 
@@ -46,7 +46,7 @@ impl CacheRulePrefetch {
             (PrefetchMode::None, _) => false,
             (PrefetchMode::All, _) | (PrefetchMode::Pulled, None) => true,
             (PrefetchMode::Pulled, Some(offered)) => {
-                let recent = self.pulled.iter().filter(|(_, at)| now.since(**at) < PLATFORM_LIFE);
+                let recent = self.pulled.iter().filter(|(_, at)| now.since(**at) < PLATFORM_TTL);
                 let mut pulled = recent.filter_map(|(name, _)| name.parse::<Platform>().ok()).peekable();
                 match pulled.peek() {
                     Some(_) => pulled.any(|platform| platform.is_met_by(offered)),
@@ -64,7 +64,7 @@ impl CacheRulePrefetch {
         if platform.architecture == "unknown" || name.parse::<Platform>().is_err() {
             return;
         }
-        if self.pulled.get(&name).is_some_and(|at| now.since(*at) < RECORD_EVERY) {
+        if self.pulled.get(&name).is_some_and(|at| now.since(*at) < RECORD_INTERVAL) {
             return;
         }
         self.pulled.insert(name, now);

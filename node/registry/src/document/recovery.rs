@@ -20,7 +20,7 @@ pub struct Recovery {
 impl Recovery {
     /// Returns whether acknowledging a change depends on the DR regions. An unresponsive node there must then not be
     /// declared lost.
-    pub fn is_counted_on(&self) -> bool {
+    pub fn requires_dr_regions(&self) -> bool {
         self.lease.is_some() || self.sync
     }
 }

@@ -12,7 +12,7 @@ use crate::access::PrincipalArn;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warming {
     pub id: String,
-    pub by: WarmingAsker,
+    pub by: WarmingRequester,
     /// The platforms to fetch, as `os/architecture[/variant]`; empty means all platforms of an index.
     pub platforms: Vec<String>,
     /// Whether the images are fetched onto every node.
@@ -30,7 +30,7 @@ pub struct Warming {
 /// The caller who started the job, with everything that policies can test. Each image is fetched with this caller's
 /// permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WarmingAsker {
+pub struct WarmingRequester {
     pub principal: PrincipalArn,
     pub session_policy: Option<String>,
     pub source_ip: Option<IpAddr>,

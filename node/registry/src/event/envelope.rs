@@ -3,12 +3,12 @@
 use flotilla_base::{ClusterId, Timestamp};
 use serde::Serialize;
 
-use super::{Event, Happening, ImageAction};
+use super::{Event, EventKind, ImageAction};
 use crate::ReplicationFailure;
 
 /// Number of low bits of an event id that hold the event's number. The bits above hold the cluster id.
 const NUMBER_BITS: u32 = 58;
-const NUMBER_MAX: u64 = (1 << NUMBER_BITS) - 1;
+const MAX_NUMBER: u64 = (1 << NUMBER_BITS) - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -27,7 +27,7 @@ pub struct Envelope {
 
 /// The identity of the registry that emits the events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Registrar {
+pub struct RegistryIdentity {
     pub cluster: ClusterId,
     pub account_id: String,
     pub region: String,
@@ -125,36 +125,36 @@ pub struct BlobIntegrityDetail {
 }
 
 impl Envelope {
-    pub fn of(registrar: &Registrar, number: u64, event: &Event) -> Self {
+    pub fn of(registry: &RegistryIdentity, number: u64, event: &Event) -> Self {
         // A replication event is reported in the destination region.
         let region = match &event.what {
-            Happening::Replication { region, .. } => region,
-            _ => &registrar.region,
+            EventKind::Replication { region, .. } => region,
+            _ => &registry.region,
         };
         let arn = |repository: &dyn std::fmt::Display| {
-            format!("arn:aws:ecr:{region}:{}:repository/{repository}", registrar.account_id)
+            format!("arn:aws:ecr:{region}:{}:repository/{repository}", registry.account_id)
         };
         let resources = match &event.what {
-            Happening::PullThrough { repository, .. } | Happening::Replication { repository, .. } => {
+            EventKind::PullThrough { repository, .. } | EventKind::Replication { repository, .. } => {
                 vec![arn(repository)]
             }
             _ => Vec::new(),
         };
-        let detail = detail(registrar, &event.what, event.at);
-        let envelope = Self::new(registrar, number, event.at, event.what.detail_type(), resources, detail);
+        let detail = detail(registry, &event.what, event.at);
+        let envelope = Self::new(registry, number, event.at, event.what.detail_type(), resources, detail);
         Self { region: region.clone(), ..envelope }
     }
 
     /// Creates an event for testing a receiver. `at` makes its id unique.
-    pub fn test(registrar: &Registrar, rule: &str, at: Timestamp) -> Self {
+    pub fn test(registry: &RegistryIdentity, rule: &str, at: Timestamp) -> Self {
         // Use the upper half of the number range, which real events never reach.
         let number = at.0 | 1 << (NUMBER_BITS - 1);
         let detail = Detail::Test(TestDetail { rule_name: rule.to_owned() });
-        Self::new(registrar, number, at, "Flotilla Test", Vec::new(), detail)
+        Self::new(registry, number, at, "Flotilla Test", Vec::new(), detail)
     }
 
     fn new(
-        registrar: &Registrar,
+        registry: &RegistryIdentity,
         number: u64,
         at: Timestamp,
         detail_type: &'static str,
@@ -164,22 +164,22 @@ impl Envelope {
         let source = if detail_type.starts_with("ECR ") { "aws.ecr" } else { "flotilla" };
         Self {
             version: "0",
-            id: id(registrar.cluster, number),
+            id: id(registry.cluster, number),
             detail_type,
             source,
-            account: registrar.account_id.clone(),
+            account: registry.account_id.clone(),
             time: at.to_rfc3339(),
-            region: registrar.region.clone(),
+            region: registry.region.clone(),
             resources,
             detail,
         }
     }
 }
 
-fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
+fn detail(registry: &RegistryIdentity, what: &EventKind, at: Timestamp) -> Detail {
     let text = |value: &dyn std::fmt::Display| value.to_string();
     match what {
-        Happening::Image { action, repository, digest, tag, media_type, artifact_type, .. } => {
+        EventKind::Image { action, repository, digest, tag, media_type, artifact_type, .. } => {
             Detail::Image(ImageDetail {
                 result: "SUCCESS",
                 repository_name: text(repository),
@@ -195,7 +195,7 @@ fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
                 last_activated_at: None,
             })
         }
-        Happening::StorageClass { repository, digest, archived, media_type, artifact_type } => {
+        EventKind::StorageClass { repository, digest, archived, media_type, artifact_type } => {
             Detail::Image(ImageDetail {
                 result: "SUCCESS",
                 repository_name: text(repository),
@@ -208,7 +208,7 @@ fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
                 last_activated_at: (!archived).then(|| at.to_rfc3339()),
             })
         }
-        Happening::PullThrough { rule, upstream, repository, tag, digest, failure } => {
+        EventKind::PullThrough { rule, upstream, repository, tag, digest, failure } => {
             Detail::PullThrough(PullThroughDetail {
                 rule_version: "1",
                 sync_status: if failure.is_some() { "FAILURE" } else { "SUCCESS" },
@@ -221,23 +221,23 @@ fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
                 failure_reason: failure.as_ref().map(|failure| failure.reason.clone()),
             })
         }
-        Happening::Block { what, reason, lifted } => Detail::Block(BlockDetail {
+        EventKind::Block { what, reason, lifted } => Detail::Block(BlockDetail {
             action_type: if *lifted { "UNBLOCK" } else { "BLOCK" },
             image: what.clone(),
             reason: reason.clone(),
         }),
-        Happening::Replication { repository, digest, tag, failure, .. } => Detail::Replication(ReplicationDetail {
+        EventKind::Replication { repository, digest, tag, failure, .. } => Detail::Replication(ReplicationDetail {
             result: if failure.is_some() { "FAILED" } else { "SUCCESS" },
             repository_name: text(repository),
             image_digest: text(digest),
-            source_account: registrar.account_id.clone(),
+            source_account: registry.account_id.clone(),
             action_type: "REPLICATE",
-            source_region: registrar.region.clone(),
+            source_region: registry.region.clone(),
             image_tag: tag.as_ref().map(|tag| text(tag)),
             failure_code: failure.map(ReplicationFailure::code),
             failure_reason: failure.map(ReplicationFailure::reason),
         }),
-        Happening::BlobIntegrity { state, digest, node, repository, images } => {
+        EventKind::BlobIntegrity { state, digest, node, repository, images } => {
             Detail::BlobIntegrity(BlobIntegrityDetail {
                 action_type: state.as_str(),
                 blob_digest: text(digest),
@@ -251,7 +251,7 @@ fn detail(registrar: &Registrar, what: &Happening, at: Timestamp) -> Detail {
 
 /// Builds an event id: a version 8 (custom) UUID that contains the cluster id and the event's number.
 fn id(cluster: ClusterId, number: u64) -> String {
-    let bits = u128::from(cluster.0) << NUMBER_BITS | u128::from(number & NUMBER_MAX);
+    let bits = u128::from(cluster.0) << NUMBER_BITS | u128::from(number & MAX_NUMBER);
     let (high, middle, low) = (bits >> 74, bits >> 62 & 0xfff, bits & ((1 << 62) - 1));
     let uuid = format!("{:032x}", high << 80 | 8 << 76 | middle << 64 | 2 << 62 | low);
     let parts = [&uuid[..8], &uuid[8..12], &uuid[12..16], &uuid[16..20], &uuid[20..]];
@@ -263,7 +263,7 @@ pub fn read_id(id: &str) -> Option<(ClusterId, u64)> {
     let uuid = u128::from_str_radix(&id.replace('-', ""), 16).ok()?;
     let bits = (uuid >> 80) << 74 | (uuid >> 64 & 0xfff) << 62 | uuid & ((1 << 62) - 1);
     let cluster = u64::try_from(bits >> NUMBER_BITS).ok()?;
-    Some((ClusterId(cluster), u64::try_from(bits & u128::from(NUMBER_MAX)).ok()?))
+    Some((ClusterId(cluster), u64::try_from(bits & u128::from(MAX_NUMBER)).ok()?))
 }
 
 #[cfg(test)]
@@ -271,19 +271,19 @@ mod tests {
     use flotilla_oci::MediaType;
 
     use super::*;
-    use crate::event::Failure;
+    use crate::event::PullThroughFailure;
 
     const AT: Timestamp = Timestamp(1_795_373_910_123);
 
-    fn registrar() -> Registrar {
-        Registrar {
+    fn registrar() -> RegistryIdentity {
+        RegistryIdentity {
             cluster: ClusterId(0x0123_4567_89ab_cdef),
             account_id: "123456789012".into(),
             region: "eu-central-1".into(),
         }
     }
 
-    fn json(number: u64, what: Happening) -> String {
+    fn json(number: u64, what: EventKind) -> String {
         serde_json::to_string_pretty(&Envelope::of(&registrar(), number, &Event { at: AT, what })).unwrap() + "\n"
     }
 
@@ -291,13 +291,13 @@ mod tests {
         format!("sha256:{}", "ab".repeat(32)).parse().unwrap()
     }
 
-    /// Consumers of EventBridge read these: a change of them breaks somebody.
+    /// EventBridge consumers parse these envelopes, so any change to `envelopes.json` is a breaking change.
     #[test]
-    fn envelopes_are_those_of_the_contract() {
+    fn envelopes_match_the_stored_fixture() {
         let tag = Some("latest".parse().unwrap());
         let manifest = MediaType(MediaType::OCI_MANIFEST.into());
         let artifact = Some(MediaType("application/vnd.example.sbom".into()));
-        let image = |action, is_referrer| Happening::Image {
+        let image = |action, is_referrer| EventKind::Image {
             action,
             repository: "team/app".parse().unwrap(),
             digest: digest(),
@@ -306,7 +306,7 @@ mod tests {
             artifact_type: artifact.clone().filter(|_| is_referrer),
             is_referrer,
         };
-        let pull = |failure: Option<Failure>| Happening::PullThrough {
+        let pull = |failure: Option<PullThroughFailure>| EventKind::PullThrough {
             rule: "docker-hub".parse().unwrap(),
             upstream: "registry-1.docker.io".into(),
             repository: "docker-hub/library/nginx".parse().unwrap(),
@@ -314,23 +314,23 @@ mod tests {
             digest: failure.is_none().then(digest),
             failure,
         };
-        let restored = |archived| Happening::StorageClass {
+        let restored = |archived| EventKind::StorageClass {
             repository: "team/app".parse().unwrap(),
             digest: digest(),
             archived,
             media_type: manifest.clone(),
             artifact_type: None,
         };
-        let failure = Failure { code: "UpstreamUnavailable".into(), reason: "it is not available".into() };
-        let block = Happening::Block { what: "team/app:v1".into(), reason: "CVE-2026-1".into(), lifted: false };
-        let replication = |failure| Happening::Replication {
+        let failure = PullThroughFailure { code: "UpstreamUnavailable".into(), reason: "it is not available".into() };
+        let block = EventKind::Block { what: "team/app:v1".into(), reason: "CVE-2026-1".into(), lifted: false };
+        let replication = |failure| EventKind::Replication {
             repository: "team/app".parse().unwrap(),
             digest: digest(),
             tag: tag.clone(),
             region: "eu-west-1".into(),
             failure,
         };
-        let damaged = Happening::BlobIntegrity {
+        let damaged = EventKind::BlobIntegrity {
             state: crate::event::CopyState::Damaged,
             digest: digest(),
             node: "n2".into(),
@@ -354,8 +354,8 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_a_uuid_that_says_which_event_it_is() {
-        for (cluster, number) in [(0, 0), (u64::MAX, NUMBER_MAX), (0x0123_4567_89ab_cdef, 300), (1, 1 << 57)] {
+    fn an_id_is_a_uuid_that_encodes_the_cluster_and_event_number() {
+        for (cluster, number) in [(0, 0), (u64::MAX, MAX_NUMBER), (0x0123_4567_89ab_cdef, 300), (1, 1 << 57)] {
             let id = id(ClusterId(cluster), number);
             assert_eq!((id.len(), &id[14..15], id.matches('-').count()), (36, "8", 4), "{id}");
             assert!("89ab".contains(&id[19..20]), "{id}");

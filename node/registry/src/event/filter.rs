@@ -1,10 +1,10 @@
-use super::{EventRule, Happening};
+use super::{EventKind, EventRule};
 
 impl EventRule {
     /// Returns whether the rule delivers this event. Each non-empty filter must match it.
-    pub fn wants(&self, what: &Happening) -> bool {
+    pub fn wants(&self, what: &EventKind) -> bool {
         let is_type = |name: &String| name == what.detail_type();
-        let is_below = |prefix: &String| what.place().starts_with(prefix.as_str());
+        let is_below = |prefix: &String| what.ordering_key().starts_with(prefix.as_str());
         let passes = |list: &[String], is: &dyn Fn(&String) -> bool| list.is_empty() || list.iter().any(is);
         passes(&self.detail_types, &is_type)
             && passes(&self.repository_prefixes, &is_below)
@@ -13,9 +13,9 @@ impl EventRule {
     }
 }
 
-impl Happening {
+impl EventKind {
     /// Returns the key within which events are delivered in order: the repository, or the blocked reference.
-    pub fn place(&self) -> &str {
+    pub fn ordering_key(&self) -> &str {
         match self {
             Self::Block { what, .. } => what,
             _ => self.repository().map_or("", |name| name.as_str()),
@@ -28,8 +28,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_filter_that_is_set_must_let_an_event_through() {
-        let block = |what: &str| Happening::Block { what: what.into(), reason: String::new(), lifted: false };
+    fn an_event_must_match_every_filter_that_is_set() {
+        let block = |what: &str| EventKind::Block { what: what.into(), reason: String::new(), lifted: false };
         let rule = |types: &[&str], prefixes: &[&str], severities: &[&str]| {
             let texts = |list: &[&str]| list.iter().map(|&text| text.to_owned()).collect();
             EventRule {
@@ -42,7 +42,7 @@ mod tests {
                 enabled: true,
             }
         };
-        let pulled = Happening::PullThrough {
+        let pulled = EventKind::PullThrough {
             rule: "hub".parse().unwrap(),
             upstream: String::new(),
             repository: "hub/team/app".parse().unwrap(),

@@ -5,20 +5,20 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::{Map, Value};
 
-use super::{Excess, LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection};
+use super::{LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection, Threshold};
 use crate::Glob;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Minimum days before an archived image may expire. AWS bills archived images for at least this long.
-const ARCHIVED_DAYS_MIN: u32 = 90;
-const WILDCARDS_MAX: usize = 4;
+const MIN_ARCHIVED_DAYS: u32 = 90;
+const MAX_WILDCARDS: usize = 4;
 
-const SELECTION: [&str; 7] =
+const SELECTION_MEMBERS: [&str; 7] =
     ["tagStatus", "tagPrefixList", "tagPatternList", "storageClass", "countType", "countUnit", "countNumber"];
 
 /// The reason why a text is not a valid lifecycle policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidPolicy {
+pub enum InvalidLifecyclePolicy {
     #[error("the text is not valid JSON at line {line}, column {column}")]
     Json { line: usize, column: usize },
     #[error("object has missing required properties ([{}])", quoted(.0))]
@@ -48,7 +48,7 @@ pub enum Conflict {
     TagsNeeded,
     #[error("tagPrefixList and tagPatternList are for tagStatus 'tagged'")]
     TagsForbidden,
-    #[error("a pattern may have at most {} wildcards", WILDCARDS_MAX)]
+    #[error("a pattern may have at most {} wildcards", MAX_WILDCARDS)]
     Wildcards,
     #[error("a countType of time needs countUnit 'days'")]
     UnitNeeded,
@@ -64,7 +64,7 @@ pub enum Conflict {
     ArchiveNeeded,
     #[error("storageClass 'archive' can only be used with sinceImageTransitioned")]
     ArchiveForbidden,
-    #[error("an archived image stays for at least {} days", ARCHIVED_DAYS_MIN)]
+    #[error("an archived image stays for at least {} days", MIN_ARCHIVED_DAYS)]
     ArchivedTooShort,
     #[error("another rule has the same rulePriority")]
     SamePriority,
@@ -86,21 +86,21 @@ impl LifecyclePolicy {
     ///
     /// # Errors
     /// Returns the first problem found.
-    pub fn parse(text: &str, rules_max: usize) -> Result<Self, InvalidPolicy> {
+    pub fn parse(text: &str, rules_max: usize) -> Result<Self, InvalidLifecyclePolicy> {
         let document: Value = serde_json::from_str(text)
-            .map_err(|error| InvalidPolicy::Json { line: error.line(), column: error.column() })?;
+            .map_err(|error| InvalidLifecyclePolicy::Json { line: error.line(), column: error.column() })?;
         let rules = list(object(&document, &["rules"], &["rules"])?.get("rules"))?;
         if rules.len() > rules_max {
-            return Err(InvalidPolicy::TooMany { max: rules_max, found: rules.len() });
+            return Err(InvalidLifecyclePolicy::TooMany { max: rules_max, found: rules.len() });
         }
         let mut rules = rules.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
         rules.sort_by_key(|rule| rule.priority);
-        check_together(&rules)?;
+        check_conflicts(&rules)?;
         Ok(Self { rules })
     }
 }
 
-fn rule(value: &Value) -> Result<LifecycleRule, InvalidPolicy> {
+fn rule(value: &Value) -> Result<LifecycleRule, InvalidLifecyclePolicy> {
     let rule = object(
         value,
         &["action", "description", "rulePriority", "selection"],
@@ -108,16 +108,16 @@ fn rule(value: &Value) -> Result<LifecycleRule, InvalidPolicy> {
     )?;
     rule.get("description").map(text).transpose()?;
     let priority = number(rule.get("rulePriority"))?;
-    let conflict = |conflict| InvalidPolicy::Conflict { priority, conflict };
+    let conflict = |conflict| InvalidLifecyclePolicy::Conflict { priority, conflict };
     let selection = rule.get("selection").unwrap_or(&Value::Null);
-    let selection = object(selection, &SELECTION, &["countNumber", "countType", "tagStatus"])?;
+    let selection = object(selection, &SELECTION_MEMBERS, &["countNumber", "countType", "tagStatus"])?;
     let action = action(rule.get("action").unwrap_or(&Value::Null))?.map_err(conflict)?;
     let tags = tags(selection)?.map_err(conflict)?;
-    let excess = excess(selection, action)?.map_err(conflict)?;
-    Ok(LifecycleRule { priority, tags, excess, action })
+    let excess = threshold(selection, action)?.map_err(conflict)?;
+    Ok(LifecycleRule { priority, tags, threshold: excess, action })
 }
 
-fn action(value: &Value) -> Result<Result<LifecycleAction, Conflict>, InvalidPolicy> {
+fn action(value: &Value) -> Result<Result<LifecycleAction, Conflict>, InvalidLifecyclePolicy> {
     let action = object(value, &["targetStorageClass", "type"], &["type"])?;
     let kind = one_of(action.get("type"), &["expire", "transition"])?;
     let target = action.get("targetStorageClass").map(|class| one_of(Some(class), &["archive"])).transpose()?;
@@ -129,7 +129,7 @@ fn action(value: &Value) -> Result<Result<LifecycleAction, Conflict>, InvalidPol
     })
 }
 
-fn tags(selection: &Map<String, Value>) -> Result<Result<TagSelection, Conflict>, InvalidPolicy> {
+fn tags(selection: &Map<String, Value>) -> Result<Result<TagSelection, Conflict>, InvalidLifecyclePolicy> {
     let status = one_of(selection.get("tagStatus"), &["any", "tagged", "untagged"])?;
     let texts = |name: &str| {
         let Some(value) = selection.get(name) else { return Ok(None) };
@@ -139,8 +139,8 @@ fn tags(selection: &Map<String, Value>) -> Result<Result<TagSelection, Conflict>
     Ok(match (status, prefixes, patterns) {
         ("tagged", Some(prefixes), None) => Ok(TagSelection::Prefixes(prefixes)),
         ("tagged", None, Some(patterns)) => {
-            let is_wild = |pattern: &String| pattern.matches('*').count() > WILDCARDS_MAX;
-            if patterns.iter().any(is_wild) {
+            let has_too_many_wildcards = |pattern: &String| pattern.matches('*').count() > MAX_WILDCARDS;
+            if patterns.iter().any(has_too_many_wildcards) {
                 Err(Conflict::Wildcards)
             } else {
                 Ok(TagSelection::Patterns(patterns.into_iter().map(Glob).collect()))
@@ -153,7 +153,10 @@ fn tags(selection: &Map<String, Value>) -> Result<Result<TagSelection, Conflict>
     })
 }
 
-fn excess(selection: &Map<String, Value>, action: LifecycleAction) -> Result<Result<Excess, Conflict>, InvalidPolicy> {
+fn threshold(
+    selection: &Map<String, Value>,
+    action: LifecycleAction,
+) -> Result<Result<Threshold, Conflict>, InvalidLifecyclePolicy> {
     let kinds = &["imageCountMoreThan", "sinceImagePulled", "sinceImagePushed", "sinceImageTransitioned"];
     let kind = one_of(selection.get("countType"), kinds)?;
     let unit = selection.get("countUnit").map(|unit| one_of(Some(unit), &["days"])).transpose()?;
@@ -162,31 +165,31 @@ fn excess(selection: &Map<String, Value>, action: LifecycleAction) -> Result<Res
     let (age, is_archive) = (DAY * count, class == Some("archive"));
     Ok(match (kind, unit) {
         ("imageCountMoreThan", Some(_)) => Err(Conflict::UnitForbidden),
-        ("imageCountMoreThan", None) if !is_archive => Ok(Excess::Beyond(count)),
+        ("imageCountMoreThan", None) if !is_archive => Ok(Threshold::CountMoreThan(count)),
         (kind, None) if kind != "imageCountMoreThan" => Err(Conflict::UnitNeeded),
         ("sinceImageTransitioned", _) if !is_archive || action != LifecycleAction::Expire => {
             Err(Conflict::ArchiveNeeded)
         }
-        ("sinceImageTransitioned", _) if count < ARCHIVED_DAYS_MIN => Err(Conflict::ArchivedTooShort),
-        ("sinceImageTransitioned", _) => Ok(Excess::SinceArchived(age)),
+        ("sinceImageTransitioned", _) if count < MIN_ARCHIVED_DAYS => Err(Conflict::ArchivedTooShort),
+        ("sinceImageTransitioned", _) => Ok(Threshold::SinceArchived(age)),
         _ if is_archive => Err(Conflict::ArchiveForbidden),
         ("sinceImagePulled", _) if action != LifecycleAction::Archive => Err(Conflict::PulledExpires),
-        ("sinceImagePulled", _) => Ok(Excess::SincePulled(age)),
-        _ => Ok(Excess::SincePushed(age)),
+        ("sinceImagePulled", _) => Ok(Threshold::SincePulled(age)),
+        _ => Ok(Threshold::SincePushed(age)),
     })
 }
 
 /// Checks that the rules do not conflict with each other. They must be sorted by ascending priority.
-fn check_together(rules: &[LifecycleRule]) -> Result<(), InvalidPolicy> {
+fn check_conflicts(rules: &[LifecycleRule]) -> Result<(), InvalidLifecyclePolicy> {
     let mut seen = BTreeSet::new();
     let mut any_of = BTreeSet::new();
     let mut last = None;
     for rule in rules {
-        let fail = |conflict| Err(InvalidPolicy::Conflict { priority: rule.priority, conflict });
+        let fail = |conflict| Err(InvalidLifecyclePolicy::Conflict { priority: rule.priority, conflict });
         if last.replace(rule.priority) == Some(rule.priority) {
             return fail(Conflict::SamePriority);
         }
-        let class = rule.excess.is_of_archive();
+        let class = rule.threshold.is_for_archived();
         if any_of.contains(&class) {
             return fail(Conflict::AfterAny);
         }
@@ -213,49 +216,49 @@ fn object<'a>(
     value: &'a Value,
     allowed: &[&str],
     required: &[&'static str],
-) -> Result<&'a Map<String, Value>, InvalidPolicy> {
+) -> Result<&'a Map<String, Value>, InvalidLifecyclePolicy> {
     let Value::Object(members) = value else { return Err(wrong_type(value, "object")) };
     let missing: Vec<&'static str> = required.iter().copied().filter(|name| !members.contains_key(*name)).collect();
     if !missing.is_empty() {
-        return Err(InvalidPolicy::Missing(missing));
+        return Err(InvalidLifecyclePolicy::Missing(missing));
     }
     // The names come from the client, so limit their number and length in the error.
     let unknown = members.keys().filter(|name| !allowed.contains(&name.as_str()));
     let unknown: Vec<String> = unknown.take(5).map(|name| name.chars().take(40).collect()).collect();
-    if unknown.is_empty() { Ok(members) } else { Err(InvalidPolicy::Unknown(unknown)) }
+    if unknown.is_empty() { Ok(members) } else { Err(InvalidLifecyclePolicy::Unknown(unknown)) }
 }
 
-fn list(value: Option<&Value>) -> Result<&[Value], InvalidPolicy> {
+fn list(value: Option<&Value>) -> Result<&[Value], InvalidLifecyclePolicy> {
     match value {
-        Some(Value::Array(items)) if items.is_empty() => Err(InvalidPolicy::Empty),
+        Some(Value::Array(items)) if items.is_empty() => Err(InvalidLifecyclePolicy::Empty),
         Some(Value::Array(items)) => Ok(items),
         other => Err(wrong_type(other.unwrap_or(&Value::Null), "array")),
     }
 }
 
-fn text(value: &Value) -> Result<&str, InvalidPolicy> {
+fn text(value: &Value) -> Result<&str, InvalidLifecyclePolicy> {
     value.as_str().ok_or_else(|| wrong_type(value, "string"))
 }
 
-fn one_of<'a>(value: Option<&'a Value>, allowed: &'static [&'static str]) -> Result<&'a str, InvalidPolicy> {
+fn one_of<'a>(value: Option<&'a Value>, allowed: &'static [&'static str]) -> Result<&'a str, InvalidLifecyclePolicy> {
     let found = text(value.unwrap_or(&Value::Null))?;
     if allowed.contains(&found) {
         return Ok(found);
     }
-    Err(InvalidPolicy::Value { found: found.chars().take(40).collect(), allowed })
+    Err(InvalidLifecyclePolicy::Value { found: found.chars().take(40).collect(), allowed })
 }
 
-fn number(value: Option<&Value>) -> Result<u32, InvalidPolicy> {
+fn number(value: Option<&Value>) -> Result<u32, InvalidLifecyclePolicy> {
     let value = value.unwrap_or(&Value::Null);
     match value.as_i64() {
-        Some(found) if found < 1 => Err(InvalidPolicy::TooSmall(found)),
-        Some(found) => u32::try_from(found).map_err(|_| InvalidPolicy::TooLarge { found: found.to_string() }),
-        None if value.is_u64() => Err(InvalidPolicy::TooLarge { found: value.to_string() }),
+        Some(found) if found < 1 => Err(InvalidLifecyclePolicy::TooSmall(found)),
+        Some(found) => u32::try_from(found).map_err(|_| InvalidLifecyclePolicy::TooLarge { found: found.to_string() }),
+        None if value.is_u64() => Err(InvalidLifecyclePolicy::TooLarge { found: value.to_string() }),
         None => Err(wrong_type(value, "integer")),
     }
 }
 
-fn wrong_type(value: &Value, allowed: &'static str) -> InvalidPolicy {
+fn wrong_type(value: &Value, allowed: &'static str) -> InvalidLifecyclePolicy {
     let found = match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -265,5 +268,5 @@ fn wrong_type(value: &Value, allowed: &'static str) -> InvalidPolicy {
         Value::Array(_) => "array",
         Value::Object(_) => "object",
     };
-    InvalidPolicy::Type { found, allowed }
+    InvalidLifecyclePolicy::Type { found, allowed }
 }

@@ -1,4 +1,4 @@
-//! AWS's worked cases, its schema, and a slow oracle.
+//! Tests lifecycle policies against AWS's documented examples, AWS's schema, and a slow reference implementation.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Algorithm, Digest};
 use proptest::{collection::vec, option, prelude::*};
 
-use super::{Excess, LifecycleAction, LifecycleImage, LifecyclePolicy, Verdict};
+use super::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy, Threshold};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const NOW: Timestamp = Timestamp(1_800_000_000_000);
@@ -55,14 +55,14 @@ fn policy(rules: &[String]) -> LifecyclePolicy {
     LifecyclePolicy::parse(&format!(r#"{{"rules":[{}]}}"#, rules.join(",")), 50).unwrap()
 }
 
-/// The places of the images that something is done to, and by which rule.
+/// Returns the index of each image that the policy acts on, with the priority of the deciding rule.
 fn acted(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<(usize, u32)> {
-    let verdicts = policy.judge(images, NOW);
-    verdicts.iter().enumerate().filter_map(|(at, verdict)| Some((at, (*verdict)?.priority))).collect()
+    let decisions = policy.evaluate(images, NOW);
+    decisions.iter().enumerate().filter_map(|(at, decision)| Some((at, (*decision)?.priority))).collect()
 }
 
 #[test]
-fn the_worked_cases_of_aws() {
+fn the_examples_from_the_aws_documentation_hold() {
     let images = [image(0, 10, &["beta-1", "prod-1"]), image(1, 9, &["beta-2", "prod-2"]), image(2, 8, &["beta-3"])];
     let (prod, beta) = (keep(&prefixes(r#""prod""#), 1), keep(&prefixes(r#""beta""#), 1));
     assert_eq!(acted(&policy(&[rule(1, &prod, EXPIRE), rule(2, &beta, EXPIRE)]), &images), [(0, 1)]);
@@ -77,7 +77,7 @@ fn the_worked_cases_of_aws() {
 }
 
 #[test]
-fn ages_are_strict_and_begin_anew_with_each_use() {
+fn age_limits_are_exclusive_and_restart_on_a_pull_or_restore() {
     let any = r#""tagStatus":"any""#;
     let pushed = policy(&[rule(1, &older(any, "sinceImagePushed", 5), EXPIRE)]);
     let restored = LifecycleImage { activated_at: Some(days_ago(2)), ..image(3, 30, &[]) };
@@ -95,7 +95,7 @@ fn ages_are_strict_and_begin_anew_with_each_use() {
 }
 
 #[test]
-fn what_a_list_names_stays_with_it_and_signatures_go_with_their_image() {
+fn children_stay_with_their_index_and_signatures_expire_with_their_image() {
     let untagged = older(r#""tagStatus":"untagged""#, "sinceImagePushed", 1);
     let expire = policy(&[rule(1, &untagged, EXPIRE)]);
     let of_lists = |number, lists: &[usize]| LifecycleImage {
@@ -107,13 +107,14 @@ fn what_a_list_names_stays_with_it_and_signatures_go_with_their_image() {
         image(0, 10, &["latest"]),
         of_lists(1, &[0]),
         about(2, 0),
-        // A list that goes, with its child and the child's signature; one child is of the other list, too.
+        // An index that expires, together with its child and the child's signature. Child 6 stays, because index 0
+        // lists it too.
         image(3, 10, &[]),
         of_lists(4, &[3]),
         about(5, 4),
         of_lists(6, &[3, 0]),
         about(7, 6),
-        // Its subject is not here.
+        // A referrer whose subject is not in the repository.
         about(8, 99),
     ];
     assert_eq!(acted(&expire, &images), [(3, 1), (4, 1), (5, 1), (8, 1)]);
@@ -133,11 +134,11 @@ const ANY: &str = r#""tagStatus":"any""#;
 fn children_have_the_rank_and_the_age_of_their_index() {
     let images = [
         image(0, 20, &["v1"]),
-        // A platform that was first pulled long after its index.
+        // A platform image that was first pulled long after its index.
         child(1, 1, &[], &[0]),
         child(2, 19, &[], &[0, 3]),
         image(3, 10, &["v2"]),
-        // A nested index with its child, and a child with a tag of its own.
+        // A nested index with its child, and a child that has its own tag.
         child(4, 9, &[], &[3]),
         child(5, 8, &[], &[4]),
         child(6, 7, &["v2-arm64"], &[3]),
@@ -177,7 +178,7 @@ fn signatures_under_a_tag_are_ranked_with_their_image() {
 }
 
 #[test]
-fn texts_that_break_the_schema_are_refused_in_its_words() {
+fn invalid_policies_are_refused_with_the_messages_of_aws() {
     let one = |selection: &str, action: &str| format!(r#"{{"rules":[{}]}}"#, rule(1, selection, action));
     let any = r#""tagStatus":"any""#;
     let two =
@@ -238,8 +239,8 @@ fn texts_that_break_the_schema_are_refused_in_its_words() {
     assert_eq!(LifecyclePolicy::parse(&many, 51).unwrap().rule_count(), 51);
 }
 
-/// The definition, quadratic and without any order of work.
-fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Verdict>> {
+/// A reference implementation of the evaluation: slow, but a direct statement of the rules.
+fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<LifecycleDecision>> {
     let subject = |image: &LifecycleImage| images.iter().position(|other| Some(other.digest) == image.subject);
     let is_free = |image: &&LifecycleImage| subject(image).is_none();
     let newness = |image: &LifecycleImage| (image.pushed_at.max(image.activated_at.unwrap_or_default()), image.digest);
@@ -259,27 +260,27 @@ fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Ver
     };
     let is_untagged_child =
         |image: &LifecycleImage| image.tags.is_empty() && images.iter().any(|list| image.lists.contains(&list.digest));
-    let is_whole =
+    let is_top_level =
         |image: &&LifecycleImage| is_free(image) && (!is_untagged_child(image) || image.activated_at.is_some());
     let own = |image: &LifecycleImage| {
         let rule = policy.rules.iter().find(|rule| rule.selects(image))?;
         let is_selected = |image: &&LifecycleImage| is_free(image) && rule.selects(image);
         let is_part = |image: &LifecycleImage| is_untagged_child(image) || ancestors(image).iter().any(is_selected);
-        let wholes = ancestors(image).into_iter().chain([image]).filter(is_whole).map(newness);
-        let ranked_at = wholes.max().filter(|_| is_part(image)).unwrap_or(newness(image));
+        let top_level = ancestors(image).into_iter().chain([image]).filter(is_top_level).map(newness);
+        let ranked_at = top_level.max().filter(|_| is_part(image)).unwrap_or(newness(image));
         let newer = images.iter().filter(is_selected).filter(|other| !is_part(other) && newness(other) > ranked_at);
         let age = |at: Timestamp| Duration::from_millis(NOW.0 - at.0);
-        let exceeds = match rule.excess {
-            Excess::Beyond(count) => newer.count() >= count as usize,
-            Excess::SincePushed(limit) => age(ranked_at.0) > limit,
-            Excess::SincePulled(limit) => {
+        let exceeds = match rule.threshold {
+            Threshold::CountMoreThan(count) => newer.count() >= count as usize,
+            Threshold::SincePushed(limit) => age(ranked_at.0) > limit,
+            Threshold::SincePulled(limit) => {
                 age(image.pulled_at.max(image.activated_at).unwrap_or(image.pushed_at)) > limit
             }
-            Excess::SinceArchived(limit) => age(image.archived_at.unwrap()) > limit,
+            Threshold::SinceArchived(limit) => age(image.archived_at.unwrap()) > limit,
         };
-        exceeds.then_some(Verdict { priority: rule.priority, action: rule.action })
+        exceeds.then_some(LifecycleDecision { priority: rule.priority, action: rule.action })
     };
-    let mut verdicts: Vec<_> = images
+    let mut decisions: Vec<_> = images
         .iter()
         .map(|image| {
             let mut image = image;
@@ -289,23 +290,23 @@ fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Ver
             own(image)
         })
         .collect();
-    let fate = |at: usize, verdict: Option<Verdict>| {
+    let fate = |at: usize, decision: Option<LifecycleDecision>| {
         let archived = images[at].archived_at.map(|_| LifecycleAction::Archive);
-        archived.max(verdict.map(|verdict| verdict.action))
+        archived.max(decision.map(|decision| decision.action))
     };
     loop {
-        let before = verdicts.clone();
+        let before = decisions.clone();
         for (at, image) in images.iter().enumerate() {
             let lists = images.iter().enumerate().filter(|(_, other)| image.lists.contains(&other.digest));
             let mut needs = lists.map(|(list, _)| list).chain(subject(image));
-            let stays = needs.any(|other| fate(other, before[other]) < before[at].map(|verdict| verdict.action));
-            let is_done = fate(at, None) >= before[at].map(|verdict| verdict.action);
+            let stays = needs.any(|other| fate(other, before[other]) < before[at].map(|decision| decision.action));
+            let is_done = fate(at, None) >= before[at].map(|decision| decision.action);
             if stays || is_done {
-                verdicts[at] = None;
+                decisions[at] = None;
             }
         }
-        if verdicts == before {
-            return verdicts;
+        if decisions == before {
+            return decisions;
         }
     }
 }
@@ -319,7 +320,7 @@ fn some_images() -> impl Strategy<Value = Vec<LifecycleImage>> {
             pulled_at: pulled.map(days_ago),
             archived_at: archived.map(days_ago),
             activated_at: activated.map(days_ago),
-            // As digests have it: what is referred to was there before, a list came after what it names.
+            // Digests cannot form cycles: a subject precedes its referrers, and an index follows its children.
             subject: subject.filter(|subject| *subject < at).map(digest),
             lists: lists.into_iter().filter(|list| *list > at).map(digest).collect(),
             ..image(at, age, &tags)
@@ -354,12 +355,12 @@ fn some_policy() -> impl Strategy<Value = LifecyclePolicy> {
 
 proptest! {
     #[test]
-    fn verdicts_are_those_of_the_definition(policy in some_policy(), images in some_images()) {
-        prop_assert_eq!(policy.judge(&images, NOW), oracle(&policy, &images));
+    fn decisions_match_the_reference_implementation(policy in some_policy(), images in some_images()) {
+        prop_assert_eq!(policy.evaluate(&images, NOW), oracle(&policy, &images));
     }
 
     #[test]
-    fn no_text_is_too_much(text in ".{0,60}") {
+    fn parsing_arbitrary_text_never_panics(text in ".{0,60}") {
         let _ = LifecyclePolicy::parse(&text, 50);
     }
 }

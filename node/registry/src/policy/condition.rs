@@ -7,8 +7,8 @@ use ipnet::IpNet;
 
 use super::{
     Truth, instant,
-    keys::{Found, Key, Value},
-    pattern::{Pattern, Reading, matches, matches_arn},
+    keys::{Key, Lookup, Value},
+    pattern::{Pattern, PatternSyntax, matches, matches_arn},
     request::Request,
 };
 
@@ -17,12 +17,12 @@ pub(super) struct Condition {
     key: Key,
     test: Test,
     /// The operator's `ForAnyValue:` or `ForAllValues:` prefix, if any.
-    each: Each,
+    quantifier: Quantifier,
     if_exists: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Each {
+enum Quantifier {
     One,
     Any,
     All,
@@ -66,39 +66,39 @@ impl Condition {
     /// Parses a condition. An unknown operator is accepted. Returns `None` if a value has the wrong type for its
     /// operator.
     pub(super) fn parse(operator: &str, key: &str, values: &[String], variables: bool) -> Option<Self> {
-        let (each, rest) = match operator.split_once(':') {
-            Some(("ForAnyValue", rest)) => (Each::Any, rest),
-            Some(("ForAllValues", rest)) => (Each::All, rest),
-            _ => (Each::One, operator),
+        let (quantifier, rest) = match operator.split_once(':') {
+            Some(("ForAnyValue", rest)) => (Quantifier::Any, rest),
+            Some(("ForAllValues", rest)) => (Quantifier::All, rest),
+            _ => (Quantifier::One, operator),
         };
         let (rest, if_exists) = rest.strip_suffix("IfExists").map_or((rest, false), |rest| (rest, true));
-        Some(Self { key: Key::parse(key), test: Test::parse(rest, values, variables)?, each, if_exists })
+        Some(Self { key: Key::parse(key), test: Test::parse(rest, values, variables)?, quantifier, if_exists })
     }
 
-    pub(super) fn is_steady(&self) -> bool {
+    pub(super) fn is_cacheable(&self) -> bool {
         let patterns = match &self.test {
             Test::Text { patterns, .. } | Test::Arn { patterns, .. } => patterns.as_slice(),
             _ => &[],
         };
-        self.key.is_steady() && patterns.iter().all(Pattern::is_steady)
+        self.key.is_cacheable() && patterns.iter().all(Pattern::is_cacheable)
     }
 
     pub(super) fn holds(&self, request: &Request<'_>) -> Truth {
         let test = |value| self.test.holds(value, request);
         match (self.key.find(request), &self.test) {
-            (Found::Unknown, _) | (_, Test::Unknown) => Truth::Unknown,
-            (found, Test::Null(wanted)) => wanted.contains(&matches!(found, Found::Absent)).into(),
-            (Found::Absent, _) => match self.each {
+            (Lookup::Unknown, _) | (_, Test::Unknown) => Truth::Unknown,
+            (found, Test::Null(wanted)) => wanted.contains(&matches!(found, Lookup::Absent)).into(),
+            (Lookup::Absent, _) => match self.quantifier {
                 _ if self.if_exists => Truth::Yes,
-                Each::All => Truth::Yes,
-                Each::Any => Truth::No,
+                Quantifier::All => Truth::Yes,
+                Quantifier::Any => Truth::No,
                 // An absent key equals nothing, so only negated operators hold.
-                Each::One => self.test.is_negated().into(),
+                Quantifier::One => self.test.is_negated().into(),
             },
-            (Found::One(value), _) => test(value),
-            (Found::Names(tags), _) => {
+            (Lookup::One(value), _) => test(value),
+            (Lookup::Names(tags), _) => {
                 let each = tags.keys().map(|name| test(Value::Text(name)));
-                let all = self.each == Each::All;
+                let all = self.quantifier == Quantifier::All;
                 if all { each.min().unwrap_or(Truth::Yes) } else { each.max().unwrap_or(Truth::No) }
             }
         }
@@ -108,12 +108,12 @@ impl Condition {
 impl Test {
     fn parse(operator: &str, values: &[String], variables: bool) -> Option<Self> {
         let text = |wildcards, ignore_case, negated| {
-            let reading = Reading { wildcards, variables };
+            let reading = PatternSyntax { wildcards, variables };
             let patterns = values.iter().map(|value| Pattern::parse(value, reading)).collect::<Option<_>>()?;
             Some(Self::Text { patterns, ignore_case, negated })
         };
         let arn = |negated| {
-            let reading = Reading { wildcards: true, variables };
+            let reading = PatternSyntax { wildcards: true, variables };
             let patterns = values.iter().map(|value| Pattern::parse(value, reading)).collect::<Option<_>>()?;
             Some(Self::Arn { patterns, negated })
         };

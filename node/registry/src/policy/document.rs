@@ -2,7 +2,7 @@
 
 use super::{
     condition::Condition,
-    element::{Actions, Named, Principals, Resources},
+    element::{Actions, NamedPrincipal, Principals, Resources},
     json::Json,
     pattern::Pattern,
     statement::{Effect, Statement},
@@ -41,7 +41,7 @@ pub struct Policy {
     pub(super) statements: Vec<Statement>,
 }
 
-fn wrong(member: &'static str, why: &'static str) -> InvalidPolicy {
+fn invalid_member(member: &'static str, why: &'static str) -> InvalidPolicy {
     InvalidPolicy::Member { member, why }
 }
 
@@ -55,31 +55,31 @@ impl Policy {
             return Err(InvalidPolicy::TooLong);
         }
         let Json::Members(members) = Json::parse(text).map_err(InvalidPolicy::Json)? else {
-            return Err(wrong("policy", "must be an object"));
+            return Err(invalid_member("policy", "must be an object"));
         };
         let (mut variables, mut found) = (false, None);
         for (name, value) in members {
             match (name.as_str(), value) {
                 ("Version", Json::Text(version)) if version == "2012-10-17" => variables = true,
                 ("Version", Json::Text(version)) if version == "2008-10-17" => {}
-                ("Version", _) => return Err(wrong("Version", "must be 2012-10-17 or 2008-10-17")),
+                ("Version", _) => return Err(invalid_member("Version", "must be 2012-10-17 or 2008-10-17")),
                 ("Id", Json::Text(_)) => {}
-                ("Id", _) => return Err(wrong("Id", "must be a string")),
+                ("Id", _) => return Err(invalid_member("Id", "must be a string")),
                 ("Statement", Json::List(statements)) => found = Some(statements),
                 ("Statement", statement) => found = Some(vec![statement]),
-                _ => return Err(wrong("policy", "has an unknown member")),
+                _ => return Err(invalid_member("policy", "has an unknown member")),
             }
         }
         let found = found.filter(|statements| !statements.is_empty());
-        let found = found.ok_or_else(|| wrong("Statement", "is required and must not be empty"))?;
+        let found = found.ok_or_else(|| invalid_member("Statement", "is required and must not be empty"))?;
         let numbered = found.into_iter().enumerate();
-        let statements = numbered.map(|(at, statement)| read(at, statement, kind, variables));
+        let statements = numbered.map(|(at, statement)| parse_statement(at, statement, kind, variables));
         Ok(Self { statements: statements.collect::<Result<_, _>>()? })
     }
 
     /// Returns a policy that denies everything. It replaces a stored text that cannot be parsed, because that text
     /// might have denied anything.
-    pub fn closed() -> Self {
+    pub fn deny_all() -> Self {
         let actions = Actions { negated: true, patterns: Vec::new() };
         let (name, effect) = ("unreadable".into(), Effect::Deny);
         Self {
@@ -95,7 +95,7 @@ impl Policy {
     }
 
     /// Returns whether every action in the policy is literally one of `names`, and no statement uses `NotAction`.
-    pub fn names_only(&self, names: &[&str]) -> bool {
+    pub fn uses_only_actions(&self, names: &[&str]) -> bool {
         let known: Vec<_> = names.iter().filter_map(|name| Actions::pattern(name)).collect();
         let is_known = |statement: &Statement| {
             !statement.actions.negated && statement.actions.patterns.iter().all(|pattern| known.contains(pattern))
@@ -104,8 +104,8 @@ impl Policy {
     }
 }
 
-fn read(at: usize, statement: Json, kind: Kind, variables: bool) -> Result<Statement, InvalidPolicy> {
-    let Json::Members(members) = statement else { return Err(wrong("Statement", "must be an object")) };
+fn parse_statement(at: usize, statement: Json, kind: Kind, variables: bool) -> Result<Statement, InvalidPolicy> {
+    let Json::Members(members) = statement else { return Err(invalid_member("Statement", "must be an object")) };
     let mut name = format!("#{}", at + 1);
     let (mut effect, mut principals, mut actions, mut resources) = (None, None, None, None);
     let mut conditions = Vec::new();
@@ -115,12 +115,12 @@ fn read(at: usize, statement: Json, kind: Kind, variables: bool) -> Result<State
             "Sid" => match value {
                 Json::Text(sid) if sid.is_empty() => {}
                 Json::Text(sid) => name = sid,
-                _ => return Err(wrong("Sid", "must be a string")),
+                _ => return Err(invalid_member("Sid", "must be a string")),
             },
             "Effect" => match value {
                 Json::Text(text) if text == "Allow" => effect = Some(Effect::Allow),
                 Json::Text(text) if text == "Deny" => effect = Some(Effect::Deny),
-                _ => return Err(wrong("Effect", "must be Allow or Deny")),
+                _ => return Err(invalid_member("Effect", "must be Allow or Deny")),
             },
             "Principal" | "NotPrincipal" if principals.is_none() => {
                 principals = Some(Principals { negated, named: named(value)? });
@@ -132,68 +132,73 @@ fn read(at: usize, statement: Json, kind: Kind, variables: bool) -> Result<State
                 resources = Some(Resources { negated, patterns: resource_patterns(value, variables)? });
             }
             "Principal" | "NotPrincipal" | "Action" | "NotAction" | "Resource" | "NotResource" => {
-                return Err(wrong("Statement", "has both an element and its negation, such as Action and NotAction"));
+                return Err(invalid_member(
+                    "Statement",
+                    "has both an element and its negation, such as Action and NotAction",
+                ));
             }
             "Condition" => conditions = read_conditions(value, variables)?,
-            _ => return Err(wrong("Statement", "has an unknown member")),
+            _ => return Err(invalid_member("Statement", "has an unknown member")),
         }
     }
     match (kind, &principals) {
-        (Kind::Identity, Some(_)) => return Err(wrong("Principal", "is not allowed in an identity policy")),
-        (Kind::Trust | Kind::Repository | Kind::Registry, None) => return Err(wrong("Principal", "is required")),
+        (Kind::Identity, Some(_)) => return Err(invalid_member("Principal", "is not allowed in an identity policy")),
+        (Kind::Trust | Kind::Repository | Kind::Registry, None) => {
+            return Err(invalid_member("Principal", "is required"));
+        }
         _ => {}
     }
     match (kind, &resources) {
-        (Kind::Trust, Some(_)) => return Err(wrong("Resource", "is not allowed in a trust policy")),
-        (Kind::Identity | Kind::Registry, None) => return Err(wrong("Resource", "is required")),
+        (Kind::Trust, Some(_)) => return Err(invalid_member("Resource", "is not allowed in a trust policy")),
+        (Kind::Identity | Kind::Registry, None) => return Err(invalid_member("Resource", "is required")),
         _ => {}
     }
     Ok(Statement {
         name: name.into(),
-        effect: effect.ok_or_else(|| wrong("Effect", "is required"))?,
+        effect: effect.ok_or_else(|| invalid_member("Effect", "is required"))?,
         principals,
-        actions: actions.ok_or_else(|| wrong("Action", "is required"))?,
+        actions: actions.ok_or_else(|| invalid_member("Action", "is required"))?,
         resources,
         conditions,
     })
 }
 
-fn named(value: Json) -> Result<Vec<Named>, InvalidPolicy> {
-    let nobody = || wrong("Principal", "is not a valid principal");
+fn named(value: Json) -> Result<Vec<NamedPrincipal>, InvalidPolicy> {
+    let invalid_principal = || invalid_member("Principal", "is not a valid principal");
     match value {
-        Json::Text(text) if text == "*" => Ok(vec![Named::Everybody]),
+        Json::Text(text) if text == "*" => Ok(vec![NamedPrincipal::Everybody]),
         Json::Members(kinds) if !kinds.is_empty() => {
             let mut all = Vec::new();
             for (kind, names) in kinds {
-                let names = texts(names).ok_or_else(nobody)?;
-                let known = names.iter().map(|name| Named::parse(&kind, name)).collect::<Option<Vec<_>>>();
-                all.append(&mut known.ok_or_else(nobody)?);
+                let names = texts(names).ok_or_else(invalid_principal)?;
+                let known = names.iter().map(|name| NamedPrincipal::parse(&kind, name)).collect::<Option<Vec<_>>>();
+                all.append(&mut known.ok_or_else(invalid_principal)?);
             }
             Ok(all)
         }
-        _ => Err(nobody()),
+        _ => Err(invalid_principal()),
     }
 }
 
 fn action_patterns(value: Json, kind: Kind) -> Result<Vec<Box<[u8]>>, InvalidPolicy> {
-    let names = texts(value).ok_or_else(|| wrong("Action", "must be a string or a list of strings"))?;
+    let names = texts(value).ok_or_else(|| invalid_member("Action", "must be a string or a list of strings"))?;
     let foreign =
         |name: &String| *name != "*" && !name.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("ecr:"));
     if matches!(kind, Kind::Repository | Kind::Registry) && names.iter().any(foreign) {
-        return Err(wrong("Action", "must be an ecr action"));
+        return Err(invalid_member("Action", "must be an ecr action"));
     }
     let patterns = names.iter().map(|name| Actions::pattern(name)).collect::<Option<_>>();
-    patterns.ok_or_else(|| wrong("Action", "must be * or service:Name"))
+    patterns.ok_or_else(|| invalid_member("Action", "must be * or service:Name"))
 }
 
 fn resource_patterns(value: Json, variables: bool) -> Result<Vec<Pattern>, InvalidPolicy> {
-    let arns = texts(value).ok_or_else(|| wrong("Resource", "must be a string or a list of strings"))?;
+    let arns = texts(value).ok_or_else(|| invalid_member("Resource", "must be a string or a list of strings"))?;
     let patterns = arns.iter().map(|arn| Resources::pattern(arn, variables)).collect::<Option<_>>();
-    patterns.ok_or_else(|| wrong("Resource", "must be * or an ARN"))
+    patterns.ok_or_else(|| invalid_member("Resource", "must be * or an ARN"))
 }
 
 fn read_conditions(value: Json, variables: bool) -> Result<Vec<Condition>, InvalidPolicy> {
-    let malformed = || wrong("Condition", "must map operators to keys and values");
+    let malformed = || invalid_member("Condition", "must map operators to keys and values");
     let Json::Members(operators) = value else { return Err(malformed()) };
     let mut conditions = Vec::new();
     for (operator, keys) in operators {
@@ -201,7 +206,10 @@ fn read_conditions(value: Json, variables: bool) -> Result<Vec<Condition>, Inval
         for (key, values) in keys {
             let values = scalars(values).ok_or_else(malformed)?;
             let condition = Condition::parse(&operator, &key, &values, variables);
-            conditions.push(condition.ok_or_else(|| wrong("Condition", "has a value of the wrong type for its operator"))?);
+            conditions.push(
+                condition
+                    .ok_or_else(|| invalid_member("Condition", "has a value of the wrong type for its operator"))?,
+            );
         }
     }
     Ok(conditions)

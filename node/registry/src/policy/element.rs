@@ -2,18 +2,18 @@
 
 use super::{
     Truth,
-    pattern::{Pattern, Reading, matches},
+    pattern::{Pattern, PatternSyntax, matches},
     request::{Request, Subject, SubjectKind},
 };
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Principals {
     pub(super) negated: bool,
-    pub(super) named: Vec<Named>,
+    pub(super) named: Vec<NamedPrincipal>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Named {
+pub(super) enum NamedPrincipal {
     Everybody,
     /// All principals of an account, named by its id or its root ARN.
     Account(Box<str>),
@@ -38,7 +38,7 @@ pub(super) struct Resources {
     pub(super) patterns: Vec<Pattern>,
 }
 
-impl Named {
+impl NamedPrincipal {
     /// Parses a principal, or returns `None` if it is invalid. Wildcards are not allowed within a principal's ARN.
     pub(super) fn parse(kind: &str, text: &str) -> Option<Self> {
         match kind {
@@ -47,10 +47,10 @@ impl Named {
             "AWS" => {
                 let parts: Vec<&str> = text.splitn(6, ':').collect();
                 let ["arn", partition, service, "", account, resource] = parts[..] else { return None };
-                let is_whole = partition.starts_with("aws") && is_account(account) && !text.contains(['*', '?']);
+                let is_valid = partition.starts_with("aws") && is_account(account) && !text.contains(['*', '?']);
                 match (service, resource) {
-                    ("iam", "root") if is_whole => Some(Self::Account(account.into())),
-                    ("iam" | "sts", resource) if is_whole && resource.contains('/') => Some(Self::Arn(text.into())),
+                    ("iam", "root") if is_valid => Some(Self::Account(account.into())),
+                    ("iam" | "sts", resource) if is_valid && resource.contains('/') => Some(Self::Arn(text.into())),
                     _ => None,
                 }
             }
@@ -61,7 +61,7 @@ impl Named {
         }
     }
 
-    fn is(&self, subject: &Subject<'_>, denies: bool, negated: bool) -> bool {
+    fn matches(&self, subject: &Subject<'_>, denies: bool, negated: bool) -> bool {
         let is = |text: &str| text == subject.arn || subject.role_arn == Some(text);
         match self {
             // In an Allow, `*` covers only signed-in callers. In a Deny, it covers anonymous callers too.
@@ -80,7 +80,7 @@ impl Named {
 
 impl Principals {
     pub(super) fn cover(&self, subject: &Subject<'_>, denies: bool) -> bool {
-        let named = self.named.iter().any(|named| named.is(subject, denies || self.negated, self.negated));
+        let named = self.named.iter().any(|named| named.matches(subject, denies || self.negated, self.negated));
         match self.negated {
             false => named,
             true => !named && (denies || subject.kind.is_member()),
@@ -99,7 +99,7 @@ impl Actions {
                     && !name.is_empty()
                     && is_name(name)
             });
-        let reading = Reading { wildcards: true, variables: false };
+        let reading = PatternSyntax { wildcards: true, variables: false };
         match Pattern::parse(&text.to_ascii_lowercase(), reading) {
             Some(Pattern::Fixed(bytes)) if known => Some(bytes),
             _ => None,
@@ -122,18 +122,18 @@ impl Resources {
     /// Parses a resource pattern. Regions are ignored here, so the region is removed from the ARN, unless it contains a
     /// `*`, which may match beyond it.
     pub(super) fn pattern(text: &str, variables: bool) -> Option<Pattern> {
-        let reading = Reading { wildcards: true, variables };
+        let reading = PatternSyntax { wildcards: true, variables };
         if text == "*" {
             return Pattern::parse(text, reading);
         }
         if !text.starts_with("arn:") && !text.starts_with('*') {
             return None;
         }
-        let whole = || Pattern::parse(text, reading);
-        let Some((arn, rest)) = cut(text) else { return whole() };
-        let Some((partition, rest)) = cut(rest) else { return whole() };
-        let Some((service, rest)) = cut(rest) else { return whole() };
-        let (region, rest) = cut(rest).map_or((rest, None), |(region, rest)| (region, Some(rest)));
+        let parse_unchanged = || Pattern::parse(text, reading);
+        let Some((arn, rest)) = split_at_colon(text) else { return parse_unchanged() };
+        let Some((partition, rest)) = split_at_colon(rest) else { return parse_unchanged() };
+        let Some((service, rest)) = split_at_colon(rest) else { return parse_unchanged() };
+        let (region, rest) = split_at_colon(rest).map_or((rest, None), |(region, rest)| (region, Some(rest)));
         let partition = if partition.starts_with("aws-") { "aws" } else { partition };
         let region = match (region.find('*'), rest) {
             (None, _) => "",
@@ -144,8 +144,8 @@ impl Resources {
         Pattern::parse(&format!("{arn}:{partition}:{service}:{region}{rest}"), reading)
     }
 
-    pub(super) fn is_steady(&self) -> bool {
-        self.patterns.iter().all(Pattern::is_steady)
+    pub(super) fn is_cacheable(&self) -> bool {
+        self.patterns.iter().all(Pattern::is_cacheable)
     }
 
     pub(super) fn cover(&self, request: &Request<'_>) -> Truth {
@@ -157,7 +157,7 @@ impl Resources {
 }
 
 /// Splits at the first colon that is not inside a `${…}` variable.
-fn cut(text: &str) -> Option<(&str, &str)> {
+fn split_at_colon(text: &str) -> Option<(&str, &str)> {
     let mut from = 0;
     loop {
         let colon = from + text[from..].find(':')?;

@@ -6,7 +6,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 use serde_json::Number;
 
 /// Maximum nesting depth of lists and objects. A real policy has six levels.
-const DEPTH: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Json {
@@ -25,7 +25,7 @@ impl Json {
     /// Fails if it is not JSON, has a duplicate member, or is nested too deeply.
     pub(super) fn parse(text: &str) -> Result<Self, serde_json::Error> {
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let value = Levels(DEPTH).deserialize(&mut deserializer)?;
+        let value = DepthLimit(MAX_DEPTH).deserialize(&mut deserializer)?;
         deserializer.end()?;
         Ok(value)
     }
@@ -33,15 +33,15 @@ impl Json {
 
 /// A deserializer that tracks the remaining nesting depth.
 #[derive(Clone, Copy)]
-struct Levels(usize);
+struct DepthLimit(usize);
 
-impl Levels {
+impl DepthLimit {
     fn below<E: Error>(self) -> Result<Self, E> {
-        self.0.checked_sub(1).map(Self).ok_or_else(|| E::custom(format!("deeper than {DEPTH} levels")))
+        self.0.checked_sub(1).map(Self).ok_or_else(|| E::custom(format!("deeper than {MAX_DEPTH} levels")))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Levels {
+impl<'de> DeserializeSeed<'de> for DepthLimit {
     type Value = Json;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
@@ -49,7 +49,7 @@ impl<'de> DeserializeSeed<'de> for Levels {
     }
 }
 
-impl<'de> Visitor<'de> for Levels {
+impl<'de> Visitor<'de> for DepthLimit {
     type Value = Json;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -117,8 +117,8 @@ mod tests {
             assert!(Json::parse(bad).is_err(), "{bad}");
         }
         let deep = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
-        assert!(Json::parse(&deep(DEPTH)).is_ok());
-        for levels in [DEPTH + 1, 5_000] {
+        assert!(Json::parse(&deep(MAX_DEPTH)).is_ok());
+        for levels in [MAX_DEPTH + 1, 5_000] {
             assert!(Json::parse(&deep(levels)).is_err(), "{levels}");
         }
     }

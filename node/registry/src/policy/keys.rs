@@ -32,7 +32,7 @@ pub(super) enum Key {
 }
 
 /// The result of looking up a key in a request.
-pub(super) enum Found<'r> {
+pub(super) enum Lookup<'r> {
     /// The key is not supported, or its value cannot be determined.
     Unknown,
     Absent,
@@ -84,7 +84,7 @@ impl Key {
 
     /// Returns whether the key has the same value for every request of one principal on one resource, until one of
     /// their records changes.
-    pub(super) fn is_steady(&self) -> bool {
+    pub(super) fn is_cacheable(&self) -> bool {
         match self {
             Self::PrincipalArn
             | Self::PrincipalType
@@ -105,33 +105,35 @@ impl Key {
         }
     }
 
-    pub(super) fn find<'r>(&self, request: &Request<'r>) -> Found<'r> {
-        let Request { subject, facts, .. } = request;
-        let text = |text: Option<&'r str>| text.map_or(Found::Absent, |text| Found::One(Value::Text(text)));
+    pub(super) fn find<'r>(&self, request: &Request<'r>) -> Lookup<'r> {
+        let Request { subject, context, .. } = request;
+        let text = |text: Option<&'r str>| text.map_or(Lookup::Absent, |text| Lookup::One(Value::Text(text)));
         let tag = |tags: &'r Tags, name: &str| text(tag(tags, name));
         match self {
-            Self::SourceIp => facts.source_ip.map_or(Found::Absent, |ip| Found::One(Value::Address(ip.to_canonical()))),
-            Self::SecureTransport => facts.secure.map_or(Found::Absent, |secure| Found::One(Value::Flag(secure))),
-            Self::CurrentTime => Found::One(Value::Time(facts.now)),
-            Self::EpochTime => Found::One(Value::Epoch(facts.now)),
-            Self::RequestedRegion => text(facts.region),
-            Self::PrincipalArn if !subject.kind.is_member() => Found::Absent,
+            Self::SourceIp => {
+                context.source_ip.map_or(Lookup::Absent, |ip| Lookup::One(Value::Address(ip.to_canonical())))
+            }
+            Self::SecureTransport => context.secure.map_or(Lookup::Absent, |secure| Lookup::One(Value::Flag(secure))),
+            Self::CurrentTime => Lookup::One(Value::Time(context.now)),
+            Self::EpochTime => Lookup::One(Value::Epoch(context.now)),
+            Self::RequestedRegion => text(context.region),
+            Self::PrincipalArn if !subject.kind.is_member() => Lookup::Absent,
             // For a session, use the role's ARN, because a policy's author cannot know session names.
             Self::PrincipalArn => text(subject.role_arn.or(Some(subject.arn))),
-            Self::PrincipalType => text(Some(subject.kind.word())),
-            Self::PrincipalAccount if !subject.kind.is_member() => Found::Absent,
+            Self::PrincipalType => text(Some(subject.kind.principal_type())),
+            Self::PrincipalAccount if !subject.kind.is_member() => Lookup::Absent,
             Self::PrincipalAccount => text(Some(subject.account)),
             Self::UserId => text(subject.id),
             Self::UserName => text(subject.name),
             Self::PrincipalTag(name) => tag(subject.tags, name),
             Self::ResourceAccount => text(request.resource.split(':').nth(4)),
-            Self::ResourceTag(name) => facts.resource_tags.map_or(Found::Unknown, |tags| tag(tags, name)),
-            Self::RequestTag(name) => tag(facts.request_tags, name),
-            Self::TagKeys if facts.request_tags.is_empty() => Found::Absent,
-            Self::TagKeys => Found::Names(facts.request_tags),
+            Self::ResourceTag(name) => context.resource_tags.map_or(Lookup::Unknown, |tags| tag(tags, name)),
+            Self::RequestTag(name) => tag(context.request_tags, name),
+            Self::TagKeys if context.request_tags.is_empty() => Lookup::Absent,
+            Self::TagKeys => Lookup::Names(context.request_tags),
             Self::Other(name) => {
-                let other = facts.others.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-                other.map_or(Found::Unknown, |(_, value)| Found::One(Value::Text(value)))
+                let other = context.others.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+                other.map_or(Lookup::Unknown, |(_, value)| Lookup::One(Value::Text(value)))
             }
         }
     }

@@ -4,7 +4,7 @@
 
 use super::{
     Truth,
-    keys::{Found, Key},
+    keys::{Key, Lookup},
     request::Request,
 };
 
@@ -16,7 +16,7 @@ const ONE: u8 = 0xfe;
 pub(super) enum Pattern {
     Fixed(Box<[u8]>),
     /// A pattern with variables, which is assembled for each request.
-    Filled(Box<[Part]>),
+    WithVariables(Box<[Part]>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +27,7 @@ pub(super) enum Part {
 
 /// The syntax that is recognised in a pattern.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct PatternSyntax {
     /// Whether `*` and `?` are wildcards.
     pub(super) wildcards: bool,
     /// Whether `${…}` is a variable, which is so only in policies of version 2012-10-17.
@@ -36,10 +36,10 @@ pub(super) struct Reading {
 
 impl Pattern {
     /// Parses a pattern. Returns `None` if a variable is unterminated or has no name.
-    pub(super) fn parse(text: &str, reading: Reading) -> Option<Self> {
+    pub(super) fn parse(text: &str, syntax: PatternSyntax) -> Option<Self> {
         let (mut parts, mut bytes, mut rest) = (Vec::new(), Vec::new(), text);
         while let Some(c) = rest.chars().next() {
-            if reading.variables && rest.starts_with("${") {
+            if syntax.variables && rest.starts_with("${") {
                 let end = rest.find('}')?;
                 match &rest[2..end] {
                     // `${*}`, `${?}` and `${$}` are escapes for the literal characters.
@@ -63,8 +63,8 @@ impl Pattern {
                 continue;
             }
             match c {
-                '*' if reading.wildcards => bytes.push(ANY),
-                '?' if reading.wildcards => bytes.push(ONE),
+                '*' if syntax.wildcards => bytes.push(ANY),
+                '?' if syntax.wildcards => bytes.push(ONE),
                 _ => bytes.extend(rest[..c.len_utf8()].bytes()),
             }
             rest = &rest[c.len_utf8()..];
@@ -73,14 +73,14 @@ impl Pattern {
             return Some(Self::Fixed(bytes.into()));
         }
         parts.push(Part::Bytes(bytes.into()));
-        Some(Self::Filled(parts.into()))
+        Some(Self::WithVariables(parts.into()))
     }
 
-    pub(super) fn is_steady(&self) -> bool {
+    pub(super) fn is_cacheable(&self) -> bool {
         match self {
             Self::Fixed(_) => true,
-            Self::Filled(parts) => {
-                parts.iter().all(|part| !matches!(part, Part::Variable { key, .. } if !key.is_steady()))
+            Self::WithVariables(parts) => {
+                parts.iter().all(|part| !matches!(part, Part::Variable { key, .. } if !key.is_cacheable()))
             }
         }
     }
@@ -91,17 +91,17 @@ impl Pattern {
     pub(super) fn test(&self, request: &Request<'_>, negated: bool, test: impl Fn(&[u8]) -> bool) -> Truth {
         let parts = match self {
             Self::Fixed(bytes) => return test(bytes).into(),
-            Self::Filled(parts) => parts,
+            Self::WithVariables(parts) => parts,
         };
         let mut bytes = Vec::new();
         for part in parts {
             match part {
                 Part::Bytes(fixed) => bytes.extend_from_slice(fixed),
                 Part::Variable { key, otherwise } => match (key.find(request), otherwise) {
-                    (Found::One(value), _) => bytes.extend_from_slice(value.text().as_bytes()),
-                    (Found::Absent, Some(otherwise)) => bytes.extend_from_slice(otherwise.as_bytes()),
-                    (Found::Absent, None) if !negated => return Truth::No,
-                    (Found::Absent | Found::Unknown | Found::Names(_), _) => return Truth::Unknown,
+                    (Lookup::One(value), _) => bytes.extend_from_slice(value.text().as_bytes()),
+                    (Lookup::Absent, Some(otherwise)) => bytes.extend_from_slice(otherwise.as_bytes()),
+                    (Lookup::Absent, None) if !negated => return Truth::No,
+                    (Lookup::Absent | Lookup::Unknown | Lookup::Names(_), _) => return Truth::Unknown,
                 },
             }
         }
@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: Reading = Reading { wildcards: true, variables: false };
+    const PLAIN: PatternSyntax = PatternSyntax { wildcards: true, variables: false };
 
     fn fixed(text: &str) -> Box<[u8]> {
         match Pattern::parse(text, PLAIN) {
@@ -175,7 +175,7 @@ mod tests {
         }
     }
 
-    /// The definition, exponential and obvious.
+    /// A reference implementation: obviously correct, but exponential in time.
     fn oracle(pattern: &[char], text: &[char]) -> bool {
         match pattern.split_first() {
             None => text.is_empty(),
@@ -187,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn wildcards_match_as_their_definition_says(pattern in "[ab€*?]{0,8}", text in "[ab€]{0,8}") {
+        fn wildcards_match_like_the_reference_implementation(pattern in "[ab€*?]{0,8}", text in "[ab€]{0,8}") {
             let chars = |text: &str| text.chars().collect::<Vec<_>>();
             let expected = oracle(&chars(&pattern), &chars(&text));
             prop_assert_eq!(matches(&fixed(&pattern), text.as_bytes(), false), expected);
@@ -195,12 +195,12 @@ mod tests {
 
         #[test]
         fn no_pattern_panics(text in "[$*?{}',a é:]{0,20}", variables in any::<bool>()) {
-            let _ = Pattern::parse(&text, Reading { wildcards: true, variables });
+            let _ = Pattern::parse(&text, PatternSyntax { wildcards: true, variables });
         }
     }
 
     #[test]
-    fn a_pattern_full_of_wildcards_ends() {
+    fn matching_thousands_of_wildcards_terminates() {
         let bomb = format!("{}b", "*a".repeat(5_000));
         assert!(!matches(&fixed(&bomb), "a".repeat(2_000).as_bytes(), false));
     }

@@ -2,7 +2,7 @@ use std::{cmp::Ordering, sync::Arc};
 
 use super::{
     Policy,
-    request::{Reach, Request},
+    request::{Request, ResourceScope},
     statement::{Effect, Statement},
 };
 
@@ -10,14 +10,14 @@ use super::{
 #[derive(Clone, Debug, Default)]
 pub struct Policies {
     /// The policies, each with the name under which decisions report it.
-    held: Vec<(Arc<str>, Arc<Policy>)>,
+    policies: Vec<(Arc<str>, Arc<Policy>)>,
     denies: Index,
     allows: Index,
 }
 
 /// The policy and statement that decided a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ruling {
+pub struct DecidingStatement {
     pub policy: Arc<str>,
     /// The statement's Sid, or its position, such as `#1`.
     pub statement: Arc<str>,
@@ -26,14 +26,14 @@ pub struct Ruling {
 #[derive(Clone, Debug, Default)]
 struct Index {
     /// The statements with exact action names, sorted by lowercase action.
-    by_action: Vec<(Box<str>, Vec<At>)>,
+    by_action: Vec<(Box<str>, Vec<StatementRef>)>,
     /// The statements with wildcards or `NotAction`.
-    rest: Vec<At>,
+    rest: Vec<StatementRef>,
 }
 
 /// The index of a policy, and of a statement within it.
 #[derive(Clone, Copy, Debug)]
-struct At(usize, usize);
+struct StatementRef(usize, usize);
 
 impl FromIterator<(Arc<str>, Arc<Policy>)> for Policies {
     fn from_iter<I: IntoIterator<Item = (Arc<str>, Arc<Policy>)>>(policies: I) -> Self {
@@ -42,10 +42,10 @@ impl FromIterator<(Arc<str>, Arc<Policy>)> for Policies {
         for (p, (_, policy)) in held.iter().enumerate() {
             for (s, statement) in policy.statements.iter().enumerate() {
                 let index = if statement.effect == Effect::Deny { &mut denies } else { &mut allows };
-                index.add(statement, At(p, s));
+                index.add(statement, StatementRef(p, s));
             }
         }
-        Self { held, denies, allows }
+        Self { policies: held, denies, allows }
     }
 }
 
@@ -55,29 +55,45 @@ impl Policies {
     }
 
     /// Returns the first statement that denies the request, if any.
-    pub(super) fn denial(&self, request: &Request<'_>, reach: Reach, steady: &mut bool) -> Option<Ruling> {
-        self.first(&self.denies, request, reach, steady)
+    pub(super) fn find_deny(
+        &self,
+        request: &Request<'_>,
+        scope: ResourceScope,
+        cacheable: &mut bool,
+    ) -> Option<DecidingStatement> {
+        self.first(&self.denies, request, scope, cacheable)
     }
 
-    pub(super) fn allowance(&self, request: &Request<'_>, reach: Reach, steady: &mut bool) -> Option<Ruling> {
-        self.first(&self.allows, request, reach, steady)
+    pub(super) fn find_allow(
+        &self,
+        request: &Request<'_>,
+        scope: ResourceScope,
+        cacheable: &mut bool,
+    ) -> Option<DecidingStatement> {
+        self.first(&self.allows, request, scope, cacheable)
     }
 
-    fn first(&self, index: &Index, request: &Request<'_>, reach: Reach, steady: &mut bool) -> Option<Ruling> {
+    fn first(
+        &self,
+        index: &Index,
+        request: &Request<'_>,
+        scope: ResourceScope,
+        cacheable: &mut bool,
+    ) -> Option<DecidingStatement> {
         let exact = index.of(request.action).iter().map(|at| (at, true));
         let mut all = exact.chain(index.rest.iter().map(|at| (at, false)));
-        all.find_map(|(At(p, s), known)| {
-            let (name, policy) = self.held.get(*p)?;
+        all.find_map(|(StatementRef(p, s), known)| {
+            let (name, policy) = self.policies.get(*p)?;
             let statement = policy.statements.get(*s)?;
             let decides =
-                (known || statement.actions.cover(request.action)) && statement.decides(request, reach, steady);
-            decides.then(|| Ruling { policy: name.clone(), statement: statement.name.clone() })
+                (known || statement.actions.cover(request.action)) && statement.decides(request, scope, cacheable);
+            decides.then(|| DecidingStatement { policy: name.clone(), statement: statement.name.clone() })
         })
     }
 }
 
 impl Index {
-    fn add(&mut self, statement: &Statement, at: At) {
+    fn add(&mut self, statement: &Statement, at: StatementRef) {
         let Some(names) = statement.actions.exact() else { return self.rest.push(at) };
         for name in names {
             match self.by_action.binary_search_by(|(known, _)| (**known).cmp(name)) {
@@ -87,13 +103,13 @@ impl Index {
         }
     }
 
-    fn of(&self, action: &str) -> &[At] {
-        let found = self.by_action.binary_search_by(|(known, _)| without_case(known, action));
+    fn of(&self, action: &str) -> &[StatementRef] {
+        let found = self.by_action.binary_search_by(|(known, _)| cmp_ignore_case(known, action));
         found.map_or(&[], |at| &self.by_action[at].1)
     }
 }
 
 /// Compares case-insensitively. `lower` must already be lowercase.
-fn without_case(lower: &str, other: &str) -> Ordering {
+fn cmp_ignore_case(lower: &str, other: &str) -> Ordering {
     lower.bytes().cmp(other.bytes().map(|c| c.to_ascii_lowercase()))
 }

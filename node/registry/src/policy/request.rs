@@ -17,12 +17,12 @@ pub struct Request<'a> {
     /// The resource's ARN without a region (`arn:aws:ecr::<account>:repository/<name>`), or `*` for actions that have
     /// no resource.
     pub resource: &'a str,
-    pub facts: Facts<'a>,
+    pub context: ConditionContext<'a>,
 }
 
 /// The resources that a decision covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum ResourceScope {
     /// Exactly the request's resource.
     One,
     /// Any resource: the request is allowed if it might be allowed for some resource. A caller who may see some
@@ -61,7 +61,7 @@ pub enum SubjectKind {
 
 /// The request's properties that conditions can test, apart from the principal. `None` means absent or unknown.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub struct ConditionContext<'a> {
     pub now: Timestamp,
     pub source_ip: Option<IpAddr>,
     /// Whether the request came over TLS.
@@ -76,7 +76,7 @@ pub struct Facts<'a> {
     pub others: &'a [(&'a str, &'a str)],
 }
 
-impl Facts<'_> {
+impl ConditionContext<'_> {
     /// Returns the context of a request about which only the time is known.
     pub fn at(now: Timestamp) -> Self {
         let (resource_tags, request_tags) = (Some(&NO_TAGS), &NO_TAGS);
@@ -86,7 +86,7 @@ impl Facts<'_> {
 
 impl SubjectKind {
     /// Returns the value of `aws:PrincipalType`.
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn principal_type(self) -> &'static str {
         match self {
             Self::Root => "Account",
             Self::User => "User",

@@ -4,7 +4,7 @@ use super::{
     Truth,
     condition::Condition,
     element::{Actions, Principals, Resources},
-    request::{Reach, Request},
+    request::{Request, ResourceScope},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +29,11 @@ pub(super) struct Statement {
 impl Statement {
     /// Returns whether the statement applies to `request`, whose action the caller has already matched. Clears
     /// `cacheable` if the result depends on something that can differ between requests.
-    pub(super) fn decides(&self, request: &Request<'_>, reach: Reach, steady: &mut bool) -> bool {
+    pub(super) fn decides(&self, request: &Request<'_>, scope: ResourceScope, cacheable: &mut bool) -> bool {
         let denies = self.effect == Effect::Deny;
-        let holds = self.holds(request, reach, denies, steady);
-        match reach {
-            Reach::One => {
+        let holds = self.holds(request, scope, denies, cacheable);
+        match scope {
+            ResourceScope::One => {
                 if denies {
                     holds != Truth::No
                 } else {
@@ -42,7 +42,7 @@ impl Statement {
             }
             // With several resources, an uncertain result counts in the caller's favour, because each resource is
             // checked individually later.
-            Reach::Some => {
+            ResourceScope::Some => {
                 if denies {
                     holds == Truth::Yes
                 } else {
@@ -52,13 +52,13 @@ impl Statement {
         }
     }
 
-    fn holds(&self, request: &Request<'_>, reach: Reach, denies: bool, steady: &mut bool) -> Truth {
+    fn holds(&self, request: &Request<'_>, scope: ResourceScope, denies: bool, cacheable: &mut bool) -> Truth {
         if self.principals.as_ref().is_some_and(|principals| !principals.cover(&request.subject, denies)) {
             return Truth::No;
         }
         let mut truth = match &self.resources {
-            Some(resources) if reach == Reach::One || denies => {
-                *steady &= resources.is_steady();
+            Some(resources) if scope == ResourceScope::One || denies => {
+                *cacheable &= resources.is_cacheable();
                 resources.cover(request)
             }
             _ => Truth::Yes,
@@ -67,7 +67,7 @@ impl Statement {
             if truth == Truth::No {
                 break;
             }
-            *steady &= condition.is_steady();
+            *cacheable &= condition.is_cacheable();
             truth = truth.min(condition.holds(request));
         }
         truth

@@ -1,5 +1,5 @@
 mod documents;
+mod fixtures;
 mod hostile;
 mod oracle;
 mod table;
-mod world;

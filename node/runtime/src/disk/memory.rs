@@ -12,7 +12,7 @@ use std::{
 
 use flotilla_base::Timestamp;
 
-use super::{Disk, File, Stat, Usage};
+use super::{Disk, DiskUsage, File, Stat};
 use crate::Entropy;
 
 /// The unit of a torn write: a sector is written either completely or not at all.
@@ -28,19 +28,19 @@ pub struct Fault {
     /// The number of the call that fails, starting at 1.
     pub step: u64,
     /// Whether all later calls fail too, as after a power loss.
-    pub lasting: bool,
+    pub is_permanent: bool,
     pub kind: io::ErrorKind,
 }
 
 impl Fault {
     /// Returns a fault that fails every mutating call from `step` onwards.
     pub fn cut(step: u64) -> Self {
-        Self { step, lasting: true, kind: io::ErrorKind::Other }
+        Self { step, is_permanent: true, kind: io::ErrorKind::Other }
     }
 
     /// Returns a fault that fails only the call number `step`.
     pub fn once(step: u64, kind: io::ErrorKind) -> Self {
-        Self { step, lasting: false, kind }
+        Self { step, is_permanent: false, kind }
     }
 }
 
@@ -50,7 +50,7 @@ struct State {
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
     /// The directory changes that have not been synced yet.
-    renames: Vec<Change>,
+    unsynced_changes: Vec<NameChange>,
     /// All files, indexed by inode number. Entries are never removed, because an unlinked file may still be open.
     files: Vec<Inode>,
     steps: u64,
@@ -59,7 +59,7 @@ struct State {
 }
 
 #[derive(Clone)]
-enum Change {
+enum NameChange {
     Link(PathBuf, usize),
     Unlink(PathBuf),
     Rename(PathBuf, PathBuf, usize),
@@ -123,11 +123,11 @@ impl MemoryDisk {
     #[must_use]
     pub fn crash(&self, seed: Option<u64>) -> Self {
         let state = self.lock();
-        let luck = seed.map(|seed| Entropy::Seeded(Arc::new(seed.into())));
-        let kept = || luck.as_ref().is_some_and(|luck| luck.u64() % 2 == 0);
+        let rng = seed.map(|seed| Entropy::Seeded(Arc::new(seed.into())));
+        let survives = || rng.as_ref().is_some_and(|rng| rng.u64() % 2 == 0);
         let mut names = state.durable_names.clone();
-        for change in &state.renames {
-            if kept() {
+        for change in &state.unsynced_changes {
+            if survives() {
                 apply(&mut names, change);
             }
         }
@@ -136,11 +136,11 @@ impl MemoryDisk {
             let mut data = file.durable.clone();
             for write in &file.pending {
                 match write {
-                    Write::Len(len) if kept() => data.resize(*len, 0),
+                    Write::Len(len) if survives() => data.resize(*len, 0),
                     Write::Len(_) => {}
                     Write::At(offset, bytes) => {
                         for (n, sector) in bytes.chunks(SECTOR_BYTES).enumerate() {
-                            if kept() {
+                            if survives() {
                                 put(&mut data, offset + n * SECTOR_BYTES, sector);
                             }
                         }
@@ -166,7 +166,7 @@ impl MemoryDisk {
     fn make(&self, path: &Path, mode: u32, exclusive: bool) -> io::Result<Arc<dyn File>> {
         let mut state = self.lock();
         state.step()?;
-        state.folder_of(path)?;
+        state.check_parent_exists(path)?;
         let inode = match state.names.get(path) {
             Some(_) if exclusive => return Err(io::ErrorKind::AlreadyExists.into()),
             Some(&inode) => {
@@ -176,7 +176,7 @@ impl MemoryDisk {
             None => {
                 let inode = state.files.len();
                 state.files.push(Inode { mode, ..Inode::default() });
-                state.rename(Change::Link(path.to_owned(), inode));
+                state.change_name(NameChange::Link(path.to_owned(), inode));
                 inode
             }
         };
@@ -184,15 +184,15 @@ impl MemoryDisk {
     }
 }
 
-fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &Change) {
+fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &NameChange) {
     match change {
-        Change::Link(path, inode) => {
+        NameChange::Link(path, inode) => {
             names.insert(path.clone(), *inode);
         }
-        Change::Unlink(path) => {
+        NameChange::Unlink(path) => {
             names.remove(path);
         }
-        Change::Rename(from, to, inode) => {
+        NameChange::Rename(from, to, inode) => {
             names.remove(from);
             names.insert(to.clone(), *inode);
         }
@@ -212,26 +212,26 @@ impl State {
     fn step(&mut self) -> io::Result<()> {
         self.steps += 1;
         match self.fault {
-            Some(fault) if self.steps == fault.step || (fault.lasting && self.steps > fault.step) => {
+            Some(fault) if self.steps == fault.step || (fault.is_permanent && self.steps > fault.step) => {
                 Err(io::Error::new(fault.kind, "injected fault"))
             }
             _ => Ok(()),
         }
     }
 
-    fn rename(&mut self, change: Change) {
+    fn change_name(&mut self, change: NameChange) {
         apply(&mut self.names, &change);
-        self.renames.push(change);
+        self.unsynced_changes.push(change);
     }
 
-    fn folder_of(&self, path: &Path) -> io::Result<()> {
+    fn check_parent_exists(&self, path: &Path) -> io::Result<()> {
         match path.parent() {
             Some(folder) if self.dirs.contains(folder) => Ok(()),
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    fn named(&self, path: &Path) -> io::Result<usize> {
+    fn inode_of(&self, path: &Path) -> io::Result<usize> {
         self.names.get(path).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
@@ -248,7 +248,7 @@ impl Inode {
 
 impl Disk for MemoryDisk {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let inode = self.lock().named(path)?;
+        let inode = self.lock().inode_of(path)?;
         Ok(Arc::new(Handle { disk: self.clone(), inode }))
     }
 
@@ -263,17 +263,17 @@ impl Disk for MemoryDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock();
         state.step()?;
-        state.folder_of(to)?;
-        let inode = state.named(from)?;
-        state.rename(Change::Rename(from.to_owned(), to.to_owned(), inode));
+        state.check_parent_exists(to)?;
+        let inode = state.inode_of(from)?;
+        state.change_name(NameChange::Rename(from.to_owned(), to.to_owned(), inode));
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.lock();
         state.step()?;
-        state.named(path)?;
-        state.rename(Change::Unlink(path.to_owned()));
+        state.inode_of(path)?;
+        state.change_name(NameChange::Unlink(path.to_owned()));
         Ok(())
     }
 
@@ -293,14 +293,14 @@ impl Disk for MemoryDisk {
         if state.dirs.contains(path) {
             return Ok(Stat { len_bytes: 0, mode: 0o700, modified: Timestamp::default() });
         }
-        let file = &state.files[state.named(path)?];
+        let file = &state.files[state.inode_of(path)?];
         Ok(Stat { len_bytes: file.data.len() as u64, mode: file.mode, modified: file.modified })
     }
 
     fn set_modified(&self, path: &Path, at: Timestamp) -> io::Result<()> {
         let mut state = self.lock();
         state.step()?;
-        let inode = state.named(path)?;
+        let inode = state.inode_of(path)?;
         state.files[inode].modified = at;
         Ok(())
     }
@@ -317,25 +317,25 @@ impl Disk for MemoryDisk {
         let mut state = self.lock();
         state.step()?;
         let within = |name: &Path| name.parent() == Some(path);
-        let changes = std::mem::take(&mut state.renames);
+        let changes = std::mem::take(&mut state.unsynced_changes);
         for change in changes {
             let synced = match &change {
-                Change::Link(name, _) | Change::Unlink(name) => within(name),
+                NameChange::Link(name, _) | NameChange::Unlink(name) => within(name),
                 // As on a journaling file system, syncing either folder makes both sides of a rename durable.
-                Change::Rename(from, to, _) => within(from) || within(to),
+                NameChange::Rename(from, to, _) => within(from) || within(to),
             };
             if synced {
                 apply(&mut state.durable_names, &change);
             } else {
-                state.renames.push(change);
+                state.unsynced_changes.push(change);
             }
         }
         Ok(())
     }
 
-    fn usage(&self, _: &Path) -> io::Result<Usage> {
+    fn usage(&self, _: &Path) -> io::Result<DiskUsage> {
         let free_bytes = self.lock().free_bytes.unwrap_or(1 << 40);
-        Ok(Usage { total_bytes: 1 << 41, free_bytes, free_inodes: 1 << 20 })
+        Ok(DiskUsage { total_bytes: 1 << 41, free_bytes, free_inodes: 1 << 20 })
     }
 }
 
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn power_loss_takes_unsynced_data_and_unsynced_names() {
+    fn a_crash_loses_unsynced_data_and_directory_changes() {
         let disk = disk_with_folder();
         let file = disk.create(Path::new("/d/x")).unwrap();
         file.write_at(0, b"synced").unwrap();
@@ -411,18 +411,18 @@ mod tests {
     }
 
     #[test]
-    fn with_luck_some_sectors_survive() {
+    fn a_seeded_crash_keeps_some_unsynced_sectors() {
         let disk = disk_with_folder();
         let file = disk.create(Path::new("/d/x")).unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
         file.write_at(0, &[1; 64 * SECTOR_BYTES]).unwrap();
         let after = disk.crash(Some(1));
-        let kept = after.lock().files[0].data.iter().filter(|byte| **byte == 1).count();
-        assert!(kept > 0 && kept < 64 * SECTOR_BYTES, "{kept}");
+        let survives = after.lock().files[0].data.iter().filter(|byte| **byte == 1).count();
+        assert!(survives > 0 && survives < 64 * SECTOR_BYTES, "{survives}");
     }
 
     #[test]
-    fn the_named_step_fails_and_a_cut_lasts() {
+    fn a_one_off_fault_fails_one_step_and_a_cut_fails_all_later_ones() {
         let disk = disk_with_folder();
         disk.fail(Some(Fault::once(2, io::ErrorKind::StorageFull)));
         let file = disk.create(Path::new("/d/x")).unwrap();

@@ -1,8 +1,8 @@
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use serde::{Deserialize, Deserializer, de};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use flotilla_registry::Prefix;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Deserializer, de};
 
 use crate::OidcIssuer;
 
@@ -44,7 +44,7 @@ impl Default for Anonymous {
 
 impl Anonymous {
     /// Returns whether a caller at this address may pull without credentials. An unknown address is never allowed.
-    pub(crate) fn serves(&self, source: Option<IpAddr>) -> bool {
+    pub(crate) fn allows_source(&self, source: Option<IpAddr>) -> bool {
         // A dual-stack socket reports IPv4 clients as mapped IPv6 addresses. Convert them so that they match IPv4
         // networks.
         let source = source.map(|address| address.to_canonical());
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_listed_networks_go_without_credentials() {
+    fn anonymous_pulls_are_allowed_only_from_listed_networks() {
         let on = Anonymous { pull: true, ..Anonymous::default() };
         let lan = Anonymous { networks: vec!["10.0.0.0/8".parse().unwrap()], ..on.clone() };
         for (config, source, served) in [
@@ -83,8 +83,8 @@ mod tests {
             (&lan, "127.0.0.1", false),
             (&Anonymous::default(), "127.0.0.1", false),
         ] {
-            assert_eq!(config.serves(Some(source.parse().unwrap())), served, "{source}");
+            assert_eq!(config.allows_source(Some(source.parse().unwrap())), served, "{source}");
         }
-        assert!(!on.serves(None));
+        assert!(!on.allows_source(None));
     }
 }

@@ -10,7 +10,7 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Glob, Prefix,
     access::Resource,
-    policy::{Ruling, Verdict},
+    policy::{DecidingStatement, PolicyDecision},
 };
 
 use super::Anonymous;
@@ -32,11 +32,11 @@ pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
 
 /// Actions that need no permission in AWS, and that no policy can deny.
-const FREE: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken"];
+const ALWAYS_ALLOWED: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken"];
 
 /// Actions open to robots that concern no single repository. The repository list is filtered to those the robot may
 /// see.
-const OF_REGISTRY: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
+const ROBOT_REGISTRY_ACTIONS: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
 /// Why an action happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub(super) enum Cause {
 
 /// The principal making the request, with the facts about it that the decision needs.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Who<'a> {
+pub(super) enum Requester<'a> {
     Root,
     /// An IAM user or a role session, whose permissions come from its policies.
-    Member,
+    Iam,
     Robot {
         repositories: &'a [Glob],
         expired: bool,
@@ -66,7 +66,7 @@ pub(super) enum Who<'a> {
 pub(super) struct AnonymousFacts<'a> {
     pub(super) config: &'a Anonymous,
     /// Whether the caller's address is one from which anonymous access is allowed.
-    pub(super) is_near: bool,
+    pub(super) is_source_allowed: bool,
     /// The cache rule that covers the requested repository.
     pub(super) rule: Option<RuleFacts<'a>>,
     /// Whether any content of the repository was fetched through a rule with a credential.
@@ -83,7 +83,7 @@ pub(super) struct RuleFacts<'a> {
 
 /// The action to authorize and its context.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked<'a> {
+pub(super) struct AccessRequest<'a> {
     pub(super) action: &'a str,
     pub(super) cause: Cause,
     pub(super) on: &'a Resource,
@@ -94,14 +94,14 @@ pub(super) struct Asked<'a> {
 
 /// The reason why an action is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ground<'a> {
+pub(super) enum AllowReason<'a> {
     Root,
-    Statement(&'a Ruling),
+    Statement(&'a DecidingStatement),
     /// The import is implied by the permission to read the repository that the cache rule covers.
     Rule,
     Robot,
-    Open,
-    Free,
+    OpenToAnonymous,
+    AlwaysAllowed,
 }
 
 /// The reason why an action is denied. It appears in the node's log and in simulations and explanations. A denied
@@ -111,11 +111,11 @@ pub(crate) enum Denial {
     #[error("no such principal")]
     Principal,
     #[error("statement '{}' of the {} denies it", .0.statement, .0.policy)]
-    Statement(Ruling),
+    Statement(DecidingStatement),
     #[error("the session policy does not allow it")]
     Session,
     #[error("no policy allows it")]
-    Silence,
+    NoPolicyAllows,
     #[error("the principal has expired")]
     Expired,
     #[error("the principal may only pull")]
@@ -123,7 +123,7 @@ pub(crate) enum Denial {
     #[error("the principal may not pull from this repository")]
     Repository,
     #[error("anonymous access is not allowed from this address")]
-    NotServed,
+    AnonymousDisabled,
     #[error("no rule in access.anonymous.rules covers the repository")]
     Rule,
     #[error("the repository's cache rule uses a credential")]
@@ -144,11 +144,13 @@ impl Denial {
             }
             Self::Statement(_) => "an explicit Deny wins over every Allow: change that statement",
             Self::Session => "allow it in the session policy passed when assuming the role, or pass none",
-            Self::Silence => "attach a policy to the principal, or allow it in the repository policy or the registry policy",
+            Self::NoPolicyAllows => {
+                "attach a policy to the principal, or allow it in the repository policy or the registry policy"
+            }
             Self::Expired => "create another robot: `flotilla key create --pull-only --name NAME --expires WHEN`",
             Self::Action => "robots can only pull; create a user and attach a policy",
             Self::Repository => "none of the robot's globs matches the name: `flotilla key create --repositories GLOB`",
-            Self::NotServed => {
+            Self::AnonymousDisabled => {
                 "set access.anonymous.pull and list the address in access.anonymous.networks, or sign in"
             }
             Self::Rule => "add the rule's prefix to access.anonymous.rules, or sign in",
@@ -160,50 +162,60 @@ impl Denial {
 }
 
 /// Decides whether a request is allowed. `policy_result` is the combined result of the identity and resource policies.
-pub(super) fn decide<'a>(who: &Who<'_>, said: &'a Verdict, asked: &Asked<'_>) -> Result<Ground<'a>, Denial> {
-    let is_import = asked.cause == Cause::Pull && IMPORTS.contains(&asked.action);
-    let comes_with_rule = is_import && asked.imports_by_rule;
-    match (who, said) {
-        (Who::Unknown, _) => return Err(Denial::Principal),
-        (Who::Root | Who::Member | Who::Robot { expired: false, .. }, _) if FREE.contains(&asked.action) => {
-            return Ok(Ground::Free);
+pub(super) fn decide<'a>(
+    requester: &Requester<'_>,
+    policy_result: &'a PolicyDecision,
+    request: &AccessRequest<'_>,
+) -> Result<AllowReason<'a>, Denial> {
+    let is_import = request.cause == Cause::Pull && IMPORTS.contains(&request.action);
+    let implied_by_rule = is_import && request.imports_by_rule;
+    match (requester, policy_result) {
+        (Requester::Unknown, _) => return Err(Denial::Principal),
+        (Requester::Root | Requester::Iam | Requester::Robot { expired: false, .. }, _)
+            if ALWAYS_ALLOWED.contains(&request.action) =>
+        {
+            return Ok(AllowReason::AlwaysAllowed);
         }
-        (_, Verdict::Denied(ruling)) => return Err(Denial::Statement(ruling.clone())),
-        (_, Verdict::OutsideSession) if !comes_with_rule => return Err(Denial::Session),
+        (_, PolicyDecision::Denied(ruling)) => return Err(Denial::Statement(ruling.clone())),
+        (_, PolicyDecision::OutsideSession) if !implied_by_rule => return Err(Denial::Session),
         _ => {}
     }
-    match (who, asked.on) {
-        (Who::Root, _) => Ok(Ground::Root),
-        (Who::Unknown, _) => Err(Denial::Principal),
-        (Who::Member, _) => match said {
-            Verdict::Allowed(ruling) => Ok(Ground::Statement(ruling)),
-            _ if comes_with_rule => Ok(Ground::Rule),
-            _ => Err(Denial::Silence),
+    match (requester, request.on) {
+        (Requester::Root, _) => Ok(AllowReason::Root),
+        (Requester::Unknown, _) => Err(Denial::Principal),
+        (Requester::Iam, _) => match policy_result {
+            PolicyDecision::Allowed(ruling) => Ok(AllowReason::Statement(ruling)),
+            _ if implied_by_rule => Ok(AllowReason::Rule),
+            _ => Err(Denial::NoPolicyAllows),
         },
-        (Who::Robot { expired: true, .. }, _) => Err(Denial::Expired),
-        (Who::Robot { repositories, .. }, Resource::Repository(name)) => {
-            pulls(asked.action, is_import)?;
-            admits(repositories, name).map(|()| Ground::Robot)
+        (Requester::Robot { expired: true, .. }, _) => Err(Denial::Expired),
+        (Requester::Robot { repositories, .. }, Resource::Repository(name)) => {
+            check_pull_action(request.action, is_import)?;
+            check_robot_repository(repositories, name).map(|()| AllowReason::Robot)
         }
-        (Who::Robot { .. }, Resource::Registry | Resource::Cluster) if OF_REGISTRY.contains(&asked.action) => {
-            Ok(Ground::Robot)
+        (Requester::Robot { .. }, Resource::Registry | Resource::Cluster)
+            if ROBOT_REGISTRY_ACTIONS.contains(&request.action) =>
+        {
+            Ok(AllowReason::Robot)
         }
-        (Who::Anonymous(facts), _) if !facts.is_near => Err(Denial::NotServed),
-        (Who::Anonymous(facts), Resource::Repository(_)) => {
-            pulls(asked.action, is_import)?;
-            opens(facts)?;
+        (Requester::Anonymous(facts), _) if !facts.is_source_allowed => Err(Denial::AnonymousDisabled),
+        (Requester::Anonymous(facts), Resource::Repository(_)) => {
+            check_pull_action(request.action, is_import)?;
+            check_open_to_anonymous(facts)?;
             let may_create = facts.config.create_repositories || facts.exists;
-            if asked.action == CREATE && !may_create { Err(Denial::Create) } else { Ok(Ground::Open) }
+            if request.action == CREATE && !may_create { Err(Denial::Create) } else { Ok(AllowReason::OpenToAnonymous) }
         }
-        (Who::Anonymous(_), Resource::Registry) if asked.action == "ecr:DescribeRepositories" => Ok(Ground::Open),
-        (Who::Robot { .. } | Who::Anonymous(_), _) => Err(Denial::Action),
+        (Requester::Anonymous(_), Resource::Registry) if request.action == "ecr:DescribeRepositories" => {
+            Ok(AllowReason::OpenToAnonymous)
+        }
+        (Requester::Robot { .. } | Requester::Anonymous(_), _) => Err(Denial::Action),
     }
 }
 
-fn pulls(action: &str, is_import: bool) -> Result<(), Denial> {
+fn check_pull_action(action: &str, is_import: bool) -> Result<(), Denial> {
     if READS.contains(&action) || is_import { Ok(()) } else { Err(Denial::Action) }
 }
-fn admits(repositories: &[Glob], name: &Name) -> Result<(), Denial> {
+fn check_robot_repository(repositories: &[Glob], name: &Name) -> Result<(), Denial> {
     let is_listed = repositories.is_empty() || repositories.iter().any(|glob| glob.matches(name.as_str()));
     if is_listed { Ok(()) } else { Err(Denial::Repository) }
 }
@@ -211,7 +223,7 @@ fn admits(repositories: &[Glob], name: &Name) -> Result<(), Denial> {
 /// Checks that the repository is open to anonymous callers. Content fetched with a credential is open only if the
 /// covering rule has a credential and explicitly allows anonymous access. This also applies if the rule that fetched
 /// the content was deleted or no longer covers the repository.
-fn opens(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
+fn check_open_to_anonymous(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
     if let Some(prefixes) = &facts.config.rules
         && !facts.rule.is_some_and(|rule| prefixes.contains(rule.prefix))
     {

@@ -22,7 +22,7 @@ pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT
 
 /// The content that a pull requests.
 #[derive(Clone, Copy, Debug)]
-pub enum Sought<'a> {
+pub enum RequestedContent<'a> {
     Manifest(&'a Reference),
     Blob(&'a Digest),
     /// A list of tags or referrers. A caller who may not import gets the stored entries, even if the caller is
@@ -33,7 +33,7 @@ pub enum Sought<'a> {
 }
 
 /// A permission that a caller lacks for a pull.
-pub(crate) enum Lack {
+pub(crate) enum MissingPermission {
     /// The caller may not read the repository.
     Read(Action, Denial),
     /// The caller may read stored content, but may not fetch from the upstream.
@@ -52,19 +52,19 @@ impl Access {
         caller: &'a Caller,
         actions: &[Action],
         target: Target,
-        sought: Sought<'_>,
+        requested: RequestedContent<'_>,
     ) -> Result<(Permit<'a>, Target), ServiceError> {
         let action = *actions.first().ok_or(ServiceError::Unexpected("a request without actions"))?;
         let permit = Permit { caller, action };
-        let target = match self.lack(caller, actions, &target, sought)? {
+        let target = match self.missing_permission(caller, actions, &target, requested)? {
             None => target,
-            Some(Lack::Import(action, denial))
-                if !caller.principal.is_anonymous() || matches!(sought, Sought::List) =>
+            Some(MissingPermission::Import(action, denial))
+                if !caller.principal.is_anonymous() || matches!(requested, RequestedContent::List) =>
             {
                 tracing::debug!(principal = %caller.principal, action = action.0, %denial, "import denied; serving only stored content");
                 target.without_import(action)
             }
-            Some(Lack::Read(action, denial) | Lack::Import(action, denial)) => {
+            Some(MissingPermission::Read(action, denial) | MissingPermission::Import(action, denial)) => {
                 return Err(self.denied(caller, action, &denial, &Resource::Repository(target.repository)));
             }
         };
@@ -80,7 +80,7 @@ impl Access {
             return Ok(None);
         }
         let on = Resource::Repository(alias.clone());
-        Ok(self.policy.decide(caller, &[read], Cause::Pull, &on, &NO_TAGS)?.is_ok().then_some(alias))
+        Ok(self.policy_engine.decide(caller, &[read], Cause::Pull, &on, &NO_TAGS)?.is_ok().then_some(alias))
     }
 
     /// Returns the permission that `puller` lacks for a pull, if any. `explain` uses this too, and shows the reason to
@@ -88,31 +88,32 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub(crate) fn lack(
+    pub(crate) fn missing_permission(
         &self,
         puller: &Caller,
         actions: &[Action],
         target: &Target,
-        sought: Sought<'_>,
-    ) -> Result<Option<Lack>, ServiceError> {
+        requested: RequestedContent<'_>,
+    ) -> Result<Option<MissingPermission>, ServiceError> {
         let on = Resource::Repository(target.repository.clone());
         let (mut import, mut create) = (None, None);
-        let read = self.policy.viewer(puller)?.decide(actions, Cause::Pull, &on, &NO_TAGS, |action, decided| {
-            let denial = decided.err()?;
-            match action.0 {
-                IMPORT => import = Some((action, denial)),
-                CREATE => create = Some((action, denial)),
-                _ => return Some((action, denial)),
-            }
-            None
-        })?;
+        let read =
+            self.policy_engine.authorizer(puller)?.decide(actions, Cause::Pull, &on, &NO_TAGS, |action, decided| {
+                let denial = decided.err()?;
+                match action.0 {
+                    IMPORT => import = Some((action, denial)),
+                    CREATE => create = Some((action, denial)),
+                    _ => return Some((action, denial)),
+                }
+                None
+            })?;
         if let Some((action, denial)) = read {
-            return Ok(Some(Lack::Read(action, denial)));
+            return Ok(Some(MissingPermission::Read(action, denial)));
         }
         if import.is_none() && create.is_none() {
             return Ok(None);
         }
-        let lack = |(action, denial)| Lack::Import(action, denial);
+        let lack = |(action, denial)| MissingPermission::Import(action, denial);
         if puller.principal.is_anonymous() {
             return Ok(import.or(create).map(lack));
         }
@@ -124,14 +125,14 @@ impl Access {
         }
         // Importing an index or image authorizes everything it references, so those parts can be fetched later without
         // the import permission.
-        let was_let_in = match sought {
-            Sought::Manifest(Reference::Digest(digest)) => tables.is_child(&target.repository, digest)?,
-            Sought::Blob(digest) => {
+        let is_referenced = match requested {
+            RequestedContent::Manifest(Reference::Digest(digest)) => tables.is_child(&target.repository, digest)?,
+            RequestedContent::Blob(digest) => {
                 let blob = tables.blob(digest)?;
                 blob.is_some_and(|blob| blob.cached_references > 0 || blob.pushed_references > 0)
             }
-            Sought::Manifest(Reference::Tag(_)) | Sought::List | Sought::Nothing => false,
+            RequestedContent::Manifest(Reference::Tag(_)) | RequestedContent::List | RequestedContent::Nothing => false,
         };
-        Ok(import.filter(|_| !was_let_in).map(lack))
+        Ok(import.filter(|_| !is_referenced).map(lack))
     }
 }

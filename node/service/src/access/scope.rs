@@ -24,7 +24,7 @@ pub enum Grant {
 
 /// The scope that a request needs from its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted<'a> {
+pub enum RequiredScope<'a> {
     /// Any valid credential is enough.
     SignIn,
     Catalog,
@@ -45,14 +45,14 @@ pub enum Scope {
 pub struct TooManyScopes;
 
 impl Scope {
-    pub fn covers(&self, wanted: Wanted<'_>) -> bool {
+    pub fn covers(&self, wanted: RequiredScope<'_>) -> bool {
         let Self::Only(grants) = self else { return true };
         grants.iter().any(|grant| match (grant, wanted) {
-            (Grant::Repository { name, pull: true, .. }, Wanted::Pull(asked))
-            | (Grant::Repository { name, push: true, .. }, Wanted::Push(asked)) => name == asked,
-            (Grant::Catalog, Wanted::Catalog) => true,
+            (Grant::Repository { name, pull: true, .. }, RequiredScope::Pull(requested))
+            | (Grant::Repository { name, push: true, .. }, RequiredScope::Push(requested)) => name == requested,
+            (Grant::Catalog, RequiredScope::Catalog) => true,
             _ => false,
-        }) || wanted == Wanted::SignIn
+        }) || wanted == RequiredScope::SignIn
     }
 }
 
@@ -71,13 +71,13 @@ impl Grant {
                 if bytes > TEXT_LIMIT_BYTES || count > GRANTS_MAX {
                     return Err(TooManyScopes);
                 }
-                grants.extend(Self::read(text));
+                grants.extend(Self::parse_one(text));
             }
         }
         Ok(grants)
     }
 
-    fn read(text: &str) -> Option<Self> {
+    fn parse_one(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(':')?;
         let (name, actions) = rest.rsplit_once(':')?;
         let has = |wanted| actions.split(',').any(|action| action == wanted || action == "*");
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn scopes_are_read_as_clients_write_them() {
+    fn scopes_are_parsed() {
         for (text, grants) in [
             ("repository:a/b:pull", vec![grant("a/b", true, false)]),
             ("repository:a/b:pull,push", vec![grant("a/b", true, true)]),
@@ -130,21 +130,25 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_for_what_it_was_asked_for() {
+    fn a_scope_covers_only_its_grants() {
         let (a, b): (Name, Name) = ("a".parse().unwrap(), "b".parse().unwrap());
         let pull = Scope::Only(vec![grant("a", true, false)]);
         for (wanted, covered) in [
-            (Wanted::SignIn, true),
-            (Wanted::Pull(&a), true),
-            (Wanted::Push(&a), false),
-            (Wanted::Pull(&b), false),
-            (Wanted::Catalog, false),
+            (RequiredScope::SignIn, true),
+            (RequiredScope::Pull(&a), true),
+            (RequiredScope::Push(&a), false),
+            (RequiredScope::Pull(&b), false),
+            (RequiredScope::Catalog, false),
         ] {
             assert_eq!(pull.covers(wanted), covered, "{wanted:?}");
             assert!(Scope::Everything.covers(wanted));
-            assert_eq!(Scope::Only(vec![]).covers(wanted), wanted == Wanted::SignIn, "{wanted:?}");
+            assert_eq!(Scope::Only(vec![]).covers(wanted), wanted == RequiredScope::SignIn, "{wanted:?}");
         }
         let rest = Scope::Only(vec![grant("a", false, true), Grant::Catalog]);
-        assert!(rest.covers(Wanted::Push(&a)) && rest.covers(Wanted::Catalog) && !rest.covers(Wanted::Pull(&a)));
+        assert!(
+            rest.covers(RequiredScope::Push(&a))
+                && rest.covers(RequiredScope::Catalog)
+                && !rest.covers(RequiredScope::Pull(&a))
+        );
     }
 }

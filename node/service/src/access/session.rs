@@ -8,10 +8,13 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_registry::{access::Action, document::Role};
 
-use super::{Access, Lookup, SignInError, SignInFailure, SignedIn};
+use super::{Access, KeyLookup, SignInError, SignInFailure, SignedIn};
 use crate::{
     Caller, Permit, ServiceError,
-    token::{self, Body, InvalidToken, Purpose, SessionKey},
+    iam::{
+        token,
+        token::{Body, InvalidToken, Purpose, SessionKey},
+    },
 };
 
 /// The temporary credentials of a session. They are returned once and not stored.
@@ -25,7 +28,7 @@ pub struct SessionKeys {
 
 impl Access {
     /// Returns a permit without any check, for operations that need no permission or do their own authorization.
-    pub fn admit<'a>(&self, caller: &'a Caller, action: Action) -> Permit<'a> {
+    pub fn allow_unchecked<'a>(&self, caller: &'a Caller, action: Action) -> Permit<'a> {
         Permit { caller, action }
     }
 
@@ -42,9 +45,9 @@ impl Access {
             InvalidToken::Foreign => SignInError::Wrong,
         })?;
         let Body::OfSession(session, body) = claims.body else { return Err(SignInError::Wrong.into()) };
-        let Body::Keys(SessionKey { id: own, secret }) = *body else { return Err(SignInError::Wrong.into()) };
+        let Body::Keys(SessionKey { id: token_key_id, secret }) = *body else { return Err(SignInError::Wrong.into()) };
         let secret = Secret::from(secret);
-        if own != id {
+        if token_key_id != id {
             return Err(SignInError::Wrong.into());
         }
         let signed_in = SignedIn {
@@ -54,7 +57,7 @@ impl Access {
             session: Some(Arc::new(*session)),
             ends_at: Some(claims.expires_at),
         };
-        let signed_in = self.still(signed_in).await?.ok_or(SignInError::Wrong)?;
+        let signed_in = self.revalidate(signed_in).await?.ok_or(SignInError::Wrong)?;
         Ok((Arc::new(signed_in), secret))
     }
 
@@ -64,10 +67,10 @@ impl Access {
         &self,
         key: SessionKey,
         session: SignedIn,
-        life: Duration,
+        ttl: Duration,
     ) -> Result<SessionKeys, ServiceError> {
         let (id, secret) = (key.id.clone(), Secret::from(key.secret.clone()));
-        let issued = self.issue(Purpose::Session, session, life, Body::Keys(key))?;
+        let issued = self.issue(Purpose::Session, session, ttl, Body::Keys(key))?;
         Ok(SessionKeys { id, secret, token: issued.token, expires_at: issued.expires_at })
     }
 
@@ -80,24 +83,24 @@ impl Access {
             return Ok(Some(SignedIn::clone(session)));
         }
         let Some(id) = &caller.access_key else { return Ok(None) };
-        Ok(match self.key(id).await? {
-            Lookup::Good(holder) => Some(SignedIn::with(holder, super::Scope::Everything)),
-            Lookup::Dead | Lookup::Absent => None,
+        Ok(match self.find_key(id).await? {
+            KeyLookup::Active(active_key) => Some(SignedIn::from_key(active_key, super::Scope::Everything)),
+            KeyLookup::Inactive | KeyLookup::Absent => None,
         })
     }
 
     /// Returns `signed_in` if its access key and role still exist and are unchanged.
-    pub(super) async fn still(&self, signed_in: SignedIn) -> Result<Option<SignedIn>, ServiceError> {
+    pub(super) async fn revalidate(&self, signed_in: SignedIn) -> Result<Option<SignedIn>, ServiceError> {
         let role = signed_in.session.as_ref().and_then(|session| session.role.as_ref());
         let mut ends_at = signed_in.ends_at;
         if let Some((id, generation)) = &signed_in.key {
-            let Lookup::Good(holder) = self.key(id).await? else { return Ok(None) };
+            let KeyLookup::Active(active_key) = self.find_key(id).await? else { return Ok(None) };
             // A role session has a different principal than the key that started it.
-            let is_his = role.is_some() || holder.key.principal == signed_in.principal;
-            if holder.key.generation != *generation || !is_his {
+            let principal_matches = role.is_some() || active_key.key.principal == signed_in.principal;
+            if active_key.key.generation != *generation || !principal_matches {
                 return Ok(None);
             }
-            ends_at = holder.ends_at.into_iter().chain(ends_at).min();
+            ends_at = active_key.ends_at.into_iter().chain(ends_at).min();
         }
         if let Some((name, id)) = role
             && !self.has_role(name, id).await?
@@ -108,10 +111,10 @@ impl Access {
     }
 
     async fn has_role(&self, name: &str, id: &str) -> Result<bool, ServiceError> {
-        let is_held = || self.view.load().documents.get::<Role>(name).is_some_and(|role| role.id == id);
-        if !is_held() {
+        let exists = || self.view.load().documents.get::<Role>(name).is_some_and(|role| role.id == id);
+        if !exists() {
             self.proposer.barrier().await?;
         }
-        Ok(is_held())
+        Ok(exists())
     }
 }

@@ -3,20 +3,20 @@
 use flotilla_registry::{
     Repository,
     access::{Action, Resource},
-    policy::{NO_TAGS, Ruling},
+    policy::{DecidingStatement, NO_TAGS},
 };
 
 use super::{
     Access,
-    decision::{Cause, Denial, Ground, IMPORT},
+    decision::{AllowReason, Cause, Denial, IMPORT},
 };
 use crate::{Caller, Permit, ServiceError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Simulated {
+pub struct Simulation {
     pub decision: SimulatedDecision,
     /// The policy statement that decided, if any.
-    pub ruling: Option<Ruling>,
+    pub ruling: Option<DecidingStatement>,
     pub text: String,
     pub hint: Option<&'static str>,
 }
@@ -33,8 +33,11 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub(crate) fn shuts_out(&self, permit: Permit<'_>, repository: &Repository) -> Result<bool, ServiceError> {
-        Ok(!self.policy.viewer(permit.caller())?.may(Action("ecr:SetRepositoryPolicy"), repository)?)
+    pub(crate) fn would_lock_out(&self, permit: Permit<'_>, repository: &Repository) -> Result<bool, ServiceError> {
+        Ok(!self
+            .policy_engine
+            .authorizer(permit.caller())?
+            .is_allowed(Action("ecr:SetRepositoryPolicy"), repository)?)
     }
 
     /// Returns the decision that `caller` would get for this action, without side effects.
@@ -44,41 +47,41 @@ impl Access {
     pub fn simulate(
         &self,
         _: Permit<'_>,
-        who: &Caller,
+        caller: &Caller,
         action: Action,
         on: &Resource,
-    ) -> Result<Simulated, ServiceError> {
+    ) -> Result<Simulation, ServiceError> {
         // An import is never requested directly, only as part of a pull.
         let cause = if action.0 == IMPORT { Cause::Pull } else { Cause::Call };
-        let viewer = self.policy.viewer(who)?;
-        let simulated = viewer.decide(&[action], cause, on, &NO_TAGS, |_, decided| Some(told(decided)))?;
+        let authorizer = self.policy_engine.authorizer(caller)?;
+        let simulated = authorizer.decide(&[action], cause, on, &NO_TAGS, |_, decided| Some(to_simulation(decided)))?;
         simulated.ok_or(ServiceError::Unexpected("a simulation"))
     }
 }
 
-fn told(decided: Result<Ground<'_>, Denial>) -> Simulated {
-    let allowed = |ruling, text: String| Simulated { decision: SimulatedDecision::Allowed, ruling, text, hint: None };
-    let ground = match decided {
-        Ok(Ground::Statement(ruling)) => {
+fn to_simulation(decided: Result<AllowReason<'_>, Denial>) -> Simulation {
+    let allowed = |ruling, text: String| Simulation { decision: SimulatedDecision::Allowed, ruling, text, hint: None };
+    let reason = match decided {
+        Ok(AllowReason::Statement(ruling)) => {
             let text = format!("statement '{}' of the {} allows it", ruling.statement, ruling.policy);
             return allowed(Some(ruling.clone()), text);
         }
-        Ok(Ground::Root) => "root may do anything that no policy denies",
-        Ok(Ground::Rule) => {
+        Ok(AllowReason::Root) => "root may do anything that no policy denies",
+        Ok(AllowReason::Rule) => {
             "everybody who may pull through the cache rule may import, too (PULL_THROUGH_IMPORT_PERMISSION)"
         }
-        Ok(Ground::Robot) => "robots may pull their repositories",
-        Ok(Ground::Open) => "it is open to anonymous callers",
-        Ok(Ground::Free) => "everybody who signs in may do it",
+        Ok(AllowReason::Robot) => "robots may pull their repositories",
+        Ok(AllowReason::OpenToAnonymous) => "it is open to anonymous callers",
+        Ok(AllowReason::AlwaysAllowed) => "everybody who signs in may do it",
         Err(denial) => {
             let (text, hint) = (denial.to_string(), Some(denial.hint()));
             return match denial {
                 Denial::Statement(ruling) => {
-                    Simulated { decision: SimulatedDecision::ExplicitDeny, ruling: Some(ruling), text, hint }
+                    Simulation { decision: SimulatedDecision::ExplicitDeny, ruling: Some(ruling), text, hint }
                 }
-                _ => Simulated { decision: SimulatedDecision::ImplicitDeny, ruling: None, text, hint },
+                _ => Simulation { decision: SimulatedDecision::ImplicitDeny, ruling: None, text, hint },
             };
         }
     };
-    allowed(None, ground.to_owned())
+    allowed(None, reason.to_owned())
 }

@@ -3,13 +3,13 @@
 use std::{io, path::PathBuf, sync::Arc};
 
 use flotilla_base::{ByteLen, Timestamp};
-use flotilla_runtime::{Disk, LineLimits, Lines, LinesRead};
+use flotilla_runtime::{Disk, RotatingLog, RotatingLogSnapshot, RotationLimits};
 
 use super::{AuditOutcome, AuditRecord};
 
 const DAY_MS: u64 = 86_400_000;
 /// Number of files that each log's size limit is divided into. Rotation deletes one whole file at a time.
-const FILES_EACH: u64 = 8;
+const FILES_PER_LOG: u64 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Log {
@@ -39,14 +39,14 @@ impl Log {
 pub(super) struct Unwritten {
     pub lines: u64,
     /// Records that were lost earlier, and whose `Lost` line could not be written either.
-    pub told: u64,
+    pub lost_earlier: u64,
 }
 
 impl Unwritten {
     fn add<'a>(&mut self, records: impl Iterator<Item = &'a AuditRecord>) {
         for record in records {
             match (record.outcome, record.count) {
-                (AuditOutcome::Lost, Some(count)) => self.told += count,
+                (AuditOutcome::Lost, Some(count)) => self.lost_earlier += count,
                 _ => self.lines += 1,
             }
         }
@@ -59,24 +59,24 @@ pub(super) struct Logs {
     dir: PathBuf,
     max: ByteLen,
     /// The files, opened on first use, in the order of [`Log::ALL`].
-    open: Option<Open>,
-    is_told: bool,
+    open: Option<OpenLogs>,
+    error_logged: bool,
 }
 
-struct Open {
-    files: [Day; 3],
+struct OpenLogs {
+    files: [DailyLog; 3],
     next_number: u64,
 }
 
 /// One log and the day of its last line. Each day starts a new file.
-struct Day {
-    lines: Lines,
+struct DailyLog {
+    lines: RotatingLog,
     day: Option<u64>,
 }
 
 impl Logs {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, max: ByteLen) -> Self {
-        Self { disk, dir, max, open: None, is_told: false }
+        Self { disk, dir, max, open: None, error_logged: false }
     }
 
     /// Numbers the records in order and writes them. Returns how many could not be written.
@@ -90,18 +90,18 @@ impl Logs {
         for (record, number) in records.iter_mut().zip(first.as_ref().copied().unwrap_or_default()..) {
             record.1.number = number;
         }
-        let (mut unwritten, mut trouble) = (Unwritten::default(), first.err());
+        let (mut unwritten, mut first_error) = (Unwritten::default(), first.err());
         for log in Log::ALL {
-            let own = || records.iter().filter(|(of, _)| *of == log).map(|(_, record)| record);
-            if let Err(error) = self.write_to(log, own()) {
-                unwritten.add(own());
-                trouble = trouble.or(Some(error));
+            let log_records = || records.iter().filter(|(of, _)| *of == log).map(|(_, record)| record);
+            if let Err(error) = self.write_to(log, log_records()) {
+                unwritten.add(log_records());
+                first_error = first_error.or(Some(error));
             }
         }
-        if let Some(error) = trouble.as_ref().filter(|_| !self.is_told) {
+        if let Some(error) = first_error.as_ref().filter(|_| !self.error_logged) {
             tracing::error!(dir = %self.dir.display(), %error, "failed to write the audit log");
         }
-        self.is_told = trouble.is_some();
+        self.error_logged = first_error.is_some();
         unwritten
     }
 
@@ -117,33 +117,33 @@ impl Logs {
         }
         let file = &mut self.open()?.files[log as usize];
         if file.day.is_some() && file.day != day {
-            file.lines.turn()?;
+            file.lines.rotate()?;
         }
         file.lines.append(&text)?;
         file.day = day;
         Ok(())
     }
 
-    pub(super) fn lines_to_read(&mut self) -> io::Result<Vec<LinesRead>> {
-        Ok(self.open()?.files.iter().map(|file| file.lines.to_read()).collect())
+    pub(super) fn lines_to_read(&mut self) -> io::Result<Vec<RotatingLogSnapshot>> {
+        Ok(self.open()?.files.iter().map(|file| file.lines.snapshot()).collect())
     }
 
-    fn open(&mut self) -> io::Result<&mut Open> {
+    fn open(&mut self) -> io::Result<&mut OpenLogs> {
         if self.open.is_none() {
             let mut next_number = 1;
             let mut open = |log: Log| {
                 let total = ByteLen(self.max.0 / 4 * log.share());
-                let limits = LineLimits { file: ByteLen(total.0 / FILES_EACH), total };
-                let lines = Lines::open(self.disk.clone(), &self.dir.join(log.file()), limits)?;
+                let limits = RotationLimits { file: ByteLen(total.0 / FILES_PER_LOG), total };
+                let lines = RotatingLog::open(self.disk.clone(), &self.dir.join(log.file()), limits)?;
                 let last = lines.last()?.and_then(|line| serde_json::from_slice::<AuditRecord>(&line).ok());
                 if let Some(last) = &last {
                     next_number = next_number.max(last.number.saturating_add(1));
                 }
                 let day_of = |at: Timestamp| at.0 / DAY_MS;
-                Ok::<_, io::Error>(Day { lines, day: last.map(|last| day_of(last.time)) })
+                Ok::<_, io::Error>(DailyLog { lines, day: last.map(|last| day_of(last.time)) })
             };
             let files = [open(Log::ALL[0])?, open(Log::ALL[1])?, open(Log::ALL[2])?];
-            self.open = Some(Open { files, next_number });
+            self.open = Some(OpenLogs { files, next_number });
         }
         self.open.as_mut().ok_or_else(|| io::Error::other("the audit log is not open"))
     }
@@ -169,7 +169,7 @@ mod tests {
     fn read(logs: &mut Logs) -> Vec<AuditRecord> {
         let mut records: Vec<AuditRecord> = Vec::new();
         for lines in logs.lines_to_read().unwrap() {
-            lines.each(|_| true, |line| records.push(serde_json::from_slice(line).unwrap())).unwrap();
+            lines.for_each_line(|_| true, |line| records.push(serde_json::from_slice(line).unwrap())).unwrap();
         }
         records.sort_by_key(|record| record.number);
         records
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_make_no_change_go_and_all_stay_within_their_bytes() {
+    fn refusals_never_displace_changes_and_logs_stay_within_the_size_limit() {
         let disk = MemoryDisk::default();
         let mut logs = logs(&disk);
         assert_eq!(logs.write((0..10).map(|at| record(Log::Changes, at)).collect()), Unwritten::default());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_go_on_after_a_restart_and_each_day_has_its_files() {
+    fn numbering_continues_after_a_restart_and_files_rotate_daily() {
         let disk = MemoryDisk::default();
         logs(&disk).write(vec![record(Log::Changes, 1), record(Log::Refusals, 2)]);
         let mut logs = logs(&disk);
@@ -207,15 +207,15 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_did_not_take_is_counted_until_it_is_told() {
+    fn failed_writes_are_counted_until_a_loss_record_is_written() {
         let disk = MemoryDisk::default();
         let mut logs = logs(&disk);
         logs.write(vec![record(Log::Changes, 1)]);
         disk.fail(Some(Fault::cut(1)));
         let unwritten = logs.write(vec![record(Log::Changes, 2), record(Log::Imports, 3)]);
-        assert_eq!(unwritten, Unwritten { lines: 2, told: 0 });
+        assert_eq!(unwritten, Unwritten { lines: 2, lost_earlier: 0 });
         let lost = || AuditRecord { outcome: AuditOutcome::Lost, count: Some(2), ..AuditRecord::default() };
-        assert_eq!(logs.write(vec![(Log::Changes, lost())]), Unwritten { lines: 0, told: 2 });
+        assert_eq!(logs.write(vec![(Log::Changes, lost())]), Unwritten { lines: 0, lost_earlier: 2 });
         disk.fail(None);
         assert_eq!(logs.write(vec![(Log::Changes, lost())]), Unwritten::default());
         assert_eq!(read(&mut logs).last().unwrap().count, Some(2));

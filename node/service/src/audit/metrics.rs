@@ -12,17 +12,17 @@ struct OutcomeLabels {
 }
 
 pub(super) struct Metrics {
-    noted: Family<OutcomeLabels, Counter>,
+    records: Family<OutcomeLabels, Counter>,
     pub lost: Counter,
 }
 
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
-        let metrics = Self { noted: Family::default(), lost: Counter::default() };
+        let metrics = Self { records: Family::default(), lost: Counter::default() };
         registry.register(
             "flotilla_audit_records",
             "Changes and refusals recorded in the audit log, by outcome",
-            metrics.noted.clone(),
+            metrics.records.clone(),
         );
         registry.register(
             "flotilla_audit_lost",
@@ -32,7 +32,7 @@ impl Metrics {
         metrics
     }
 
-    pub(super) fn noted(&self, outcome: AuditOutcome) {
+    pub(super) fn records(&self, outcome: AuditOutcome) {
         let outcome = match outcome {
             AuditOutcome::Done => "done",
             AuditOutcome::Unknown => "unknown",
@@ -40,6 +40,6 @@ impl Metrics {
             AuditOutcome::WrongKey => "wrong_key",
             AuditOutcome::Lost => "lost",
         };
-        self.noted.get_or_create(&OutcomeLabels { outcome }).inc();
+        self.records.get_or_create(&OutcomeLabels { outcome }).inc();
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_read_as_it_was_written_and_by_programs_that_know_less() {
+    fn a_record_round_trips_and_unknown_members_are_ignored() {
         let record = AuditRecord {
             time: Timestamp(1_795_373_910_123),
             node: "n1".into(),

@@ -8,7 +8,7 @@ use std::{cell::RefCell, collections::BTreeMap, fmt, io, str::FromStr, sync::Arc
 use bytes::{Bytes, BytesMut};
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
-use flotilla_runtime::{ByteStream, LinesRead};
+use flotilla_runtime::{ByteStream, RotatingLogSnapshot};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -20,7 +20,7 @@ const ANSWER_LIMIT_BYTES: usize = 8 << 20;
 
 /// Allowed difference between a file's modification time and the timestamps of its lines, which come from different
 /// clocks.
-const SLACK: Duration = Duration::from_secs(60);
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// A filter for audit records. The text fields match substrings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,13 +50,13 @@ pub struct AuditPage {
     /// The matching records, newest first.
     pub records: Vec<AuditRecord>,
     /// Names of the nodes that did not respond, and whose lines are therefore missing.
-    pub unheard: Vec<String>,
+    pub unreachable: Vec<String>,
 }
 
 /// Peer request for the matching lines of a node's audit log. The lines are sent in the response body.
-pub struct AskAudit;
+pub struct SearchAuditLog;
 
-impl Protocol for AskAudit {
+impl Protocol for SearchAuditLog {
     const KIND: Kind = Kind(0x0304);
     const CLASS: Class = Class::Control;
     /// The node may have to read its entire log.
@@ -66,9 +66,9 @@ impl Protocol for AskAudit {
     type Response = ();
 }
 
-type Found = BTreeMap<AuditPosition, AuditRecord>;
+type Matches = BTreeMap<AuditPosition, AuditRecord>;
 
-impl Serve<AskAudit> for Audit {
+impl Serve<SearchAuditLog> for Audit {
     async fn serve(self: Arc<Self>, _: Peer, query: AuditQuery, _: ByteStream) -> Result<Answer<()>, Fault> {
         let found = self.search(query).await.map_err(|error| Fault::new(FaultKind::Failed, error.to_string()))?;
         let mut text = Vec::new();
@@ -88,16 +88,16 @@ impl Audit {
     /// `NoNode`, or `Unexpected` if this node's own log cannot be read.
     pub async fn list(&self, _: Permit<'_>, query: AuditQuery, node: Option<&str>) -> Result<AuditPage, ServiceError> {
         let mut others = JoinSet::new();
-        let (mut page, mut found, mut asks_self) = (AuditPage::default(), Found::new(), false);
-        for (id, name) in self.asked(node)? {
+        let (mut page, mut found, mut includes_self) = (AuditPage::default(), Matches::new(), false);
+        for (id, name) in self.nodes_to_query(node)? {
             if id == self.node {
-                asks_self = true;
+                includes_self = true;
             } else if self.health.load().is_suspect(id) {
-                page.unheard.push(name);
+                page.unreachable.push(name);
             } else {
                 let (peers, query) = (self.peers.clone(), query.clone());
                 others.spawn(async move {
-                    let lines = match peers.call::<AskAudit>(id, &query).await {
+                    let lines = match peers.call::<SearchAuditLog>(id, &query).await {
                         Ok(answer) => collect(answer.body).await,
                         Err(_) => None,
                     };
@@ -105,7 +105,7 @@ impl Audit {
                 });
             }
         }
-        if asks_self {
+        if includes_self {
             found = self.search(query.clone()).await.map_err(|error| {
                 tracing::error!(%error, "failed to read the audit log");
                 ServiceError::Unexpected("reading the audit log")
@@ -116,35 +116,35 @@ impl Audit {
             let Ok((name, lines)) = answered else { continue };
             match lines {
                 Some(lines) => found.extend(lines.split(|byte| *byte == b'\n').filter_map(read)),
-                None => page.unheard.push(name),
+                None => page.unreachable.push(name),
             }
         }
-        page.unheard.sort_unstable();
+        page.unreachable.sort_unstable();
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
         page.records = found.into_values().rev().take(limit).collect();
         Ok(page)
     }
 
-    fn asked(&self, node: Option<&str>) -> Result<Vec<(NodeId, String)>, ServiceError> {
+    fn nodes_to_query(&self, node: Option<&str>) -> Result<Vec<(NodeId, String)>, ServiceError> {
         let view = self.view.load();
         let nodes = view.cluster.present().map(|node| (node.id(), node.record.name.clone()));
-        let asked: Vec<_> = match node {
+        let selected: Vec<_> = match node {
             None => nodes.collect(),
             Some(wanted) => nodes.filter(|(id, name)| name == wanted || id.to_string() == wanted).collect(),
         };
         match node {
-            Some(wanted) if asked.is_empty() => Err(ServiceError::NoNode(wanted.to_owned())),
-            _ => Ok(asked),
+            Some(wanted) if selected.is_empty() => Err(ServiceError::NoNode(wanted.to_owned())),
+            _ => Ok(selected),
         }
     }
 
     /// Searches this node's log, after flushing the queued records.
-    async fn search(&self, query: AuditQuery) -> io::Result<Found> {
+    async fn search(&self, query: AuditQuery) -> io::Result<Matches> {
         self.flush().await;
-        let Some(logs) = self.logs.clone() else { return Ok(Found::new()) };
+        let Some(logs) = self.logs.clone() else { return Ok(Matches::new()) };
         let search = move || {
             let read = lock(&logs).lines_to_read()?;
-            let found = RefCell::new(Found::new());
+            let found = RefCell::new(Matches::new());
             read.iter().try_for_each(|lines| search(lines, &query, &found))?;
             Ok(found.into_inner())
         };
@@ -153,16 +153,16 @@ impl Audit {
 }
 
 /// Adds the matching lines to `found`, keeping only the newest `query.limit`.
-fn search(lines: &LinesRead, query: &AuditQuery, found: &RefCell<Found>) -> io::Result<()> {
+fn search(lines: &RotatingLogSnapshot, query: &AuditQuery, found: &RefCell<Matches>) -> io::Result<()> {
     let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
-    let may_have_some = |written: Timestamp| {
-        let written = written.plus(SLACK);
+    let may_have_matches = |written: Timestamp| {
+        let written = written.plus(CLOCK_TOLERANCE);
         let found = found.borrow();
         let oldest = found.first_key_value().filter(|_| found.len() >= limit);
         query.since.is_none_or(|since| since <= written) && oldest.is_none_or(|(oldest, _)| oldest.time <= written)
     };
-    lines.each(may_have_some, |line| {
-        let Some((position, record)) = read(line).filter(|(position, record)| query.wants(position, record)) else {
+    lines.for_each_line(may_have_matches, |line| {
+        let Some((position, record)) = read(line).filter(|(position, record)| query.matches(position, record)) else {
             return;
         };
         let mut found = found.borrow_mut();
@@ -191,7 +191,7 @@ async fn collect(mut body: ByteStream) -> Option<Bytes> {
 }
 
 impl AuditQuery {
-    fn wants(&self, position: &AuditPosition, record: &AuditRecord) -> bool {
+    fn matches(&self, position: &AuditPosition, record: &AuditRecord) -> bool {
         let has = |wanted: &Option<String>, text: &str| wanted.as_ref().is_none_or(|wanted| text.contains(wanted));
         self.after.as_ref().is_none_or(|after| position < after)
             && self.since.is_none_or(|since| record.time >= since)

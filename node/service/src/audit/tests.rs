@@ -1,9 +1,9 @@
-//! The logs of two nodes, searched from either.
+//! Tests of searching the audit logs of two nodes from either node.
 
 use std::sync::Arc;
 
 use flotilla_base::{NodeId, RequestId};
-use flotilla_peer::{Hub, Router};
+use flotilla_peer::{MemoryNetwork, Router};
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_state::Op;
 
@@ -17,7 +17,7 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 
 fn operator() -> Caller {
-    Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1))
+    Caller::internal(PrincipalArn::root(ACCOUNT), RequestId(1))
 }
 
 fn permit(caller: &Caller) -> Permit<'_> {
@@ -25,7 +25,7 @@ fn permit(caller: &Caller) -> Permit<'_> {
 }
 
 /// Starts two nodes that know each other and answer searches of their audit logs.
-async fn two(hub: &Hub) -> (NetworkedMachine, NetworkedMachine) {
+async fn two(hub: &MemoryNetwork) -> (NetworkedMachine, NetworkedMachine) {
     let start = async |id, other| {
         let node = NetworkedMachine::start(hub, id, None).await;
         let parts = &node.parts;
@@ -39,7 +39,7 @@ async fn two(hub: &Hub) -> (NetworkedMachine, NetworkedMachine) {
 fn change(audit: &Audit, robot: &str) {
     let caller = operator();
     let op = Op::DeleteRobot { name: robot.into() };
-    audit.change(permit(&caller), &op).ended(&Ok::<(), flotilla_consensus::ProposeError>(()));
+    audit.begin_change(permit(&caller), &op).finish(&Ok::<(), flotilla_consensus::ProposeError>(()));
 }
 
 async fn list(audit: &Audit, query: AuditQuery, node: Option<&str>) -> Result<AuditPage, ServiceError> {
@@ -52,8 +52,8 @@ fn robots(page: &AuditPage) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn pages_over_all_nodes_have_each_line_once_and_in_order_whatever_comes_meanwhile() {
-    let hub = Hub::default();
+async fn pages_list_each_record_of_all_nodes_once_and_in_order_despite_new_records() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     for n in 0..30 {
         change(if n % 3 == 0 { &two.audit } else { &one.audit }, &format!("r{n}"));
@@ -61,15 +61,15 @@ async fn pages_over_all_nodes_have_each_line_once_and_in_order_whatever_comes_me
     let query = |after| AuditQuery { resource: Some("robot/r".into()), after, limit: 7, ..AuditQuery::default() };
     let (mut seen, mut after) = (Vec::new(), None);
     loop {
-        // Either node is as good, and new lines get into no page of before.
+        // Alternate between the nodes: either must give the same pages, and new records must not appear in later pages.
         let asked = if seen.len() % 2 == 0 { &one.audit } else { &two.audit };
         let page = list(asked, query(after), None).await.unwrap();
-        assert!(page.unheard.is_empty());
+        assert!(page.unreachable.is_empty());
         let Some(last) = page.records.last() else { break };
         let time = last.time;
         after = Some(AuditPosition::of(last).to_string().parse().unwrap());
         seen.extend(page.records);
-        // Lines of one millisecond are in the order of their nodes, not of their coming.
+        // Records of the same millisecond are ordered by node, not by arrival, so wait for the clock to advance.
         while one.audit.host.clock.now() <= time {
             tokio::task::yield_now().await;
         }
@@ -84,8 +84,8 @@ async fn pages_over_all_nodes_have_each_line_once_and_in_order_whatever_comes_me
 }
 
 #[tokio::test]
-async fn a_silent_node_is_named_and_one_node_can_be_asked_alone() {
-    let hub = Hub::default();
+async fn a_search_can_target_one_node_and_reports_unreachable_nodes() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     change(&one.audit, "a");
     change(&two.audit, "b");
@@ -96,17 +96,17 @@ async fn a_silent_node_is_named_and_one_node_can_be_asked_alone() {
     assert!(matches!(list(&one.audit, query(), Some("n3")).await, Err(ServiceError::NoNode(_))));
     one.hears_not(TWO);
     let page = list(&one.audit, query(), None).await.unwrap();
-    assert_eq!((robots(&page), page.unheard.as_slice()), (vec!["a"], &["n2".to_owned()][..]));
+    assert_eq!((robots(&page), page.unreachable.as_slice()), (vec!["a"], &["n2".to_owned()][..]));
 }
 
 #[tokio::test]
-async fn whoever_does_not_wait_for_the_outcome_leaves_a_note() {
-    let hub = Hub::default();
+async fn an_abandoned_change_is_recorded_with_an_unknown_outcome() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
-    drop(one.audit.change(permit(&caller), &Op::DeleteRobot { name: "a".into() }));
+    drop(one.audit.begin_change(permit(&caller), &Op::DeleteRobot { name: "a".into() }));
     let refused = Err::<(), _>(flotilla_registry::Refusal::NoRobot("b".into()).into());
-    one.audit.change(permit(&caller), &Op::DeleteRobot { name: "b".into() }).ended(&refused);
+    one.audit.begin_change(permit(&caller), &Op::DeleteRobot { name: "b".into() }).finish(&refused);
     let page = list(&one.audit, AuditQuery { limit: 10, ..AuditQuery::default() }, Some("n1")).await.unwrap();
     assert_eq!((robots(&page), page.records[0].outcome), (vec!["a"], AuditOutcome::Unknown));
 }

@@ -9,7 +9,7 @@ use super::Rate;
 const WINDOW: u64 = 60_000_000_000;
 
 /// Maximum debt, as refill time in nanoseconds. A blob of any size is paid off within this time.
-const DEBT_MOST: u64 = 10 * WINDOW;
+const MAX_DEBT: u64 = 10 * WINDOW;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bucket {
@@ -35,14 +35,14 @@ impl Bucket {
     }
 
     /// Takes `amount` tokens unconditionally, going into debt if necessary.
-    pub(super) fn owe(&mut self, rate: Rate, amount: u64, now: u64) {
+    pub(super) fn force_take(&mut self, rate: Rate, amount: u64, now: u64) {
         let Rate::PerMinute(rate) = rate else { return };
-        let cost = cost(rate, amount).unwrap_or(DEBT_MOST);
-        self.full_at = now + self.missing(now).saturating_add(cost).min(DEBT_MOST);
+        let cost = cost(rate, amount).unwrap_or(MAX_DEBT);
+        self.full_at = now + self.missing(now).saturating_add(cost).min(MAX_DEBT);
     }
 
     /// Checks that the bucket is not empty or in debt. Otherwise returns how long to wait.
-    pub(super) fn settled(&self, rate: Rate, now: u64) -> Result<(), Duration> {
+    pub(super) fn check_not_empty(&self, rate: Rate, now: u64) -> Result<(), Duration> {
         match rate {
             Rate::Unlimited => Ok(()),
             Rate::PerMinute(0) => Err(Duration::from_nanos(WINDOW)),
@@ -81,7 +81,7 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     #[test]
-    fn a_minutes_worth_at_once_then_as_it_comes() {
+    fn allows_a_burst_of_one_minute_and_then_the_steady_rate() {
         let (rate, mut bucket) = (Rate::PerMinute(60), Bucket::default());
         for _ in 0..60 {
             bucket.take(rate, 1, 0).unwrap();
@@ -94,32 +94,34 @@ mod tests {
     }
 
     #[test]
-    fn what_is_owed_keeps_a_caller_waiting_and_never_for_long() {
+    fn debt_delays_the_caller_and_is_capped() {
         let (rate, mut bucket) = (Rate::PerMinute(1000), Bucket::default());
-        bucket.owe(rate, 1500, 0);
-        assert_eq!(bucket.settled(rate, 0), Err(Duration::from_nanos(30 * SECOND + 1)));
-        assert_eq!(bucket.settled(rate, 30 * SECOND + 1), Ok(()));
-        bucket.owe(rate, u64::MAX, 0);
-        assert_eq!(bucket.settled(rate, 0), Err(Duration::from_nanos(DEBT_MOST - WINDOW + 1)));
+        bucket.force_take(rate, 1500, 0);
+        assert_eq!(bucket.check_not_empty(rate, 0), Err(Duration::from_nanos(30 * SECOND + 1)));
+        assert_eq!(bucket.check_not_empty(rate, 30 * SECOND + 1), Ok(()));
+        bucket.force_take(rate, u64::MAX, 0);
+        assert_eq!(bucket.check_not_empty(rate, 0), Err(Duration::from_nanos(MAX_DEBT - WINDOW + 1)));
     }
 
     #[test]
-    fn nothing_at_all_and_no_limit_are_rates_too() {
+    fn a_zero_rate_allows_nothing_and_an_unlimited_rate_everything() {
         let mut bucket = Bucket::default();
-        assert!(bucket.take(Rate::PerMinute(0), 1, 5).is_err() && bucket.settled(Rate::PerMinute(0), 5).is_err());
+        assert!(
+            bucket.take(Rate::PerMinute(0), 1, 5).is_err() && bucket.check_not_empty(Rate::PerMinute(0), 5).is_err()
+        );
         assert!(bucket.is_full(5), "it takes no memory");
         for _ in 0..1000 {
             bucket.take(Rate::Unlimited, u64::MAX, 5).unwrap();
-            bucket.owe(Rate::Unlimited, u64::MAX, 5);
+            bucket.force_take(Rate::Unlimited, u64::MAX, 5);
         }
         assert_eq!(bucket, Bucket::default());
     }
 
     proptest! {
-        /// Against tokens that are counted: never more than the bucket and what has come, never less than that by more
-        /// than rounding; and a wait that is told is neither too short nor in vain.
+        /// Compares the bucket with a reference model that counts tokens. They must agree up to rounding, and a
+        /// reported wait must be exactly long enough.
         #[test]
-        fn it_gives_what_a_counted_bucket_gives(
+        fn matches_a_reference_token_bucket(
             rate in 1u64..100_000,
             steps in prop::collection::vec((0u64..3 * SECOND, 1u64..200), 1..200),
         ) {
@@ -147,11 +149,11 @@ mod tests {
         }
 
         #[test]
-        fn no_amount_and_no_time_panics(rate: u64, amount: u64, now in 0..u64::MAX / 2) {
+        fn arbitrary_amounts_and_times_do_not_panic(rate: u64, amount: u64, now in 0..u64::MAX / 2) {
             let mut bucket = Bucket::default();
             let _ = bucket.take(Rate::PerMinute(rate), amount, now);
-            bucket.owe(Rate::PerMinute(rate), amount, now);
-            let _ = bucket.settled(Rate::PerMinute(rate), now);
+            bucket.force_take(Rate::PerMinute(rate), amount, now);
+            let _ = bucket.check_not_empty(Rate::PerMinute(rate), now);
         }
     }
 }

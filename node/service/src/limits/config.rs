@@ -94,10 +94,10 @@ impl<'de> Deserialize<'de> for Rate {
     }
 }
 
-fn prefix<'de, D: Deserializer<'de>, const MOST: u8>(deserializer: D) -> Result<u8, D::Error> {
+fn prefix<'de, D: Deserializer<'de>, const MAX: u8>(deserializer: D) -> Result<u8, D::Error> {
     let prefix = u8::deserialize(deserializer)?;
-    if prefix > MOST {
-        return Err(de::Error::custom(format!("a prefix of {prefix} bits; at most {MOST}")));
+    if prefix > MAX {
+        return Err(de::Error::custom(format!("a prefix of {prefix} bits; at most {MAX}")));
     }
     Ok(prefix)
 }
@@ -106,18 +106,20 @@ fn prefix<'de, D: Deserializer<'de>, const MOST: u8>(deserializer: D) -> Result<
 fn principal<'de, D: Deserializer<'de>>(deserializer: D) -> Result<CallerLimits, D::Error> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Told {
+    struct Overrides {
         misses_per_minute: Option<Rate>,
         new_repositories_per_minute: Option<Rate>,
         revalidations_per_minute: Option<Rate>,
         upstream_bytes_per_minute: Option<Rate>,
     }
-    let told = Told::deserialize(deserializer)?;
+    let overrides = Overrides::deserialize(deserializer)?;
     let default = LimitsConfig::PRINCIPAL;
     Ok(CallerLimits {
-        misses_per_minute: told.misses_per_minute.unwrap_or(default.misses_per_minute),
-        new_repositories_per_minute: told.new_repositories_per_minute.unwrap_or(default.new_repositories_per_minute),
-        revalidations_per_minute: told.revalidations_per_minute.unwrap_or(default.revalidations_per_minute),
-        upstream_bytes_per_minute: told.upstream_bytes_per_minute.unwrap_or(default.upstream_bytes_per_minute),
+        misses_per_minute: overrides.misses_per_minute.unwrap_or(default.misses_per_minute),
+        new_repositories_per_minute: overrides
+            .new_repositories_per_minute
+            .unwrap_or(default.new_repositories_per_minute),
+        revalidations_per_minute: overrides.revalidations_per_minute.unwrap_or(default.revalidations_per_minute),
+        upstream_bytes_per_minute: overrides.upstream_bytes_per_minute.unwrap_or(default.upstream_bytes_per_minute),
     })
 }

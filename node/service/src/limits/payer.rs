@@ -11,37 +11,37 @@ use super::LimitsConfig;
 use crate::Caller;
 
 /// A randomly keyed hasher, so that callers cannot choose which bucket they map to.
-static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// The party that is charged for upstream work: a principal, or the source network of an anonymous caller.
 #[derive(Clone, Debug)]
 pub(crate) struct Payer {
-    who: Who,
+    id: PayerId,
     key: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Who {
+enum PayerId {
     /// A network, as its first address and prefix length.
     Network(IpAddr, u8),
     /// All anonymous callers without a known address, which share one set of buckets.
-    Nowhere,
+    UnknownAddress,
     Principal(PrincipalArn),
 }
 
 impl Payer {
     pub(super) fn of(caller: &Caller, config: &LimitsConfig) -> Self {
-        let who = match caller.source_ip {
-            _ if !caller.principal.is_anonymous() => Who::Principal(caller.principal.clone()),
+        let id = match caller.source_ip {
+            _ if !caller.principal.is_anonymous() => PayerId::Principal(caller.principal.clone()),
             Some(address) => network(address, config),
-            None => Who::Nowhere,
+            None => PayerId::UnknownAddress,
         };
-        let key = KEYS.hash_one(&who);
-        Self { who, key }
+        let key = HASHER.hash_one(&id);
+        Self { id, key }
     }
 
     pub(crate) fn is_anonymous(&self) -> bool {
-        !matches!(self.who, Who::Principal(_))
+        !matches!(self.id, PayerId::Principal(_))
     }
 
     pub(crate) fn key(&self) -> u64 {
@@ -51,25 +51,25 @@ impl Payer {
 
 impl fmt::Display for Payer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.who {
-            Who::Network(address, prefix) => write!(f, "{address}/{prefix}"),
-            Who::Nowhere => f.write_str("callers without an address"),
-            Who::Principal(principal) => f.write_str(&principal.0),
+        match &self.id {
+            PayerId::Network(address, prefix) => write!(f, "{address}/{prefix}"),
+            PayerId::UnknownAddress => f.write_str("callers without an address"),
+            PayerId::Principal(principal) => f.write_str(&principal.0),
         }
     }
 }
 
-fn network(address: IpAddr, config: &LimitsConfig) -> Who {
+fn network(address: IpAddr, config: &LimitsConfig) -> PayerId {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             let prefix = config.ipv4_prefix.min(32);
             let mask = u32::MAX.checked_shl(32 - u32::from(prefix)).unwrap_or(0);
-            Who::Network(Ipv4Addr::from_bits(address.to_bits() & mask).into(), prefix)
+            PayerId::Network(Ipv4Addr::from_bits(address.to_bits() & mask).into(), prefix)
         }
         IpAddr::V6(address) => {
             let prefix = config.ipv6_prefix.min(128);
             let mask = u128::MAX.checked_shl(128 - u32::from(prefix)).unwrap_or(0);
-            Who::Network(Ipv6Addr::from_bits(address.to_bits() & mask).into(), prefix)
+            PayerId::Network(Ipv6Addr::from_bits(address.to_bits() & mask).into(), prefix)
         }
     }
 }

@@ -14,12 +14,12 @@ pub(super) type Buckets = [Bucket; Limit::ALL.len()];
 const SHARDS: usize = 16;
 
 /// Number of overflow bucket sets per shard, shared by the callers that do not fit into the table.
-const SHARED: usize = 16;
+const OVERFLOW_BUCKETS: usize = 16;
 
 /// How often full buckets are dropped, in nanoseconds. A shard without free space is swept at the shorter interval
 /// below.
-const SWEEP_EVERY: u64 = 60_000_000_000;
-const SWEEP_WHEN_CROWDED: u64 = 100_000_000;
+const SWEEP_INTERVAL: u64 = 60_000_000_000;
+const CROWDED_SWEEP_INTERVAL: u64 = 100_000_000;
 
 /// A bounded table of token buckets, by caller.
 ///
@@ -27,29 +27,29 @@ const SWEEP_WHEN_CROWDED: u64 = 100_000_000;
 /// buckets. A flood of new callers therefore only affects other new callers, and resets no bucket.
 pub(super) struct Table {
     shards: Vec<Mutex<Shard>>,
-    room: usize,
+    shard_capacity: usize,
     entries: Gauge,
 }
 
 #[derive(Default)]
 struct Shard {
     own: HashMap<u64, Buckets>,
-    shared: [Buckets; SHARED],
+    shared: [Buckets; OVERFLOW_BUCKETS],
     swept: u64,
 }
 
 impl Table {
-    pub(super) fn new(most: usize, entries: Gauge) -> Self {
+    pub(super) fn new(capacity: usize, entries: Gauge) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { shards, room: most.div_ceil(SHARDS), entries }
+        Self { shards, shard_capacity: capacity.div_ceil(SHARDS), entries }
     }
 
     /// Calls `change` with the buckets of `key`, which must be a hash that callers cannot choose. Blocks at most for
     /// the sweep of one shard.
-    pub(super) fn with<T>(&self, key: u64, now: u64, change: impl FnOnce(&mut Buckets) -> T) -> T {
+    pub(super) fn with_buckets<T>(&self, key: u64, now: u64, change: impl FnOnce(&mut Buckets) -> T) -> T {
         let mut shard = self.lock(key);
         let shard = &mut *shard;
-        let pause = if shard.own.len() < self.room { SWEEP_EVERY } else { SWEEP_WHEN_CROWDED };
+        let pause = if shard.own.len() < self.shard_capacity { SWEEP_INTERVAL } else { CROWDED_SWEEP_INTERVAL };
         if now.saturating_sub(shard.swept) >= pause {
             let before = shard.own.len();
             shard.own.retain(|_, buckets| !is_full(buckets, now));
@@ -59,8 +59,8 @@ impl Table {
         if let Some(buckets) = shard.own.get_mut(&key) {
             return change(buckets);
         }
-        if shard.own.len() >= self.room {
-            let shared = usize::try_from(key >> 32).unwrap_or(0) % SHARED;
+        if shard.own.len() >= self.shard_capacity {
+            let shared = usize::try_from(key >> 32).unwrap_or(0) % OVERFLOW_BUCKETS;
             return change(&mut shard.shared[shared]);
         }
         let mut buckets = Buckets::default();

@@ -10,7 +10,7 @@ use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Target;
 
-use super::{Prefetch, Unfinished};
+use super::{Prefetch, PrefetchError};
 use crate::Caller;
 
 /// Tracks the requests that were admitted but have no response yet. The blob store and the rate limits do not count
@@ -18,7 +18,7 @@ use crate::Caller;
 #[derive(Default)]
 pub(super) struct Admission {
     /// Serializes the checks, so that a request that ends up refused never counts against another one.
-    judging: tokio::sync::Mutex<()>,
+    check_lock: tokio::sync::Mutex<()>,
     by_payer: Mutex<HashMap<u64, Cost>>,
 }
 
@@ -71,12 +71,12 @@ impl Prefetch {
         target: &Target,
         digest: &Digest,
         size: ByteLen,
-    ) -> Result<Admitted<'_>, Unfinished> {
+    ) -> Result<Admitted<'_>, PrefetchError> {
         let (admission, limits) = (&self.admission, self.pull.limits());
-        let _judging = admission.judging.lock().await;
+        let _guard = admission.check_lock.lock().await;
         // A blob that has started to arrive needs no additional disk space. An untrusted host still has to send it
         // again, as proof that it has the blob.
-        let has_begun = self.blobs.arrived(digest) > ByteLen(0);
+        let has_begun = self.blobs.available_len(digest) > ByteLen(0);
         let is_trusted = target.origin.as_ref().is_some_and(|origin| self.transfer.is_trusted(origin, digest));
         let cost = Cost {
             requests: 1,
@@ -86,12 +86,12 @@ impl Prefetch {
         let all = admission.pending().values().fold(cost, |sum, cost| sum.combine(*cost, u64::saturating_add));
         if cost.disk_bytes > 0 && !self.blobs.fits_below_high_watermark(ByteLen(all.disk_bytes)).await.unwrap_or(false)
         {
-            return Err(Unfinished::NoRoom);
+            return Err(PrefetchError::NoRoom);
         }
         let (payer, mut pending) = (limits.payer(caller), admission.pending());
         let own = pending.get(&payer.key()).map_or(cost, |own| own.combine(cost, u64::saturating_add));
         if !limits.leaves_half(&payer, own.requests, ByteLen(own.upstream_bytes)) {
-            return Err(Unfinished::NoAllowance);
+            return Err(PrefetchError::NoAllowance);
         }
         pending.insert(payer.key(), own);
         Ok(Admitted { admission, payer: payer.key(), cost })

@@ -11,7 +11,7 @@ use super::Prefetch;
 use crate::{Permit, ServiceError};
 
 /// Maximum attempts to change the document while it is being changed concurrently.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// Returns the rule's prefetch document, or the defaults.
 pub(super) fn of_rule(view: &View, rule: &Prefix) -> CacheRulePrefetch {
@@ -46,7 +46,7 @@ impl Prefetch {
     pub(super) async fn record_platform(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
         let view = self.view.load();
         let Some(rule) = view.rules.rule_of(repository).filter(|_| view.meta.knows_prefetch()) else { return Ok(()) };
-        let Some(index) = view.tables().lists_naming(repository, image)?.pop() else { return Ok(()) };
+        let Some(index) = view.tables().parent_lists(repository, image)?.pop() else { return Ok(()) };
         let offered = Platform::of_index(&view.tables().manifest_bytes(&index)?.unwrap_or_default());
         let Some((_, platform)) = offered.iter().find(|(child, _)| child == image) else { return Ok(()) };
         self.change(None, &rule.prefix, |document| document.note_pull(platform, self.host.clock.now())).await
@@ -60,7 +60,7 @@ impl Prefetch {
         rule: &Prefix,
         change: impl Fn(&mut CacheRulePrefetch),
     ) -> Result<(), ServiceError> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let view = self.view.load();
             let record = view.documents.record(&DocumentId::of::<CacheRulePrefetch>(rule.as_str()));
             let (expect_revision, before) = (record.map_or(0, |record| record.revision), of_rule(&view, rule));
@@ -71,7 +71,7 @@ impl Prefetch {
             }
             let op = Op::PutDocument { expect_revision, document: Box::new(document.into()) };
             let outcome = match permit {
-                Some(permit) => self.proposer.propose_unmarked(permit, op).await,
+                Some(permit) => self.proposer.propose_without_key(permit, op).await,
                 None => self.proposer.propose_as_node(op).await,
             };
             match outcome {

@@ -19,11 +19,11 @@ const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
 /// The leader does not resume images younger than this. They are left to the importing node, which knows which caller
 /// to charge.
-const LEFT_TO_IMPORTER: Duration = Duration::from_secs(600);
+const IMPORTER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// An image that was neither imported nor pulled within this time is not worth the upstream's bandwidth.
-const IN_USE: Duration = Duration::from_secs(24 * 3600);
+const MAX_IDLE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Number of repositories or images read from the state at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 
 impl Prefetch {
     pub(super) async fn keep_sweeping(self: Arc<Self>, consensus: Arc<Consensus>) {
@@ -37,7 +37,7 @@ impl Prefetch {
             if !is_leader {
                 self.metrics.stop_counting();
             }
-            let min_age = if is_first { Duration::ZERO } else { LEFT_TO_IMPORTER };
+            let min_age = if is_first { Duration::ZERO } else { IMPORTER_GRACE_PERIOD };
             if (is_first || is_leader)
                 && let Err(error) = self.sweep(min_age, is_leader).await
             {
@@ -48,29 +48,30 @@ impl Prefetch {
         }
     }
 
-    async fn sweep(self: &Arc<Self>, min_age: Duration, counts: bool) -> Result<(), ServiceError> {
+    async fn sweep(self: &Arc<Self>, min_age: Duration, should_count: bool) -> Result<(), ServiceError> {
         let (mut complete, mut incomplete, mut after) = (0, 0, None);
         loop {
-            let repositories = self.view.load().tables().repositories(after.as_ref(), PAGE)?;
+            let repositories = self.view.load().tables().repositories(after.as_ref(), PAGE_SIZE)?;
             let Some(last) = repositories.last() else { break };
             after = Some(last.name.clone());
             for repository in &repositories {
                 let (name, mut after) = (&repository.name, None);
                 loop {
                     tokio::task::yield_now().await;
-                    let mut images = self.view.load().tables().images(name, after.as_ref(), PAGE)?;
+                    let mut images = self.view.load().tables().images(name, after.as_ref(), PAGE_SIZE)?;
                     let Some(last) = images.last() else { break };
                     after = Some(last.digest);
                     images.retain(|image| image.provenance == Provenance::Cached);
                     images.iter().try_for_each(|image| self.resume(name, image, min_age))?;
-                    let digests: Vec<Digest> = images.iter().filter(|_| counts).map(|image| image.digest).collect();
+                    let digests: Vec<Digest> =
+                        images.iter().filter(|_| should_count).map(|image| image.digest).collect();
                     for is_complete in self.check_complete(name, &digests).await? {
                         *(if is_complete { &mut complete } else { &mut incomplete }) += 1;
                     }
                 }
             }
         }
-        if counts {
+        if should_count {
             self.metrics.counted(complete, incomplete);
         }
         Ok(())
@@ -79,7 +80,7 @@ impl Prefetch {
     fn resume(self: &Arc<Self>, repository: &Name, image: &ImageRecord, min_age: Duration) -> Result<(), ServiceError> {
         let now = self.host.clock.now();
         let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
-        let is_due = now.since(image.pushed_at) >= min_age && now.since(used_at) < IN_USE;
+        let is_due = now.since(image.pushed_at) >= min_age && now.since(used_at) < MAX_IDLE_AGE;
         // Reserve half of the prefetch slots for new imports.
         let has_room = self.running.len() < MAX_IMAGES / 2;
         if is_due

@@ -10,31 +10,37 @@ use flotilla_oci::Reference;
 use flotilla_registry::cache_rule::Target;
 
 use super::{Pull, context::shares};
-use crate::{ServiceError, Sought};
+use crate::{RequestedContent, ServiceError};
 
 impl Pull {
     /// Returns the alias as a target without an upstream, if the alias has the requested content and the repository
     /// itself does not.
-    pub(super) fn alias_holding(&self, target: &Target, sought: Sought<'_>) -> Result<Option<Target>, StoreError> {
+    pub(super) fn alias_holding(
+        &self,
+        target: &Target,
+        requested: RequestedContent<'_>,
+    ) -> Result<Option<Target>, StoreError> {
         let Some(alias) = self.context.alias(target) else { return Ok(None) };
         let (view, own) = (self.context.view.load(), &target.repository);
         let tables = view.tables();
-        let only_alias_holds = match sought {
-            Sought::Manifest(Reference::Tag(tag)) => match (tables.tag(own, tag)?, tables.tag(alias, tag)?) {
+        let only_alias_holds = match requested {
+            RequestedContent::Manifest(Reference::Tag(tag)) => match (tables.tag(own, tag)?, tables.tag(alias, tag)?) {
                 (None, Some(record)) => {
                     !self.manifests.is_hidden(target, alias, tag, &record)
                         && shares(&tables, own, alias, &record.digest)?
                 }
                 _ => false,
             },
-            Sought::Manifest(Reference::Digest(digest)) => {
+            RequestedContent::Manifest(Reference::Digest(digest)) => {
                 tables.image(own, digest)?.is_none() && shares(&tables, own, alias, digest)?
             }
-            Sought::Blob(digest) => tables.link(own, digest)?.is_none() && tables.link(alias, digest)?.is_some(),
-            Sought::List | Sought::Nothing => false,
+            RequestedContent::Blob(digest) => {
+                tables.link(own, digest)?.is_none() && tables.link(alias, digest)?.is_some()
+            }
+            RequestedContent::List | RequestedContent::Nothing => false,
         };
         let local =
-            || Target { repository: alias.clone(), origin: None, filtered_by: None, withheld: None, alias: None };
+            || Target { repository: alias.clone(), origin: None, filtered_by: None, import_denied: None, alias: None };
         Ok(only_alias_holds.then(local))
     }
 

@@ -12,10 +12,10 @@ const CAPACITY_BYTES: usize = 32 << 20;
 /// An in-memory cache of manifest bytes by digest, which never change. Whether a repository may serve a manifest, and
 /// with which media type, is read from the state each time.
 #[derive(Default)]
-pub(super) struct ManifestCache(RwLock<Kept>);
+pub(super) struct ManifestCache(RwLock<CacheEntries>);
 
 #[derive(Default)]
-struct Kept {
+struct CacheEntries {
     manifests: HashMap<Digest, Bytes>,
     /// The digests in insertion order, oldest first.
     order: VecDeque<Digest>,
@@ -29,18 +29,18 @@ impl ManifestCache {
     }
 
     pub(super) fn put(&self, digest: Digest, bytes: Bytes) {
-        let mut kept = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if bytes.len() > CAPACITY_BYTES || kept.manifests.contains_key(&digest) {
+        let mut cache = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if bytes.len() > CAPACITY_BYTES || cache.manifests.contains_key(&digest) {
             return;
         }
-        kept.bytes += bytes.len();
-        kept.order.push_back(digest);
-        kept.manifests.insert(digest, bytes);
-        while kept.bytes > CAPACITY_BYTES
-            && let Some(oldest) = kept.order.pop_front()
+        cache.bytes += bytes.len();
+        cache.order.push_back(digest);
+        cache.manifests.insert(digest, bytes);
+        while cache.bytes > CAPACITY_BYTES
+            && let Some(oldest) = cache.order.pop_front()
         {
-            let len = kept.manifests.remove(&oldest).map_or(0, |bytes| bytes.len());
-            kept.bytes = kept.bytes.saturating_sub(len);
+            let len = cache.manifests.remove(&oldest).map_or(0, |bytes| bytes.len());
+            cache.bytes = cache.bytes.saturating_sub(len);
         }
     }
 }

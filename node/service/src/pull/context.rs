@@ -21,7 +21,7 @@ use prometheus_client::registry::Registry;
 
 pub(super) use self::alias::shares;
 use super::{PullConfig, failure::Failure, metrics::Metrics};
-use crate::{Parts, ServiceError, access::CREATE, blocks::Blocks, limits::Limits, proposer::Proposer};
+use crate::{Parts, ServiceError, access::CREATE, content::blocks::Blocks, limits::Limits, proposer::Proposer};
 
 /// How far the state's time may be ahead of this node's clock (invariant 19).
 pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) struct PullContext {
     pub metrics: Metrics,
     upstreams: Upstreams,
     /// Whether this node has caught up since it started or was last isolated. Only used if isolated pulls are refused.
-    is_current: AtomicBool,
+    is_caught_up: AtomicBool,
 }
 
 impl PullContext {
@@ -60,7 +60,7 @@ impl PullContext {
             blocks: Arc::new(Blocks::new(parts.host.clock.clone())),
             limits,
             upstreams: parts.upstreams.clone(),
-            is_current: AtomicBool::new(false),
+            is_caught_up: AtomicBool::new(false),
         }
     }
 
@@ -84,7 +84,7 @@ impl PullContext {
     pub(super) fn ttl(&self, view: &View, origin: &Origin, repository: &Name, tag: &Tag) -> Duration {
         let rule = view.rules.get(&origin.rule).and_then(|rule| rule.revalidate_after);
         let ttl = rule.unwrap_or(Duration::from_secs(self.config.revalidate_after_seconds));
-        ttl.mul_f64(spread(repository, tag))
+        ttl.mul_f64(jitter_factor(repository, tag))
     }
 
     pub(super) fn is_circuit_open(&self, origin: &Origin) -> bool {
@@ -103,19 +103,19 @@ impl PullContext {
 
     /// Makes a "not found" error more specific where possible: the rule is offline or filters the name, the repository
     /// does not exist, or the caller may not import.
-    pub(super) fn missing(&self, target: &Target, absence: ServiceError) -> ServiceError {
+    pub(super) fn refine_not_found(&self, target: &Target, absence: ServiceError) -> ServiceError {
         let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
         let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
         match &target.filtered_by {
             Some(rule) if is_absence || is_lost && self.view.load().is_offline(rule) => {
-                return self.kept_away(target, rule);
+                return self.upstream_excluded_error(target, rule);
             }
             _ if !is_absence || target.origin.is_some() => return absence,
             _ => {}
         }
         // As in ECR, a caller who may create the repository but lacks another permission gets "no such image" rather
         // than "no such repository".
-        let withheld = target.withheld.as_ref();
+        let withheld = target.import_denied.as_ref();
         let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
         let absence = match self.view.load().tables().repository(&target.repository) {
             Ok(None) if lacks_repository => Refusal::NoRepository(target.repository.clone()).into(),
@@ -123,14 +123,14 @@ impl PullContext {
             Err(error) => return error.into(),
         };
         match withheld {
-            Some(withheld) => ServiceError::Withheld { absence: Box::new(absence), action: withheld.action },
+            Some(withheld) => ServiceError::ImportDenied { absence: Box::new(absence), action: withheld.action },
             None => absence,
         }
     }
 
     /// Returns the error that explains why the upstream of `rule` is not contacted: the rule is offline, or it filters
     /// the name.
-    pub(super) fn kept_away(&self, target: &Target, rule: &Prefix) -> ServiceError {
+    pub(super) fn upstream_excluded_error(&self, target: &Target, rule: &Prefix) -> ServiceError {
         let (repository, rule) = (target.repository.clone(), rule.clone());
         match self.view.load().is_offline(&rule) {
             true => ServiceError::Offline { repository, rule },
@@ -149,7 +149,7 @@ pub(super) fn unless_offline(view: &View, target: Target) -> Target {
 }
 
 /// Returns a factor between 0.9 and 1.1, which is the same for a given tag on every node.
-fn spread(repository: &Name, tag: &Tag) -> f64 {
+fn jitter_factor(repository: &Name, tag: &Tag) -> f64 {
     let mut hasher = blake3::Hasher::new();
     for part in [repository.as_str(), ":", tag.as_str()] {
         hasher.update(part.as_bytes());

@@ -5,27 +5,27 @@ use flotilla_oci::{Manifest, Reference};
 use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template::Scenario};
 use flotilla_state::View;
 use flotilla_transfer::Presence;
-use flotilla_upstream::{Class, UpstreamError};
+use flotilla_upstream::{Priority, UpstreamError};
 
 use super::{Freshness, Pull, ServedManifest, failure::Failure};
 use crate::{
     ServiceError,
-    explain::{BlobState, Explained, ExplainedBlob, ExplainedStep, Step},
+    explain::{BlobState, ExplainedBlob, ExplainedStep, Explanation, Step},
 };
 
 /// The cache state of a reference.
-enum Held {
-    Nothing,
+enum CacheState {
+    NotCached,
     /// The manifest is cached and needs no revalidation.
     Fresh(ServedManifest),
     /// The manifest is cached, but a pull would revalidate it first. It is still served if the upstream fails.
     Due(ServedManifest),
 }
 
-impl Held {
+impl CacheState {
     fn manifest(&self) -> Option<&ServedManifest> {
         match self {
-            Self::Nothing => None,
+            Self::NotCached => None,
             Self::Fresh(manifest) | Self::Due(manifest) => Some(manifest),
         }
     }
@@ -38,74 +38,74 @@ impl Pull {
         target: &Target,
         reference: &Reference,
         live: bool,
-    ) -> Result<Explained, ServiceError> {
+    ) -> Result<Explanation, ServiceError> {
         let view = self.context.view.load();
-        let held = self.held_for(&view, target, reference).map_err(Failure::into_error)?;
+        let cached = self.cache_state(&view, target, reference).map_err(Failure::into_error)?;
         let mut steps = vec![
-            self.examine_rule(&view, target, held.manifest().is_some()),
+            self.examine_rule(&view, target, cached.manifest().is_some()),
             examine_template(&view, target)?,
-            examine_tag(target, reference, &held),
+            examine_tag(target, reference, &cached),
         ];
         drop(view);
-        steps.push(self.examine_upstream(target, reference, &held, live).await);
+        steps.push(self.examine_upstream(target, reference, &cached, live).await);
         let mut blobs = Vec::new();
-        steps.push(match held.manifest() {
+        steps.push(match cached.manifest() {
             Some(manifest) => {
                 blobs = self.blobs_of(target, manifest).await?;
                 examine_blobs(&blobs)
             }
             None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
         });
-        let digest = held.manifest().map(|manifest| manifest.digest);
-        Ok(Explained { steps, blobs, digest, ..Explained::default() })
+        let digest = cached.manifest().map(|manifest| manifest.digest);
+        Ok(Explanation { steps, blobs, digest, ..Explanation::default() })
     }
 
     /// Returns whether the reference can be served without the upstream.
-    pub(crate) fn holds(&self, target: &Target, reference: &Reference) -> Result<bool, ServiceError> {
-        let held = self.held_for(&self.context.view.load(), target, reference).map_err(Failure::into_error)?;
-        Ok(held.manifest().is_some())
+    pub(crate) fn is_stored(&self, target: &Target, reference: &Reference) -> Result<bool, ServiceError> {
+        let cached = self.cache_state(&self.context.view.load(), target, reference).map_err(Failure::into_error)?;
+        Ok(cached.manifest().is_some())
     }
 
     /// Checks that neither the reference nor the stored manifest it resolves to is blocked.
     ///
     /// # Errors
     /// `Blocked`.
-    pub(crate) fn check_held(&self, target: &Target, reference: &Reference) -> Result<(), ServiceError> {
+    pub(crate) fn check_stored_not_blocked(&self, target: &Target, reference: &Reference) -> Result<(), ServiceError> {
         self.context.check_blocked(&target.repository, reference)?;
         let view = self.context.view.load();
-        let held = self.held_for(&view, target, reference).map_err(Failure::into_error)?;
+        let cached = self.cache_state(&view, target, reference).map_err(Failure::into_error)?;
         self.blocks().check(
             &view,
             &target.repository,
             reference.tag(),
-            held.manifest().map(|manifest| &manifest.digest),
+            cached.manifest().map(|manifest| &manifest.digest),
         )
     }
 
-    fn held_for(&self, view: &View, target: &Target, reference: &Reference) -> Result<Held, Failure> {
+    fn cache_state(&self, view: &View, target: &Target, reference: &Reference) -> Result<CacheState, Failure> {
         let (digest, is_fresh) = match reference {
             Reference::Digest(digest) => (*digest, true),
             Reference::Tag(tag) => match view.tables().tag(&target.repository, tag)? {
-                None => return Ok(Held::Nothing),
+                None => return Ok(CacheState::NotCached),
                 Some(record) => {
                     let fresh = |origin| self.manifests.is_fresh(view, origin, &target.repository, tag, &record);
                     (record.digest, target.origin.as_ref().is_none_or(fresh))
                 }
             },
         };
-        match self.manifests.held(view, &target.repository, &digest, Freshness::Hit) {
-            Ok(manifest) if is_fresh => Ok(Held::Fresh(manifest)),
-            Ok(manifest) => Ok(Held::Due(manifest)),
-            Err(Failure::Absent) => Ok(Held::Nothing),
+        match self.manifests.stored_manifest(view, &target.repository, &digest, Freshness::Hit) {
+            Ok(manifest) if is_fresh => Ok(CacheState::Fresh(manifest)),
+            Ok(manifest) => Ok(CacheState::Due(manifest)),
+            Err(Failure::Absent) => Ok(CacheState::NotCached),
             Err(failure) => Err(failure),
         }
     }
 
-    fn examine_rule(&self, view: &View, target: &Target, is_held: bool) -> ExplainedStep {
+    fn examine_rule(&self, view: &View, target: &Target, is_stored: bool) -> ExplainedStep {
         if let Some(rule) = target.filtered_by.as_ref().filter(|rule| view.is_offline(rule)) {
             let text = format!("rule '{rule}' is offline: only stored images are served");
             let hint = format!("`flotilla rule set {rule} --offline=false`, or `flotilla rule offline off` for all");
-            return match is_held {
+            return match is_stored {
                 true => ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text) },
                 false => ExplainedStep::failed(Step::Rule, text, hint),
             };
@@ -113,8 +113,10 @@ impl Pull {
         if let Some(rule) = &target.filtered_by {
             let text = format!("the filters of rule '{rule}' exclude this name");
             let hint = format!("`flotilla rule set {rule} --allow … --deny …` changes its filters");
-            return match is_held {
-                true => ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text + "; the image is stored") },
+            return match is_stored {
+                true => {
+                    ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text + "; the image is stored") }
+                }
                 false => ExplainedStep::failed(Step::Rule, text, hint),
             };
         }
@@ -134,7 +136,7 @@ impl Pull {
             Err(error) => {
                 let hint = "`flotilla rule validate` and `flotilla secret show` give details";
                 let text = format!("{text}: {}", causes(&error));
-                match is_held {
+                match is_stored {
                     true => ExplainedStep { hint: Some(hint.to_owned()), ..ExplainedStep::ok(Step::Rule, text) },
                     false => ExplainedStep::failed(Step::Rule, text, hint),
                 }
@@ -142,7 +144,13 @@ impl Pull {
         }
     }
 
-    async fn examine_upstream(&self, target: &Target, reference: &Reference, held: &Held, live: bool) -> ExplainedStep {
+    async fn examine_upstream(
+        &self,
+        target: &Target,
+        reference: &Reference,
+        cached: &CacheState,
+        live: bool,
+    ) -> ExplainedStep {
         let Some(origin) = &target.origin else {
             return ExplainedStep::skipped(Step::Upstream, "the repository has no upstream");
         };
@@ -153,7 +161,7 @@ impl Pull {
             Ok(resolved) => resolved,
             Err(error) => return ExplainedStep::skipped(Step::Upstream, causes(&error)),
         };
-        let upstream = resolved.upstream.on_behalf_of(Class::Authenticated);
+        let upstream = resolved.upstream.with_priority(Priority::Authenticated);
         let named = match upstream.head(&resolved.name, reference).await {
             Err(error) if error.may_be_specific_to_head() => {
                 upstream.manifest(&resolved.name, reference).await.map(|fetched| Some(fetched.digest))
@@ -167,7 +175,7 @@ impl Pull {
             }
             Err(error) => {
                 let text = causes(&error);
-                match held.manifest() {
+                match cached.manifest() {
                     Some(_) => ExplainedStep::ok(Step::Upstream, format!("{text}; the stored image is served")),
                     None => ExplainedStep::failed(Step::Upstream, text, hint(&error, &origin.rule)),
                 }
@@ -181,16 +189,16 @@ impl Pull {
         };
         let mut blobs = Vec::with_capacity(parsed.blobs.len() + parsed.children.len());
         for child in parsed.children {
-            let is_held = self.context.view.load().tables().image(&target.repository, &child.digest)?.is_some();
-            let state = if is_held { BlobState::Held } else { absent(target) };
+            let is_stored = self.context.view.load().tables().image(&target.repository, &child.digest)?.is_some();
+            let state = if is_stored { BlobState::Stored } else { absent(target) };
             blobs.push(ExplainedBlob { digest: child.digest, size: child.size, state });
         }
         let nowhere = self.context.transfer.stored_nowhere(parsed.blobs.iter().map(|blob| blob.digest).collect()).await;
         let nowhere = nowhere.map_err(ServiceError::Transfer)?;
         for blob in parsed.blobs {
             let state = match self.context.transfer.presence(&blob.digest).await.map_err(ServiceError::Transfer)? {
-                _ if !nowhere.contains(&blob.digest) => BlobState::Held,
-                Presence::Sealed => BlobState::Held,
+                _ if !nowhere.contains(&blob.digest) => BlobState::Stored,
+                Presence::Complete => BlobState::Stored,
                 Presence::Growing => BlobState::Growing,
                 Presence::Absent => absent(target),
             };
@@ -215,7 +223,9 @@ fn examine_template(view: &View, target: &Target) -> Result<ExplainedStep, Servi
         return Ok(ExplainedStep::failed(Step::Template, text, hint));
     }
     Ok(match view.templates.covering(&target.repository, Scenario::PullThroughCache) {
-        Some(template) => ExplainedStep::ok(Step::Template, format!("would be created from template '{}'", template.prefix)),
+        Some(template) => {
+            ExplainedStep::ok(Step::Template, format!("would be created from template '{}'", template.prefix))
+        }
         None if view.settings.repository_creation == RepositoryCreation::TemplateRequired => ExplainedStep::failed(
             Step::Template,
             "no creation template covers it, and one is required",
@@ -225,14 +235,16 @@ fn examine_template(view: &View, target: &Target) -> Result<ExplainedStep, Servi
     })
 }
 
-fn examine_tag(target: &Target, reference: &Reference, held: &Held) -> ExplainedStep {
-    match held {
-        Held::Fresh(manifest) => ExplainedStep::ok(Step::Tag, format!("stored and fresh, {}", manifest.digest)),
-        Held::Due(manifest) => {
+fn examine_tag(target: &Target, reference: &Reference, cached: &CacheState) -> ExplainedStep {
+    match cached {
+        CacheState::Fresh(manifest) => ExplainedStep::ok(Step::Tag, format!("stored and fresh, {}", manifest.digest)),
+        CacheState::Due(manifest) => {
             ExplainedStep::ok(Step::Tag, format!("stored, and due to be checked upstream, {}", manifest.digest))
         }
-        Held::Nothing if target.origin.is_some() => ExplainedStep::ok(Step::Tag, "not stored: upstream would be asked"),
-        Held::Nothing => {
+        CacheState::NotCached if target.origin.is_some() => {
+            ExplainedStep::ok(Step::Tag, "not stored: upstream would be asked")
+        }
+        CacheState::NotCached => {
             let text = format!("'{reference}' is not in '{}'", target.repository);
             ExplainedStep::failed(Step::Tag, text, "`flotilla image list` shows what is there")
         }
@@ -262,8 +274,8 @@ fn hint(error: &UpstreamError, rule: &Prefix) -> String {
 
 fn examine_blobs(blobs: &[ExplainedBlob]) -> ExplainedStep {
     let count = |state| blobs.iter().filter(|blob| blob.state == state).count();
-    let (held, missing) = (count(BlobState::Held), count(BlobState::Missing));
-    let text = format!("{held} of {} are stored", blobs.len());
+    let (cached, missing) = (count(BlobState::Stored), count(BlobState::Missing));
+    let text = format!("{cached} of {} are stored", blobs.len());
     match missing {
         0 => ExplainedStep::ok(Step::Blobs, text),
         _ => ExplainedStep::failed(

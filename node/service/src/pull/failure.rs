@@ -35,7 +35,7 @@ pub(super) enum Failure {
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Failure {
-    pub(super) fn of_manifest(self, repository: &Name, reference: &Reference) -> ServiceError {
+    pub(super) fn into_manifest_error(self, repository: &Name, reference: &Reference) -> ServiceError {
         match self {
             Self::Absent => ServiceError::NoManifest { repository: repository.clone(), reference: reference.clone() },
             Self::Filtered(rule) => ServiceError::Filtered { repository: repository.clone(), rule },
@@ -43,7 +43,7 @@ impl Failure {
         }
     }
 
-    pub(super) fn of_blob(self, repository: &Name, digest: &Digest) -> ServiceError {
+    pub(super) fn into_blob_error(self, repository: &Name, digest: &Digest) -> ServiceError {
         match self {
             Self::Absent => ServiceError::NoBlob { repository: repository.clone(), digest: *digest },
             Self::Filtered(rule) => ServiceError::Filtered { repository: repository.clone(), rule },
@@ -94,13 +94,13 @@ impl Failure {
     }
 
     /// Returns whether the failure depends on the request's priority, so that a higher-priority request might succeed.
-    pub(super) fn is_of_its_class(&self) -> bool {
+    pub(super) fn is_priority_specific(&self) -> bool {
         matches!(self, Self::Busy | Self::Upstream(UpstreamError::Reserved { .. } | UpstreamError::Busy { .. }))
     }
 
     /// Returns whether the request that started the work came through a loop of caches. This does not apply to other
     /// requests that joined the work.
-    pub(super) fn is_circle(&self) -> bool {
+    pub(super) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(UpstreamError::Loop { .. }))
     }
 
@@ -125,7 +125,7 @@ impl From<UpstreamError> for Failure {
 impl From<TransferError> for Failure {
     fn from(error: TransferError) -> Self {
         match error {
-            TransferError::Nowhere(_) => Self::Absent,
+            TransferError::NotFound(_) => Self::Absent,
             TransferError::Origin(error) => Self::Origin(error),
             TransferError::Upstream(error) => Self::Upstream((*error).clone()),
             TransferError::Busy => Self::Busy,

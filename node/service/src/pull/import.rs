@@ -13,7 +13,7 @@ use flotilla_registry::{
     cache_rule::{Origin, Target},
 };
 use flotilla_state::{ImportImage, Op, Outcome, PART_LIMIT, TagRecord, TagUpdate};
-use flotilla_transfer::Resolved;
+use flotilla_transfer::ResolvedOrigin;
 use flotilla_upstream::{FetchedManifest, UpstreamError};
 
 use super::{context::PullContext, failure::Failure};
@@ -21,7 +21,7 @@ use crate::ServiceError;
 
 /// A valid manifest whose bytes match its digest.
 #[derive(Clone, Debug)]
-pub(super) struct Image {
+pub(super) struct VerifiedManifest {
     pub digest: Digest,
     pub media_type: MediaType,
     pub bytes: Bytes,
@@ -29,46 +29,46 @@ pub(super) struct Image {
 
 /// The state that was read before the upstream was asked. The import succeeds only if this state is still current.
 #[derive(Clone)]
-pub(super) struct Read {
+pub(super) struct ImportBasis {
     pub origin: Origin,
     pub repository: Option<Repository>,
     pub tag: Option<TagRecord>,
     /// The tag's deletion count, read when the tag does not exist. `None` at cluster levels that do not count
     /// deletions.
     pub deletions: Option<u64>,
-    pub resolved: Resolved,
+    pub resolved: ResolvedOrigin,
     /// Whether the read barrier succeeded. Without a majority the import is not proposed, because the client would only
     /// wait for a timeout.
-    pub in_touch: bool,
+    pub has_quorum: bool,
 }
 
 /// The outcome of an import.
-pub(super) enum Import {
+pub(super) enum ImportOutcome {
     /// The image is recorded, and the tag (if any) points to it.
     Done,
     /// The tag is immutable, and still points to its previous image.
     Frozen,
     /// The image could not be recorded. The manifest is valid and can still be served.
-    NotKept,
+    NotRecorded,
 }
 
 /// Records manifests from an upstream in the replicated state.
 pub(super) struct Importer {
     context: Arc<PullContext>,
     /// Whether imports currently cannot be recorded. Used to log only once per outage.
-    keeps_nothing: AtomicBool,
+    imports_failing: AtomicBool,
 }
 
 impl Importer {
     pub(super) fn new(context: Arc<PullContext>) -> Self {
-        Self { context, keeps_nothing: AtomicBool::new(false) }
+        Self { context, imports_failing: AtomicBool::new(false) }
     }
 
     /// Reads the state on which an import will be conditional.
     ///
     /// # Errors
     /// `Origin` if the upstream cannot be resolved, and `Filtered` if the rule excludes the name.
-    pub(super) fn read(&self, target: &Target, tag: Option<&Tag>) -> Result<Read, Failure> {
+    pub(super) fn read_import_basis(&self, target: &Target, tag: Option<&Tag>) -> Result<ImportBasis, Failure> {
         let origin = target.origin.clone().ok_or(Failure::Absent)?;
         let view = self.context.view.load();
         let tables = view.tables();
@@ -79,20 +79,20 @@ impl Importer {
         // Resolve the rule first. If it changes after this point, the import is refused.
         let resolved = self.context.origins.resolve(&origin)?;
         let repository = tables.repository(&target.repository)?;
-        let held = match tag {
+        let stored = match tag {
             Some(tag) => tables.tag(&target.repository, tag)?,
             None => None,
         };
-        let new = tag.filter(|_| held.is_none() && view.meta.counts_deletions());
+        let new = tag.filter(|_| stored.is_none() && view.meta.counts_deletions());
         let deletions = new.map(|tag| tables.deletions(&target.repository, tag)).transpose()?;
-        Ok(Read { origin, repository, tag: held, deletions, resolved, in_touch: true })
+        Ok(ImportBasis { origin, repository, tag: stored, deletions, resolved, has_quorum: true })
     }
 
     /// Validates a fetched manifest.
     ///
     /// # Errors
     /// `Upstream` if the bytes are not a supported manifest.
-    pub(super) fn judge(read: &Read, fetched: FetchedManifest) -> Result<Image, Failure> {
+    pub(super) fn verify_manifest(read: &ImportBasis, fetched: FetchedManifest) -> Result<VerifiedManifest, Failure> {
         let manifest = parse_fetched(&fetched).map_err(|error| {
             tracing::warn!(host = read.resolved.host, name = %read.resolved.name, error = %error, "the upstream sent an invalid manifest");
             Failure::Upstream(UpstreamError::Malformed {
@@ -100,7 +100,7 @@ impl Importer {
                 reason: "what it gave is no manifest that is served here",
             })
         })?;
-        Ok(Image { digest: fetched.digest, media_type: manifest.media_type, bytes: fetched.bytes })
+        Ok(VerifiedManifest { digest: fetched.digest, media_type: manifest.media_type, bytes: fetched.bytes })
     }
 
     /// Records `image` and points `tag` to it, provided that the state in `read` is still current.
@@ -110,18 +110,18 @@ impl Importer {
     pub(super) async fn import(
         &self,
         target: &Target,
-        read: &Read,
+        read: &ImportBasis,
         tag: Option<&Tag>,
-        image: &Image,
-    ) -> Result<Import, Failure> {
+        image: &VerifiedManifest,
+    ) -> Result<ImportOutcome, Failure> {
         self.context.blocks.check(&self.context.view.load(), &target.repository, tag, Some(&image.digest))?;
-        if !read.in_touch {
-            self.tell_of_records(false);
-            return Ok(Import::NotKept);
+        if !read.has_quorum {
+            self.log_import_availability(false);
+            return Ok(ImportOutcome::NotRecorded);
         }
-        let expect_version = read.tag.as_ref().map_or(0, |held| held.version);
+        let expect_version = read.tag.as_ref().map_or(0, |stored| stored.version);
         let fits = image.bytes.len() as u64 <= PART_LIMIT.0;
-        let held = self.context.view.load().tables().manifest(&image.digest)?.is_some();
+        let stored = self.context.view.load().tables().manifest(&image.digest)?.is_some();
         let import = ImportImage {
             repository: target.repository.clone(),
             expect_incarnation: read.repository.as_ref().map(|repository| repository.incarnation),
@@ -131,14 +131,14 @@ impl Importer {
             digest: image.digest,
             media_type: image.media_type.clone(),
             len: ByteLen(image.bytes.len() as u64),
-            bytes: (fits && !held).then(|| image.bytes.clone()),
+            bytes: (fits && !stored).then(|| image.bytes.clone()),
         };
-        let mut staged = fits || held;
+        let mut staged = fits || stored;
         // Staged parts can expire, and a stored manifest can be deleted, before the import is applied. In that case,
         // stage again and retry.
         for _ in 0..3 {
             if !staged && self.stage(image).await.is_none() {
-                return Ok(Import::NotKept);
+                return Ok(ImportOutcome::NotRecorded);
             }
             let import = Box::new(import.clone());
             let op = match read.deletions {
@@ -146,20 +146,20 @@ impl Importer {
                 None => Op::ImportImage(import),
             };
             match self.propose(op).await {
-                None => return Ok(Import::NotKept),
+                None => return Ok(ImportOutcome::NotRecorded),
                 Some(Ok(Outcome::Imported { moved, .. })) => {
-                    return Ok(if moved { Import::Done } else { Import::Frozen });
+                    return Ok(if moved { ImportOutcome::Done } else { ImportOutcome::Frozen });
                 }
                 Some(Ok(_)) => return Err(Failure::Unexpected("an import")),
                 Some(Err(Refusal::PartsMissing(_))) => staged = false,
                 Some(Err(refusal)) => return Err(Failure::Refused(refusal)),
             }
         }
-        Ok(Import::NotKept)
+        Ok(ImportOutcome::NotRecorded)
     }
 
     /// Writes a large manifest to the state in parts. Returns `None` if a part cannot be committed.
-    pub(super) async fn stage(&self, image: &Image) -> Option<()> {
+    pub(super) async fn stage(&self, image: &VerifiedManifest) -> Option<()> {
         let part_len = usize::try_from(PART_LIMIT.0).unwrap_or(usize::MAX);
         for (index, part) in image.bytes.chunks(part_len).enumerate() {
             let bytes = image.bytes.slice_ref(part);
@@ -183,14 +183,14 @@ impl Importer {
                 None
             }
         };
-        self.tell_of_records(answer.is_some());
+        self.log_import_availability(answer.is_some());
         answer
     }
 
     /// Logs when imports stop or resume being recorded, once per outage rather than for every pull.
-    fn tell_of_records(&self, are_kept: bool) {
-        if self.keeps_nothing.swap(!are_kept, Ordering::Relaxed) == are_kept {
-            if are_kept {
+    fn log_import_availability(&self, is_recorded: bool) {
+        if self.imports_failing.swap(!is_recorded, Ordering::Relaxed) == is_recorded {
+            if is_recorded {
                 tracing::info!("imports are being recorded again");
             } else {
                 tracing::warn!(

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use flotilla_base::Timestamp;
 use flotilla_oci::{Algorithm, Digest, Name};
 use flotilla_registry::cache_rule::{Origin, Target};
-use flotilla_runtime::{Flight, Lead, Recent, SingleFlight};
-use flotilla_upstream::{Class, HttpError, UpstreamError};
+use flotilla_runtime::{Flight, Lead, SingleFlight, TtlCache};
+use flotilla_upstream::{HttpError, Priority, UpstreamError};
 use tokio::{
     sync::watch,
     time::{Instant, timeout, timeout_at},
@@ -20,7 +20,7 @@ use tokio::{
 pub(crate) use self::referrers::tag_of;
 pub use self::{referrers::ListedReferrers, tag_list::ListedTags};
 use super::{
-    REMEMBERED,
+    CACHE_CAPACITY,
     cache::ManifestCache,
     context::{CLOCK_SKEW, PullContext},
     failure::Failure,
@@ -34,7 +34,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// The total wait of a caller with a fallback is limited to this multiple of its wait for one page.
 const MAX_PAGE_WAITS: u32 = 4;
 /// How long a list stays in memory. Whether it is fresh is decided at each use.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum ListKey {
@@ -55,7 +55,7 @@ struct List {
 
 /// How a list request is charged, and how long its caller waits.
 #[derive(Clone, Copy)]
-struct Terms {
+struct ListOptions {
     /// Whether the request is charged and prioritized as a revalidation rather than as a miss.
     is_revalidation: bool,
     /// The longest wait for the next page. Set only if the caller has a fallback response.
@@ -71,11 +71,11 @@ enum Progress {
 
 struct ListCache {
     /// The metadata of each list, with `bytes` left empty.
-    entries: Recent<ListKey, List>,
+    entries: TtlCache<ListKey, List>,
     /// The bytes of the lists. They are stored separately, in a cache that is bounded by size rather than by count.
     contents: ManifestCache,
     /// Recent failures, with the rule's version and their time.
-    failures: Recent<ListKey, (u64, Timestamp, Failure)>,
+    failures: TtlCache<ListKey, (u64, Timestamp, Failure)>,
     fetches: SingleFlight<ListKey, Progress>,
     /// Referrer lists that are being written to the replicated state.
     recordings: SingleFlight<ListKey, ()>,
@@ -84,9 +84,9 @@ struct ListCache {
 impl Default for ListCache {
     fn default() -> Self {
         Self {
-            entries: Recent::new(REMEMBERED),
+            entries: TtlCache::new(CACHE_CAPACITY),
             contents: ManifestCache::default(),
-            failures: Recent::new(REMEMBERED),
+            failures: TtlCache::new(CACHE_CAPACITY),
             fetches: SingleFlight::default(),
             recordings: SingleFlight::default(),
         }
@@ -107,7 +107,7 @@ impl ListCache {
 
     fn put(&self, key: &ListKey, list: &List) {
         self.contents.put(list.digest, list.bytes.clone());
-        self.entries.put(key.clone(), List { bytes: Bytes::new(), ..list.clone() }, KEPT);
+        self.entries.put(key.clone(), List { bytes: Bytes::new(), ..list.clone() }, RETENTION);
     }
 }
 
@@ -147,7 +147,7 @@ impl ListFetcher {
         caller: &Caller,
         target: &Target,
         key: &ListKey,
-        terms: Terms,
+        options: ListOptions,
     ) -> Result<List, Failure> {
         let mut may_retry = true;
         loop {
@@ -160,7 +160,7 @@ impl ListFetcher {
             let progress = match self.lists.fetches.follow(key) {
                 Some(progress) => progress,
                 None => {
-                    let class = self.pay_for_list(caller, terms)?;
+                    let class = self.pay_for_list(caller, options)?;
                     match self.lists.fetches.claim(key.clone()) {
                         Flight::Follow(progress) => progress,
                         Flight::Lead(lead) => {
@@ -170,7 +170,7 @@ impl ListFetcher {
                     }
                 }
             };
-            match wait_for_list(progress, terms.page_wait).await {
+            match wait_for_list(progress, options.page_wait).await {
                 Err(failure) if may_retry && concerns_one_caller(&failure) => may_retry = false,
                 outcome => return outcome,
             }
@@ -178,20 +178,20 @@ impl ListFetcher {
     }
 
     /// Charges the caller's limits, and returns the priority of the request.
-    fn pay_for_list(&self, caller: &Caller, terms: Terms) -> Result<Class, Failure> {
+    fn pay_for_list(&self, caller: &Caller, options: ListOptions) -> Result<Priority, Failure> {
         let payer = self.context.limits.payer(caller);
-        if terms.is_revalidation {
-            self.context.limits.revalidation(&payer)?;
-            return Ok(Class::Revalidation);
+        if options.is_revalidation {
+            self.context.limits.charge_revalidation(&payer)?;
+            return Ok(Priority::Revalidation);
         }
-        self.context.limits.miss(&payer, false)?;
-        Ok(caller.class())
+        self.context.limits.charge_miss(&payer, false)?;
+        Ok(caller.priority())
     }
 
     fn spawn_list_fetch(
         self: &Arc<Self>,
         target: &Target,
-        class: Class,
+        class: Priority,
         lead: Lead<ListKey, Progress>,
     ) -> watch::Receiver<Option<Progress>> {
         lead.publish(Progress::Active(Instant::now()));
@@ -235,11 +235,12 @@ impl ListFetcher {
         &self,
         target: &Target,
         key: &ListKey,
-        class: Class,
+        class: Priority,
         on_page: &(impl Fn() + Sync),
     ) -> Result<List, Failure> {
-        let (resolved, listed_at) = (self.importer.read(target, None)?.resolved, self.context.host.clock.now());
-        let upstream = resolved.upstream.on_behalf_of(class);
+        let (resolved, listed_at) =
+            (self.importer.read_import_basis(target, None)?.resolved, self.context.host.clock.now());
+        let upstream = resolved.upstream.with_priority(class);
         let read = async {
             match key {
                 ListKey::Tags(_) => tag_list::fetch(&upstream, &resolved.name, on_page).await,
@@ -260,7 +261,7 @@ impl ListFetcher {
 /// Returns whether the failure is specific to the request that started the fetch: its priority, or a cache loop on its
 /// path.
 fn concerns_one_caller(failure: &Failure) -> bool {
-    failure.is_of_its_class() || failure.is_circle()
+    failure.is_priority_specific() || failure.is_loop()
 }
 
 /// Waits for as long as pages keep arriving, so that a long list is not mistaken for an outage. The wait counts from the

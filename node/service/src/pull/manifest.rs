@@ -1,11 +1,11 @@
 //! Serves manifests from the cache, or fetches them from the upstream. Concurrent requests share one fetch.
 
-mod elsewhere;
+mod failure_events;
 mod feed;
 mod last_check;
+mod lease_holder;
 #[cfg(test)]
 mod test_access;
-mod unserved;
 mod usage;
 mod validate;
 
@@ -18,37 +18,37 @@ use flotilla_registry::{
     Refusal,
     cache_rule::{Origin, Target},
 };
-use flotilla_runtime::{Flight, Lead, Published, Recent, SingleFlight};
+use flotilla_runtime::{Flight, Lead, Published, SingleFlight, TtlCache};
 use flotilla_state::{TagRecord, View};
 use flotilla_transfer::LeaseKey;
-use flotilla_upstream::{Turn, UpstreamError};
+use flotilla_upstream::{SharedPriority, UpstreamError};
 use tokio::sync::mpsc;
 
-#[cfg(test)]
-pub(super) use self::elsewhere::ToldFailure;
 pub(crate) use self::feed::{PullEvent, PullEventKind};
+#[cfg(test)]
+pub(super) use self::lease_holder::WireFailure;
 use self::{
-    elsewhere::Turned,
-    feed::Feed,
-    unserved::Unserved,
+    failure_events::FailureEvents,
+    feed::PrefetchFeed,
+    lease_holder::LeaseOutcome,
     usage::Usage,
-    validate::{Checked, Checks},
+    validate::{CheckResult, TagChecks},
 };
 use super::{
-    Freshness, REMEMBERED, ServedManifest, Source, Validation,
+    CACHE_CAPACITY, Freshness, ServedManifest, Source, Validation,
     cache::ManifestCache,
     context::PullContext,
     failure::Failure,
-    import::{Image, Import, Importer, Read},
+    import::{ImportBasis, ImportOutcome, Importer, VerifiedManifest},
+    priority::{PriorityTable, WorkPriority},
     provisional::Provisional,
-    turns::{Standing, Turns},
 };
 use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
 /// The upstream's HTTP status when it sends or confirms a manifest.
-const ANSWERED: u16 = 200;
+const STATUS_OK: u16 = 200;
 /// Maximum retries after joining a fetch that failed because another caller's request came through a loop of caches.
-const CIRCLES_MOST: usize = 3;
+const MAX_LOOP_RETRIES: usize = 3;
 
 /// Resolves tags and digests to manifests, and revalidates tags against their upstream.
 pub(super) struct ManifestResolver {
@@ -59,18 +59,18 @@ pub(super) struct ManifestResolver {
     /// The health of the other nodes.
     health: Published<Health>,
     manifests: ManifestCache,
-    tags: SingleFlight<LeaseKey, Result<Checked, Failure>>,
+    tags: SingleFlight<LeaseKey, Result<CheckResult, Failure>>,
     digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
     /// The tags and manifests for which this node is waiting on another node's answer.
-    asking: SingleFlight<LeaseKey, ()>,
+    peer_queries: SingleFlight<LeaseKey, ()>,
     /// The upstream priority of each flight in `tags` and `digests`.
-    turns: Turns<LeaseKey>,
+    priorities: PriorityTable<LeaseKey>,
     /// Recent "not found" and "denied" responses from upstreams, each with the version of the cache rule at the time.
-    noes: Recent<(Name, Reference), (u64, Failure)>,
-    checks: Checks,
-    feed: Feed,
+    negative_cache: TtlCache<(Name, Reference), (u64, Failure)>,
+    checks: TagChecks,
+    feed: PrefetchFeed,
     usage: Usage,
-    unserved: Unserved,
+    failure_events: FailureEvents,
 }
 
 impl ManifestResolver {
@@ -90,17 +90,17 @@ impl ManifestResolver {
             manifests: ManifestCache::default(),
             tags: SingleFlight::default(),
             digests: SingleFlight::default(),
-            asking: SingleFlight::default(),
-            turns: Turns::default(),
-            noes: Recent::new(REMEMBERED),
-            checks: Checks::default(),
-            feed: Feed::default(),
+            peer_queries: SingleFlight::default(),
+            priorities: PriorityTable::default(),
+            negative_cache: TtlCache::new(CACHE_CAPACITY),
+            checks: TagChecks::default(),
+            feed: PrefetchFeed::default(),
             usage: Usage::default(),
-            unserved: Unserved::default(),
+            failure_events: FailureEvents::default(),
         });
         let (drain, recorder) = (parts.host.tasks.drain(), resolver.clone());
         parts.host.tasks.spawn("usage", async move {
-            flush_periodically(drain, usage::ROUND, || recorder.flush()).await;
+            flush_periodically(drain, usage::FLUSH_INTERVAL, || recorder.flush()).await;
         });
         resolver
     }
@@ -108,7 +108,7 @@ impl ManifestResolver {
     /// Writes the pulls, tag validations and upstream failures collected since the last flush to the replicated state.
     pub(super) async fn flush(&self) {
         self.usage.flush(&self.context.proposer).await;
-        self.unserved.flush(&self.context.proposer).await;
+        self.failure_events.flush(&self.context.proposer).await;
     }
 
     pub(super) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
@@ -139,9 +139,9 @@ impl ManifestResolver {
                 UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } | UpstreamError::Schema1 { .. },
             ) = &failure
             {
-                self.remember(target, reference.clone(), failure.clone());
+                self.cache_failure(target, reference.clone(), failure.clone());
             }
-            self.context.missing(target, failure.of_manifest(&target.repository, reference))
+            self.context.refine_not_found(target, failure.into_manifest_error(&target.repository, reference))
         })?;
         let view = self.context.view.load();
         // Check the blocks again, because the digest behind a tag is only known at this point.
@@ -161,40 +161,40 @@ impl ManifestResolver {
 
     async fn by_tag(self: &Arc<Self>, caller: &Caller, target: &Target, tag: &Tag) -> Result<ServedManifest, Failure> {
         let view = self.context.view.load();
-        let held = view.tables().tag(&target.repository, tag)?;
-        match (&held, &target.origin) {
-            (Some(record), None) => self.held(&view, &target.repository, &record.digest, Freshness::Hit),
+        let stored = view.tables().tag(&target.repository, tag)?;
+        match (&stored, &target.origin) {
+            (Some(record), None) => self.stored_manifest(&view, &target.repository, &record.digest, Freshness::Hit),
             (Some(record), Some(origin)) => {
                 if self.is_fresh(&view, origin, &target.repository, tag, record) {
-                    return self.held(&view, &target.repository, &record.digest, Freshness::Hit);
+                    return self.stored_manifest(&view, &target.repository, &record.digest, Freshness::Hit);
                 }
                 drop(view);
-                self.validated(caller, target, origin, tag, record).await
+                self.serve_revalidated(caller, target, origin, tag, record).await
             }
             (None, Some(_)) => {
                 let reference = Reference::Tag(tag.clone());
                 drop(view);
-                if let Some(passed) = self.provisional.passed(target, &reference) {
-                    return Ok(passed);
+                if let Some(provisional) = self.provisional.serve_provisional(target, &reference) {
+                    return Ok(provisional);
                 }
-                if let Some(no) = self.known_no(target, reference) {
-                    return Err(no);
+                if let Some(negative) = self.cached_failure(target, reference) {
+                    return Err(negative);
                 }
-                self.check(caller, target, tag, false).await.map(|checked| checked.served)
+                self.check_tag(caller, target, tag, false).await.map(|checked| checked.served)
             }
             (None, None) => {
                 drop(view);
                 self.context.barrier().await?;
                 let view = self.context.view.load();
-                let held = view.tables().tag(&target.repository, tag)?.ok_or(Failure::Absent)?;
-                self.held(&view, &target.repository, &held.digest, Freshness::Hit)
+                let stored = view.tables().tag(&target.repository, tag)?.ok_or(Failure::Absent)?;
+                self.stored_manifest(&view, &target.repository, &stored.digest, Freshness::Hit)
             }
         }
     }
 
     /// Revalidates a cached tag that is due. If the upstream is slow or fails, serves the cached image instead
     /// (invariant 4).
-    async fn validated(
+    async fn serve_revalidated(
         self: &Arc<Self>,
         caller: &Caller,
         target: &Target,
@@ -204,9 +204,9 @@ impl ManifestResolver {
     ) -> Result<ServedManifest, Failure> {
         let stale = || {
             let view = self.context.view.load();
-            self.held(&view, &target.repository, &record.digest, Freshness::Stale)
+            self.stored_manifest(&view, &target.repository, &record.digest, Freshness::Stale)
         };
-        if self.checks.is_early(&target.repository, tag) {
+        if self.checks.is_backing_off(&target.repository, tag) {
             let is_gone = self.checks.is_gone(&target.repository, tag, record.version);
             return if is_gone && self.hides_missing(origin) { Err(Failure::Absent) } else { stale() };
         }
@@ -214,8 +214,8 @@ impl ManifestResolver {
         // recovered.
         let seconds =
             if self.context.is_circuit_open(origin) { 0 } else { self.context.config.revalidate_wait_seconds };
-        let patience = Duration::from_secs(seconds);
-        match tokio::time::timeout(patience, self.check(caller, target, tag, false)).await {
+        let max_wait = Duration::from_secs(seconds);
+        match tokio::time::timeout(max_wait, self.check_tag(caller, target, tag, false)).await {
             Ok(Ok(checked)) if checked.validation == Validation::MissingUpstream && self.hides_missing(origin) => {
                 Err(Failure::Absent)
             }
@@ -226,58 +226,59 @@ impl ManifestResolver {
 
     /// Checks a tag against the upstream. Concurrent requests share one check, which continues even if they all
     /// disconnect.
-    pub(super) async fn check(
+    pub(super) async fn check_tag(
         self: &Arc<Self>,
         caller: &Caller,
         target: &Target,
         tag: &Tag,
         forced: bool,
-    ) -> Result<Checked, Failure> {
+    ) -> Result<CheckResult, Failure> {
         let key = LeaseKey::Tag(target.repository.clone(), tag.clone());
         let pay = || {
             let view = self.context.view.load();
             match view.tables().tag(&target.repository, tag)? {
-                Some(_) => Ok(self.context.limits.revalidation(&self.context.limits.payer(caller))?),
+                Some(_) => Ok(self.context.limits.charge_revalidation(&self.context.limits.payer(caller))?),
                 None => self.pay_for_miss(caller, target),
             }
         };
-        let lead = |lead: Lead<LeaseKey, _>, standing: Arc<Standing<LeaseKey>>| {
+        let lead = |lead: Lead<LeaseKey, _>, priority: Arc<WorkPriority<LeaseKey>>| {
             let (resolver, caller, target, tag) = (self.clone(), caller.clone(), target.clone(), tag.clone());
             self.context.host.tasks.spawn("tag", async move {
-                let outcome = match resolver.lease_tag(lead.key(), &target, &tag, forced, &standing.turn()).await {
-                    Turned::Elsewhere(outcome) => resolver.or_despite(&target, &tag, outcome),
-                    Turned::Here(lease) => {
-                        let outcome = resolver.check_now(&target, &tag, forced, &standing.turn()).await;
-                        if let (Some(lease), Ok(_)) = (&lease, &outcome) {
-                            lease.done();
+                let outcome =
+                    match resolver.lease_tag(lead.key(), &target, &tag, forced, &priority.for_upstream()).await {
+                        LeaseOutcome::Remote(outcome) => resolver.or_cached(&target, &tag, outcome),
+                        LeaseOutcome::Local(lease) => {
+                            let outcome = resolver.check_now(&target, &tag, forced, &priority.for_upstream()).await;
+                            if let (Some(lease), Ok(_)) = (&lease, &outcome) {
+                                lease.mark_done();
+                            }
+                            outcome
                         }
-                        outcome
-                    }
-                };
-                if let Ok(checked @ Checked { validation: Validation::Moved, .. }) = &outcome {
+                    };
+                if let Ok(checked @ CheckResult { validation: Validation::Moved, .. }) = &outcome {
                     resolver.feed.fetched(&caller, &target, &checked.served);
                 }
                 lead.publish(outcome);
             });
         };
-        self.once(&self.tags, caller, &key, pay, lead).await
+        self.run_shared(&self.tags, caller, &key, pay, lead).await
     }
 
     /// Runs work at most once per key. The first caller is charged and starts the work; later callers wait for its
     /// result.
-    async fn once<T: Clone>(
+    async fn run_shared<T: Clone>(
         &self,
         flights: &SingleFlight<LeaseKey, Result<T, Failure>>,
         caller: &Caller,
         key: &LeaseKey,
         pay: impl Fn() -> Result<(), Failure>,
-        lead: impl Fn(Lead<LeaseKey, Result<T, Failure>>, Arc<Standing<LeaseKey>>),
+        lead: impl Fn(Lead<LeaseKey, Result<T, Failure>>, Arc<WorkPriority<LeaseKey>>),
     ) -> Result<T, Failure> {
         let mut is_last = caller.principal.is_anonymous();
-        let mut circles = 0;
+        let mut loop_retries = 0;
         loop {
             let mut leads = false;
-            let standing = self.turns.join(key, caller.class());
+            let priority = self.priorities.join(key, caller.priority());
             let mut outcome = match flights.follow(key) {
                 Some(outcome) => outcome,
                 None => {
@@ -287,7 +288,7 @@ impl ManifestResolver {
                         Flight::Lead(leading) => {
                             (is_last, leads) = (true, true);
                             let outcome = leading.follow();
-                            lead(leading, standing.clone());
+                            lead(leading, priority.clone());
                             outcome
                         }
                     }
@@ -296,10 +297,10 @@ impl ManifestResolver {
             let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
             match ended.unwrap_or_else(|| Err(Failure::abandoned())) {
                 // The work failed because of its low priority, and this caller joined too late to raise it. Retry once.
-                Err(failure) if failure.is_of_its_class() && !is_last => is_last = true,
+                Err(failure) if failure.is_priority_specific() && !is_last => is_last = true,
                 // Retry: another caller's request caused the loop error, and any client can forge the header that lists
                 // the caches it came through.
-                Err(failure) if failure.is_circle() && !leads && circles < CIRCLES_MOST => circles += 1,
+                Err(failure) if failure.is_loop() && !leads && loop_retries < MAX_LOOP_RETRIES => loop_retries += 1,
                 ended => return ended,
             }
         }
@@ -309,7 +310,7 @@ impl ManifestResolver {
     /// upstream may turn out not to have the image.
     fn pay_for_miss(&self, caller: &Caller, target: &Target) -> Result<(), Failure> {
         let makes_repository = self.context.view.load().tables().repository(&target.repository)?.is_none();
-        Ok(self.context.limits.miss(&self.context.limits.payer(caller), makes_repository)?)
+        Ok(self.context.limits.charge_miss(&self.context.limits.payer(caller), makes_repository)?)
     }
 
     pub(super) async fn by_digest(
@@ -318,29 +319,30 @@ impl ManifestResolver {
         target: &Target,
         digest: &Digest,
     ) -> Result<ServedManifest, Failure> {
-        if let Some(held) = self.linked(&target.repository, digest)? {
-            return Ok(held);
+        if let Some(stored) = self.find_stored_manifest(&target.repository, digest)? {
+            return Ok(stored);
         }
         if target.origin.is_none() {
             self.context.barrier().await?;
-            return self.linked(&target.repository, digest)?.ok_or(Failure::Absent);
+            return self.find_stored_manifest(&target.repository, digest)?.ok_or(Failure::Absent);
         }
-        if let Some(passed) = self.provisional.passed(target, &Reference::Digest(*digest)) {
-            return Ok(passed);
+        if let Some(provisional) = self.provisional.serve_provisional(target, &Reference::Digest(*digest)) {
+            return Ok(provisional);
         }
-        if let Some(no) = self.known_no(target, Reference::Digest(*digest)) {
-            return Err(no);
+        if let Some(negative) = self.cached_failure(target, Reference::Digest(*digest)) {
+            return Err(negative);
         }
         let key = LeaseKey::Manifest(target.repository.clone(), *digest);
-        let lead = |lead: Lead<LeaseKey, _>, standing: Arc<Standing<LeaseKey>>| {
+        let lead = |lead: Lead<LeaseKey, _>, priority: Arc<WorkPriority<LeaseKey>>| {
             let (resolver, caller, target, digest) = (self.clone(), caller.clone(), target.clone(), *digest);
             self.context.host.tasks.spawn("manifest", async move {
-                let outcome = match resolver.lease_digest(lead.key(), &target, &digest, &standing.turn()).await {
-                    Turned::Elsewhere(outcome) => outcome,
-                    Turned::Here(lease) => {
-                        let outcome = resolver.fetch_digest(&target, &digest, &standing.turn()).await;
+                let outcome = match resolver.lease_digest(lead.key(), &target, &digest, &priority.for_upstream()).await
+                {
+                    LeaseOutcome::Remote(outcome) => outcome,
+                    LeaseOutcome::Local(lease) => {
+                        let outcome = resolver.fetch_digest(&target, &digest, &priority.for_upstream()).await;
                         if let (Some(lease), Ok(_)) = (&lease, &outcome) {
-                            lease.done();
+                            lease.mark_done();
                         }
                         outcome
                     }
@@ -351,7 +353,7 @@ impl ManifestResolver {
                 lead.publish(outcome);
             });
         };
-        self.once(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
+        self.run_shared(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
     }
 
     /// Fetches a manifest by digest and imports it. The upstream's response proves that the image belongs to this
@@ -360,35 +362,39 @@ impl ManifestResolver {
         self: &Arc<Self>,
         target: &Target,
         digest: &Digest,
-        turn: &Turn,
+        turn: &SharedPriority,
     ) -> Result<ServedManifest, Failure> {
         // Continue even without a quorum. The upstream's response is then passed through without being recorded.
         let barrier = self.context.barrier().await;
-        if let Some(held) = self.linked(&target.repository, digest)? {
-            return Ok(held);
+        if let Some(stored) = self.find_stored_manifest(&target.repository, digest)? {
+            return Ok(stored);
         }
         let mut moved = 0;
         loop {
-            let read = Read { in_touch: barrier.is_ok(), ..self.importer.read(target, None)? };
+            let read = ImportBasis { has_quorum: barrier.is_ok(), ..self.importer.read_import_basis(target, None)? };
             let reference = Reference::Digest(*digest);
-            let upstream = read.resolved.upstream.on_behalf_of(turn.clone());
+            let upstream = read.resolved.upstream.with_priority(turn.clone());
             let fetched = upstream.manifest(&read.resolved.name, &reference).await;
             if let Err(error) = &fetched {
                 self.note_failure(&target.repository, &read, &reference, &error.clone().into());
             }
             let fetched = match fetched {
-                Err(error) if error.is_definite_absence() => return Err(self.absence(target, reference, barrier)),
+                Err(error) if error.is_definite_absence() => {
+                    return Err(self.confirm_absence(target, reference, barrier));
+                }
                 fetched => fetched?,
             };
-            let image = Importer::judge(&read, fetched)?;
+            let image = Importer::verify_manifest(&read, fetched)?;
             match self.importer.import(target, &read, None, &image).await {
-                Ok(Import::Done | Import::Frozen) => return Ok(self.fetched(image, Freshness::Miss)),
-                Ok(Import::NotKept) => {
-                    self.provisional.keep_image(target, None, &read, &image);
-                    return Ok(self.fetched(image, Freshness::Passthrough));
+                Ok(ImportOutcome::Done | ImportOutcome::Frozen) => {
+                    return Ok(self.serve_fetched(image, Freshness::Miss));
+                }
+                Ok(ImportOutcome::NotRecorded) => {
+                    self.provisional.keep_provisional_image(target, None, &read, &image);
+                    return Ok(self.serve_fetched(image, Freshness::Passthrough));
                 }
                 Err(Failure::Refused(Refusal::Moved)) if moved == 0 => moved += 1,
-                Err(Failure::Refused(Refusal::Moved)) => return Ok(self.fetched(image, Freshness::Passthrough)),
+                Err(Failure::Refused(Refusal::Moved)) => return Ok(self.serve_fetched(image, Freshness::Passthrough)),
                 Err(failure) => return Err(failure),
             }
         }
@@ -396,49 +402,53 @@ impl ManifestResolver {
 
     /// Handles an upstream's "not found". It counts only if the read barrier succeeded (invariant 13), and is then
     /// cached for a few seconds.
-    fn absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
+    fn confirm_absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
         match barrier {
             Ok(()) => {
-                self.remember(target, reference, Failure::Absent);
+                self.cache_failure(target, reference, Failure::Absent);
                 Failure::Absent
             }
             Err(unavailable) => unavailable,
         }
     }
 
-    fn remember(&self, target: &Target, reference: Reference, no: Failure) {
+    fn cache_failure(&self, target: &Target, reference: Reference, negative: Failure) {
         // Keep an existing entry, so that serving a cached failure does not extend its lifetime.
-        if self.known_no(target, reference.clone()).is_none() {
+        if self.cached_failure(target, reference.clone()).is_none() {
             let (key, version) = ((target.repository.clone(), reference), self.context.rule_version(target));
-            self.noes.put(key, (version, no), Duration::from_secs(self.context.config.negative_seconds));
+            self.negative_cache.put(
+                key,
+                (version, negative),
+                Duration::from_secs(self.context.config.negative_seconds),
+            );
         }
     }
 
     /// Returns a cached failure, but only if the rule is unchanged. A different rule or credential may have access.
-    fn known_no(&self, target: &Target, reference: Reference) -> Option<Failure> {
-        let (version, no) = self.noes.get(&(target.repository.clone(), reference))?;
-        (version == self.context.rule_version(target)).then_some(no)
+    fn cached_failure(&self, target: &Target, reference: Reference) -> Option<Failure> {
+        let (version, negative) = self.negative_cache.get(&(target.repository.clone(), reference))?;
+        (version == self.context.rule_version(target)).then_some(negative)
     }
 
-    fn fetched(&self, image: Image, freshness: Freshness) -> ServedManifest {
-        let Image { digest, media_type, bytes } = image;
+    fn serve_fetched(&self, image: VerifiedManifest, freshness: Freshness) -> ServedManifest {
+        let VerifiedManifest { digest, media_type, bytes } = image;
         self.manifests.put(digest, bytes.clone());
         self.look_ahead(&media_type, &bytes);
         let source = if freshness == Freshness::Passthrough { Source::Passthrough } else { Source::Upstream };
-        ServedManifest { digest, media_type, bytes, freshness, source, upstream_status: Some(ANSWERED) }
+        ServedManifest { digest, media_type, bytes, freshness, source, upstream_status: Some(STATUS_OK) }
     }
 
     /// Returns the manifest if the repository has this image.
-    fn linked(&self, repository: &Name, digest: &Digest) -> Result<Option<ServedManifest>, Failure> {
+    fn find_stored_manifest(&self, repository: &Name, digest: &Digest) -> Result<Option<ServedManifest>, Failure> {
         let view = self.context.view.load();
-        match self.held(&view, repository, digest, Freshness::Hit) {
+        match self.stored_manifest(&view, repository, digest, Freshness::Hit) {
             Err(Failure::Absent) => Ok(None),
-            held => held.map(Some),
+            stored => stored.map(Some),
         }
     }
 
     /// Loads the manifest of one of the repository's images. Fails with `Absent` if the repository does not have it.
-    pub(super) fn held(
+    pub(super) fn stored_manifest(
         &self,
         view: &View,
         repository: &Name,
@@ -460,13 +470,13 @@ impl ManifestResolver {
             }
         };
         // For a stored manifest, `Miss` means that the upstream has just confirmed it.
-        let upstream_status = (freshness == Freshness::Miss).then_some(ANSWERED);
+        let upstream_status = (freshness == Freshness::Miss).then_some(STATUS_OK);
         let (media_type, source) = (image.media_type, Source::Local);
         Ok(ServedManifest { digest: *digest, media_type, bytes, freshness, source, upstream_status })
     }
 
     fn look_ahead(&self, media_type: &MediaType, bytes: &Bytes) {
-        self.context.transfer.look_ahead(|| match Manifest::parse(Some(&media_type.0), bytes) {
+        self.context.transfer.locate_in_background(|| match Manifest::parse(Some(&media_type.0), bytes) {
             Ok(manifest) => manifest.blobs.into_iter().map(|blob| blob.digest).collect(),
             Err(_) => Vec::new(),
         });

@@ -4,7 +4,7 @@ use flotilla_base::RequestId;
 use flotilla_oci::{Digest, Reference};
 use flotilla_registry::{access::PrincipalArn, cache_rule::Target};
 use flotilla_transfer::Blob;
-use flotilla_upstream::Class;
+use flotilla_upstream::Priority;
 use tokio::sync::mpsc;
 
 use super::{Pull, PullEvent};
@@ -29,7 +29,7 @@ impl Pull {
         } else {
             PrincipalArn::system()
         };
-        Caller::within(principal, RequestId(self.context.host.entropy.u128()))
+        Caller::internal(principal, RequestId(self.context.host.entropy.u128()))
     }
 
     /// Imports a manifest at the caller's expense, without counting it as a pull.
@@ -42,7 +42,7 @@ impl Pull {
         let reference = Reference::Digest(*digest);
         self.context.check_blocked(&target.repository, &reference)?;
         let imported = self.manifests.by_digest(caller, target, digest).await;
-        imported.map(drop).map_err(|failure| failure.of_manifest(&target.repository, &reference))
+        imported.map(drop).map_err(|failure| failure.into_manifest_error(&target.repository, &reference))
     }
 
     /// Opens a blob at the caller's expense and at the lowest priority, without counting it as a pull.
@@ -52,9 +52,10 @@ impl Pull {
         target: &Target,
         digest: &Digest,
     ) -> Result<Blob, ServiceError> {
-        let class = if self.context.view.load().meta.knows_prefetch() { Class::Background } else { Class::Anonymous };
+        let class =
+            if self.context.view.load().meta.knows_prefetch() { Priority::Background } else { Priority::Anonymous };
         self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;
         let blob = self.blobs.find_blob(caller, class, target, digest).await;
-        blob.map_err(|failure| failure.of_blob(&target.repository, digest))
+        blob.map_err(|failure| failure.into_blob_error(&target.repository, digest))
     }
 }

@@ -20,28 +20,28 @@ use super::{
     Freshness, ServedManifest, Source,
     context::PullContext,
     failure::Failure,
-    import::{Image, Import, Importer, Read},
+    import::{ImportBasis, ImportOutcome, Importer, VerifiedManifest},
 };
 use crate::ServiceError;
 
-const IMAGES_MOST: usize = 1_024;
-const MANIFESTS_MOST: ByteLen = ByteLen::mib(32);
+const MAX_IMAGES: usize = 1_024;
+const MAX_MANIFEST_BYTES: ByteLen = ByteLen::mib(32);
 /// Maximum number of provisional links. Each takes a few hundred bytes.
-const LINKS_MOST: usize = 16_384;
+const MAX_LINKS: usize = 16_384;
 
 /// The pause between attempts to record the entries.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum attempts to record an image that conflicts with concurrent changes. If its tag has moved, every attempt is
 /// refused.
-const READINGS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// An image that was fetched from its upstream but not recorded, with everything needed to import it later.
-pub(super) struct Passed {
+pub(super) struct ProvisionalImage {
     target: Target,
     tag: Option<Tag>,
-    read: Read,
-    image: Image,
+    read: ImportBasis,
+    image: VerifiedManifest,
     at: Timestamp,
 }
 
@@ -52,17 +52,17 @@ type OnRefused = Arc<dyn Fn(&LinkBlob, &Refusal) + Send + Sync>;
 pub(super) struct Provisional {
     context: Arc<PullContext>,
     importer: Arc<Importer>,
-    kept: Mutex<Kept>,
+    kept: Mutex<ProvisionalEntries>,
 }
 
 #[derive(Default)]
-struct Kept {
-    images: VecDeque<Arc<Passed>>,
+struct ProvisionalEntries {
+    images: VecDeque<Arc<ProvisionalImage>>,
     /// The total size of the manifests in `images`.
     bytes: u64,
     links: VecDeque<(LinkBlob, OnRefused)>,
     /// Whether the task that records the entries is running.
-    is_tended: bool,
+    has_recorder: bool,
 }
 
 impl Provisional {
@@ -70,24 +70,24 @@ impl Provisional {
         Self { context, importer, kept: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, ProvisionalEntries> {
         // Poisoning is harmless: a wrong byte count only wastes some capacity.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(&self, name: &Name, reference: &Reference) -> Option<Arc<Passed>> {
-        let kept = self.lock();
-        let is_it = |passed: &&Arc<Passed>| {
-            passed.target.repository == *name
+    fn find(&self, name: &Name, reference: &Reference) -> Option<Arc<ProvisionalImage>> {
+        let entries = self.lock();
+        let is_match = |entry: &&Arc<ProvisionalImage>| {
+            entry.target.repository == *name
                 && match reference {
-                    Reference::Tag(tag) => passed.tag.as_ref() == Some(tag),
-                    Reference::Digest(digest) => passed.image.digest == *digest,
+                    Reference::Tag(tag) => entry.tag.as_ref() == Some(tag),
+                    Reference::Digest(digest) => entry.image.digest == *digest,
                 }
         };
-        kept.images.iter().rev().find(is_it).cloned()
+        entries.images.iter().rev().find(is_match).cloned()
     }
 
-    fn first_image(&self) -> Option<Arc<Passed>> {
+    fn first_image(&self) -> Option<Arc<ProvisionalImage>> {
         self.lock().images.front().cloned()
     }
 
@@ -98,57 +98,69 @@ impl Provisional {
     /// Returns whether all entries are recorded. If so, marks the recorder task as stopped, so that the next entry
     /// starts a new one.
     fn is_done(&self) -> bool {
-        let mut kept = self.lock();
-        kept.is_tended = !(kept.images.is_empty() && kept.links.is_empty());
-        !kept.is_tended
+        let mut entries = self.lock();
+        entries.has_recorder = !(entries.images.is_empty() && entries.links.is_empty());
+        !entries.has_recorder
     }
 
     /// Keeps an image that was served but could not be recorded. Drops it if the buffer is full.
-    pub(super) fn keep_image(self: &Arc<Self>, target: &Target, tag: Option<&Tag>, read: &Read, image: &Image) {
+    pub(super) fn keep_provisional_image(
+        self: &Arc<Self>,
+        target: &Target,
+        tag: Option<&Tag>,
+        read: &ImportBasis,
+        image: &VerifiedManifest,
+    ) {
         let at = self.context.host.clock.now();
-        let passed = Passed { target: target.clone(), tag: tag.cloned(), read: read.clone(), image: image.clone(), at };
-        let mut kept = self.lock();
-        let bytes = kept.bytes + image.bytes.len() as u64;
-        if kept.images.len() >= IMAGES_MOST || bytes > MANIFESTS_MOST.0 {
+        let entry = ProvisionalImage {
+            target: target.clone(),
+            tag: tag.cloned(),
+            read: read.clone(),
+            image: image.clone(),
+            at,
+        };
+        let mut entries = self.lock();
+        let bytes = entries.bytes + image.bytes.len() as u64;
+        if entries.images.len() >= MAX_IMAGES || bytes > MAX_MANIFEST_BYTES.0 {
             return;
         }
-        kept.bytes = bytes;
-        kept.images.push_back(Arc::new(passed));
+        entries.bytes = bytes;
+        entries.images.push_back(Arc::new(entry));
         self.context.metrics.unrecorded.inc();
-        self.tend(kept);
+        self.ensure_recorder(entries);
     }
 
     /// Keeps a blob link that could not be recorded. Returns `false` if the buffer is full.
-    pub(super) fn keep_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
-        let mut kept = self.lock();
-        if kept.links.len() >= LINKS_MOST {
+    pub(super) fn keep_provisional_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
+        let mut entries = self.lock();
+        if entries.links.len() >= MAX_LINKS {
             return false;
         }
-        kept.links.push_back((link, on_refused));
+        entries.links.push_back((link, on_refused));
         self.context.metrics.unrecorded.inc();
-        self.tend(kept);
+        self.ensure_recorder(entries);
         true
     }
 
     /// Turns the recording of provisional entries on or off.
     #[cfg(test)]
     pub(super) fn set_recording(self: &Arc<Self>, is_on: bool) {
-        let mut kept = self.lock();
-        kept.is_tended = !is_on;
-        self.tend(kept);
+        let mut entries = self.lock();
+        entries.has_recorder = !is_on;
+        self.ensure_recorder(entries);
     }
 
-    fn tend(self: &Arc<Self>, mut kept: MutexGuard<'_, Kept>) {
-        if std::mem::replace(&mut kept.is_tended, true) {
+    fn ensure_recorder(self: &Arc<Self>, mut entries: MutexGuard<'_, ProvisionalEntries>) {
+        if std::mem::replace(&mut entries.has_recorder, true) {
             return;
         }
-        drop(kept);
+        drop(entries);
         let provisional = self.clone();
         self.context.host.tasks.spawn("provisional records", async move {
             let drain = provisional.context.host.tasks.drain();
             let recording = async {
-                while !(provisional.record_kept().await && provisional.is_done()) {
-                    tokio::time::sleep(AGAIN).await;
+                while !(provisional.record_provisional().await && provisional.is_done()) {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             };
             // Do not wait for a leader during shutdown.
@@ -160,39 +172,39 @@ impl Provisional {
     }
 
     /// Serves a provisional image, if the rule is unchanged and the tag is still fresh.
-    pub(super) fn passed(&self, target: &Target, reference: &Reference) -> Option<ServedManifest> {
-        let passed = self.find(&target.repository, reference)?;
-        let is_its = target.origin.as_ref() == Some(&passed.read.origin);
-        let is_same_rule = self.context.rule_version(target) == passed.read.resolved.rule_version;
-        let is_due = matches!(reference, Reference::Tag(tag) if !self.is_young(&passed, tag));
-        if !is_its || !is_same_rule || is_due {
+    pub(super) fn serve_provisional(&self, target: &Target, reference: &Reference) -> Option<ServedManifest> {
+        let entry = self.find(&target.repository, reference)?;
+        let is_same_origin = target.origin.as_ref() == Some(&entry.read.origin);
+        let is_same_rule = self.context.rule_version(target) == entry.read.resolved.rule_version;
+        let is_due = matches!(reference, Reference::Tag(tag) if !self.is_provisional_tag_fresh(&entry, tag));
+        if !is_same_origin || !is_same_rule || is_due {
             return None;
         }
-        let Image { digest, media_type, bytes } = passed.image.clone();
+        let VerifiedManifest { digest, media_type, bytes } = entry.image.clone();
         let (freshness, source) = (Freshness::Passthrough, Source::Local);
         Some(ServedManifest { digest, media_type, bytes, freshness, source, upstream_status: None })
     }
 
-    fn is_young(&self, passed: &Passed, tag: &Tag) -> bool {
-        let ttl = self.context.ttl(&self.context.view.load(), &passed.read.origin, &passed.target.repository, tag);
-        self.context.host.clock.now().since(passed.at) < ttl
+    fn is_provisional_tag_fresh(&self, entry: &ProvisionalImage, tag: &Tag) -> bool {
+        let ttl = self.context.ttl(&self.context.view.load(), &entry.read.origin, &entry.target.repository, tag);
+        self.context.host.clock.now().since(entry.at) < ttl
     }
 
     /// Records all provisional entries. Returns `false` if there is no majority.
-    async fn record_kept(&self) -> bool {
+    async fn record_provisional(&self) -> bool {
         if self.first_image().is_none() && self.first_link().is_none() {
             return true;
         }
         if self.context.barrier().await.is_err() {
             return false;
         }
-        while let Some(passed) = self.first_image() {
-            if !self.record_image(&passed).await {
+        while let Some(entry) = self.first_image() {
+            if !self.record_image(&entry).await {
                 return false;
             }
-            let mut kept = self.lock();
-            kept.images.pop_front();
-            kept.bytes = kept.bytes.saturating_sub(passed.image.bytes.len() as u64);
+            let mut entries = self.lock();
+            entries.images.pop_front();
+            entries.bytes = entries.bytes.saturating_sub(entry.image.bytes.len() as u64);
             self.context.metrics.unrecorded.dec();
         }
         while let Some((link, on_refused)) = self.first_link() {
@@ -209,12 +221,12 @@ impl Provisional {
 
     /// Records one provisional image. Returns `false` if it must be retried later. An image that no longer fits the
     /// state is dropped.
-    async fn record_image(&self, passed: &Passed) -> bool {
-        let (repository, digest) = (&passed.target.repository, passed.image.digest);
+    async fn record_image(&self, entry: &ProvisionalImage) -> bool {
+        let (repository, digest) = (&entry.target.repository, entry.image.digest);
         // Linking the image's own blobs may create the repository between the read and the import. In that case, read
         // again.
-        for _ in 0..READINGS {
-            let read = match self.read_again(passed) {
+        for _ in 0..MAX_ATTEMPTS {
+            let read = match self.refresh_import_basis(entry) {
                 Ok(Some(read)) => read,
                 Ok(None) => {
                     tracing::debug!(%repository, %digest, "dropping a provisional image: its repository or rule has changed");
@@ -223,10 +235,10 @@ impl Provisional {
                 // Drop the image. The read error is reported when a client's request hits it.
                 Err(_) => return true,
             };
-            let tag = passed.tag.as_ref().filter(|tag| self.is_young(passed, tag));
-            match self.importer.import(&passed.target, &read, tag, &passed.image).await {
-                Ok(Import::NotKept) => return false,
-                Ok(Import::Done | Import::Frozen) => return true,
+            let tag = entry.tag.as_ref().filter(|tag| self.is_provisional_tag_fresh(entry, tag));
+            match self.importer.import(&entry.target, &read, tag, &entry.image).await {
+                Ok(ImportOutcome::NotRecorded) => return false,
+                Ok(ImportOutcome::Done | ImportOutcome::Frozen) => return true,
                 Err(Failure::Refused(Refusal::Moved)) => {
                     if self.context.barrier().await.is_err() {
                         return false;
@@ -244,16 +256,16 @@ impl Provisional {
 
     /// Updates the import basis with the current repository record. Returns `None` if that is no longer the same
     /// repository.
-    fn read_again(&self, passed: &Passed) -> Result<Option<Read>, StoreError> {
+    fn refresh_import_basis(&self, entry: &ProvisionalImage) -> Result<Option<ImportBasis>, StoreError> {
         let view = self.context.view.load();
-        let repository = view.tables().repository(&passed.target.repository)?;
-        let is_same = match (&passed.read.repository, &repository) {
+        let repository = view.tables().repository(&entry.target.repository)?;
+        let is_same = match (&entry.read.repository, &repository) {
             (Some(then), Some(now)) => then.incarnation == now.incarnation,
             // The repository was created in the meantime. Accept it if the same rule created it.
-            (None, Some(now)) => now.cached_by.as_ref() == Some(&passed.read.origin.rule),
+            (None, Some(now)) => now.cached_by.as_ref() == Some(&entry.read.origin.rule),
             (None, None) => true,
             (Some(_), None) => false,
         };
-        Ok(is_same.then(|| Read { repository, in_touch: true, ..passed.read.clone() }))
+        Ok(is_same.then(|| ImportBasis { repository, has_quorum: true, ..entry.read.clone() }))
     }
 }

@@ -5,7 +5,7 @@ use super::{Pull, Refreshed, Validation, failure::Failure, lists::ListKey};
 use crate::{Caller, ServiceError};
 
 /// Number of tags read from the state at a time.
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 
 impl Pull {
     pub(super) async fn refresh_tags(
@@ -15,7 +15,7 @@ impl Pull {
         tag: Option<&Tag>,
     ) -> Result<Vec<Refreshed>, ServiceError> {
         if let Some(rule) = &target.filtered_by {
-            return Err(self.context.kept_away(target, rule));
+            return Err(self.context.upstream_excluded_error(target, rule));
         }
         if target.origin.is_none() {
             let why = "no pull through cache rule covers it".to_owned();
@@ -28,7 +28,7 @@ impl Pull {
         let mut refreshed = Vec::new();
         let mut after: Option<Tag> = None;
         loop {
-            let page = self.context.view.load().tables().tags(&target.repository, after.as_ref(), PAGE)?;
+            let page = self.context.view.load().tables().tags(&target.repository, after.as_ref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { return Ok(refreshed) };
             after = Some(last.clone());
             // Refresh one tag at a time. This is not urgent, and the upstream's rate limit should be left for pulls.
@@ -40,7 +40,7 @@ impl Pull {
 
     async fn refresh_tag(&self, caller: &Caller, target: &Target, tag: &Tag) -> Refreshed {
         let refreshed = |digest, previous, validation| Refreshed { tag: tag.clone(), digest, previous, validation };
-        match self.manifests.check(caller, target, tag, true).await {
+        match self.manifests.check_tag(caller, target, tag, true).await {
             Ok(checked) => {
                 if !matches!(checked.validation, Validation::UpstreamFailed(_)) {
                     self.lists.refresh_referrers(caller, target, &checked.served.digest).await;

@@ -8,9 +8,9 @@ mod isolated;
 mod late_links;
 mod limits;
 mod lists;
-mod meanwhile;
 mod offline;
 mod provisional;
+mod races;
 mod shared;
 mod upstream;
 
@@ -23,11 +23,13 @@ use flotilla_registry::{Glob, Refusal, cache_rule::CacheRuleOptions, image::Imag
 use flotilla_state::Op;
 use flotilla_upstream::UpstreamError;
 
-use self::bench::{Bench, Limits, PATIENCE, TRUSTED, TTL, UNTRUSTED, digest_of, drained, manifest, patient};
+use self::bench::{
+    Bench, BenchLimits, TEST_TIMEOUT, TRUSTED, TTL, UNTRUSTED, digest_of, long_timeouts, manifest, read_all,
+};
 use super::{Freshness, PullConfig, Source, Validation};
 use crate::ServiceError;
 
-/// Past the spread of ±10 %.
+/// A time after which a cached tag needs revalidation, even with the TTL's jitter of ±10 %.
 const EXPIRED: Duration = Duration::from_secs(TTL.as_secs() * 2);
 
 fn is_absent<T>(result: &Result<T, ServiceError>) -> bool {
@@ -40,22 +42,22 @@ fn is_absent<T>(result: &Result<T, ServiceError>) -> bool {
 }
 
 #[tokio::test]
-async fn a_first_pull_imports_and_later_ones_ask_nobody() {
+async fn the_first_pull_imports_and_later_pulls_are_served_from_the_cache() {
     let bench = Bench::new().await;
     let bytes = manifest("a", &[]);
     let digest = bench.upstream.put_manifest(TRUSTED, "library/nginx", "latest", &bytes);
     let first = bench.manifest("dh/nginx", "latest").await.unwrap();
     assert_eq!((first.digest, &first.bytes, first.freshness), (digest, &bytes, Freshness::Miss));
-    bench.upstream.asked();
+    bench.upstream.take_requests();
     for reference in ["latest", &digest.to_string()] {
         let again = bench.manifest("dh/nginx", reference).await.unwrap();
         assert_eq!((&again.bytes, again.freshness, again.source), (&bytes, Freshness::Hit, Source::Local));
     }
-    assert!(bench.upstream.asked().is_empty());
+    assert!(bench.upstream.take_requests().is_empty());
 }
 
 #[tokio::test]
-async fn many_first_pulls_cost_one_request() {
+async fn concurrent_first_pulls_cost_one_request() {
     let bench = Bench::new().await;
     let bytes = manifest("a", &[]);
     bench.upstream.put_manifest(TRUSTED, "library/nginx", "latest", &bytes);
@@ -67,7 +69,7 @@ async fn many_first_pulls_cost_one_request() {
     assert_eq!(bench.upstream.count("GET"), 1);
 }
 
-/// Runs all at once.
+/// Runs all futures concurrently and returns their results in order.
 async fn join<T>(futures: Vec<impl Future<Output = T>>) -> Vec<T> {
     let mut futures: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|cx| {
@@ -102,11 +104,11 @@ async fn an_unchanged_tag_costs_one_head_and_is_fresh_again() {
     let bench = Bench::new().await;
     bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     bench.manifest("dh/nginx", "1").await.unwrap();
-    bench.upstream.asked();
+    bench.upstream.take_requests();
     bench.advance(EXPIRED);
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Miss);
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Hit);
-    let asked = bench.upstream.asked();
+    let asked = bench.upstream.take_requests();
     assert!(asked.len() == 1 && asked[0].starts_with("HEAD"), "{asked:?}");
     bench.pull.manifests.flush().await;
     let view = bench.consensus.view().load();
@@ -115,7 +117,7 @@ async fn an_unchanged_tag_costs_one_head_and_is_fresh_again() {
 }
 
 #[tokio::test]
-async fn a_moved_tag_moves_and_a_frozen_one_does_not() {
+async fn a_mutable_tag_follows_the_upstream_and_an_immutable_one_does_not() {
     let bench = Bench::new().await;
     let old = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("old", &[]));
     for name in ["dh/nginx", "dh2/nginx"] {
@@ -134,7 +136,7 @@ async fn a_moved_tag_moves_and_a_frozen_one_does_not() {
 }
 
 #[tokio::test]
-async fn upstream_trouble_never_fails_what_is_held() {
+async fn cached_tags_are_served_stale_when_the_upstream_fails() {
     for status in [401, 403, 404, 429, 500, 503] {
         let bench = Bench::new().await;
         let digest = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
@@ -145,15 +147,15 @@ async fn upstream_trouble_never_fails_what_is_held() {
         assert_eq!((served.digest, served.freshness), (digest, Freshness::Stale), "{status}");
         let refreshed = bench.refresh("dh/nginx", "1").await;
         assert_eq!(refreshed.validation == Validation::MissingUpstream, status == 404, "{refreshed:?}");
-        bench.upstream.asked();
+        bench.upstream.take_requests();
         assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Stale);
-        assert!(bench.upstream.asked().is_empty(), "{status}: it is left alone for a while");
+        assert!(bench.upstream.take_requests().is_empty(), "{status}: it is left alone for a while");
     }
 }
 
 #[tokio::test]
-async fn a_slow_upstream_does_not_hold_up_what_is_held_and_its_answer_counts() {
-    let bench = Bench::with(PullConfig { revalidate_wait_seconds: 0, ..patient() }).await;
+async fn a_slow_revalidation_serves_the_stale_tag_and_updates_it_later() {
+    let bench = Bench::with(PullConfig { revalidate_wait_seconds: 0, ..long_timeouts() }).await;
     let old = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("old", &[]));
     bench.manifest("dh/nginx", "1").await.unwrap();
     let new = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("new", &[]));
@@ -166,13 +168,13 @@ async fn a_slow_upstream_does_not_hold_up_what_is_held_and_its_answer_counts() {
 }
 
 #[tokio::test]
-async fn absence_is_remembered_and_trouble_is_no_absence() {
+async fn negative_results_are_cached_and_upstream_errors_are_not_reported_as_not_found() {
     let bench = Bench::new().await;
     for _ in 0..3 {
         assert!(is_absent(&bench.manifest("dh/nginx", "none").await));
     }
-    assert_eq!(bench.upstream.seen("/manifests/"), 1);
-    bench.upstream.asked();
+    assert_eq!(bench.upstream.count_matching("/manifests/"), 1);
+    bench.upstream.take_requests();
     bench.upstream.answer_all_with(Some(403));
     let asked = bench.upstream.count("GET");
     for _ in 0..3 {
@@ -188,7 +190,7 @@ async fn absence_is_remembered_and_trouble_is_no_absence() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_throttles_is_left_alone_by_every_miss() {
+async fn after_a_429_no_miss_contacts_the_upstream() {
     let bench = Bench::new().await;
     bench.upstream.answer_all_with(Some(429));
     for name in ["dh/a", "dh/b", "dh2/c"] {
@@ -197,102 +199,102 @@ async fn an_upstream_that_throttles_is_left_alone_by_every_miss() {
     }
     let by_digest = bench.manifest("dh/a", &digest_of(b"x").to_string()).await;
     assert!(matches!(by_digest, Err(ServiceError::Upstream(UpstreamError::Throttled { .. }))));
-    let asked = bench.upstream.asked();
+    let asked = bench.upstream.take_requests();
     assert!(asked.iter().all(|asked| asked.contains("library/a")), "{asked:?}");
 }
 
 #[tokio::test]
-async fn a_cold_blob_costs_one_get_and_no_head_for_all_who_ask() {
+async fn concurrent_pulls_of_a_cold_blob_cost_one_get_and_no_head() {
     for (rule, host) in [("dh", TRUSTED), ("ex", UNTRUSTED)] {
         let bench = Bench::new().await;
         let bytes = Bytes::from(vec![7; 3 << 20]);
         let digest = digest_of(&bytes);
         let name = format!("{rule}/some/app");
         bench.upstream.put_blob(host, "some/app", digest, &bytes);
-        let pulls = (0..20).map(|_| async { drained(bench.blob(&name, &digest).await.unwrap()).await.unwrap() });
+        let pulls = (0..20).map(|_| async { read_all(bench.blob(&name, &digest).await.unwrap()).await.unwrap() });
         for got in join(pulls.collect()).await {
             assert_eq!(got, bytes);
         }
-        bench.linked(&name, &digest).await;
+        bench.wait_for_link(&name, &digest).await;
         let again = bench.blob(&name, &digest).await.unwrap();
         assert_eq!((again.source, again.freshness), (Source::Local, Freshness::Hit));
         assert_eq!(bench.blob_len(&name, &digest).await.unwrap().0, bytes.len() as u64);
-        let asked = bench.upstream.asked();
+        let asked = bench.upstream.take_requests();
         assert!(asked.len() == 1 && asked[0].starts_with("GET"), "{host}: {asked:?}");
     }
 }
 
 #[tokio::test]
-async fn a_digest_that_is_held_for_one_repository_leaks_to_no_other() {
+async fn a_blob_cached_for_one_repository_does_not_leak_to_another() {
     let bench = Bench::new().await;
     let secret = Bytes::from(vec![9; 2 << 20]);
     let digest = digest_of(&secret);
     bench.upstream.put_blob(TRUSTED, "team/private", digest, &secret);
-    drained(bench.blob("dh/team/private", &digest).await.unwrap()).await.unwrap();
-    bench.linked("dh/team/private", &digest).await;
+    read_all(bench.blob("dh/team/private", &digest).await.unwrap()).await.unwrap();
+    bench.wait_for_link("dh/team/private", &digest).await;
 
-    // Named by a manifest of another repository, whose upstream does not have it.
+    // Another repository's manifest references the digest, but that repository's upstream does not have the blob.
     for (host, name) in [(TRUSTED, "dh/evil/app"), (UNTRUSTED, "ex/evil/app")] {
         bench.upstream.put_manifest(host, "evil/app", "1", &manifest("evil", &[digest]));
         bench.manifest(name, "1").await.unwrap();
         assert!(is_absent(&bench.blob(name, &digest).await));
         assert!(is_absent(&bench.blob_len(name, &digest).await));
     }
-    // Claimed by an upstream that is not believed, with other bytes of the same length.
+    // An untrusted upstream claims to have the digest but sends different bytes of the same length.
     bench.upstream.put_blob(UNTRUSTED, "liar/app", digest, &Bytes::from(vec![0; secret.len()]));
     let lie = bench.blob("ex/liar/app", &digest).await.unwrap();
     assert_eq!(lie.source, Source::Passthrough);
-    assert_eq!(drained(lie).await, None, "cut before its end");
+    assert_eq!(read_all(lie).await, None, "cut before its end");
     assert!(!bench.is_linked("ex/liar/app", &digest));
-    // An own repository that no rule covers.
+    // A local repository that no cache rule covers does not get the blob either.
     assert!(is_absent(&bench.blob("own/app", &digest).await));
 }
 
 #[tokio::test]
-async fn a_blob_that_is_here_is_shown_once_the_own_upstream_proves_to_have_it() {
+async fn a_stored_blob_is_served_once_the_repositorys_upstream_proves_it_has_it() {
     let bench = Bench::new().await;
     let bytes = Bytes::from(vec![5; 2 << 20]);
     let digest = digest_of(&bytes);
     for (host, name) in [(TRUSTED, "first/app"), (TRUSTED, "second/app"), (UNTRUSTED, "third/app")] {
         bench.upstream.put_blob(host, name, digest, &bytes);
     }
-    drained(bench.blob("dh/first/app", &digest).await.unwrap()).await.unwrap();
-    bench.upstream.asked();
+    read_all(bench.blob("dh/first/app", &digest).await.unwrap()).await.unwrap();
+    bench.upstream.take_requests();
 
     let believed = bench.blob("dh/second/app", &digest).await.unwrap();
-    assert_eq!(drained(believed).await.unwrap(), bytes);
-    let asked = bench.upstream.asked();
+    assert_eq!(read_all(believed).await.unwrap(), bytes);
+    let asked = bench.upstream.take_requests();
     assert!(asked.len() == 1 && asked[0].starts_with("HEAD"), "{asked:?}");
-    bench.linked("dh/second/app", &digest).await;
+    bench.wait_for_link("dh/second/app", &digest).await;
 
     let delivered = bench.blob("ex/third/app", &digest).await.unwrap();
     assert_eq!(delivered.source, Source::Passthrough);
-    assert_eq!(drained(delivered).await.unwrap(), bytes);
-    bench.linked("ex/third/app", &digest).await;
+    assert_eq!(read_all(delivered).await.unwrap(), bytes);
+    bench.wait_for_link("ex/third/app", &digest).await;
     assert_eq!(bench.blob("ex/third/app", &digest).await.unwrap().source, Source::Local);
 }
 
 #[tokio::test]
-async fn what_passes_by_takes_one_place_at_its_upstream_and_is_linked_once_it_matched() {
-    let limits = Limits { store: ByteLen::mib(1), concurrency: 1, ..Limits::default() };
-    let bench = Bench::within(patient(), limits).await;
+async fn a_passed_through_blob_uses_one_upstream_slot_and_is_linked_after_verification() {
+    let limits = BenchLimits { store: ByteLen::mib(1), concurrency: 1, ..BenchLimits::default() };
+    let bench = Bench::with_limits(long_timeouts(), limits).await;
     let bytes = Bytes::from(vec![4; 3 << 20]);
     let digest = digest_of(&bytes);
     for (host, name) in [(UNTRUSTED, "ex/some/app"), (TRUSTED, "dh/some/app")] {
         bench.upstream.put_blob(host, "some/app", digest, &bytes);
-        let pulled = tokio::time::timeout(PATIENCE, bench.blob(name, &digest)).await;
+        let pulled = tokio::time::timeout(TEST_TIMEOUT, bench.blob(name, &digest)).await;
         let pulled = pulled.expect("it does not wait for itself").unwrap();
         assert_eq!(pulled.source, Source::Passthrough);
         assert!(!bench.is_linked(name, &digest));
-        assert_eq!(drained(pulled).await.unwrap(), bytes);
-        bench.linked(name, &digest).await;
+        assert_eq!(read_all(pulled).await.unwrap(), bytes);
+        bench.wait_for_link(name, &digest).await;
     }
 }
 
 #[tokio::test]
-async fn a_manifest_is_what_the_own_upstream_calls_it_and_gone_when_it_is_deleted() {
+async fn a_manifest_has_the_media_type_from_its_own_upstream_and_is_absent_once_deleted() {
     let bench = Bench::new().await;
-    // Its bytes do not say what it is.
+    // Remove the media type from the manifest, so that only the upstream's header gives it.
     let named = String::from_utf8(manifest("a", &[]).to_vec()).unwrap();
     let bytes = Bytes::from(named.replace(MediaType::OCI_MANIFEST, ""));
     let docker = "application/vnd.docker.distribution.manifest.v2+json";
@@ -307,12 +309,12 @@ async fn a_manifest_is_what_the_own_upstream_calls_it_and_gone_when_it_is_delete
     let images = vec![ImageId { digest: Some(digest), tag: None }];
     bench.propose(Op::DeleteImages { repository: "dh/some/app".parse().unwrap(), images }).await;
     let view = bench.consensus.view().load();
-    let held = bench.pull.manifests.held(&view, &"dh/some/app".parse().unwrap(), &digest, Freshness::Stale);
+    let held = bench.pull.manifests.stored_manifest(&view, &"dh/some/app".parse().unwrap(), &digest, Freshness::Stale);
     assert!(matches!(held, Err(super::failure::Failure::Absent)), "{held:?}");
 }
 
 #[tokio::test]
-async fn an_unbelieved_upstream_without_a_length_is_not_told_what_others_hold() {
+async fn a_cached_blobs_length_does_not_leak_through_an_untrusted_upstream() {
     let bench = Bench::new().await;
     let bytes = Bytes::from(vec![3; 2 << 20]);
     let digest = digest_of(&bytes);
@@ -320,8 +322,8 @@ async fn an_unbelieved_upstream_without_a_length_is_not_told_what_others_hold() 
         bench.upstream.put_blob(TRUSTED, name, digest, &bytes);
     }
     bench.upstream.put_blob(UNTRUSTED, "liar/app", digest, &Bytes::from("a guess"));
-    drained(bench.blob("dh/first/app", &digest).await.unwrap()).await.unwrap();
-    bench.linked("dh/first/app", &digest).await;
+    read_all(bench.blob("dh/first/app", &digest).await.unwrap()).await.unwrap();
+    bench.wait_for_link("dh/first/app", &digest).await;
     bench.upstream.hide_len();
     let guess = bench.blob_len("ex/liar/app", &digest).await;
     assert!(!guess.as_ref().is_ok_and(|len| len.0 == bytes.len() as u64), "{guess:?}");
@@ -329,7 +331,7 @@ async fn an_unbelieved_upstream_without_a_length_is_not_told_what_others_hold() 
 }
 
 #[tokio::test]
-async fn a_blob_is_linked_though_the_client_that_proved_it_left() {
+async fn a_blob_is_linked_even_if_the_client_disconnects() {
     let bench = Bench::new().await;
     let bytes = Bytes::from(vec![2; 2 << 20]);
     let digest = digest_of(&bytes);
@@ -337,28 +339,28 @@ async fn a_blob_is_linked_though_the_client_that_proved_it_left() {
     bench.upstream.set_open(false);
     tokio::select! {
         _ = bench.blob("dh/some/app", &digest) => panic!("upstream has not answered"),
-        () = bench.upstream.is_asked("GET") => {}
+        () = bench.upstream.wait_for_request("GET") => {}
     }
     bench.upstream.set_open(true);
-    bench.linked("dh/some/app", &digest).await;
+    bench.wait_for_link("dh/some/app", &digest).await;
 }
 
 #[tokio::test]
-async fn a_proven_blob_is_told_the_length_of_whatever_its_upstream_says() {
+async fn a_proven_but_unlinked_blob_is_served_when_the_upstream_denies_access() {
     let bench = Bench::new().await;
     let bytes = Bytes::from(vec![1; 2 << 20]);
     let digest = digest_of(&bytes);
     bench.upstream.put_blob(TRUSTED, "some/app", digest, &bytes);
     bench.consensus.stop().await;
-    drained(bench.blob("dh/some/app", &digest).await.unwrap()).await.unwrap();
-    assert!(bench.pull.context.transfer.sealed(&digest).await);
+    read_all(bench.blob("dh/some/app", &digest).await.unwrap()).await.unwrap();
+    assert!(bench.pull.context.transfer.wait_for_fill(&digest).await);
     bench.upstream.answer_all_with(Some(403));
-    assert_eq!(drained(bench.blob("dh/some/app", &digest).await.unwrap()).await.unwrap(), bytes);
+    assert_eq!(read_all(bench.blob("dh/some/app", &digest).await.unwrap()).await.unwrap(), bytes);
     assert_eq!(bench.blob_len("dh/some/app", &digest).await.unwrap().0, bytes.len() as u64);
 }
 
 #[tokio::test]
-async fn a_manifest_by_digest_is_linked_by_the_own_upstream_only() {
+async fn a_manifest_is_served_by_digest_only_if_the_repositorys_upstream_has_it() {
     let bench = Bench::new().await;
     let bytes = manifest("private", &[]);
     let digest: Digest = bench.upstream.put_manifest(TRUSTED, "team/private", "1", &bytes);
@@ -370,7 +372,7 @@ async fn a_manifest_by_digest_is_linked_by_the_own_upstream_only() {
 }
 
 #[tokio::test]
-async fn where_a_template_is_demanded_a_repository_without_one_is_not_made() {
+async fn no_repository_is_created_if_a_required_template_is_missing() {
     let bench = Bench::new().await;
     bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     let name = "PULL_THROUGH_REPOSITORY_CREATION".to_owned();
@@ -394,12 +396,12 @@ async fn pulls_are_counted_by_kind_and_result() {
         "flotilla_pulls_total{kind=\"manifest\",result=\"notfound\"} 1",
         "flotilla_pulls_total{kind=\"blob\",result=\"denied\"} 1",
     ] {
-        assert!(bench.metric(line), "{line}");
+        assert!(bench.has_metric(line), "{line}");
     }
 }
 
 #[tokio::test]
-async fn a_stopped_group_passes_images_through() {
+async fn images_are_passed_through_when_consensus_is_stopped() {
     let bench = Bench::new().await;
     let bytes = manifest("a", &[]);
     bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &bytes);
@@ -414,26 +416,26 @@ async fn a_stopped_group_passes_images_through() {
 }
 
 #[tokio::test]
-async fn pulls_are_counted_by_repository_where_it_is_asked_for() {
+async fn pulls_are_counted_by_repository_only_if_configured() {
     let line = "flotilla_repository_pulls_total{repository=\"dh/nginx\"} 2";
     for asked in [true, false] {
-        let bench = Bench::with(PullConfig { repository_metrics: asked, ..patient() }).await;
+        let bench = Bench::with(PullConfig { repository_metrics: asked, ..long_timeouts() }).await;
         bench.upstream.put_manifest(TRUSTED, "library/nginx", "latest", &manifest("a", &[]));
         for _ in 0..2 {
             bench.manifest("dh/nginx", "latest").await.unwrap();
         }
-        assert_eq!(bench.metric(line), asked);
+        assert_eq!(bench.has_metric(line), asked);
     }
 }
 
 #[tokio::test]
-async fn a_filter_holds_also_for_pulls_that_were_mapped_before_it() {
+async fn a_new_filter_applies_to_pulls_that_were_already_mapped() {
     let bench = Bench::new().await;
     let digest = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     let held = bench.upstream.put_manifest(TRUSTED, "library/held", "1", &manifest("b", &[]));
     bench.manifest("dh/held", "1").await.unwrap();
     let (puller, target, of_held) = (bench.user("a"), bench.target("dh/nginx"), bench.target("dh/held"));
-    bench.upstream.asked();
+    bench.upstream.take_requests();
     let options = CacheRuleOptions { deny: vec![Glob("library/*".into())], ..CacheRuleOptions::default() };
     bench.set_options("dh", options).await;
     bench.advance(EXPIRED);
@@ -447,6 +449,6 @@ async fn a_filter_holds_also_for_pulls_that_were_mapped_before_it() {
         bench.pull.refresh_tags(&puller, &bench.target("dh/held"), None).await,
         Err(ServiceError::Filtered { .. })
     ));
-    assert!(bench.upstream.asked().is_empty());
+    assert!(bench.upstream.take_requests().is_empty());
     assert!(matches!(bench.manifest("dh2/nginx", "1").await, Ok(served) if served.digest == digest), "another rule's");
 }

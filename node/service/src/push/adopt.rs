@@ -3,7 +3,7 @@
 
 use flotilla_oci::{Digest, Name};
 
-use super::{Push, owner::not_secured};
+use super::{Push, owner::write_quorum_error};
 use crate::{Permit, ServiceError};
 
 impl Push {
@@ -13,7 +13,7 @@ impl Push {
     /// `Transfer` if this node's disk cannot be read.
     pub async fn missing_blobs(&self, _: Permit<'_>, digests: &[Digest]) -> Result<Vec<Digest>, ServiceError> {
         let transfer = &self.owner.transfer;
-        let surveyed = transfer.survey_everybody(digests).await;
+        let surveyed = transfer.survey_all_nodes(digests).await;
         let mut missing = Vec::new();
         for (digest, surveyed) in digests.iter().zip(surveyed) {
             if surveyed.holders.is_empty() && !transfer.holds(digest).await.map_err(ServiceError::Transfer)? {
@@ -36,12 +36,12 @@ impl Push {
         repository: &Name,
         digest: &Digest,
     ) -> Result<bool, ServiceError> {
-        let incarnation = self.repository(permit, repository).await?;
+        let incarnation = self.ensure_repository(permit, repository).await?;
         if self.view.load().tables().link(repository, digest)?.is_some() {
             return Ok(true);
         }
-        let stray = self.owner.transfer.take_stray(digest).await;
-        let Some(len) = stray.map_err(|error| not_secured(&error))? else { return Ok(false) };
+        let stray = self.owner.transfer.copy_unrecorded(digest).await;
+        let Some(len) = stray.map_err(|error| write_quorum_error(&error))? else { return Ok(false) };
         self.owner.link(repository, incarnation, digest, len, None).await?;
         Ok(true)
     }

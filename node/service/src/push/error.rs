@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use flotilla_base::{ByteLen, causes};
-use flotilla_consensus::Apart;
+use flotilla_consensus::DisasterRecoveryError;
 use flotilla_registry::{Prefix, Refusal};
 use flotilla_storage::UploadError;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ pub enum PushError {
     Mismatch,
     /// The request body ended early. The bytes received so far are kept.
     #[error("the body ended early")]
-    Cut,
+    BodyTruncated,
     #[error("no room on the disk of this node")]
     Full,
     /// No other node could store a second copy.
@@ -36,7 +36,7 @@ pub enum PushError {
     #[error("an image references the blob")]
     BlobInUse,
     #[error("cache rule '{0}' does not accept pushes")]
-    RuleTakesNone(Prefix),
+    RuleForbidsPush(Prefix),
     #[error(transparent)]
     Refused(Refusal),
     #[error("unavailable, retry")]
@@ -47,9 +47,9 @@ pub enum PushError {
     /// The upload's node is down, and the upload can continue when it returns. The node that the client contacted
     /// creates this error.
     #[error("the node that owns the upload does not respond")]
-    Away,
+    OwnerDown,
     #[error(transparent)]
-    Apart(Apart),
+    Apart(DisasterRecoveryError),
 }
 
 impl From<UploadError> for PushError {

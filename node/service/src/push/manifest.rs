@@ -8,10 +8,10 @@ use flotilla_registry::Refusal;
 use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage};
 
 use super::{Push, PushError};
-use crate::{Permit, ServiceError, warm::hold};
+use crate::{Permit, ServiceError, warming::warm::wait_until_stored};
 
 /// Maximum attempts to store a manifest. Staged parts may expire before they are used.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 #[derive(Clone, Debug)]
 pub struct NewManifest {
@@ -66,8 +66,8 @@ impl Push {
         for tag in names {
             self.blocks.check(&self.view.load(), repository, tag, Some(&digest))?;
         }
-        let incarnation = self.repository(permit, repository).await?;
-        self.keep_blobs(permit, repository, incarnation, &manifest).await?;
+        let incarnation = self.ensure_repository(permit, repository).await?;
+        self.make_blobs_durable(permit, repository, incarnation, &manifest).await?;
         self.sync_blobs(repository, &manifest).await?;
         let (media_type, subject) = (manifest.media_type.clone(), manifest.subject.map(|subject| subject.digest));
         let mut push = PushImage {
@@ -92,7 +92,7 @@ impl Push {
         let fits = bytes.len() as u64 <= PART_LIMIT.0;
         let mut staged = fits || self.view.load().tables().manifest(&push.digest)?.is_some();
         push.bytes = fits.then(|| bytes.clone());
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             if !staged {
                 self.stage(&push.digest, bytes).await?;
             }
@@ -117,7 +117,7 @@ impl Push {
 
     /// Makes the manifest's blobs durable. Blobs that a pull brought into the repository can be evicted, but those of a
     /// pushed image must not be.
-    async fn keep_blobs(
+    async fn make_blobs_durable(
         &self,
         permit: Permit<'_>,
         repository: &Name,
@@ -135,7 +135,7 @@ impl Push {
                 link.size
             };
             // Box the future. Few pushes get here, and an unboxed future would make every request's state this large.
-            Box::pin(self.bring_back(permit, repository, &blob.digest)).await?;
+            Box::pin(self.refetch_if_evicted(permit, repository, &blob.digest)).await?;
             self.owner.link(repository, incarnation, &blob.digest, size, None).await?;
         }
         Ok(())
@@ -143,15 +143,20 @@ impl Push {
 
     /// Pulls a cached blob again if it has been evicted. The client was told that the repository has the blob, and will
     /// not upload it.
-    async fn bring_back(&self, permit: Permit<'_>, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
+    async fn refetch_if_evicted(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+    ) -> Result<(), ServiceError> {
         let transfer = &self.owner.transfer;
-        let is_held = transfer.holds(digest).await.map_err(ServiceError::Transfer)?
+        let is_stored = transfer.holds(digest).await.map_err(ServiceError::Transfer)?
             || transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty());
-        if is_held {
+        if is_stored {
             return Ok(());
         }
         let served = self.pull.blob(permit, &self.pull.target(repository), digest).await?;
-        if hold(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
+        if wait_until_stored(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
     }
 
     /// Waits until the disaster recovery regions have all blobs of the manifest, if `dr.sync` is on. This includes
@@ -166,7 +171,7 @@ impl Push {
             // Skip a missing blob here. The state machine's refusal lists all missing blobs at once.
             blobs.extend(view.tables().link(repository, &blob.digest)?.map(|link| (blob.digest, link.size)));
         }
-        Ok(self.owner.synced(&blobs).await?)
+        Ok(self.owner.wait_for_dr_sync(&blobs).await?)
     }
 }
 

@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId, causes};
-use flotilla_consensus::Apart;
+use flotilla_consensus::DisasterRecoveryError;
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::Refusal;
-use flotilla_runtime::{ByteStream, Published, Recent};
+use flotilla_runtime::{ByteStream, Published, TtlCache};
 use flotilla_state::{Op, PushBlob, View};
 use flotilla_storage::{self as storage, BlobStore, UploadError, UploadId};
 use flotilla_transfer::{Transfer, TransferError};
@@ -18,33 +18,33 @@ use super::PushError;
 use crate::{Parts, ServiceError, proposer::Proposer};
 
 /// Maximum number of request bodies received at once. Each may buffer 2 MiB.
-const BODIES_MOST: usize = 64;
+const MAX_CONCURRENT_BODIES: usize = 64;
 /// How long a request waits for a free slot. Meanwhile, its body is simply not read.
-const TURN: Duration = Duration::from_secs(60);
+const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Minimum size of every part except the last.
-const PART_LEAST_BYTES: u64 = 5 << 20;
+const MIN_PART_BYTES: u64 = 5 << 20;
 /// Maximum number of parts of one layer, as in ECR.
-const PARTS_MAX: u64 = 4_200;
-const PARTS_KNOWN: Duration = Duration::from_secs(3_600);
+const MAX_PARTS: u64 = 4_200;
+const PART_SIZES_TTL: Duration = Duration::from_secs(3_600);
 /// How long a completed upload is remembered, in case the client repeats its final request.
-const SEALED_KNOWN: Duration = Duration::from_secs(600);
+const COMPLETED_TTL: Duration = Duration::from_secs(600);
 
 /// Maximum wait for the disaster recovery regions. AWS SDKs time out after a minute. Copies that have started continue
 /// after the timeout.
-const SYNCED_WITHIN: Duration = Duration::from_secs(40);
+const DR_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) struct Upload;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct UploadRequest {
     pub(super) session: u128,
-    pub(super) step: Step,
+    pub(super) step: UploadStep,
 }
 
 /// One step of an upload. Any request body is appended before the rest of the step runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Step {
+pub(super) enum UploadStep {
     Append { from: Option<u64> },
     Part { from: u64 },
     Finish { from: Option<u64>, repository: Name, incarnation: u64, digest: Digest },
@@ -62,7 +62,7 @@ impl Protocol for Upload {
     type Response = Result<ByteLen, PushError>;
 }
 
-pub(super) struct Owner {
+pub(super) struct UploadOwner {
     node: NodeId,
     region: String,
     view: Published<View>,
@@ -70,9 +70,9 @@ pub(super) struct Owner {
     pub(super) transfer: Arc<Transfer>,
     proposer: Proposer,
     bodies: Semaphore,
-    parts: Recent<u128, PartSizes>,
+    parts: TtlCache<u128, PartSizes>,
     /// The digest and size of recently completed uploads, by session.
-    sealed: Recent<u128, (Digest, ByteLen)>,
+    completed: TtlCache<u128, (Digest, ByteLen)>,
 }
 
 /// Tracks the part sizes of a multipart upload. This is kept in memory only, so parts received before a restart are not
@@ -83,23 +83,27 @@ struct PartSizes {
     /// Whether the latest part is below the minimum size, which is allowed only if no part follows.
     is_short: bool,
     /// Whether an earlier part was below the minimum size.
-    breaks: bool,
+    has_short_inner_part: bool,
 }
 
 impl PartSizes {
     fn check_room(self) -> Result<(), PushError> {
-        if self.count >= PARTS_MAX {
-            return Err(PushError::Refused(Refusal::Limit { what: "parts of a layer".into(), limit: PARTS_MAX }));
+        if self.count >= MAX_PARTS {
+            return Err(PushError::Refused(Refusal::Limit { what: "parts of a layer".into(), limit: MAX_PARTS }));
         }
         Ok(())
     }
 
     fn with_part(self, len_bytes: u64) -> Self {
-        Self { count: self.count + 1, is_short: len_bytes < PART_LEAST_BYTES, breaks: self.is_short || self.breaks }
+        Self {
+            count: self.count + 1,
+            is_short: len_bytes < MIN_PART_BYTES,
+            has_short_inner_part: self.is_short || self.has_short_inner_part,
+        }
     }
 }
 
-impl Owner {
+impl UploadOwner {
     pub(super) fn new(parts: &Parts, proposer: Proposer) -> Self {
         Self {
             node: parts.node.node,
@@ -108,9 +112,9 @@ impl Owner {
             blobs: parts.blobs.clone(),
             transfer: parts.transfer.clone(),
             proposer,
-            bodies: Semaphore::new(BODIES_MOST),
-            parts: Recent::new(1_000),
-            sealed: Recent::new(1_000),
+            bodies: Semaphore::new(MAX_CONCURRENT_BODIES),
+            parts: TtlCache::new(1_000),
+            completed: TtlCache::new(1_000),
         }
     }
 
@@ -118,38 +122,38 @@ impl Owner {
         Ok(self.blobs.start_upload().await?)
     }
 
-    pub(super) async fn work(&self, request: UploadRequest, body: ByteStream) -> Result<ByteLen, PushError> {
+    pub(super) async fn handle(&self, request: UploadRequest, body: ByteStream) -> Result<ByteLen, PushError> {
         let mut upload = match self.blobs.upload(UploadId(request.session)).await {
             Err(UploadError::Unknown) => return self.finish_again(request, body).await,
             upload => upload?,
         };
         match request.step {
-            Step::Append { from } => {
+            UploadStep::Append { from } => {
                 self.receive(&mut upload, from, body).await?;
                 Ok(upload.sync().await?)
             }
-            Step::Part { from } => {
+            UploadStep::Part { from } => {
                 let before = self.parts.get(&request.session).unwrap_or_default();
                 before.check_room()?;
                 self.receive(&mut upload, Some(from), body).await?;
                 let at = upload.sync().await?;
-                self.parts.put(request.session, before.with_part(at.0.saturating_sub(from)), PARTS_KNOWN);
+                self.parts.put(request.session, before.with_part(at.0.saturating_sub(from)), PART_SIZES_TTL);
                 Ok(at)
             }
-            Step::Cancel => {
+            UploadStep::Cancel => {
                 upload.cancel().await;
                 Ok(ByteLen(0))
             }
-            Step::Finish { from, repository, incarnation, digest } => {
+            UploadStep::Finish { from, repository, incarnation, digest } => {
                 self.receive(&mut upload, from, body).await?;
-                if self.parts.get(&request.session).is_some_and(|parts| parts.breaks) {
+                if self.parts.get(&request.session).is_some_and(|parts| parts.has_short_inner_part) {
                     return Err(PushError::SmallPart);
                 }
                 // Speed up any copy of the same blob from another region, because the upload cannot complete until that
                 // copy has ended.
-                self.transfer.hurry(&digest);
+                self.transfer.lift_rate_limit(&digest);
                 let size = upload.publish(&digest).await?;
-                self.sealed.put(request.session, (digest, size), SEALED_KNOWN);
+                self.completed.put(request.session, (digest, size), COMPLETED_TTL);
                 self.link(&repository, incarnation, &digest, size, None).await?;
                 Ok(size)
             }
@@ -159,8 +163,10 @@ impl Owner {
     /// Handles a repeated final request for an upload that is already complete. Either recording the link failed, or
     /// the response was lost.
     async fn finish_again(&self, request: UploadRequest, mut body: ByteStream) -> Result<ByteLen, PushError> {
-        let sealed = self.sealed.get(&request.session);
-        let (Step::Finish { repository, incarnation, digest, .. }, Some((known, size))) = (request.step, sealed) else {
+        let completed = self.completed.get(&request.session);
+        let (UploadStep::Finish { repository, incarnation, digest, .. }, Some((known, size))) =
+            (request.step, completed)
+        else {
             return Err(PushError::UnknownUpload);
         };
         if known != digest {
@@ -181,15 +187,15 @@ impl Owner {
         if from.is_some_and(|from| from != upload.len().0) {
             return Err(PushError::OutOfOrder { at: upload.len() });
         }
-        let turn = tokio::time::timeout(TURN, self.bodies.acquire()).await;
-        let _turn = turn.map_err(|_| PushError::Busy)?;
+        let slot = tokio::time::timeout(SLOT_TIMEOUT, self.bodies.acquire()).await;
+        let _slot = slot.map_err(|_| PushError::Busy)?;
         while let Some(chunk) = body.chunk().await {
             match chunk {
                 Ok(bytes) => upload.write(bytes).await?,
                 // The bytes received so far are kept, and the client can resume after them.
                 Err(error) => {
                     tracing::debug!(error = causes(&error), "the body of an upload ended early");
-                    return Err(PushError::Cut);
+                    return Err(PushError::BodyTruncated);
                 }
             }
         }
@@ -205,8 +211,8 @@ impl Owner {
         size: ByteLen,
         from: Option<&Name>,
     ) -> Result<(), PushError> {
-        let secured = self.transfer.secure(digest, size).await;
-        let copies = secured.map_err(|error| not_secured(&error))?.ok_or(PushError::OneCopy)?;
+        let quorum = self.transfer.reach_write_quorum(digest, size).await;
+        let copies = quorum.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
         let home = self.view.load().cluster.map.region_of(self.node).unwrap_or(&self.region).to_owned();
         let push = PushBlob {
             repository: repository.clone(),
@@ -220,7 +226,7 @@ impl Owner {
         match self.proposer.propose_as_node(Op::PushBlob(Box::new(push))).await {
             Ok(_) => {
                 // Ignore a timeout here: the manifest push waits for these regions again.
-                let _ = self.synced(&[(*digest, size)]).await;
+                let _ = self.wait_for_dr_sync(&[(*digest, size)]).await;
                 Ok(())
             }
             // The blob's length is fixed by its digest, so this refusal means that the recorded state conflicts in some
@@ -231,18 +237,18 @@ impl Owner {
     }
 
     /// Waits until the disaster recovery regions have these blobs, if `dr.sync` is on.
-    pub(super) async fn synced(&self, blobs: &[(Digest, ByteLen)]) -> Result<(), PushError> {
+    pub(super) async fn wait_for_dr_sync(&self, blobs: &[(Digest, ByteLen)]) -> Result<(), PushError> {
         if !self.view.load().recovery().sync {
             return Ok(());
         }
-        match tokio::time::timeout(SYNCED_WITHIN, self.transfer.sync_regions(blobs)).await {
+        match tokio::time::timeout(DR_SYNC_TIMEOUT, self.transfer.sync_regions(blobs)).await {
             Ok(true) => Ok(()),
-            _ => Err(PushError::Apart(Apart::Behind)),
+            _ => Err(PushError::Apart(DisasterRecoveryError::Behind)),
         }
     }
 }
 
-pub(super) fn not_secured(error: &TransferError) -> PushError {
+pub(super) fn write_quorum_error(error: &TransferError) -> PushError {
     match error {
         error if error.is_disk_full() => PushError::Full,
         TransferError::Busy | TransferError::Stopping => PushError::Busy,
@@ -250,14 +256,14 @@ pub(super) fn not_secured(error: &TransferError) -> PushError {
     }
 }
 
-impl Serve<Upload> for Owner {
+impl Serve<Upload> for UploadOwner {
     async fn serve(
         self: Arc<Self>,
         _: Peer,
         request: UploadRequest,
         body: ByteStream,
     ) -> Result<Answer<Result<ByteLen, PushError>>, Fault> {
-        Ok(Answer::head(self.work(request, body).await))
+        Ok(Answer::head(self.handle(request, body).await))
     }
 }
 
@@ -267,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_layer_has_at_most_4200_parts() {
-        let parts = (0..4_199).fold(PartSizes::default(), |parts, _| parts.with_part(PART_LEAST_BYTES));
+        let parts = (0..4_199).fold(PartSizes::default(), |parts, _| parts.with_part(MIN_PART_BYTES));
         assert_eq!(parts.check_room(), Ok(()));
         let refused = parts.with_part(1).check_room();
         assert!(matches!(refused, Err(PushError::Refused(Refusal::Limit { limit: 4_200, .. }))), "{refused:?}");

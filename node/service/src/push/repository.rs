@@ -8,12 +8,12 @@ use flotilla_registry::{
 use flotilla_state::{Op, Outcome, View};
 
 use super::{Push, PushError};
-use crate::{Permit, ServiceError, rules::content::allows_push};
+use crate::{Permit, ServiceError, settings::rules::content::allows_push};
 
 impl Push {
     /// Returns the repository's incarnation. Creates a missing repository if the caller may do so, and a template or
     /// the defaults apply.
-    pub(super) async fn repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
+    pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
         let find = || -> Result<Option<u64>, ServiceError> {
             let view = self.view.load();
             check_rule(&view, name)?;
@@ -29,7 +29,7 @@ impl Push {
         let resource = Resource::Repository(name.clone());
         let permit = self.access.allow(permit.caller(), Action("ecr:CreateRepository"), &resource).await?;
         let op = Op::CreateRepositoryOnPush { name: name.clone() };
-        match self.proposer.propose_unmarked(permit, op).await {
+        match self.proposer.propose_without_key(permit, op).await {
             Ok(Outcome::Repository(repository)) => Ok(repository.incarnation),
             Ok(_) => Err(ServiceError::Unexpected("CreateRepositoryOnPush")),
             // The client did not ask for a template, so report a missing repository, as ECR does.
@@ -44,6 +44,6 @@ pub(super) fn check_rule(view: &View, name: &Name) -> Result<(), ServiceError> {
     let Some(rule) = view.rules.rule_of(name) else { return Ok(()) };
     match allows_push(view, &rule.prefix)? {
         true => Ok(()),
-        false => Err(PushError::RuleTakesNone(rule.prefix.clone()).into()),
+        false => Err(PushError::RuleForbidsPush(rule.prefix.clone()).into()),
     }
 }

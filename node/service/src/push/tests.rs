@@ -1,4 +1,5 @@
-//! Two nodes that meet over a network in memory, each with a state of its own that names the other.
+//! Tests of pushes with two nodes on an in-memory network. Each node has its own replicated state, which lists the
+//! other node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId, RequestId, Timestamp};
 use flotilla_consensus::Consensus;
 use flotilla_oci::{Algorithm, Digest, Name};
-use flotilla_peer::{Health, Hub, PeerHealth, Peers, Router};
+use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_runtime::{ByteStream, Host, Publisher};
 use flotilla_state::Op;
@@ -33,13 +34,13 @@ struct Node {
 }
 
 impl Node {
-    async fn new(hub: &Hub, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
+    async fn new(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = Machine::start(id, keys).await;
         let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir } = machine;
         let view = consensus.view();
         let (publisher, health) = Publisher::new(Health::default());
         let peers = Peers::new(hub.port(id), view.clone());
-        let transfer = flotilla_transfer::Parts {
+        let transfer = flotilla_transfer::TransferParts {
             node: id,
             host: host.clone(),
             blobs: blobs.clone(),
@@ -74,7 +75,7 @@ impl Node {
 }
 
 fn root() -> Caller {
-    Caller::within(PrincipalArn::root(ACCOUNT), RequestId(1))
+    Caller::internal(PrincipalArn::root(ACCOUNT), RequestId(1))
 }
 
 fn permit(caller: &Caller) -> Permit<'_> {
@@ -85,8 +86,8 @@ fn bytes(text: &str) -> ByteStream {
     Bytes::copy_from_slice(text.as_bytes()).into()
 }
 
-/// Two nodes with one keyring that name each other and have the same repository.
-async fn two(hub: &Hub) -> (Node, Node) {
+/// Starts two nodes that have the same keys and the same repository, and list each other as members.
+async fn two(hub: &MemoryNetwork) -> (Node, Node) {
     let one = Node::new(hub, ONE, None).await;
     let two = Node::new(hub, TWO, Some(&one.keyring.export())).await;
     for (node, other) in [(&one, TWO), (&two, ONE)] {
@@ -97,8 +98,8 @@ async fn two(hub: &Hub) -> (Node, Node) {
 }
 
 #[tokio::test]
-async fn any_node_takes_any_part_of_an_upload_and_two_hold_it_in_the_end() {
-    let hub = Hub::default();
+async fn any_node_accepts_parts_of_an_upload_and_two_nodes_store_the_blob() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
     let (at_one, at_two) = (&one.services.push, &two.services.push);
@@ -109,21 +110,21 @@ async fn any_node_takes_any_part_of_an_upload_and_two_hold_it_in_the_end() {
     assert!(matches!(late, Err(ServiceError::Push(PushError::OutOfOrder { at: ByteLen(6) }))), "{late:?}");
     assert_eq!(at_one.status(permit(&caller), &repository, &upload).await.unwrap(), ByteLen(6));
 
-    let whole = digest::digest(&digest::SHA256, b"hello world");
-    let whole = Digest::from_hash(Algorithm::Sha256, whole.as_ref()).unwrap();
-    let finished = at_two.finish(permit(&caller), &repository, &upload, &whole, None, bytes("world")).await;
+    let content_digest = digest::digest(&digest::SHA256, b"hello world");
+    let content_digest = Digest::from_hash(Algorithm::Sha256, content_digest.as_ref()).unwrap();
+    let finished = at_two.finish(permit(&caller), &repository, &upload, &content_digest, None, bytes("world")).await;
     assert_eq!(finished.unwrap(), ByteLen(11));
     for node in [&one, &two] {
-        assert!(node.blobs.is_sealed(&whole).await.unwrap());
+        assert!(node.blobs.is_complete(&content_digest).await.unwrap());
     }
     let view = one.consensus.view().load();
-    assert!(view.tables().link(&repository, &whole).unwrap().is_some(), "recorded by the node of the upload");
+    assert!(view.tables().link(&repository, &content_digest).unwrap().is_some(), "recorded by the node of the upload");
     let gone = at_two.status(permit(&caller), &repository, &upload).await;
     assert!(matches!(gone, Err(ServiceError::Push(PushError::UnknownUpload))), "{gone:?}");
-    let again = at_two.finish(permit(&caller), &repository, &upload, &whole, None, bytes("world")).await;
+    let again = at_two.finish(permit(&caller), &repository, &upload, &content_digest, None, bytes("world")).await;
     assert_eq!(again.unwrap(), ByteLen(11), "for who did not hear it");
 
-    // Without a second node nothing is acknowledged.
+    // The push is not acknowledged unless a second node has a copy.
     let upload = at_one.begin(permit(&caller), &repository).await.unwrap();
     hub.cut(ONE, TWO);
     let other = digest::digest(&digest::SHA256, b"other");
@@ -137,10 +138,10 @@ async fn any_node_takes_any_part_of_an_upload_and_two_hold_it_in_the_end() {
     assert!(finished.unwrap() == ByteLen(5) && is_linked(), "the same request later");
 }
 
-/// As the blobs of a push that is void lie about: on a disk, and in no record.
+/// A push that a promotion discarded leaves its blobs like this: on a disk, but not recorded in the state.
 #[tokio::test]
-async fn a_blob_that_only_a_disk_knows_comes_into_a_repository_without_its_bytes() {
-    let hub = Hub::default();
+async fn an_unrecorded_blob_on_disk_is_adopted_without_an_upload() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
     let [stray, nowhere] = [&b"stray"[..], b"nowhere"]
@@ -151,11 +152,11 @@ async fn a_blob_that_only_a_disk_knows_comes_into_a_repository_without_its_bytes
 
     let push = &one.services.push;
     assert_eq!(push.missing_blobs(permit(&caller), &[stray, nowhere]).await.unwrap(), [nowhere]);
-    assert!(!one.blobs.is_sealed(&stray).await.unwrap(), "who only asks has nothing copied");
+    assert!(!one.blobs.is_complete(&stray).await.unwrap(), "who only asks has nothing copied");
     for _ in 0..2 {
         assert!(push.adopt_blob(permit(&caller), &repository, &stray).await.unwrap());
     }
-    assert!(one.blobs.is_sealed(&stray).await.unwrap());
+    assert!(one.blobs.is_complete(&stray).await.unwrap());
     let link = one.consensus.view().load().tables().link(&repository, &stray).unwrap();
     assert_eq!(link.map(|link| link.size), Some(ByteLen(5)));
     assert!(!push.adopt_blob(permit(&caller), &repository, &nowhere).await.unwrap());
@@ -164,8 +165,8 @@ async fn a_blob_that_only_a_disk_knows_comes_into_a_repository_without_its_bytes
 }
 
 #[tokio::test]
-async fn an_upload_is_its_callers_and_its_repositorys() {
-    let hub = Hub::default();
+async fn an_upload_is_bound_to_its_caller_and_repository() {
+    let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
     let push = &one.services.push;
@@ -182,7 +183,7 @@ async fn an_upload_is_its_callers_and_its_repositorys() {
     assert!(push.status(permit(&caller), &repository, &upload).await.is_err());
 }
 
-/// What pings tell of a node that has said nothing for so long.
+/// Returns the failure detector's report for a node that has been silent for `silence`.
 fn silent(node: NodeId, silence: Duration) -> Health {
     let now = Host::system().clock.now();
     let last_heard = Timestamp(now.0 - u64::try_from(silence.as_millis()).unwrap());
@@ -190,8 +191,8 @@ fn silent(node: NodeId, silence: Duration) -> Health {
 }
 
 #[tokio::test]
-async fn an_upload_waits_for_its_node_and_not_for_ever() {
-    let hub = Hub::default();
+async fn an_upload_on_a_silent_node_is_first_unavailable_and_then_unknown() {
+    let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
     let upload = two.services.push.begin(permit(&caller), &repository).await.unwrap();
@@ -199,11 +200,11 @@ async fn an_upload_waits_for_its_node_and_not_for_ever() {
         let status = one.services.push.status(permit(&caller), &repository, &upload);
         tokio::time::timeout(Duration::from_secs(60), status).await.expect("an answer without the other node")
     };
-    // What is asked arrives there, and no answer comes back.
+    // Requests reach the second node, but its responses are lost.
     hub.cut_one_way(TWO, ONE);
     let dies = async { one.health.publish(silent(TWO, Duration::from_secs(6))) };
     let (away, ()) = tokio::join!(status(), dies);
-    assert!(matches!(away, Err(ServiceError::Push(PushError::Away))), "{away:?}");
+    assert!(matches!(away, Err(ServiceError::Push(PushError::OwnerDown))), "{away:?}");
     one.health.publish(silent(TWO, Duration::from_secs(121)));
     let gone = status().await;
     assert!(matches!(gone, Err(ServiceError::Push(PushError::UnknownUpload))), "{gone:?}");

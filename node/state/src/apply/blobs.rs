@@ -3,14 +3,14 @@
 use flotilla_base::NodeId;
 use flotilla_registry::{Refusal, upstream::is_built_in};
 
-use super::{Applier, Halt, import::Destination};
+use super::{Applier, OpError, import::Destination};
 use crate::{
     LinkBlob, LinkRecord, Outcome, Placement,
     format::{BLOB_HOSTS, LINKS, blob_host_key, digest_key, empty_row},
 };
 
 impl Applier<'_, '_> {
-    pub(super) fn link_blob(&mut self, link: LinkBlob) -> Result<Outcome, Halt> {
+    pub(super) fn link_blob(&mut self, link: LinkBlob) -> Result<Outcome, OpError> {
         let LinkBlob { repository: name, expect_incarnation, origin, digest, size, copies } = link;
         let rule = match &origin {
             Some(_) => self.tables().covering_rule(&name)?,
@@ -34,17 +34,17 @@ impl Applier<'_, '_> {
             (None, None, None) => return Err(Refusal::NoRepository(name).into()),
             _ => return Err(Refusal::Moved.into()),
         };
-        let held = self.tables().blob(&digest)?;
-        if held.as_ref().is_some_and(|blob| blob.condemned) {
+        let stored = self.tables().blob(&digest)?;
+        if stored.as_ref().is_some_and(|blob| blob.condemned) {
             return Err(Refusal::Condemned(digest).into());
         }
         // A digest has exactly one size. A different size means that the proposer read other content, so record nothing
         // and make it retry.
-        if held.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
+        if stored.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
 
-        let incarnation = self.settle(destination, &name)?.incarnation;
+        let incarnation = self.ensure_repository(destination, &name)?.incarnation;
         self.mark_private(&name, rule.as_ref())?;
         let key = digest_key(&name, &digest);
         let is_new = self.tables().link(&name, &digest)?.is_none();

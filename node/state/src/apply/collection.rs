@@ -7,23 +7,23 @@ use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::Refusal;
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
-    BLOB_GRACE_MIN, BLOBS_MAX, BlobRecord, Outcome, Placement, ROOTS_MAX,
+    BlobRecord, MAX_BLOBS, MAX_ROOTS, MIN_BLOB_GRACE, Outcome, Placement,
     format::{BLOB_HOSTS, BLOB_ROOTS, BLOBS, LINKS, digest_key},
 };
 
 impl Applier<'_, '_> {
-    pub(super) fn record_roots(&mut self, roots: &[(Digest, [u8; 32])]) -> Result<Outcome, Halt> {
-        check_many("roots", roots.len(), ROOTS_MAX)?;
+    pub(super) fn record_roots(&mut self, roots: &[(Digest, [u8; 32])]) -> Result<Outcome, OpError> {
+        check_batch_size("roots", roots.len(), MAX_ROOTS)?;
         let mut new = std::collections::BTreeMap::new();
         for (digest, root) in roots {
-            let held = match new.get(digest) {
+            let stored = match new.get(digest) {
                 Some(root) => Some(*root),
                 None => self.tables().blob_root(digest)?,
             };
-            match held {
-                Some(held) if held != *root => return Err(Refusal::RootDiffers(*digest).into()),
+            match stored {
+                Some(stored) if stored != *root => return Err(Refusal::RootDiffers(*digest).into()),
                 Some(_) => {}
                 None => {
                     new.insert(*digest, *root);
@@ -41,8 +41,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn place_blobs(&mut self, digests: &[Digest]) -> Result<Outcome, Halt> {
-        check_many("blobs", digests.len(), BLOBS_MAX)?;
+    pub(super) fn place_blobs(&mut self, digests: &[Digest]) -> Result<Outcome, OpError> {
+        check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
         for digest in digests {
             if let Some(blob) = self.tables().blob(digest)?
                 && matches!(blob.placement, Placement::Copies(_))
@@ -53,12 +53,12 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn condemn(&mut self, digests: Vec<Digest>) -> Result<Outcome, Halt> {
-        check_many("blobs", digests.len(), BLOBS_MAX)?;
+    pub(super) fn condemn(&mut self, digests: Vec<Digest>) -> Result<Outcome, OpError> {
+        check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
         let mut condemned = Vec::new();
         for digest in digests {
             if let Some(blob) = self.tables().blob(&digest)?
-                && self.is_over(&blob)
+                && self.is_collectable(&blob)
             {
                 self.put(BLOBS, digest.key(), &BlobRecord { condemned: true, ..blob })?;
                 condemned.push(digest);
@@ -69,12 +69,12 @@ impl Applier<'_, '_> {
 
     /// Deletes the records of unreferenced blobs whose grace period is over. A durable blob must have been condemned
     /// first; a cached one need not.
-    pub(super) fn forget_cached(&mut self, digests: Vec<Digest>) -> Result<Outcome, Halt> {
-        check_many("blobs", digests.len(), BLOBS_MAX)?;
+    pub(super) fn forget_cached(&mut self, digests: Vec<Digest>) -> Result<Outcome, OpError> {
+        check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
         let mut forgotten = Vec::new();
         for digest in digests {
             if let Some(blob) = self.tables().blob(&digest)?
-                && self.is_over(&blob)
+                && self.is_collectable(&blob)
                 && (blob.condemned || blob.placement == Placement::Cached)
             {
                 self.forget_blob(&digest)?;
@@ -86,14 +86,18 @@ impl Applier<'_, '_> {
 
     /// Removes links of blobs that no image refers to: leftovers of pushes whose manifest never came, and blobs that a
     /// client deletes.
-    pub(super) fn unlink_blobs(&mut self, links: Vec<(Name, Digest)>, older_than: Duration) -> Result<Outcome, Halt> {
-        check_many("blobs", links.len(), BLOBS_MAX)?;
+    pub(super) fn unlink_blobs(
+        &mut self,
+        links: Vec<(Name, Digest)>,
+        older_than: Duration,
+    ) -> Result<Outcome, OpError> {
+        check_batch_size("blobs", links.len(), MAX_BLOBS)?;
         let mut unlinked = Vec::new();
         for (name, digest) in links {
             let Some(link) = self.tables().link(&name, &digest)? else { continue };
-            let is_named = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
+            let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
             let is_young = self.meta.time.since(link.linked_at) < older_than;
-            if is_young || self.tables().blob(&digest)?.as_ref().is_some_and(is_named) {
+            if is_young || self.tables().blob(&digest)?.as_ref().is_some_and(is_referenced) {
                 continue;
             }
             self.remove(LINKS, digest_key(&name, &digest))?;
@@ -104,20 +108,20 @@ impl Applier<'_, '_> {
     }
 
     fn forget_blob(&mut self, digest: &Digest) -> Result<(), StoreError> {
-        for (host, _) in self.tables().under(BLOB_HOSTS, &digest.key(), None, PAGE_ROWS)? {
+        for (host, _) in self.tables().scan_prefix(BLOB_HOSTS, &digest.key(), None, PAGE_ROWS)? {
             self.remove(BLOB_HOSTS, [digest.key().as_slice(), &host].concat())?;
         }
         self.remove(BLOBS, digest.key())?;
         self.remove(BLOB_ROOTS, digest.key())
     }
 
-    fn is_over(&self, blob: &BlobRecord) -> bool {
-        let since = blob.unreferenced_since.filter(|_| !blob.is_held());
-        since.is_some_and(|since| self.meta.time.since(since) >= BLOB_GRACE_MIN)
+    fn is_collectable(&self, blob: &BlobRecord) -> bool {
+        let since = blob.unreferenced_since.filter(|_| !blob.is_referenced());
+        since.is_some_and(|since| self.meta.time.since(since) >= MIN_BLOB_GRACE)
     }
 }
 
-pub(super) fn check_many(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
+pub(super) fn check_batch_size(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
     if count > limit {
         return Err(Refusal::Limit { what: format!("{what} at once"), limit: limit as u64 });
     }

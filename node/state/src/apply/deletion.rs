@@ -4,18 +4,18 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     Refusal,
-    event::{Happening, ImageAction},
+    event::{EventKind, ImageAction},
     image::ImageId,
 };
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
     ImageDeletion, Outcome,
     format::{DELETIONS, TAGS, TAGS_BY_DIGEST, deletions_key, digest_tag_key, tag_key},
 };
 
 impl Applier<'_, '_> {
-    pub(super) fn delete_images(&mut self, repository: Name, images: Vec<ImageId>) -> Result<Outcome, Halt> {
+    pub(super) fn delete_images(&mut self, repository: Name, images: Vec<ImageId>) -> Result<Outcome, OpError> {
         if self.tables().repository(&repository)?.is_none() {
             return Err(Refusal::NoRepository(repository).into());
         }
@@ -24,14 +24,14 @@ impl Applier<'_, '_> {
             (digest, Some(tag)) => self.delete_by_tag(&repository, digest.as_ref(), tag),
             (Some(digest), None) => self.delete_by_digest(&repository, digest),
         });
-        let results = results.collect::<Result<_, Halt>>()?;
+        let results = results.collect::<Result<_, OpError>>()?;
         Ok(Outcome::ImagesDeleted(results))
     }
 
-    pub(super) fn delete_tag(&mut self, repository: Name, tag: Tag) -> Result<Outcome, Halt> {
+    pub(super) fn delete_tag(&mut self, repository: Name, tag: Tag) -> Result<Outcome, OpError> {
         match self.tables().tag(&repository, &tag)? {
-            Some(held) if self.tables().is_child(&repository, &held.digest)? => {
-                Ok(Outcome::ImagesDeleted(vec![self.untag(&repository, held.digest, &tag)?]))
+            Some(stored) if self.tables().is_child(&repository, &stored.digest)? => {
+                Ok(Outcome::ImagesDeleted(vec![self.untag(&repository, stored.digest, &tag)?]))
             }
             _ => self.delete_images(repository, vec![ImageId { digest: None, tag: Some(tag) }]),
         }
@@ -39,9 +39,9 @@ impl Applier<'_, '_> {
 
     /// Deletes a tag, and the image too if this was its last tag. If a manifest list needs that image, neither is
     /// deleted.
-    fn delete_by_tag(&mut self, name: &Name, expected: Option<&Digest>, tag: &Tag) -> Result<ImageDeletion, Halt> {
-        let Some(held) = self.tables().tag(name, tag)? else { return Ok(ImageDeletion::NotFound) };
-        let digest = held.digest;
+    fn delete_by_tag(&mut self, name: &Name, expected: Option<&Digest>, tag: &Tag) -> Result<ImageDeletion, OpError> {
+        let Some(stored) = self.tables().tag(name, tag)? else { return Ok(ImageDeletion::NotFound) };
+        let digest = stored.digest;
         if expected.is_some_and(|expected| *expected != digest) {
             return Ok(ImageDeletion::TagDoesNotMatchDigest);
         }
@@ -52,17 +52,17 @@ impl Applier<'_, '_> {
         self.untag(name, digest, tag)
     }
 
-    fn untag(&mut self, name: &Name, digest: Digest, tag: &Tag) -> Result<ImageDeletion, Halt> {
+    fn untag(&mut self, name: &Name, digest: Digest, tag: &Tag) -> Result<ImageDeletion, OpError> {
         self.remove_tag(name, &digest, tag)?;
         self.emit_deletion(name, &digest, Some(tag))?;
         Ok(ImageDeletion::Deleted { digest, tags: vec![tag.clone()] })
     }
 
-    pub(super) fn delete_by_digest(&mut self, name: &Name, digest: &Digest) -> Result<ImageDeletion, Halt> {
+    pub(super) fn delete_by_digest(&mut self, name: &Name, digest: &Digest) -> Result<ImageDeletion, OpError> {
         if self.tables().image(name, digest)?.is_none() {
             return Ok(ImageDeletion::NotFound);
         }
-        if !self.tables().lists_naming(name, digest)?.is_empty() {
+        if !self.tables().parent_lists(name, digest)?.is_empty() {
             return Ok(ImageDeletion::ReferencedByList);
         }
         let tags = self.tables().tags_of(name, digest)?;
@@ -73,21 +73,21 @@ impl Applier<'_, '_> {
         if tags.is_empty() {
             self.emit_deletion(name, digest, None)?;
         }
-        self.keep_deleted(name, digest, &tags)?;
+        self.retain_deleted(name, digest, &tags)?;
         self.forget_image(name, digest)?;
         Ok(ImageDeletion::Deleted { digest: *digest, tags })
     }
 
-    fn remove_tag(&mut self, name: &Name, digest: &Digest, tag: &Tag) -> Result<(), Halt> {
+    fn remove_tag(&mut self, name: &Name, digest: &Digest, tag: &Tag) -> Result<(), OpError> {
         self.remove(TAGS, tag_key(name, tag))?;
         self.remove(TAGS_BY_DIGEST, digest_tag_key(name, digest, tag))?;
         self.count_deletion(name, tag)?;
         Ok(())
     }
 
-    fn emit_deletion(&mut self, name: &Name, digest: &Digest, tag: Option<&Tag>) -> Result<(), Halt> {
+    fn emit_deletion(&mut self, name: &Name, digest: &Digest, tag: Option<&Tag>) -> Result<(), OpError> {
         let image = self.tables().image(name, digest)?;
-        self.emit(Happening::Image {
+        self.emit(EventKind::Image {
             action: ImageAction::Delete,
             repository: name.clone(),
             digest: *digest,

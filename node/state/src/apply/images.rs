@@ -32,8 +32,8 @@ impl Applier<'_, '_> {
         bytes: &Bytes,
         provenance: Provenance,
     ) -> Result<(), StoreError> {
-        if let Some(held) = self.tables().image(name, &digest)? {
-            if (held.provenance, provenance) == (Provenance::Cached, Provenance::Pushed) {
+        if let Some(stored) = self.tables().image(name, &digest)? {
+            if (stored.provenance, provenance) == (Provenance::Cached, Provenance::Pushed) {
                 for blob in distinct(&manifest.blobs) {
                     self.change_blob(&blob, |blob| {
                         blob.cached_references = blob.cached_references.saturating_sub(1);
@@ -41,12 +41,12 @@ impl Applier<'_, '_> {
                     })?;
                 }
                 let pushed_at = self.meta.time;
-                self.put(IMAGES, digest_key(name, &digest), &ImageRecord { provenance, pushed_at, ..held })?;
+                self.put(IMAGES, digest_key(name, &digest), &ImageRecord { provenance, pushed_at, ..stored })?;
                 self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
             }
             return Ok(());
         }
-        self.hold_manifest(&digest, manifest, bytes)?;
+        self.retain_manifest(&digest, manifest, bytes)?;
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| {
                 let references = match provenance {
@@ -79,21 +79,21 @@ impl Applier<'_, '_> {
         if provenance == Provenance::Pushed {
             self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
         }
-        self.raise_lists(name, digest, ByteLen(size))?;
+        self.raise_list_sizes(name, digest, ByteLen(size))?;
         self.forget_deleted(name, &digest)
     }
 
     /// Removes an image and releases its references. The caller must remove its tags.
     pub(super) fn forget_image(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(image) = self.tables().image(name, digest)? else { return Ok(()) };
-        let manifest = self.manifest_held(&image)?;
+        let manifest = self.stored_manifest(&image)?;
         self.forget_replications(name, digest)?;
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| match image.provenance {
                 Provenance::Cached => blob.cached_references = blob.cached_references.saturating_sub(1),
                 Provenance::Pushed => blob.pushed_references = blob.pushed_references.saturating_sub(1),
             })?;
-            self.unlink_unnamed(name, &blob)?;
+            self.unlink_if_unreferenced(name, &blob)?;
         }
         for child in distinct(&manifest.children) {
             self.remove(CHILDREN, digest_pair_key(name, &child, digest))?;
@@ -110,10 +110,11 @@ impl Applier<'_, '_> {
         self.release_manifest(digest)
     }
 
-    pub(super) fn manifest_held(&self, image: &ImageRecord) -> Result<Manifest, StoreError> {
+    pub(super) fn stored_manifest(&self, image: &ImageRecord) -> Result<Manifest, StoreError> {
         let digest = &image.digest;
         let bytes = self.tables().manifest_bytes(digest)?;
-        let bytes = bytes.ok_or_else(|| corrupt(MANIFEST_BYTES, format_args!("image {digest} has no manifest bytes")))?;
+        let bytes =
+            bytes.ok_or_else(|| corrupt(MANIFEST_BYTES, format_args!("image {digest} has no manifest bytes")))?;
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
@@ -122,21 +123,21 @@ impl Applier<'_, '_> {
     ///
     /// A pushed blob gets a fresh link time instead, because a push in progress may rely on it. Collection removes the
     /// link if no manifest follows.
-    fn unlink_unnamed(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
-        let is_named = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
-        let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_named(blob));
+    fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
+        let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
+        let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_referenced(blob));
         let (Some(blob), Some(link)) = (blob, self.tables().link(name, digest)?) else { return Ok(()) };
         if !blob.homes.is_empty() {
-            let young = LinkRecord { linked_at: self.meta.time, ..link };
-            return self.put(LINKS, digest_key(name, digest), &young);
+            let refreshed = LinkRecord { linked_at: self.meta.time, ..link };
+            return self.put(LINKS, digest_key(name, digest), &refreshed);
         }
         self.remove(LINKS, digest_key(name, digest))?;
         self.change_blob(digest, |blob| blob.links = blob.links.saturating_sub(1))
     }
 
-    fn hold_manifest(&mut self, digest: &Digest, manifest: &Manifest, bytes: &Bytes) -> Result<(), StoreError> {
+    fn retain_manifest(&mut self, digest: &Digest, manifest: &Manifest, bytes: &Bytes) -> Result<(), StoreError> {
         let record = match self.tables().manifest(digest)? {
-            Some(held) => ManifestRecord { references: held.references.saturating_add(1), ..held },
+            Some(stored) => ManifestRecord { references: stored.references.saturating_add(1), ..stored },
             None => {
                 self.overlay.write(MANIFEST_BYTES, digest.key(), Some(encode_verbatim(bytes)))?;
                 let len = ByteLen(bytes.len() as u64);
@@ -147,16 +148,16 @@ impl Applier<'_, '_> {
     }
 
     fn release_manifest(&mut self, digest: &Digest) -> Result<(), StoreError> {
-        let Some(held) = self.tables().manifest(digest)? else { return Ok(()) };
-        let references = held.references.saturating_sub(1);
-        self.put(MANIFESTS, digest.key(), &ManifestRecord { references, ..held })?;
-        self.end_manifest(digest)
+        let Some(stored) = self.tables().manifest(digest)? else { return Ok(()) };
+        let references = stored.references.saturating_sub(1);
+        self.put(MANIFESTS, digest.key(), &ManifestRecord { references, ..stored })?;
+        self.remove_manifest_if_unused(digest)
     }
 
     /// Deletes a manifest unless an image, or a restorable deleted image, refers to it.
-    pub(super) fn end_manifest(&mut self, digest: &Digest) -> Result<(), StoreError> {
+    pub(super) fn remove_manifest_if_unused(&mut self, digest: &Digest) -> Result<(), StoreError> {
         let is_referred_to = self.tables().manifest(digest)?.is_some_and(|manifest| manifest.references > 0);
-        if is_referred_to || self.tables().deleted_with(digest)? > 0 {
+        if is_referred_to || self.tables().deleted_image_count(digest)? > 0 {
             return Ok(());
         }
         self.remove(MANIFESTS, digest.key())?;
@@ -165,10 +166,10 @@ impl Applier<'_, '_> {
 
     /// Propagates a child's size to the manifest lists that contain it, directly or through nested lists. A list's size
     /// is that of its largest stored child. Terminates because each list grows to `size` only once.
-    fn raise_lists(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
+    fn raise_list_sizes(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
         let mut raised = vec![child];
         while let Some(child) = raised.pop() {
-            for list in self.tables().lists_naming(name, &child)? {
+            for list in self.tables().parent_lists(name, &child)? {
                 match self.tables().image(name, &list)? {
                     Some(image) if image.size < size => {
                         self.put(IMAGES, digest_key(name, &list), &ImageRecord { size, ..image })?;
@@ -188,17 +189,17 @@ impl Applier<'_, '_> {
         change: impl FnOnce(&mut BlobRecord),
     ) -> Result<(), StoreError> {
         let mut blob = self.tables().blob(digest)?.unwrap_or_else(BlobRecord::unknown);
-        let copies_due = |blob: &BlobRecord| (blob.is_promised(), blob.homes.len(), blob.links > 0);
+        let copies_due = |blob: &BlobRecord| (blob.is_durable(), blob.homes.len(), blob.links > 0);
         let before = copies_due(&blob);
         change(&mut blob);
         if blob.links > 0 && copies_due(&blob) != before {
             self.overlay.note_blob(digest);
         }
-        let unheld_since = blob.unreferenced_since.unwrap_or(self.meta.time);
+        let unreferenced_since = blob.unreferenced_since.unwrap_or(self.meta.time);
         // A blob that is referenced again is no longer condemned. A node that has already deleted its bytes fetches
         // them from the upstream.
-        blob.condemned &= !blob.is_held();
-        blob.unreferenced_since = if blob.is_held() { None } else { Some(unheld_since) };
+        blob.condemned &= !blob.is_referenced();
+        blob.unreferenced_since = if blob.is_referenced() { None } else { Some(unreferenced_since) };
         self.put(BLOBS, digest.key(), &blob)
     }
 }

@@ -10,12 +10,12 @@ use flotilla_oci::{Algorithm, Digest, MANIFEST_LIMIT, Manifest, Name};
 use flotilla_registry::{
     Refusal, Repository,
     cache_rule::{CacheRule, Origin},
-    event::Happening,
+    event::EventKind,
     image::Provenance,
     repository::RepositorySettings,
 };
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
     ImportImage, Outcome, PART_LIMIT, TagRecord, TagUpdate,
     format::{STAGED_PARTS, TAGS, TAGS_BY_DIGEST, decode_row, digest_tag_key, empty_row, part_key, tag_key},
@@ -26,10 +26,10 @@ use crate::{
 const PART_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Number of parts in a manifest of the maximum size.
-const PARTS_MAX: u64 = MANIFEST_LIMIT.0.div_ceil(PART_LIMIT.0);
+const MAX_PARTS: u64 = MANIFEST_LIMIT.0.div_ceil(PART_LIMIT.0);
 
 /// Staged parts read per page. Small, because each row can be as large as a part.
-const PAGE: usize = 16;
+const PARTS_PER_PAGE: usize = 16;
 
 /// The repository that an import or a link goes into.
 pub(super) enum Destination {
@@ -39,8 +39,8 @@ pub(super) enum Destination {
 }
 
 impl Applier<'_, '_> {
-    pub(super) fn put_part(&mut self, digest: Digest, index: u16, bytes: Bytes) -> Result<Outcome, Halt> {
-        let fits = u64::from(index) < PARTS_MAX && bytes.len() as u64 <= PART_LIMIT.0;
+    pub(super) fn put_part(&mut self, digest: Digest, index: u16, bytes: Bytes) -> Result<Outcome, OpError> {
+        let fits = u64::from(index) < MAX_PARTS && bytes.len() as u64 <= PART_LIMIT.0;
         if !fits || bytes.is_empty() {
             return Err(Refusal::BadManifest(digest).into());
         }
@@ -49,13 +49,13 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn import_image(&mut self, import: ImportImage) -> Result<Outcome, Halt> {
+    pub(super) fn import_image(&mut self, import: ImportImage) -> Result<Outcome, OpError> {
         let ImportImage { repository: name, expect_incarnation, origin, .. } = &import;
         // Resolve the rule again instead of looking it up by prefix: a rule with a longer prefix may now map the
         // repository to another upstream.
         let rule = self.tables().covering_rule(name)?;
-        let is_read = |rule: &&CacheRule| rule.prefix == origin.rule && rule.version == import.expect_rule_version;
-        if rule.as_ref().filter(is_read).is_none() {
+        let is_expected = |rule: &&CacheRule| rule.prefix == origin.rule && rule.version == import.expect_rule_version;
+        if rule.as_ref().filter(is_expected).is_none() {
             return Err(Refusal::Moved.into());
         }
         let destination = match (self.tables().repository(name)?, expect_incarnation) {
@@ -66,20 +66,20 @@ impl Applier<'_, '_> {
             _ => return Err(Refusal::Moved.into()),
         };
         if let Some(update) = &import.tag
-            && let Some(outcome) = self.stays(&destination, name, update, &import.digest)?
+            && let Some(outcome) = self.revalidate_unmoved_tag(&destination, name, update, &import.digest)?
         {
             return Ok(outcome);
         }
-        let bytes = self.manifest_of(&import.digest, import.len, import.bytes.as_ref())?;
+        let bytes = self.resolve_manifest_bytes(&import.digest, import.len, import.bytes.as_ref())?;
         let manifest =
             Manifest::parse(Some(&import.media_type.0), &bytes).map_err(|_| Refusal::BadManifest(import.digest))?;
 
         let created_repository = matches!(destination, Destination::New(..));
-        let repository = self.settle(destination, name)?;
+        let repository = self.ensure_repository(destination, name)?;
         self.mark_private(name, rule.as_ref())?;
-        let was_here = self.tables().image(name, &import.digest)?.is_some();
+        let existed = self.tables().image(name, &import.digest)?.is_some();
         self.record_image(name, import.digest, &manifest, &bytes, Provenance::Cached)?;
-        if !was_here {
+        if !existed {
             self.replicate(name, &import.digest, &manifest)?;
         } else if import.tag.is_some() {
             self.replicate_tagged(name, &import.digest, &manifest)?;
@@ -89,7 +89,7 @@ impl Applier<'_, '_> {
             Some(update) => self.move_tag(name, update, import.digest)?,
             None => 0,
         };
-        self.emit(Happening::PullThrough {
+        self.emit(EventKind::PullThrough {
             rule: import.origin.rule.clone(),
             upstream: rule.map(|rule| rule.upstream_url).unwrap_or_default(),
             repository: name.clone(),
@@ -102,7 +102,7 @@ impl Applier<'_, '_> {
 
     /// Imports a tag that did not exist when the proposer looked. Refused if such a tag may have been created and
     /// deleted since.
-    pub(super) fn import_new_tag(&mut self, import: ImportImage, expect_deletions: u64) -> Result<Outcome, Halt> {
+    pub(super) fn import_new_tag(&mut self, import: ImportImage, expect_deletions: u64) -> Result<Outcome, OpError> {
         if let Some(update) = &import.tag
             && self.tables().deletions(&import.repository, &update.tag)? != expect_deletions
         {
@@ -112,7 +112,11 @@ impl Applier<'_, '_> {
     }
 
     /// Returns the repository of `destination`, creating it if it is new.
-    pub(super) fn settle(&mut self, destination: Destination, name: &Name) -> Result<Repository, StoreError> {
+    pub(super) fn ensure_repository(
+        &mut self,
+        destination: Destination,
+        name: &Name,
+    ) -> Result<Repository, StoreError> {
         match destination {
             Destination::Existing(repository) => Ok(repository),
             Destination::New(origin, settings) => self.put_new_repository(name.clone(), Some(origin.rule), settings),
@@ -121,32 +125,32 @@ impl Applier<'_, '_> {
 
     /// Handles an import that does not move the tag, because the tag already points to `digest` or is immutable.
     /// Updates only its validation time and returns the outcome. Returns `None` if the import must go ahead.
-    fn stays(
+    fn revalidate_unmoved_tag(
         &mut self,
         destination: &Destination,
         name: &Name,
         update: &TagUpdate,
         digest: &Digest,
-    ) -> Result<Option<Outcome>, Halt> {
-        let held = self.tables().tag(name, &update.tag)?;
-        if held.as_ref().map_or(0, |held| held.version) != update.expect_version {
+    ) -> Result<Option<Outcome>, OpError> {
+        let stored = self.tables().tag(name, &update.tag)?;
+        if stored.as_ref().map_or(0, |stored| stored.version) != update.expect_version {
             return Err(Refusal::Moved.into());
         }
-        let (Some(held), Destination::Existing(repository)) = (held, destination) else { return Ok(None) };
-        let same = held.digest == *digest;
-        if !same && !repository.settings.mutability.freezes(&update.tag) {
+        let (Some(stored), Destination::Existing(repository)) = (stored, destination) else { return Ok(None) };
+        let same = stored.digest == *digest;
+        if !same && !repository.settings.mutability.is_immutable(&update.tag) {
             return Ok(None);
         }
-        let validated_at = held.validated_at.max(self.meta.time);
-        let tag_version = held.version;
-        self.put(TAGS, tag_key(name, &update.tag), &TagRecord { validated_at, ..held })?;
+        let validated_at = stored.validated_at.max(self.meta.time);
+        let tag_version = stored.version;
+        self.put(TAGS, tag_key(name, &update.tag), &TagRecord { validated_at, ..stored })?;
         let incarnation = repository.incarnation;
         Ok(Some(Outcome::Imported { created_repository: false, incarnation, tag_version, moved: same }))
     }
 
     pub(super) fn move_tag(&mut self, name: &Name, update: &TagUpdate, digest: Digest) -> Result<u64, StoreError> {
-        if let Some(held) = self.tables().tag(name, &update.tag)? {
-            self.remove(TAGS_BY_DIGEST, digest_tag_key(name, &held.digest, &update.tag))?;
+        if let Some(stored) = self.tables().tag(name, &update.tag)? {
+            self.remove(TAGS_BY_DIGEST, digest_tag_key(name, &stored.digest, &update.tag))?;
         }
         self.meta.last_tag_version += 1;
         let (version, now) = (self.meta.last_tag_version, self.meta.time);
@@ -158,26 +162,31 @@ impl Applier<'_, '_> {
 
     /// Returns the manifest's bytes, verified against `digest`. They come from the command, from a stored manifest with
     /// this digest, or from staged parts.
-    pub(super) fn manifest_of(&self, digest: &Digest, len: ByteLen, sent: Option<&Bytes>) -> Result<Bytes, Halt> {
-        let bad = || Halt::from(Refusal::BadManifest(*digest));
+    pub(super) fn resolve_manifest_bytes(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+        sent: Option<&Bytes>,
+    ) -> Result<Bytes, OpError> {
+        let bad = || OpError::from(Refusal::BadManifest(*digest));
         if len > MANIFEST_LIMIT {
             return Err(bad());
         }
         let bytes = match sent {
             Some(bytes) => bytes.clone(),
             None => match self.tables().manifest_bytes(digest)? {
-                Some(held) => return Ok(held),
+                Some(stored) => return Ok(stored),
                 None => self.assemble(digest, len)?,
             },
         };
-        if bytes.len() as u64 != len.0 || !names(digest, &bytes) {
+        if bytes.len() as u64 != len.0 || !matches_digest(digest, &bytes) {
             return Err(bad());
         }
         Ok(bytes)
     }
 
     /// Concatenates the staged parts in order, until `len` bytes are reached.
-    fn assemble(&self, digest: &Digest, len: ByteLen) -> Result<Bytes, Halt> {
+    fn assemble(&self, digest: &Digest, len: ByteLen) -> Result<Bytes, OpError> {
         let mut bytes = BytesMut::new();
         for index in 0..=u16::MAX {
             if bytes.len() as u64 >= len.0 {
@@ -195,7 +204,7 @@ impl Applier<'_, '_> {
     pub(super) fn drop_parts(&mut self, digest: &Digest) -> Result<(), StoreError> {
         let prefix = digest.key();
         loop {
-            let page = self.tables().under(STAGED_PARTS, &prefix, None, PAGE)?;
+            let page = self.tables().scan_prefix(STAGED_PARTS, &prefix, None, PARTS_PER_PAGE)?;
             if page.is_empty() {
                 return Ok(());
             }
@@ -210,7 +219,7 @@ impl Applier<'_, '_> {
         let mut after: Option<Bytes> = None;
         let mut dropped = 0;
         while dropped < limit {
-            let page = self.tables().under(STAGED_PARTS, &[], after.as_deref(), PAGE)?;
+            let page = self.tables().scan_prefix(STAGED_PARTS, &[], after.as_deref(), PARTS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(last.clone());
             for (key, row) in page {
@@ -226,7 +235,7 @@ impl Applier<'_, '_> {
 }
 
 /// Returns whether `bytes` hash to `digest`.
-fn names(digest: &Digest, bytes: &[u8]) -> bool {
+fn matches_digest(digest: &Digest, bytes: &[u8]) -> bool {
     let algorithm = match digest.algorithm() {
         Algorithm::Sha256 => &SHA256,
         Algorithm::Sha512 => &SHA512,

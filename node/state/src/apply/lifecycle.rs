@@ -4,24 +4,25 @@
 use flotilla_oci::Name;
 use flotilla_registry::Refusal;
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
-    DueImage, ImageDeletion, LIFECYCLE_MAX, LifecycleRun, Outcome, format::LIFECYCLE_RUNS, tags_mark, text_mark,
+    DueImage, ImageDeletion, LifecycleRun, MAX_LIFECYCLE_IMAGES, Outcome, format::LIFECYCLE_RUNS, policy_hash,
+    tags_hash,
 };
 
 impl Applier<'_, '_> {
-    pub(super) fn run_lifecycle(&mut self, run: LifecycleRun) -> Result<Outcome, Halt> {
+    pub(super) fn run_lifecycle(&mut self, run: LifecycleRun) -> Result<Outcome, OpError> {
         let LifecycleRun { repository: name, incarnation, policy, images } = run;
         let repository = self.check_incarnation(&name, incarnation)?;
-        if repository.settings.lifecycle.as_deref().map(text_mark) != Some(policy) {
+        if repository.settings.lifecycle.as_deref().map(policy_hash) != Some(policy) {
             return Err(Refusal::Moved.into());
         }
-        if images.len() > LIFECYCLE_MAX {
-            return Err(Refusal::Limit { what: "images at once".into(), limit: LIFECYCLE_MAX as u64 }.into());
+        if images.len() > MAX_LIFECYCLE_IMAGES {
+            return Err(Refusal::Limit { what: "images at once".into(), limit: MAX_LIFECYCLE_IMAGES as u64 }.into());
         }
         let mut done = Vec::new();
         for image in images {
-            if self.is_as_judged(&name, &image)? && self.retire(&name, &image)? {
+            if self.is_unchanged(&name, &image)? && self.retire(&name, &image)? {
                 done.push(image.digest);
             }
         }
@@ -30,13 +31,13 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(done))
     }
 
-    fn is_as_judged(&self, name: &Name, image: &DueImage) -> Result<bool, Halt> {
-        let is_here = self.tables().image(name, &image.digest)?.is_some();
-        Ok(is_here && tags_mark(&self.tables().tags_of(name, &image.digest)?) == image.tags)
+    fn is_unchanged(&self, name: &Name, image: &DueImage) -> Result<bool, OpError> {
+        let exists = self.tables().image(name, &image.digest)?.is_some();
+        Ok(exists && tags_hash(&self.tables().tags_of(name, &image.digest)?) == image.tags)
     }
 
     /// Archives or deletes an image. Returns `false` if it cannot be deleted because a manifest list refers to it.
-    fn retire(&mut self, name: &Name, image: &DueImage) -> Result<bool, Halt> {
+    fn retire(&mut self, name: &Name, image: &DueImage) -> Result<bool, OpError> {
         if image.archive {
             self.archive_image(name, &image.digest, true)?;
             return Ok(true);

@@ -5,19 +5,19 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::{
     Quota, Refusal,
-    event::{Happening, ImageAction},
+    event::{EventKind, ImageAction},
     image::Provenance,
     template::Scenario,
 };
 
-use super::{Applier, Halt, blobs::add_copies, images::distinct};
+use super::{Applier, OpError, blobs::add_copies, images::distinct};
 use crate::{ArchiveRecord, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagUpdate, format::*};
 
 /// Maximum number of missing blobs and images listed in a refusal.
-pub(super) const LISTED_MAX: usize = 100;
+pub(super) const MAX_LISTED_MISSING: usize = 100;
 
 impl Applier<'_, '_> {
-    pub(super) fn create_on_push(&mut self, name: Name) -> Result<Outcome, Halt> {
+    pub(super) fn create_on_push(&mut self, name: Name) -> Result<Outcome, OpError> {
         if let Some(repository) = self.tables().repository(&name)? {
             return Ok(Outcome::Repository(Box::new(repository)));
         }
@@ -28,11 +28,11 @@ impl Applier<'_, '_> {
         Ok(Outcome::Repository(Box::new(repository)))
     }
 
-    pub(super) fn push_blob(&mut self, push: PushBlob) -> Result<Outcome, Halt> {
+    pub(super) fn push_blob(&mut self, push: PushBlob) -> Result<Outcome, OpError> {
         let PushBlob { repository: name, incarnation, digest, size, home, copies, from } = push;
         self.check_incarnation(&name, incarnation)?;
-        let held = self.tables().blob(&digest)?;
-        if held.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
+        let stored = self.tables().blob(&digest)?;
+        if stored.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
         if let Some(from) = &from
@@ -68,24 +68,24 @@ impl Applier<'_, '_> {
         Ok(Outcome::Linked { incarnation })
     }
 
-    pub(super) fn push_image(&mut self, push: PushImage) -> Result<Outcome, Halt> {
+    pub(super) fn push_image(&mut self, push: PushImage) -> Result<Outcome, OpError> {
         let PushImage { repository: name, incarnation, tag, digest, media_type, len, bytes } = push;
         let repository = self.check_incarnation(&name, incarnation)?;
-        let held = match &tag {
+        let stored = match &tag {
             Some(tag) => self.tables().tag(&name, tag)?,
             None => None,
         };
-        if let (Some(tag), Some(held)) = (&tag, &held)
-            && held.digest != digest
-            && repository.settings.mutability.freezes(tag)
+        if let (Some(tag), Some(stored)) = (&tag, &stored)
+            && stored.digest != digest
+            && repository.settings.mutability.is_immutable(tag)
         {
             return Err(Refusal::FrozenTag(name, tag.clone()).into());
         }
-        if tag.is_some() && held.as_ref().is_none_or(|held| held.digest != digest) {
+        if tag.is_some() && stored.as_ref().is_none_or(|stored| stored.digest != digest) {
             let tags = self.tables().tags_of(&name, &digest)?.len();
             self.check_quota(Quota::TagsPerImage, tags as u64)?;
         }
-        let bytes = self.manifest_of(&digest, len, bytes.as_ref())?;
+        let bytes = self.resolve_manifest_bytes(&digest, len, bytes.as_ref())?;
         let manifest = Manifest::parse(Some(&media_type.0), &bytes).map_err(|_| Refusal::BadManifest(digest))?;
         self.check_content(&name, &manifest)?;
         let image = self.tables().image(&name, &digest)?;
@@ -93,27 +93,27 @@ impl Applier<'_, '_> {
             self.check_quota(Quota::PushedImages, self.tables().pushed_images(&name)?)?;
         }
 
-        let is_new_tag = tag.is_some() && held.as_ref().is_none_or(|held| held.digest != digest);
+        let is_new_tag = tag.is_some() && stored.as_ref().is_none_or(|stored| stored.digest != digest);
         let restores = self.meta.counts_restoring_pushes() && self.is_archived(&name, &digest)?;
         let known = image.is_some() && !is_new_tag && !restores;
         self.record_image(&name, digest, &manifest, &bytes, Provenance::Pushed)?;
         self.drop_parts(&digest)?;
-        self.restore(&name, &digest)?;
+        self.unarchive(&name, &digest)?;
         if image.is_none_or(|image| image.provenance == Provenance::Cached) {
             self.replicate(&name, &digest, &manifest)?;
         } else if is_new_tag {
             self.replicate_tagged(&name, &digest, &manifest)?;
         }
-        let tag_version = match (&tag, held) {
+        let tag_version = match (&tag, stored) {
             (None, _) => 0,
-            (Some(_), Some(held)) if held.digest == digest => held.version,
-            (Some(tag), held) => {
-                let expect_version = held.map_or(0, |held| held.version);
+            (Some(_), Some(stored)) if stored.digest == digest => stored.version,
+            (Some(tag), stored) => {
+                let expect_version = stored.map_or(0, |stored| stored.version);
                 self.move_tag(&name, &TagUpdate { tag: tag.clone(), expect_version }, digest)?
             }
         };
         if !known {
-            self.emit(Happening::Image {
+            self.emit(EventKind::Image {
                 action: ImageAction::Push,
                 repository: name,
                 digest,
@@ -126,26 +126,26 @@ impl Applier<'_, '_> {
         Ok(Outcome::Pushed { tag_version, known })
     }
 
-    pub(super) fn archive_image(&mut self, name: &Name, digest: &Digest, archived: bool) -> Result<Outcome, Halt> {
+    pub(super) fn archive_image(&mut self, name: &Name, digest: &Digest, archived: bool) -> Result<Outcome, OpError> {
         if self.tables().repository(name)?.is_none() {
             return Err(Refusal::NoRepository(name.clone()).into());
         }
         let Some(image) = self.tables().image(name, digest)? else {
             return Err(Refusal::NoImage { repository: name.clone(), digest: Some(*digest), tag: None }.into());
         };
-        let held = self.tables().archive(name, digest)?.unwrap_or_default();
-        if held.archived != archived {
+        let stored = self.tables().archive(name, digest)?.unwrap_or_default();
+        if stored.archived != archived {
             let now = Some(self.meta.time);
             let record = match archived {
-                true => ArchiveRecord { archived, archived_at: now, ..held },
-                false => ArchiveRecord { archived, activated_at: now, ..held },
+                true => ArchiveRecord { archived, archived_at: now, ..stored },
+                false => ArchiveRecord { archived, activated_at: now, ..stored },
             };
             self.put(ARCHIVED_IMAGES, digest_key(name, digest), &record)?;
             if !archived {
-                let manifest = self.manifest_held(&image)?;
+                let manifest = self.stored_manifest(&image)?;
                 self.replicate(name, digest, &manifest)?;
             }
-            self.emit(Happening::StorageClass {
+            self.emit(EventKind::StorageClass {
                 repository: name.clone(),
                 digest: *digest,
                 archived,
@@ -157,7 +157,7 @@ impl Applier<'_, '_> {
     }
 
     /// Takes an image out of the archive when it is pushed again.
-    fn restore(&mut self, name: &Name, digest: &Digest) -> Result<(), Halt> {
+    fn unarchive(&mut self, name: &Name, digest: &Digest) -> Result<(), OpError> {
         if self.is_archived(name, digest)? {
             self.archive_image(name, digest, false)?;
         }
@@ -172,7 +172,7 @@ impl Applier<'_, '_> {
         &self,
         name: &Name,
         incarnation: u64,
-    ) -> Result<flotilla_registry::Repository, Halt> {
+    ) -> Result<flotilla_registry::Repository, OpError> {
         match self.tables().repository(name)? {
             None => Err(Refusal::NoRepository(name.clone()).into()),
             Some(repository) if repository.incarnation != incarnation => Err(Refusal::Moved.into()),
@@ -180,7 +180,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    fn check_content(&self, name: &Name, manifest: &Manifest) -> Result<(), Halt> {
+    fn check_content(&self, name: &Name, manifest: &Manifest) -> Result<(), OpError> {
         let mut digests = Vec::new();
         for blob in distinct(&manifest.blobs) {
             if self.tables().link(name, &blob)?.is_none() {
@@ -195,7 +195,7 @@ impl Applier<'_, '_> {
         if digests.is_empty() {
             return Ok(());
         }
-        digests.truncate(LISTED_MAX);
+        digests.truncate(MAX_LISTED_MISSING);
         Err(Refusal::Unlinked { repository: name.clone(), digests }.into())
     }
 }

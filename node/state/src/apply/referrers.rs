@@ -2,14 +2,14 @@
 
 use flotilla_registry::Refusal;
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
     Outcome, RecordReferrers, ReferrerList,
     format::{REFERRER_LISTS, digest_key},
 };
 
 impl Applier<'_, '_> {
-    pub(super) fn record_referrers(&mut self, record: RecordReferrers) -> Result<Outcome, Halt> {
+    pub(super) fn record_referrers(&mut self, record: RecordReferrers) -> Result<Outcome, OpError> {
         let RecordReferrers { repository, subject, rule_version, listed_at, digest, len, index } = record;
         let rule = self.tables().covering_rule(&repository)?.filter(|rule| rule.version == rule_version);
         // Requiring the subject bounds the table: a client can ask for the referrers of any digest.
@@ -20,7 +20,7 @@ impl Applier<'_, '_> {
         let index = match self.tables().referrer_list(&repository, &subject)? {
             Some(stored) if stored.listed_at > listed_at => return Ok(Outcome::Done),
             Some(stored) if stored.digest == digest => stored.index,
-            _ => self.manifest_of(&digest, len, index.as_ref())?,
+            _ => self.resolve_manifest_bytes(&digest, len, index.as_ref())?,
         };
         self.mark_private(&repository, rule.as_ref())?;
         self.drop_parts(&digest)?;

@@ -9,46 +9,46 @@ use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::{Digest, Manifest, Name, Tag};
 use flotilla_registry::{
     Refusal, ReplicationFailure,
-    document::{DocumentId, Filed, Replication},
-    event::Happening,
+    document::{DocumentId, DocumentType, Replication},
+    event::EventKind,
     image::{ImageRecord, Provenance},
 };
 
-use super::{Applier, Halt, collection::check_many, images::distinct};
+use super::{Applier, OpError, collection::check_batch_size, images::distinct};
 use crate::{
-    Backfill, BackfillPage, BackfillStatus, ClusterNode, ListedImages, Outcome, REPLICATIONS_MAX, ReplicationOutcome,
+    Backfill, BackfillPage, BackfillStatus, ClusterNode, ListedImages, MAX_REPLICATIONS, Outcome, ReplicationOutcome,
     ReplicationRecord, ReplicationReport, ReplicationState, WaitingImage,
     format::{
         BACKFILL_RESULTS, BACKFILLS, REPLICATION_QUEUE, REPLICATIONS, digest_key, number_key, replication_key,
         waiting_key,
     },
-    replication::wanted_regions,
+    payloads::replication::wanted_regions,
 };
 
 /// Delay before the first retry. It doubles with each attempt.
-const RETRY_FIRST: Duration = Duration::from_secs(5);
-const RETRY_MOST: Duration = Duration::from_secs(600);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Maximum retry delay after a `NotYet` report. Short, because an unreachable node may return at any moment and
 /// retrying is cheap.
-const RETRY_REACH: Duration = Duration::from_secs(60);
+const MAX_UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Attempts after which a backfill counts an image as failed; about two and a half minutes.
-const BACKFILL_TRIES: u32 = 5;
+const MAX_BACKFILL_ATTEMPTS: u32 = 5;
 /// Maximum number of running backfills, the same as in AWS.
-const BACKFILLS_RUNNING: usize = 10;
+const MAX_RUNNING_BACKFILLS: usize = 10;
 /// Maximum number of stored backfills, including finished ones.
-const BACKFILLS_KNOWN: usize = 1_000;
-const BACKFILL_KEPT: Duration = Duration::from_secs(90 * 24 * 3600);
+const MAX_STORED_BACKFILLS: usize = 1_000;
+const BACKFILL_RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Maximum number of backfill results that one tick deletes.
-const FORGOTTEN_ROWS: usize = 512;
+const MAX_RESULTS_DELETED_PER_TICK: usize = 512;
 
 /// A region to which an image is replicated.
-struct Region {
+struct TargetRegion {
     name: String,
     /// Whether the region has a node that can store durable copies.
     has_nodes: bool,
 }
 
-fn keeps_copies(region: &str, nodes: &BTreeMap<NodeId, ClusterNode>) -> bool {
+fn has_storage_nodes(region: &str, nodes: &BTreeMap<NodeId, ClusterNode>) -> bool {
     nodes.values().any(|node| node.record.region == region && node.weight() > 0)
 }
 
@@ -58,7 +58,7 @@ impl Applier<'_, '_> {
         if !self.meta.replicates() {
             return Ok(());
         }
-        self.replicate_to(self.regions_of(name)?, name, digest, manifest)
+        self.replicate_to(self.target_regions(name)?, name, digest, manifest)
     }
 
     /// Replicates a stored image that got a new tag, which counts as a push. Where the image is queued already it keeps its
@@ -73,7 +73,7 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         let records = self.tables().replications(name, digest)?;
-        let mut regions = self.regions_of(name)?;
+        let mut regions = self.target_regions(name)?;
         regions.retain(|region| {
             !records.iter().any(|(of, record)| *of == region.name && record.state == ReplicationState::Waiting)
         });
@@ -82,23 +82,23 @@ impl Applier<'_, '_> {
 
     fn replicate_to(
         &mut self,
-        regions: Vec<Region>,
+        regions: Vec<TargetRegion>,
         name: &Name,
         digest: &Digest,
         manifest: &Manifest,
     ) -> Result<(), StoreError> {
         let Some(image) = self.tables().image(name, digest)? else { return Ok(()) };
         for region in regions {
-            self.want(&region, name, &image, manifest, None)?;
-            let mut brought = distinct(&manifest.children);
+            self.enqueue(&region, name, &image, manifest, None)?;
+            let mut children = distinct(&manifest.children);
             // Limit the children queued here, because each needs its manifest read. The region's nodes request the rest
             // through `replicate_listed`.
-            let mut left = REPLICATIONS_MAX;
+            let mut left = MAX_REPLICATIONS;
             while left > 0
-                && let Some(child) = brought.pop_first()
+                && let Some(child) = children.pop_first()
             {
-                if let Some(manifest) = self.want_too(&region, name, &child, None)? {
-                    brought.extend(distinct(&manifest.children));
+                if let Some(manifest) = self.enqueue_if_new(&region, name, &child, None)? {
+                    children.extend(distinct(&manifest.children));
                     left -= 1;
                 }
             }
@@ -107,35 +107,35 @@ impl Applier<'_, '_> {
     }
 
     /// Queues further children of a manifest list, if the list itself is still waiting for the region.
-    pub(super) fn replicate_listed(&mut self, listed: ListedImages) -> Result<Outcome, Halt> {
+    pub(super) fn replicate_listed(&mut self, listed: ListedImages) -> Result<Outcome, OpError> {
         let ListedImages { region, list, incarnation, images } = listed;
-        check_many("images", images.len(), REPLICATIONS_MAX)?;
-        if self.awaited(&region, &list, incarnation)?.is_none() {
+        check_batch_size("images", images.len(), MAX_REPLICATIONS)?;
+        if self.waiting_record(&region, &list, incarnation)?.is_none() {
             return Ok(Outcome::Done);
         }
-        let has_nodes = keeps_copies(&region, &self.tables().cluster_nodes()?);
-        let region = Region { name: region, has_nodes };
+        let has_nodes = has_storage_nodes(&region, &self.tables().cluster_nodes()?);
+        let region = TargetRegion { name: region, has_nodes };
         for digest in images {
-            self.want_too(&region, &list.repository, &digest, None)?;
+            self.enqueue_if_new(&region, &list.repository, &digest, None)?;
         }
         Ok(Outcome::Done)
     }
 
-    fn regions_of(&self, name: &Name) -> Result<Vec<Region>, StoreError> {
+    fn target_regions(&self, name: &Name) -> Result<Vec<TargetRegion>, StoreError> {
         let tables = self.tables();
         let replication = tables.document(&DocumentId::of::<Replication>(""))?;
         let replication = replication.as_ref().and_then(|record| Replication::of(&record.document));
         let (account_id, nodes) = (tables.settings()?.account_id, tables.cluster_nodes()?);
         let present = nodes.values().filter(|node| !node.record.state.is_gone());
         let wanted = wanted_regions(Some(name), &account_id, replication, present);
-        Ok(wanted.into_iter().map(|name| Region { has_nodes: keeps_copies(&name, &nodes), name }).collect())
+        Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
     }
 
     /// Queues an image for a region and returns its manifest. Returns `None` if the image does not exist, or if it
     /// already has a replication record, which covers its children too.
-    fn want_too(
+    fn enqueue_if_new(
         &mut self,
-        region: &Region,
+        region: &TargetRegion,
         name: &Name,
         digest: &Digest,
         backfill: Option<u64>,
@@ -144,14 +144,14 @@ impl Applier<'_, '_> {
             return Ok(None);
         }
         let Some(image) = self.tables().image(name, digest)? else { return Ok(None) };
-        let manifest = self.manifest_held(&image)?;
-        self.want(region, name, &image, &manifest, backfill)?;
+        let manifest = self.stored_manifest(&image)?;
+        self.enqueue(region, name, &image, &manifest, backfill)?;
         Ok(Some(manifest))
     }
 
-    fn want(
+    fn enqueue(
         &mut self,
-        region: &Region,
+        region: &TargetRegion,
         name: &Name,
         image: &ImageRecord,
         manifest: &Manifest,
@@ -160,22 +160,22 @@ impl Applier<'_, '_> {
         let now = self.meta.time;
         let is_cached = image.provenance == Provenance::Cached;
         if region.has_nodes && !is_cached {
-            self.promise(manifest, &region.name)?;
+            self.add_home_region(manifest, &region.name)?;
         }
-        let held = self.tables().replication(name, &image.digest, &region.name)?;
+        let stored = self.tables().replication(name, &image.digest, &region.name)?;
         let record = ReplicationRecord {
             state: ReplicationState::Waiting,
             wanted_at: now,
             attempts: 0,
             // Delay the first attempt for a cached image, because its layers are still being pulled.
-            retry_at: if is_cached { now.plus(RETRY_FIRST) } else { now },
-            backfill: backfill.or(held.and_then(|held| held.backfill)),
+            retry_at: if is_cached { now.plus(INITIAL_RETRY_DELAY) } else { now },
+            backfill: backfill.or(stored.and_then(|stored| stored.backfill)),
         };
         self.put_replication(name, &image.digest, &region.name, Some(&record))
     }
 
     /// Makes the region a home of the manifest's blobs. It keeps them from then on, even if the rule is removed.
-    fn promise(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
+    fn add_home_region(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| {
                 if !blob.homes.iter().any(|home| home == region) {
@@ -194,12 +194,12 @@ impl Applier<'_, '_> {
         region: &str,
         record: Option<&ReplicationRecord>,
     ) -> Result<(), StoreError> {
-        let place = |record: &ReplicationRecord| {
+        let queue_key = |record: &ReplicationRecord| {
             let image = WaitingImage { wanted_at: record.wanted_at, repository: name.clone(), digest: *digest };
             record.is_waiting().then(|| waiting_key(region, &image))
         };
-        let held = self.tables().replication(name, digest, region)?;
-        let (before, after) = (held.as_ref().and_then(place), record.and_then(place));
+        let stored = self.tables().replication(name, digest, region)?;
+        let (before, after) = (stored.as_ref().and_then(queue_key), record.and_then(queue_key));
         if before != after {
             if let Some(key) = before {
                 self.remove(REPLICATION_QUEUE, key)?;
@@ -226,8 +226,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn record_replication(&mut self, reports: Vec<ReplicationReport>) -> Result<Outcome, Halt> {
-        check_many("images", reports.len(), REPLICATIONS_MAX)?;
+    pub(super) fn record_replication(&mut self, reports: Vec<ReplicationReport>) -> Result<Outcome, OpError> {
+        check_batch_size("images", reports.len(), MAX_REPLICATIONS)?;
         for report in reports {
             self.record_report(report)?;
         }
@@ -236,51 +236,51 @@ impl Applier<'_, '_> {
 
     /// Returns the replication record that a report refers to, if it is still waiting. Returns `None` for an outdated
     /// report: the image was deleted or pushed again.
-    fn awaited(
+    fn waiting_record(
         &self,
         region: &str,
         image: &WaitingImage,
         incarnation: u64,
     ) -> Result<Option<ReplicationRecord>, StoreError> {
         let WaitingImage { wanted_at, repository, digest } = image;
-        if self.tables().repository(repository)?.is_none_or(|held| held.incarnation != incarnation) {
+        if self.tables().repository(repository)?.is_none_or(|stored| stored.incarnation != incarnation) {
             return Ok(None);
         }
-        let held = self.tables().replication(repository, digest, region)?;
-        Ok(held.filter(|held| held.wanted_at == *wanted_at && held.is_waiting()))
+        let stored = self.tables().replication(repository, digest, region)?;
+        Ok(stored.filter(|stored| stored.wanted_at == *wanted_at && stored.is_waiting()))
     }
 
     fn record_report(&mut self, report: ReplicationReport) -> Result<(), StoreError> {
         let ReplicationReport { region, image, incarnation, outcome } = report;
-        let Some(held) = self.awaited(&region, &image, incarnation)? else { return Ok(()) };
+        let Some(stored) = self.waiting_record(&region, &image, incarnation)? else { return Ok(()) };
         let WaitingImage { repository: name, digest, .. } = image;
         let state = match outcome {
-            ReplicationOutcome::Unwanted => return self.drop_unwanted(&name, &digest, &region, &held),
+            ReplicationOutcome::Unwanted => return self.drop_unwanted(&name, &digest, &region, &stored),
             ReplicationOutcome::Complete => ReplicationState::Complete,
             ReplicationOutcome::Failed(why) => ReplicationState::Failed(why),
-            ReplicationOutcome::NotYet => held.state,
+            ReplicationOutcome::NotYet => stored.state,
         };
-        let attempts = held.attempts.saturating_add(1);
-        let most = if outcome == ReplicationOutcome::NotYet { RETRY_REACH } else { RETRY_MOST };
-        let wait = RETRY_FIRST.saturating_mul(1 << held.attempts.min(10)).min(most);
-        let mut record = ReplicationRecord { state, attempts, retry_at: self.meta.time.plus(wait), ..held };
+        let attempts = stored.attempts.saturating_add(1);
+        let limit = if outcome == ReplicationOutcome::NotYet { MAX_UNREACHABLE_RETRY_DELAY } else { MAX_RETRY_DELAY };
+        let wait = INITIAL_RETRY_DELAY.saturating_mul(1 << stored.attempts.min(10)).min(limit);
+        let mut record = ReplicationRecord { state, attempts, retry_at: self.meta.time.plus(wait), ..stored };
         let (is_settled, failure) = match state {
             ReplicationState::Waiting => (false, None),
             ReplicationState::Complete => (true, None),
-            ReplicationState::Failed(why) => (attempts >= BACKFILL_TRIES, Some(why)),
+            ReplicationState::Failed(why) => (attempts >= MAX_BACKFILL_ATTEMPTS, Some(why)),
         };
         if is_settled && let Some(number) = record.backfill.take() {
             self.count_in_backfill(number, &name, &digest, failure)?;
         }
         if state == ReplicationState::Complete {
-            self.promise_now(&name, &digest, &region)?;
+            self.add_home_if_pushed(&name, &digest, &region)?;
         }
         self.put_replication(&name, &digest, &region, Some(&record))?;
-        if state == held.state {
+        if state == stored.state {
             return Ok(());
         }
         let tag = self.event_tag(&name, &digest)?;
-        self.emit(Happening::Replication { repository: name, digest, tag, region, failure })
+        self.emit(EventKind::Replication { repository: name, digest, tag, region, failure })
     }
 
     /// Returns the tag for a replication event: the newest one, because it started the replication.
@@ -298,11 +298,11 @@ impl Applier<'_, '_> {
 
     /// Makes the region a home of a pushed image's blobs once replication completes. The region may have had no nodes
     /// when the image was queued.
-    fn promise_now(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
+    fn add_home_if_pushed(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
-                let manifest = self.manifest_held(&image)?;
-                self.promise(&manifest, region)
+                let manifest = self.stored_manifest(&image)?;
+                self.add_home_region(&manifest, region)
             }
             _ => Ok(()),
         }
@@ -313,25 +313,25 @@ impl Applier<'_, '_> {
         name: &Name,
         digest: &Digest,
         region: &str,
-        held: &ReplicationRecord,
+        stored: &ReplicationRecord,
     ) -> Result<(), StoreError> {
-        let is_stopping = self.backfill_of(held)?.is_some_and(|backfill| backfill.status == BackfillStatus::Stopping);
-        if !is_stopping && self.regions_of(name)?.iter().any(|wanted| wanted.name == region) {
+        let is_stopping = self.backfill_of(stored)?.is_some_and(|backfill| backfill.status == BackfillStatus::Stopping);
+        if !is_stopping && self.target_regions(name)?.iter().any(|wanted| wanted.name == region) {
             return Ok(());
         }
         self.put_replication(name, digest, region, None)?;
-        self.leave_backfill(held)
+        self.leave_backfill(stored)
     }
 
-    pub(super) fn start_backfill(&mut self, region: String) -> Result<Outcome, Halt> {
+    pub(super) fn start_backfill(&mut self, region: String) -> Result<Outcome, OpError> {
         let known = self.tables().backfills()?;
-        let running: Vec<&Backfill> = known.iter().filter(|backfill| !backfill.is_over()).collect();
+        let running: Vec<&Backfill> = known.iter().filter(|backfill| !backfill.is_finished()).collect();
         if running.iter().any(|backfill| backfill.region == region) {
             return Err(Refusal::BackfillRuns(region).into());
         }
         for (count, limit, what) in [
-            (running.len(), BACKFILLS_RUNNING, "replication backfills at once"),
-            (known.len(), BACKFILLS_KNOWN, "replication backfills within 90 days"),
+            (running.len(), MAX_RUNNING_BACKFILLS, "replication backfills at once"),
+            (known.len(), MAX_STORED_BACKFILLS, "replication backfills within 90 days"),
         ] {
             if count >= limit {
                 return Err(Refusal::Limit { what: what.into(), limit: limit as u64 }.into());
@@ -354,26 +354,26 @@ impl Applier<'_, '_> {
     }
 
     /// Stops a backfill. Images already replicated stay; the nodes that process the queue drop the rest from it.
-    pub(super) fn stop_backfill(&mut self, number: u64) -> Result<Outcome, Halt> {
-        let Some(held) = self.tables().backfill(number)? else { return Err(Refusal::NoBackfill.into()) };
-        if held.is_over() {
+    pub(super) fn stop_backfill(&mut self, number: u64) -> Result<Outcome, OpError> {
+        let Some(stored) = self.tables().backfill(number)? else { return Err(Refusal::NoBackfill.into()) };
+        if stored.is_finished() {
             return Err(Refusal::BackfillOver.into());
         }
-        let stopping = Backfill { status: BackfillStatus::Stopping, ..held };
+        let stopping = Backfill { status: BackfillStatus::Stopping, ..stored };
         Ok(Outcome::Backfill(Box::new(self.put_backfill(stopping)?)))
     }
 
     /// Adds a page of images to a backfill. Images that are already replicated or queued do not count towards it.
-    pub(super) fn extend_backfill(&mut self, page: BackfillPage) -> Result<Outcome, Halt> {
-        check_many("images", page.images.len(), REPLICATIONS_MAX)?;
-        let held = self.tables().backfill(page.number)?;
-        let Some(mut backfill) = held.filter(|held| held.status == BackfillStatus::Preparing) else {
+    pub(super) fn extend_backfill(&mut self, page: BackfillPage) -> Result<Outcome, OpError> {
+        check_batch_size("images", page.images.len(), MAX_REPLICATIONS)?;
+        let stored = self.tables().backfill(page.number)?;
+        let Some(mut backfill) = stored.filter(|stored| stored.status == BackfillStatus::Preparing) else {
             return Ok(Outcome::Done);
         };
-        let has_nodes = keeps_copies(&backfill.region, &self.tables().cluster_nodes()?);
-        let region = Region { name: backfill.region.clone(), has_nodes };
+        let has_nodes = has_storage_nodes(&backfill.region, &self.tables().cluster_nodes()?);
+        let region = TargetRegion { name: backfill.region.clone(), has_nodes };
         for (name, digest) in page.images {
-            if self.want_too(&region, &name, &digest, Some(backfill.number))?.is_some() {
+            if self.enqueue_if_new(&region, &name, &digest, Some(backfill.number))?.is_some() {
                 backfill.total = backfill.total.saturating_add(1);
             }
         }
@@ -387,7 +387,7 @@ impl Applier<'_, '_> {
 
     /// Stores a backfill and returns it, first marking it as finished if no images are outstanding.
     fn put_backfill(&mut self, mut backfill: Backfill) -> Result<Backfill, StoreError> {
-        if let Some(end) = backfill.end() {
+        if let Some(end) = backfill.final_status() {
             backfill.status = end;
             backfill.ended_at = Some(self.meta.time);
         }
@@ -432,14 +432,14 @@ impl Applier<'_, '_> {
     /// Deletes backfills that finished long ago, with their results, a bounded amount per tick.
     pub(super) fn expire_backfills(&mut self) -> Result<(), StoreError> {
         let now = self.meta.time;
-        let is_old = |backfill: &Backfill| backfill.ended_at.is_some_and(|at| now.since(at) >= BACKFILL_KEPT);
+        let is_old = |backfill: &Backfill| backfill.ended_at.is_some_and(|at| now.since(at) >= BACKFILL_RETENTION);
         let Some(backfill) = self.tables().backfills()?.into_iter().find(is_old) else { return Ok(()) };
         let prefix = number_key(backfill.number);
-        let results = self.tables().under(BACKFILL_RESULTS, &prefix, None, FORGOTTEN_ROWS)?;
+        let results = self.tables().scan_prefix(BACKFILL_RESULTS, &prefix, None, MAX_RESULTS_DELETED_PER_TICK)?;
         for (image, _) in &results {
             self.remove(BACKFILL_RESULTS, [prefix.as_slice(), image].concat())?;
         }
-        if results.len() < FORGOTTEN_ROWS {
+        if results.len() < MAX_RESULTS_DELETED_PER_TICK {
             self.remove(BACKFILLS, prefix)?;
         }
         Ok(())

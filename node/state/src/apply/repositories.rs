@@ -12,23 +12,23 @@ use flotilla_registry::{
     template::Scenario,
 };
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
     Outcome,
     format::{
         DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, REPOSITORIES, TAGS, TAGS_BY_DIGEST,
-        empty_row, in_repository, read_digest, read_tag,
+        empty_row, read_digest, read_tag, repository_prefix,
     },
 };
 
 /// Maximum number of resource tags on one resource, the same as in AWS.
-const RESOURCE_TAGS_MAX: usize = 50;
+const MAX_RESOURCE_TAGS: usize = 50;
 
 /// Rows read per page when deleting a repository.
-const PAGE: usize = 256;
+const ROWS_PER_PAGE: usize = 256;
 
 impl Applier<'_, '_> {
-    pub(super) fn create_repository(&mut self, name: Name, settings: RepositorySettings) -> Result<Outcome, Halt> {
+    pub(super) fn create_repository(&mut self, name: Name, settings: RepositorySettings) -> Result<Outcome, OpError> {
         check_resource_tags(&settings.resource_tags)?;
         if self.tables().repository(&name)?.is_some() {
             return Err(Refusal::RepositoryExists(name).into());
@@ -41,7 +41,7 @@ impl Applier<'_, '_> {
     }
 
     /// Returns the settings for a repository that a pull would create, from the matching template. Writes nothing.
-    pub(super) fn settings_from_template(&self, name: &Name) -> Result<RepositorySettings, Halt> {
+    pub(super) fn settings_from_template(&self, name: &Name) -> Result<RepositorySettings, OpError> {
         let creation = self.tables().settings()?.repository_creation;
         Ok(self.tables().templates()?.settings_for(name, Scenario::PullThroughCache, creation)?)
     }
@@ -64,14 +64,14 @@ impl Applier<'_, '_> {
     /// callers. The mark is on the repository, because the rule can be deleted, replaced or shadowed by a longer
     /// prefix.
     pub(super) fn mark_private(&mut self, name: &Name, rule: Option<&CacheRule>) -> Result<(), StoreError> {
-        let sealed = rule.is_some_and(|rule| rule.credential_arn.is_some());
-        if sealed && !self.tables().is_private(name)? {
+        let has_credential = rule.is_some_and(|rule| rule.credential_arn.is_some());
+        if has_credential && !self.tables().is_private(name)? {
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }
         Ok(())
     }
 
-    pub(super) fn delete_repository(&mut self, name: Name, force: bool) -> Result<Outcome, Halt> {
+    pub(super) fn delete_repository(&mut self, name: Name, force: bool) -> Result<Outcome, OpError> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if !force && !self.tables().images(&name, None, 1)?.is_empty() {
             return Err(Refusal::RepositoryNotEmpty(name).into());
@@ -110,10 +110,10 @@ impl Applier<'_, '_> {
         name: &Name,
         mut each: impl FnMut(&mut Self, Vec<u8>, &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let prefix = in_repository(name);
+        let prefix = repository_prefix(name);
         let mut after = None;
         loop {
-            let page = self.tables().under(table, &prefix, after.as_deref(), PAGE)?;
+            let page = self.tables().scan_prefix(table, &prefix, after.as_deref(), ROWS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(last.clone());
             for (rest, _) in &page {
@@ -126,7 +126,7 @@ impl Applier<'_, '_> {
         &mut self,
         name: Name,
         change: impl FnOnce(&mut RepositorySettings),
-    ) -> Result<Outcome, Halt> {
+    ) -> Result<Outcome, OpError> {
         let Some(mut repository) = self.tables().repository(&name)? else {
             return Err(Refusal::NoRepository(name).into());
         };
@@ -136,14 +136,14 @@ impl Applier<'_, '_> {
         Ok(Outcome::Repository(Box::new(repository)))
     }
 
-    pub(super) fn put_policy(&mut self, name: Name, policy: Option<String>) -> Result<Outcome, Halt> {
+    pub(super) fn put_policy(&mut self, name: Name, policy: Option<String>) -> Result<Outcome, OpError> {
         let missing = Refusal::NoRepositoryPolicy(name.clone());
-        self.put_text(name, policy, missing, |settings| &mut settings.policy)
+        self.put_policy_text(name, policy, missing, |settings| &mut settings.policy)
     }
 
-    pub(super) fn put_lifecycle(&mut self, name: Name, policy: Option<String>) -> Result<Outcome, Halt> {
+    pub(super) fn put_lifecycle(&mut self, name: Name, policy: Option<String>) -> Result<Outcome, OpError> {
         let (missing, run) = (Refusal::NoLifecyclePolicy(name.clone()), name.as_str().as_bytes().to_vec());
-        let outcome = self.put_text(name, policy, missing, |settings| &mut settings.lifecycle)?;
+        let outcome = self.put_policy_text(name, policy, missing, |settings| &mut settings.lifecycle)?;
         // Clear the time of the last run, because the new policy has not run yet.
         self.remove(LIFECYCLE_RUNS, run)?;
         Ok(outcome)
@@ -151,21 +151,21 @@ impl Applier<'_, '_> {
 
     /// Sets or removes one of a repository's policy texts. Returns the repository after setting a text, or as it was
     /// before removing one.
-    fn put_text(
+    fn put_policy_text(
         &mut self,
         name: Name,
         text: Option<String>,
         missing: Refusal,
-        place: impl Fn(&mut RepositorySettings) -> &mut Option<String>,
-    ) -> Result<Outcome, Halt> {
+        field: impl Fn(&mut RepositorySettings) -> &mut Option<String>,
+    ) -> Result<Outcome, OpError> {
         if text.is_some() {
-            return self.change_repository(name, |settings| *place(settings) = text);
+            return self.change_repository(name, |settings| *field(settings) = text);
         }
         let Some(mut before) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
-        if place(&mut before.settings).is_none() {
+        if field(&mut before.settings).is_none() {
             return Err(missing.into());
         }
-        self.change_repository(name, |settings| *place(settings) = None)?;
+        self.change_repository(name, |settings| *field(settings) = None)?;
         Ok(Outcome::Repository(Box::new(before)))
     }
 
@@ -174,7 +174,7 @@ impl Applier<'_, '_> {
         name: Name,
         put: BTreeMap<String, String>,
         remove: &[String],
-    ) -> Result<Outcome, Halt> {
+    ) -> Result<Outcome, OpError> {
         self.change_repository(name, |settings| {
             for key in remove {
                 settings.resource_tags.remove(key);
@@ -185,8 +185,8 @@ impl Applier<'_, '_> {
 }
 
 pub(super) fn check_resource_tags(tags: &BTreeMap<String, String>) -> Result<(), Refusal> {
-    if tags.len() > RESOURCE_TAGS_MAX {
-        return Err(Refusal::TooManyTags(RESOURCE_TAGS_MAX as u64));
+    if tags.len() > MAX_RESOURCE_TAGS {
+        return Err(Refusal::TooManyTags(MAX_RESOURCE_TAGS as u64));
     }
     Ok(())
 }

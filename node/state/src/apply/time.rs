@@ -6,28 +6,28 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_base::{NodeId, Timestamp, store::StoreError};
 use flotilla_registry::NodeState;
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{CommandBatch, Op, Outcome};
 
 /// Largest time step accepted without confirmation. A tick comes every minute, so a longer step means that the cluster
 /// was down or a clock is wrong.
-const STEP_MAX: Duration = Duration::from_secs(60 * 60);
+const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
 /// How far a node's clock may be behind the time that it confirms. The leader's own clock has the same tolerance.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// Maximum expired rows of one kind that a tick deletes. Readers wait while a batch is written, and after downtime all
 /// rows may have expired.
-const EXPIRED_ROWS: usize = 512;
+const MAX_EXPIRED_ROWS: usize = 512;
 
 impl Applier<'_, '_> {
     /// Advances state time to the time of `batch`. Returns `false` if the step is too large; the entire batch must then
     /// be refused.
-    pub(super) fn advance(&mut self, batch: &CommandBatch) -> Result<bool, StoreError> {
-        let allowed = |to: Timestamp| self.meta.cluster.is_none() || to.since(self.meta.time) <= STEP_MAX;
+    pub(super) fn advance_time(&mut self, batch: &CommandBatch) -> Result<bool, StoreError> {
+        let allowed = |to: Timestamp| self.meta.cluster.is_none() || to.since(self.meta.time) <= MAX_TIME_STEP;
         let (to, accepted) = match batch.commands.as_slice() {
             [command] => match &command.op {
-                Op::AdvanceTime { to, clocks } => (*to, self.vouched(*to, clocks)?),
+                Op::AdvanceTime { to, clocks } => (*to, self.majority_confirms(*to, clocks)?),
                 _ => (batch.at, allowed(batch.at)),
             },
             _ => (batch.at, allowed(batch.at)),
@@ -40,24 +40,24 @@ impl Applier<'_, '_> {
 
     /// Returns whether `clocks` come from a majority of the active and draining nodes, and none is more than
     /// `CLOCK_SKEW` behind `to`.
-    fn vouched(&self, to: Timestamp, clocks: &[(NodeId, Timestamp)]) -> Result<bool, StoreError> {
+    fn majority_confirms(&self, to: Timestamp, clocks: &[(NodeId, Timestamp)]) -> Result<bool, StoreError> {
         if clocks.iter().any(|(_, clock)| to.since(*clock) > CLOCK_SKEW) {
             return Ok(false);
         }
-        let vouching: BTreeSet<NodeId> = clocks.iter().map(|(node, _)| *node).collect();
+        let confirming: BTreeSet<NodeId> = clocks.iter().map(|(node, _)| *node).collect();
         let nodes = self.tables().nodes()?.into_iter();
         // A draining node keeps its vote until it is removed.
-        let taking_part = nodes.filter(|node| matches!(node.state, NodeState::Active | NodeState::Draining));
-        let (vouch, rest): (Vec<_>, Vec<_>) = taking_part.partition(|node| vouching.contains(&node.id));
-        Ok(vouch.len() > rest.len())
+        let participants = nodes.filter(|node| matches!(node.state, NodeState::Active | NodeState::Draining));
+        let (confirmed, rest): (Vec<_>, Vec<_>) = participants.partition(|node| confirming.contains(&node.id));
+        Ok(confirmed.len() > rest.len())
     }
 
     /// Deletes a bounded amount of expired data. Leftovers can wait for a later tick, because expired rows are not used
     /// to answer requests.
-    pub(super) fn tick(&mut self) -> Result<Outcome, Halt> {
-        self.expire_outcomes(EXPIRED_ROWS)?;
+    pub(super) fn tick(&mut self) -> Result<Outcome, OpError> {
+        self.expire_outcomes(MAX_EXPIRED_ROWS)?;
         self.expire_replies()?;
-        self.expire_parts(EXPIRED_ROWS)?;
+        self.expire_parts(MAX_EXPIRED_ROWS)?;
         self.purge_secrets()?;
         self.expire_joins()?;
         self.expire_previews()?;

@@ -13,14 +13,14 @@ use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Manifest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal,
-    document::{DocumentId, Filed, Replication},
-    event::{Happening, ImageAction},
+    document::{DocumentId, DocumentType, Replication},
+    event::{EventKind, ImageAction},
     image::Provenance,
 };
 
-use super::{Applier, Halt, collection::check_many, images::distinct, push::LISTED_MAX};
+use super::{Applier, OpError, collection::check_batch_size, images::distinct, push::MAX_LISTED_MISSING};
 use crate::{
-    DeletedImage, LIFECYCLE_MAX, LinkRecord, Outcome, TagUpdate, UNDELETE_WINDOW,
+    DeletedImage, LinkRecord, MAX_LIFECYCLE_IMAGES, Outcome, TagUpdate, UNDELETE_WINDOW,
     format::{
         DELETED_BY_TIME, DELETED_IMAGES, DELETED_MANIFESTS, LINKS, corrupt, deletion_key, digest_key, empty_row,
         read_digest_key,
@@ -30,7 +30,7 @@ use crate::{
 impl Applier<'_, '_> {
     /// Records an image as restorable, with the tags that it had. Call this before removing the image, so that its
     /// manifest and blobs are never unreferenced in between.
-    pub(super) fn keep_deleted(&mut self, name: &Name, digest: &Digest, tags: &[Tag]) -> Result<(), StoreError> {
+    pub(super) fn retain_deleted(&mut self, name: &Name, digest: &Digest, tags: &[Tag]) -> Result<(), StoreError> {
         // Only pushed images are kept. A cached image can be fetched from its upstream again.
         let pushed = self.tables().image(name, digest)?.filter(|image| image.provenance == Provenance::Pushed);
         let Some(image) = pushed else { return Ok(()) };
@@ -39,11 +39,12 @@ impl Applier<'_, '_> {
         if !replication.is_some_and(|replication| replication.keeps_deleted(name)) {
             return Ok(());
         }
-        for blob in distinct(&self.manifest_held(&image)?.blobs) {
+        for blob in distinct(&self.stored_manifest(&image)?.blobs) {
             self.change_blob(&blob, |blob| blob.links = blob.links.saturating_add(1))?;
         }
-        let (with_it, deleted_at) = (self.tables().deleted_with(digest)?.saturating_add(1), self.meta.time);
-        self.put(DELETED_MANIFESTS, digest.key(), &with_it)?;
+        let (deleted_count, deleted_at) =
+            (self.tables().deleted_image_count(digest)?.saturating_add(1), self.meta.time);
+        self.put(DELETED_MANIFESTS, digest.key(), &deleted_count)?;
         self.overlay.write(DELETED_BY_TIME, deletion_key(deleted_at, name, digest), Some(empty_row()))?;
         self.put(DELETED_IMAGES, digest_key(name, digest), &DeletedImage { image, tags: tags.to_vec(), deleted_at })
     }
@@ -52,22 +53,24 @@ impl Applier<'_, '_> {
     /// back in its repository.
     pub(super) fn forget_deleted(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
-        for blob in distinct(&self.manifest_held(&deleted.image)?.blobs) {
+        for blob in distinct(&self.stored_manifest(&deleted.image)?.blobs) {
             self.change_blob(&blob, |blob| blob.links = blob.links.saturating_sub(1))?;
         }
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
         self.remove(DELETED_BY_TIME, deletion_key(deleted.deleted_at, name, digest))?;
-        match self.tables().deleted_with(digest)?.saturating_sub(1) {
+        match self.tables().deleted_image_count(digest)?.saturating_sub(1) {
             0 => self.remove(DELETED_MANIFESTS, digest.key())?,
             others => self.put(DELETED_MANIFESTS, digest.key(), &others)?,
         }
-        self.end_manifest(digest)
+        self.remove_manifest_if_unused(digest)
     }
 
     /// Permanently removes expired deleted images, oldest first, and at most `MAX_LIFECYCLE_IMAGES` per tick.
     pub(super) fn expire_deleted(&mut self) -> Result<(), StoreError> {
-        for (key, _) in self.tables().under(DELETED_BY_TIME, &[], None, LIFECYCLE_MAX)? {
-            let (at, image) = key.split_first_chunk::<8>().ok_or_else(|| corrupt(DELETED_BY_TIME, "key is too short for its timestamp"))?;
+        for (key, _) in self.tables().scan_prefix(DELETED_BY_TIME, &[], None, MAX_LIFECYCLE_IMAGES)? {
+            let (at, image) = key
+                .split_first_chunk::<8>()
+                .ok_or_else(|| corrupt(DELETED_BY_TIME, "key is too short for its timestamp"))?;
             if self.meta.time.since(Timestamp(u64::from_be_bytes(*at))) < UNDELETE_WINDOW {
                 break;
             }
@@ -79,41 +82,41 @@ impl Applier<'_, '_> {
 
     /// Restores a deleted image, and its deleted children, as if they were pushed now. With the original push time, a
     /// lifecycle policy that deleted the image would do so again within the hour.
-    pub(super) fn restore_image(&mut self, name: Name, digest: Digest, tag: Option<Tag>) -> Result<Outcome, Halt> {
+    pub(super) fn restore_image(&mut self, name: Name, digest: Digest, tag: Option<Tag>) -> Result<Outcome, OpError> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if let Some(tag) = &tag
             && self.tables().tag(&name, tag)?.is_some()
-            && repository.settings.mutability.freezes(tag)
+            && repository.settings.mutability.is_immutable(tag)
         {
             return Err(Refusal::FrozenTag(name, tag.clone()).into());
         }
-        let images = self.deleted_together(&name, digest)?;
+        let images = self.images_to_restore(&name, digest)?;
         let more = images.len().saturating_sub(1) as u64;
         self.check_quota(Quota::PushedImages, self.tables().pushed_images(&name)?.saturating_add(more))?;
 
         for image in &images {
-            self.bring_back(&name, image, tag.as_ref().filter(|_| *image == digest))?;
+            self.restore_one(&name, image, tag.as_ref().filter(|_| *image == digest))?;
         }
         Ok(Outcome::Blobs(images))
     }
 
     /// Returns the images to restore: `digest` first, then its descendants that are not in the repository. Refused if
     /// one of them cannot be restored.
-    fn deleted_together(&self, name: &Name, digest: Digest) -> Result<Vec<Digest>, Halt> {
+    fn images_to_restore(&self, name: &Name, digest: Digest) -> Result<Vec<Digest>, OpError> {
         let Some(deleted) = self.tables().deleted_image(name, &digest)? else {
             return Err(Refusal::NoImage { repository: name.clone(), digest: Some(digest), tag: None }.into());
         };
-        let mut sought = distinct(&self.manifest_held(&deleted.image)?.children);
+        let mut pending = distinct(&self.stored_manifest(&deleted.image)?.children);
         let (mut found, mut seen, mut digests) = (vec![digest], BTreeSet::new(), Vec::new());
-        while let Some(child) = sought.pop_first() {
+        while let Some(child) = pending.pop_first() {
             if !seen.insert(child) || self.tables().image(name, &child)?.is_some() {
                 continue;
             }
             match self.tables().deleted_image(name, &child)? {
                 Some(deleted) => {
-                    sought.extend(distinct(&self.manifest_held(&deleted.image)?.children));
+                    pending.extend(distinct(&self.stored_manifest(&deleted.image)?.children));
                     found.push(child);
-                    check_many("images", found.len(), LIFECYCLE_MAX)?;
+                    check_batch_size("images", found.len(), MAX_LIFECYCLE_IMAGES)?;
                 }
                 None => digests.push(child),
             }
@@ -121,23 +124,23 @@ impl Applier<'_, '_> {
         if digests.is_empty() {
             return Ok(found);
         }
-        digests.truncate(LISTED_MAX);
+        digests.truncate(MAX_LISTED_MISSING);
         Err(Refusal::Unlinked { repository: name.clone(), digests }.into())
     }
 
     /// Restores one image, with the tag `wanted` if given, or else with those of its old tags that are not in use.
-    fn bring_back(&mut self, name: &Name, digest: &Digest, wanted: Option<&Tag>) -> Result<(), StoreError> {
+    fn restore_one(&mut self, name: &Name, digest: &Digest, wanted: Option<&Tag>) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
-        let manifest = self.manifest_held(&deleted.image)?;
+        let manifest = self.stored_manifest(&deleted.image)?;
         let bytes = self.tables().manifest_bytes(digest)?.unwrap_or_default();
         self.record_image(name, *digest, &manifest, &bytes, Provenance::Pushed)?;
-        self.link_again(name, &manifest)?;
+        self.relink_blobs(name, &manifest)?;
         self.replicate(name, digest, &manifest)?;
         let mut named = Vec::new();
         for tag in wanted.map_or(deleted.tags, |tag| vec![tag.clone()]) {
-            let held = self.tables().tag(name, &tag)?;
-            if held.is_none() || wanted.is_some() {
-                let expect_version = held.map_or(0, |held| held.version);
+            let stored = self.tables().tag(name, &tag)?;
+            if stored.is_none() || wanted.is_some() {
+                let expect_version = stored.map_or(0, |stored| stored.version);
                 self.move_tag(name, &TagUpdate { tag: tag.clone(), expect_version }, *digest)?;
                 named.push(Some(tag));
             }
@@ -146,7 +149,7 @@ impl Applier<'_, '_> {
             named.push(None);
         }
         for tag in named {
-            self.emit(Happening::Image {
+            self.emit(EventKind::Image {
                 action: ImageAction::Push,
                 repository: name.clone(),
                 digest: *digest,
@@ -160,7 +163,7 @@ impl Applier<'_, '_> {
     }
 
     /// Recreates the links of an image's blobs, which were removed with the image or soon after.
-    fn link_again(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
+    fn relink_blobs(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             // The size is known for every blob that was ever linked.
             let size = self.tables().blob(&blob)?.and_then(|blob| blob.size);

@@ -9,7 +9,7 @@ use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Repository,
-    document::{CacheRuleContent, DocumentId, Filed},
+    document::{CacheRuleContent, DocumentId, DocumentType},
 };
 
 use super::Applier;
@@ -36,7 +36,7 @@ impl Applier<'_, '_> {
         if repository.cached_by.is_none() && self.tables().covering_rule(name)?.is_none() {
             return Ok(());
         }
-        let named = self.tables().named_blobs(name)?;
+        let named = self.tables().referenced_blobs(name)?;
         self.each_row(LINKS, name, |applier, key, rest| {
             let digest = read_digest(LINKS, rest)?;
             if named.contains(&digest) || !applier.tables().may_be_unproven(name, &digest)? {

@@ -1,20 +1,20 @@
 //! Records when tags were last validated and images last pulled. These times only move forward.
 
-use super::{Applier, Halt};
+use super::{Applier, OpError};
 use crate::{
-    Outcome, TagRecord, Use,
+    Outcome, TagRecord, UsageReport,
     format::{IMAGES, TAGS, digest_key, tag_key},
 };
 
 impl Applier<'_, '_> {
     /// Records validations and pulls, skipping tags that have moved and images that no longer exist. Times are capped
     /// at state time, in case a node's clock is ahead.
-    pub(super) fn record_use(&mut self, uses: Use) -> Result<Outcome, Halt> {
+    pub(super) fn record_use(&mut self, uses: UsageReport) -> Result<Outcome, OpError> {
         for (name, tag, version, at) in uses.validated {
             match self.tables().tag(&name, &tag)? {
-                Some(held) if held.version == version => {
-                    let validated_at = held.validated_at.max(at.min(self.meta.time));
-                    self.put(TAGS, tag_key(&name, &tag), &TagRecord { validated_at, ..held })?;
+                Some(stored) if stored.version == version => {
+                    let validated_at = stored.validated_at.max(at.min(self.meta.time));
+                    self.put(TAGS, tag_key(&name, &tag), &TagRecord { validated_at, ..stored })?;
                 }
                 _ => {}
             }

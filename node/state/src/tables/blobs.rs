@@ -9,15 +9,15 @@ use crate::{
     BlobRecord, LinkRecord, ReferrerList,
     format::{
         BLOB_HOSTS, BLOB_ROOTS, BLOBS, LINKS, REFERRER_LISTS, REFERRERS, blob_host_key, decode_row, digest_key,
-        read_digest, read_digest_key, under_digest,
+        digest_prefix, read_digest, read_digest_key,
     },
 };
 
 impl Tables<'_> {
     /// Returns a page of blob records after `after`. Returns fewer than `limit` (capped at 1,000) only at the end.
-    pub fn blobs_page(&self, after: Option<&Digest>, most: usize) -> Result<Vec<(Digest, BlobRecord)>, StoreError> {
+    pub fn blobs_page(&self, after: Option<&Digest>, limit: usize) -> Result<Vec<(Digest, BlobRecord)>, StoreError> {
         let after = after.map(Digest::key);
-        let rows = self.under(BLOBS, &[], after.as_deref(), most.min(PAGE_ROWS))?;
+        let rows = self.scan_prefix(BLOBS, &[], after.as_deref(), limit.min(PAGE_ROWS))?;
         rows.iter().map(|(key, row)| Ok((read_digest(BLOBS, key)?, decode_row(BLOBS, row)?))).collect()
     }
 
@@ -27,10 +27,10 @@ impl Tables<'_> {
     pub fn links_page(
         &self,
         after: Option<&(Name, Digest)>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<((Name, Digest), LinkRecord)>, StoreError> {
         let after = after.map(|(name, digest)| digest_key(name, digest));
-        let rows = self.under(LINKS, &[], after.as_deref(), most.min(PAGE_ROWS))?;
+        let rows = self.scan_prefix(LINKS, &[], after.as_deref(), limit.min(PAGE_ROWS))?;
         let read = |(key, row): &flotilla_base::store::Row| Ok((read_digest_key(LINKS, key)?, decode_row(LINKS, row)?));
         rows.iter().map(read).collect()
     }
@@ -41,10 +41,11 @@ impl Tables<'_> {
         repository: &Name,
         subject: &Digest,
         after: Option<&Digest>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<ImageRecord>, StoreError> {
         let after = after.map(Digest::key);
-        let rows = self.under(REFERRERS, &under_digest(repository, subject), after.as_deref(), most.min(PAGE_ROWS))?;
+        let rows =
+            self.scan_prefix(REFERRERS, &digest_prefix(repository, subject), after.as_deref(), limit.min(PAGE_ROWS))?;
         let mut referrers = Vec::with_capacity(rows.len());
         for (key, _) in &rows {
             referrers.extend(self.image(repository, &read_digest(REFERRERS, key)?)?);
@@ -64,7 +65,7 @@ impl Tables<'_> {
     }
 
     /// Collects the blobs that the repository's images refer to. This reads every manifest of the repository.
-    pub fn named_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
+    pub fn referenced_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
         let mut named = BTreeSet::new();
         self.each_manifest(repository, |_, manifest| {
             named.extend(manifest.blobs.iter().map(|blob| blob.digest));
@@ -79,7 +80,7 @@ impl Tables<'_> {
     pub fn images_with_blobs(
         &self,
         blobs: &BTreeSet<Digest>,
-        most: usize,
+        limit: usize,
     ) -> Result<BTreeMap<Digest, BTreeMap<Name, Vec<String>>>, StoreError> {
         let mut found: BTreeMap<Digest, BTreeMap<Name, Vec<String>>> = BTreeMap::new();
         let mut after = None;
@@ -89,7 +90,7 @@ impl Tables<'_> {
             after = Some(last.clone());
             for ((repository, digest), _) in page.into_iter().filter(|((_, digest), _)| blobs.contains(digest)) {
                 let repositories = found.entry(digest).or_default();
-                if repositories.len() < most {
+                if repositories.len() < limit {
                     repositories.insert(repository, Vec::new());
                 }
             }
@@ -99,7 +100,7 @@ impl Tables<'_> {
             self.each_manifest(repository, |image, manifest| {
                 for blob in manifest.blobs.iter().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
                     let names = found.get_mut(&blob).and_then(|repositories| repositories.get_mut(repository));
-                    if let Some(names) = names.filter(|names| names.len() < most) {
+                    if let Some(names) = names.filter(|names| names.len() < limit) {
                         names.push(match self.tags_of(repository, &image.digest)?.first() {
                             Some(tag) => format!("{repository}:{tag}"),
                             None => format!("{repository}@{}", image.digest),

@@ -76,7 +76,7 @@ impl Tables<'_> {
     /// Returns the rings in use, oldest first: the last settled one and all unsettled ones. Empty until the founding
     /// ring first changes.
     pub(crate) fn rings(&self) -> Result<Vec<(u64, Vec<RingNode>)>, StoreError> {
-        let rows = self.under(RINGS, &[], None, usize::MAX)?;
+        let rows = self.scan_prefix(RINGS, &[], None, usize::MAX)?;
         let ring = |(key, row): &(bytes::Bytes, bytes::Bytes)| {
             let epoch = key.as_ref().try_into().map_err(|_| corrupt(RINGS, "key is not a ring epoch"))?;
             Ok((u64::from_be_bytes(epoch), decode_row(RINGS, row)?))
@@ -104,6 +104,6 @@ impl Tables<'_> {
             }
             None => rings.push((meta.ring_epoch, present().collect())),
         }
-        Ok(before.renewed(rings))
+        Ok(before.rebuild(rings))
     }
 }

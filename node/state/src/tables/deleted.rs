@@ -4,7 +4,7 @@ use flotilla_oci::{Digest, Name};
 use super::Tables;
 use crate::{
     DeletedImage,
-    format::{DELETED_IMAGES, DELETED_MANIFESTS, decode_row, digest_key, in_repository},
+    format::{DELETED_IMAGES, DELETED_MANIFESTS, decode_row, digest_key, repository_prefix},
 };
 
 impl Tables<'_> {
@@ -16,7 +16,7 @@ impl Tables<'_> {
         limit: usize,
     ) -> Result<Vec<DeletedImage>, StoreError> {
         let after = after.map(Digest::key);
-        let rows = self.under(DELETED_IMAGES, &in_repository(repository), after.as_deref(), limit)?;
+        let rows = self.scan_prefix(DELETED_IMAGES, &repository_prefix(repository), after.as_deref(), limit)?;
         rows.iter().map(|(_, row)| decode_row(DELETED_IMAGES, row)).collect()
     }
 
@@ -25,7 +25,7 @@ impl Tables<'_> {
     }
 
     /// Returns how many deleted images, in all repositories, need this manifest.
-    pub(crate) fn deleted_with(&self, manifest: &Digest) -> Result<u64, StoreError> {
+    pub(crate) fn deleted_image_count(&self, manifest: &Digest) -> Result<u64, StoreError> {
         Ok(self.row(DELETED_MANIFESTS, &manifest.key())?.unwrap_or_default())
     }
 }

@@ -6,7 +6,7 @@ use super::Tables;
 use crate::{
     ArchiveRecord, KeyUse,
     format::{
-        ARCHIVED_IMAGES, DOCUMENTS, KEY_USES, LIFECYCLE_RUNS, decode_row, digest_key, document_key, in_repository,
+        ARCHIVED_IMAGES, DOCUMENTS, KEY_USES, LIFECYCLE_RUNS, decode_row, digest_key, document_key, repository_prefix,
     },
 };
 
@@ -22,7 +22,7 @@ impl Tables<'_> {
         after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<DocumentRecord>, StoreError> {
-        let rows = self.under(DOCUMENTS, &[family as u8], after.map(str::as_bytes), limit)?;
+        let rows = self.scan_prefix(DOCUMENTS, &[family as u8], after.map(str::as_bytes), limit)?;
         rows.iter().map(|(_, row)| decode_row(DOCUMENTS, row)).collect()
     }
 
@@ -53,7 +53,7 @@ impl Tables<'_> {
 
     /// Returns whether any image of the repository is or was archived.
     pub fn has_archive_records(&self, repository: &Name) -> Result<bool, StoreError> {
-        Ok(!self.under(ARCHIVED_IMAGES, &in_repository(repository), None, 1)?.is_empty())
+        Ok(!self.scan_prefix(ARCHIVED_IMAGES, &repository_prefix(repository), None, 1)?.is_empty())
     }
 
     /// Returns when the repository's lifecycle policy last ran.

@@ -20,7 +20,7 @@ impl Tables<'_> {
     }
 
     fn events_after(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<(u64, Event)>, StoreError> {
-        let rows = self.under(EVENTS, &[], after, limit)?;
+        let rows = self.scan_prefix(EVENTS, &[], after, limit)?;
         let read = |(key, row): &(bytes::Bytes, bytes::Bytes)| {
             let number = <[u8; 8]>::try_from(&key[..]).map_err(|error| corrupt(EVENTS, error))?;
             Ok((u64::from_be_bytes(number), decode_row(EVENTS, row)?))

@@ -9,8 +9,8 @@ use super::Tables;
 use crate::{
     Backfill, ReplicationRecord, WaitingImage,
     format::{
-        BACKFILL_RESULTS, BACKFILLS, REPLICATION_QUEUE, REPLICATIONS, corrupt, decode_row, digest_key, in_region,
-        number_key, read_digest_key, replication_key, under_digest, waiting_key,
+        BACKFILL_RESULTS, BACKFILLS, REPLICATION_QUEUE, REPLICATIONS, corrupt, decode_row, digest_key, digest_prefix,
+        number_key, read_digest_key, region_prefix, replication_key, waiting_key,
     },
 };
 
@@ -32,7 +32,7 @@ impl Tables<'_> {
         repository: &Name,
         digest: &Digest,
     ) -> Result<Vec<(String, ReplicationRecord)>, StoreError> {
-        let rows = self.under(REPLICATIONS, &under_digest(repository, digest), None, usize::MAX)?;
+        let rows = self.scan_prefix(REPLICATIONS, &digest_prefix(repository, digest), None, usize::MAX)?;
         rows.iter().map(|(region, row)| Ok((read_region(region)?, decode_row(REPLICATIONS, row)?))).collect()
     }
 
@@ -42,7 +42,7 @@ impl Tables<'_> {
         loop {
             // Skip past all rows of the last region found.
             let after = regions.last().map(|region| [region.as_bytes(), &[1]].concat());
-            let next = self.under(REPLICATION_QUEUE, &[], after.as_deref(), 1)?.pop();
+            let next = self.scan_prefix(REPLICATION_QUEUE, &[], after.as_deref(), 1)?.pop();
             let Some((key, _)) = next else { return Ok(regions) };
             regions.push(read_region(key.split(|byte| *byte == 0).next().unwrap_or_default())?);
         }
@@ -54,13 +54,15 @@ impl Tables<'_> {
         &self,
         region: &str,
         after: Option<&WaitingImage>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(WaitingImage, ByteLen)>, StoreError> {
-        let prefix = in_region(region);
+        let prefix = region_prefix(region);
         let after = after.map(|after| waiting_key(region, after).split_off(prefix.len()));
-        let rows = self.under(REPLICATION_QUEUE, &prefix, after.as_deref(), most)?;
+        let rows = self.scan_prefix(REPLICATION_QUEUE, &prefix, after.as_deref(), limit)?;
         let read = |(key, row): &Row| {
-            let (at, image) = key.split_first_chunk::<8>().ok_or_else(|| corrupt(REPLICATION_QUEUE, "key is too short for its timestamp"))?;
+            let (at, image) = key
+                .split_first_chunk::<8>()
+                .ok_or_else(|| corrupt(REPLICATION_QUEUE, "key is too short for its timestamp"))?;
             let (repository, digest) = read_digest_key(REPLICATION_QUEUE, image)?;
             let wanted_at = Timestamp(u64::from_be_bytes(*at));
             Ok((WaitingImage { wanted_at, repository, digest }, decode_row(REPLICATION_QUEUE, row)?))
@@ -82,10 +84,10 @@ impl Tables<'_> {
         &self,
         number: u64,
         after: Option<&(Name, Digest)>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(Name, Digest, Option<ReplicationFailure>)>, StoreError> {
         let after = after.map(|(name, digest)| digest_key(name, digest));
-        let rows = self.under(BACKFILL_RESULTS, &number_key(number), after.as_deref(), most)?;
+        let rows = self.scan_prefix(BACKFILL_RESULTS, &number_key(number), after.as_deref(), limit)?;
         let read = |(key, row): &Row| {
             let (repository, digest) = read_digest_key(BACKFILL_RESULTS, key)?;
             Ok((repository, digest, decode_row(BACKFILL_RESULTS, row)?))

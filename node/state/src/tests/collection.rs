@@ -3,9 +3,9 @@ use flotilla_oci::Digest;
 use flotilla_registry::{Refusal, image::ImageId};
 
 use super::recount;
-use crate::{BLOBS_MAX, LinkBlob, Op, Outcome, Placement, ROOTS_MAX, tests::support::*};
+use crate::{LinkBlob, MAX_BLOBS, MAX_ROOTS, Op, Outcome, Placement, tests::support::*};
 
-/// Blobs 0 to 2 are named by an image, blob 3 by nothing any more.
+/// Returns a state in which an image refers to blobs 0 to 2, and nothing refers to blob 3 any more.
 fn world() -> World {
     let mut world = World::new();
     world.pull("hub/a", Some("latest"), &image(&[1, 2], None));
@@ -16,8 +16,8 @@ fn world() -> World {
     world
 }
 
-fn seconds(world: &mut World, seconds: u64) {
-    world.now = Timestamp(START.0 + seconds * 1_000);
+fn advance_to_second(world: &mut World, elapsed_s: u64) {
+    world.now = Timestamp(START.0 + elapsed_s * 1_000);
     world.ok(Op::Tick);
 }
 
@@ -28,7 +28,7 @@ fn numbered(n: u64) -> Digest {
 }
 
 #[test]
-fn the_first_root_of_a_blob_stays() {
+fn a_recorded_root_cannot_be_changed() {
     let mut world = world();
     world.ok(Op::RecordRoots(vec![(blob(1), [1; 32]), (blob(2), [2; 32]), (blob(1), [1; 32])]));
     world.ok(Op::RecordRoots(vec![(blob(1), [1; 32])]));
@@ -40,19 +40,19 @@ fn the_first_root_of_a_blob_stays() {
         Err(Refusal::RootDiffers(blob(4)))
     );
     assert_eq!(world.tables().blob_root(&blob(3)).unwrap(), None, "all or nothing");
-    let many = (0..=ROOTS_MAX as u64).map(|n| (numbered(n), [0; 32])).collect();
+    let many = (0..=MAX_ROOTS as u64).map(|n| (numbered(n), [0; 32])).collect();
     assert!(matches!(world.run(Op::RecordRoots(many)), Err(Refusal::Limit { limit: 256, .. })));
     recount::check(&world.replica);
 }
 
 #[test]
-fn a_root_may_come_before_its_blobs_link_and_goes_with_the_record() {
+fn a_root_may_precede_the_link_and_is_deleted_with_the_blob_record() {
     let mut world = world();
     world.ok(Op::RecordRoots(vec![(blob(7), [7; 32])]));
     let record = world.tables().blob(&blob(7)).unwrap().unwrap();
     assert_eq!((record.size, record.unreferenced_since), (None, Some(START)));
     recount::check(&world.replica);
-    seconds(&mut world, 10);
+    advance_to_second(&mut world, 10);
     assert_eq!(world.ok(Op::ForgetCached(vec![blob(7)])), Outcome::Blobs(vec![blob(7)]));
     assert_eq!((world.tables().blob(&blob(7)).unwrap(), world.tables().blob_root(&blob(7)).unwrap()), (None, None));
 }
@@ -65,20 +65,20 @@ fn copies_are_needed_until_a_blob_is_placed() {
     world.ok(Op::PlaceBlobs(vec![blob(1), blob(3), blob(9)]));
     assert_eq!((placement(&world, 3), placement(&world, 1)), (Placement::Placed, Placement::Cached));
     assert_eq!(world.tables().blob(&blob(9)).unwrap(), None);
-    let many = (0..=BLOBS_MAX as u64).map(numbered).collect::<Vec<_>>();
+    let many = (0..=MAX_BLOBS as u64).map(numbered).collect::<Vec<_>>();
     for op in [Op::PlaceBlobs(many.clone()), Op::Condemn(many.clone()), Op::ForgetCached(many)] {
         assert!(matches!(world.run(op), Err(Refusal::Limit { .. })));
     }
 }
 
 #[test]
-fn only_what_nothing_needs_for_a_while_is_condemned() {
+fn only_blobs_unreferenced_for_the_grace_period_are_condemned() {
     let mut world = world();
     let all: Vec<Digest> = (0..5).map(blob).collect();
-    seconds(&mut world, 9);
+    advance_to_second(&mut world, 9);
     assert_eq!(world.ok(Op::Condemn(all.clone())), Outcome::Blobs(vec![]), "younger than the grace");
-    seconds(&mut world, 10);
-    // It was promised to somebody: no forgetting before it is condemned.
+    advance_to_second(&mut world, 10);
+    // Blob 3 is durable, so its record cannot be deleted before it has been condemned.
     assert_eq!(world.ok(Op::ForgetCached(all.clone())), Outcome::Blobs(vec![]));
     assert_eq!(world.ok(Op::Condemn(all.clone())), Outcome::Blobs(vec![blob(3)]));
     assert_eq!(world.ok(Op::Condemn(all.clone())), Outcome::Blobs(vec![blob(3)]), "and stays so");
@@ -92,7 +92,7 @@ fn only_what_nothing_needs_for_a_while_is_condemned() {
 }
 
 #[test]
-fn an_image_takes_the_links_of_its_blobs_along_when_nothing_else_names_them() {
+fn deleting_an_image_unlinks_blobs_that_no_other_image_refers_to() {
     let mut world = World::new();
     world.pull("hub/a", Some("latest"), &image(&[1, 2], None));
     world.pull("hub/b", None, &image(&[2, 3], None));
@@ -108,28 +108,28 @@ fn an_image_takes_the_links_of_its_blobs_along_when_nothing_else_names_them() {
     assert!(links(&world, "hub/a", 2), "an image names it, and nothing says of which repository");
     assert!(links(&world, "hub/b", 2) && links(&world, "hub/b", 3));
     recount::check(&world.replica);
-    seconds(&mut world, 10);
+    advance_to_second(&mut world, 10);
     assert_eq!(world.ok(Op::Condemn((1..4).map(blob).collect())), Outcome::Blobs(vec![blob(1)]));
 }
 
 #[test]
-fn a_reference_takes_a_verdict_back() {
+fn a_new_reference_clears_the_condemned_flag() {
     let mut world = world();
-    seconds(&mut world, 10);
+    advance_to_second(&mut world, 10);
     assert_eq!(world.ok(Op::Condemn(vec![blob(3)])), Outcome::Blobs(vec![blob(3)]));
     world.pull("hub/c", None, &image(&[3], None));
     let record = world.tables().blob(&blob(3)).unwrap().unwrap();
     assert!(!record.condemned && record.unreferenced_since.is_none());
     let link = world.link("hub/c", blob(3), 300);
     world.ok(Op::LinkBlob(link));
-    // And the grace begins anew with the last one.
+    // The grace period starts again when the last reference is removed.
     world.ok(Op::DeleteRepository { name: name("hub/c"), force: true });
     assert_eq!(world.ok(Op::Condemn(vec![blob(3)])), Outcome::Blobs(vec![]));
     recount::check(&world.replica);
 }
 
 #[test]
-fn a_walk_over_blobs_sees_each_once() {
+fn paging_returns_each_blob_once() {
     let mut world = World::new();
     for chunk in (0..600u64).collect::<Vec<_>>().chunks(200) {
         world.ok(Op::RecordRoots(chunk.iter().map(|n| (numbered(*n), [1; 32])).collect()));

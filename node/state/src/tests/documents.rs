@@ -1,4 +1,4 @@
-//! Documents change from what was read, and what rests on them keeps them.
+//! Tests documents: a change must name the current revision, and a document that is in use cannot be deleted.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use flotilla_registry::{
 };
 
 use super::recount;
-use crate::{DueImage, KeyUse, LifecycleRun, Op, Outcome, Reply, View, tags_mark, tests::support::*, text_mark};
+use crate::{DueImage, KeyUse, LifecycleRun, Op, Outcome, Reply, View, policy_hash, tags_hash, tests::support::*};
 
 fn put(world: &mut World, expect_revision: u64, document: impl Into<Document>) -> Reply {
     world.run(Op::PutDocument { expect_revision, document: Box::new(document.into()) })
@@ -26,7 +26,7 @@ fn user(name: &str) -> User {
     User { name: name.into(), path: "/".into(), ..User::default() }
 }
 
-fn delete<T: Filed>(world: &mut World, name: &str, expect_revision: u64) -> Reply {
+fn delete<T: DocumentType>(world: &mut World, name: &str, expect_revision: u64) -> Reply {
     world.run(Op::DeleteDocument { id: DocumentId::of::<T>(name), expect_revision })
 }
 
@@ -46,12 +46,12 @@ fn a_document_changes_only_from_the_revision_that_was_read() {
 }
 
 #[test]
-fn a_policy_stays_while_it_is_attached_and_a_user_while_he_has_keys() {
+fn an_attached_policy_and_a_user_with_keys_cannot_be_deleted() {
     let mut world = World::new();
     let arn = "arn:aws:iam::000000000000:policy/pull";
-    let of = |attached: &[&str]| PolicySet {
+    let of = |attached: &[&str]| IdentityPolicies {
         attached: attached.iter().map(|arn| (*arn).into()).collect(),
-        ..PolicySet::default()
+        ..IdentityPolicies::default()
     };
     let missing = Refusal::NoDocument(DocumentId::of::<ManagedPolicy>("pull"));
     assert_eq!(put(&mut world, 0, User { policies: of(&[arn]), ..user("ci") }), Err(missing));
@@ -81,7 +81,7 @@ fn a_policy_stays_while_it_is_attached_and_a_user_while_he_has_keys() {
 }
 
 #[test]
-fn a_robot_and_a_user_never_have_one_name() {
+fn a_robot_and_a_user_cannot_share_a_name() {
     let mut world = World::new();
     let create = || Op::CreateRobot { robot: Box::new(robot("ci")), key: Box::new(access_key()) };
     world.ok(create());
@@ -92,7 +92,7 @@ fn a_robot_and_a_user_never_have_one_name() {
 }
 
 #[test]
-fn what_is_said_of_a_rule_s_content_goes_with_the_rule() {
+fn deleting_a_rule_deletes_its_content_settings() {
     let mut world = World::new();
     let content = |text| CacheRuleContent {
         prefix: prefix(text),
@@ -108,7 +108,7 @@ fn what_is_said_of_a_rule_s_content_goes_with_the_rule() {
 }
 
 #[test]
-fn a_secret_takes_its_policy_along() {
+fn deleting_a_secret_deletes_its_policy() {
     let mut world = World::new();
     let policy = || SecretPolicy { secret: "ecr-pullthroughcache/a".into(), text: "{}".into() };
     assert_eq!(put(&mut world, 0, policy()), Err(Refusal::NoSecret(policy().secret)));
@@ -120,7 +120,7 @@ fn a_secret_takes_its_policy_along() {
 }
 
 #[test]
-fn views_have_what_decisions_rest_on() {
+fn a_view_contains_only_the_documents_needed_for_decisions() {
     let mut world = World::new();
     put(&mut world, 0, user("ci")).unwrap();
     put(&mut world, 0, Stack { part: "a/0".into(), ..Stack::default() }).unwrap();
@@ -130,7 +130,7 @@ fn views_have_what_decisions_rest_on() {
 }
 
 #[test]
-fn policies_of_repositories_are_put_and_taken_away() {
+fn repository_and_lifecycle_policies_can_be_set_and_removed() {
     let mut world = World::new();
     let repository = || name("own/app");
     let policy =
@@ -145,7 +145,7 @@ fn policies_of_repositories_are_put_and_taken_away() {
     world.ok(lifecycle(Some("{1}")));
     let incarnation = world.tables().repository(&repository()).unwrap().unwrap().incarnation;
     let run = |text| {
-        let run = LifecycleRun { repository: repository(), incarnation, policy: text_mark(text), images: Vec::new() };
+        let run = LifecycleRun { repository: repository(), incarnation, policy: policy_hash(text), images: Vec::new() };
         Op::RunLifecycle(Box::new(run))
     };
     assert_eq!(world.run(run("{2}")), Err(Refusal::Moved), "another policy was obeyed");
@@ -154,12 +154,12 @@ fn policies_of_repositories_are_put_and_taken_away() {
     let Outcome::Repository(before) = world.ok(lifecycle(None)) else { panic!() };
     assert_eq!(before.settings.lifecycle.as_deref(), Some("{1}"));
     assert_eq!(world.tables().lifecycle_run(&repository()).unwrap(), None);
-    let held = world.tables().repository(&repository()).unwrap().unwrap();
-    assert_eq!((held.settings.policy.as_deref(), held.settings.lifecycle), (Some("{}"), None));
+    let stored = world.tables().repository(&repository()).unwrap().unwrap();
+    assert_eq!((stored.settings.policy.as_deref(), stored.settings.lifecycle), (Some("{}"), None));
 }
 
 #[test]
-fn a_lifecycle_run_spares_what_has_changed_since_it_was_judged() {
+fn a_lifecycle_run_skips_images_that_changed_since_their_evaluation() {
     let mut world = World::new();
     let images: Vec<Image> = (1..5).map(|byte| image(&[byte], None)).collect();
     for (image, text) in images.iter().zip(["old", "tagged", "kept", "cold"]) {
@@ -170,7 +170,7 @@ fn a_lifecycle_run_spares_what_has_changed_since_it_was_judged() {
     world.ok(Op::PutLifecyclePolicy { name: name("hub/a"), policy: Some("{}".into()) });
     let incarnation = world.tables().repository(&name("hub/a")).unwrap().unwrap().incarnation;
     let due =
-        |image: &Image, text: &str, archive| DueImage { digest: image.digest, tags: tags_mark(&[tag(text)]), archive };
+        |image: &Image, text: &str, archive| DueImage { digest: image.digest, tags: tags_hash(&[tag(text)]), archive };
     let due = vec![
         due(&images[0], "old", false),
         due(&images[1], "tagged", false),
@@ -179,7 +179,7 @@ fn a_lifecycle_run_spares_what_has_changed_since_it_was_judged() {
     ];
     world.pull("hub/a", Some("prod"), &images[1]);
     let run = |images| {
-        let run = LifecycleRun { repository: name("hub/a"), incarnation, policy: text_mark("{}"), images };
+        let run = LifecycleRun { repository: name("hub/a"), incarnation, policy: policy_hash("{}"), images };
         Op::RunLifecycle(Box::new(run))
     };
     assert_eq!(world.ok(run(due.clone())), Outcome::Blobs(vec![images[0].digest, images[3].digest]));

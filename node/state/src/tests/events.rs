@@ -1,10 +1,10 @@
-//! What happens to images is told in order, and the oldest of it is forgotten.
+//! Tests that image events are recorded in order, and that the oldest ones are dropped.
 
 use flotilla_base::Timestamp;
 use flotilla_registry::{
     Refusal,
     document::DocumentId,
-    event::{EventRule, Happening, ImageAction},
+    event::{EventKind, EventRule, ImageAction},
     image::ImageId,
 };
 
@@ -22,12 +22,12 @@ fn event_rule(name: &str) -> EventRule {
     }
 }
 
-fn happened(world: &World) -> Vec<Happening> {
+fn recorded_events(world: &World) -> Vec<EventKind> {
     world.tables().events(0, 100).unwrap().into_iter().map(|(_, event)| event.what).collect()
 }
 
 #[test]
-fn imports_and_deletions_are_told() {
+fn imports_and_deletions_emit_events() {
     let mut world = World::new();
     let app = image(&[1], None);
     world.pull("hub/a", Some("latest"), &app);
@@ -36,17 +36,17 @@ fn imports_and_deletions_are_told() {
         repository: name("hub/a"),
         images: vec![ImageId { digest: Some(app.digest), tag: None }],
     });
-    let events = happened(&world);
-    assert!(matches!(&events[0], Happening::PullThrough { tag: Some(t), failure: None, .. } if *t == tag("latest")));
+    let events = recorded_events(&world);
+    assert!(matches!(&events[0], EventKind::PullThrough { tag: Some(t), failure: None, .. } if *t == tag("latest")));
     let deleted = events[2..].iter().map(|event| match event {
-        Happening::Image { action: ImageAction::Delete, tag: Some(tag), .. } => tag.to_string(),
+        EventKind::Image { action: ImageAction::Delete, tag: Some(tag), .. } => tag.to_string(),
         other => panic!("{other:?}"),
     });
     assert_eq!(deleted.collect::<Vec<_>>(), ["latest", "v1"]);
 }
 
 #[test]
-fn a_receiver_hears_what_happens_after_its_rule_was_made_and_never_goes_back() {
+fn the_delivery_position_of_a_rule_starts_at_its_creation_and_never_goes_back() {
     let mut world = World::new();
     world.pull("hub/a", Some("latest"), &image(&[1], None));
     world.ok(Op::PutDocument { expect_revision: 0, document: Box::new(event_rule("ops").into()) });
@@ -66,9 +66,9 @@ fn a_receiver_hears_what_happens_after_its_rule_was_made_and_never_goes_back() {
 }
 
 #[test]
-fn the_oldest_events_make_room() {
+fn the_oldest_events_are_dropped_at_the_limit() {
     let mut world = World::new();
-    let block = |n: u64| Happening::Block { what: n.to_string(), reason: String::new(), lifted: false };
+    let block = |n: u64| EventKind::Block { what: n.to_string(), reason: String::new(), lifted: false };
     for batch in 0..101 {
         world.ok(Op::RecordEvents((0..100).map(|n| block(batch * 100 + n)).collect()));
     }

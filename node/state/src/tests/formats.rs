@@ -1,5 +1,7 @@
-//! Stored fixtures: what programs of before wrote must be read for ever. A failure here is no reason to change a
-//! fixture: the record needs another version and a migration.
+//! Checks the stored formats against `fixtures.txt`, because data written by earlier releases must stay readable
+//! forever.
+//!
+//! If a test here fails, do not change the fixture. Give the record a new version and a migration instead.
 
 mod samples;
 
@@ -12,7 +14,7 @@ use flotilla_registry::{
     Glob, Member, NodeRecord, NodeState, Refusal, ReplicationFailure, Repository, RepositoryCreation, Settings,
     cache_rule::CacheRuleOptions,
     document::{CacheRulePrefetch, Document, DocumentId, PrefetchMode, Role},
-    event::{CopyState, Event, Failure, Happening},
+    event::{CopyState, Event, EventKind, PullThroughFailure},
     image::{ImageRecord, Provenance},
     repository::{Encryption, EncryptionKind, Mutability, RepositorySettings},
 };
@@ -26,7 +28,7 @@ use crate::{
     command::COMMAND_VERSION,
     format::*,
     meta::Counters,
-    records::{KeptOutcome, Process, StagedPart},
+    records::{ProposerSession, StagedPart, StoredOutcome},
     tests::support::*,
 };
 
@@ -38,7 +40,8 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-/// Records as they are written now, by name, each read back from what is stored under that name.
+/// Collects the current encoding of each named record, and checks that the stored fixture of that name decodes to the
+/// same record.
 struct Fixtures {
     stored: BTreeMap<&'static str, &'static str>,
     written: Vec<(&'static str, String)>,
@@ -55,7 +58,7 @@ impl Fixtures {
 }
 
 impl Fixtures {
-    /// Under its number.
+    /// Adds the encoding of `op`, and checks that it round-trips. All operations are listed under the name `op`.
     fn operation(&mut self, op: &Op) {
         let encoded = hex(&encode_row(op));
         self.written.push(("op", encoded.clone()));
@@ -65,9 +68,10 @@ impl Fixtures {
 }
 
 #[test]
-fn records_are_read_and_written_as_ever() {
+fn record_encodings_match_the_stored_fixtures() {
     let lines = include_str!("fixtures.txt").lines();
-    // Operations have no names; their lines are compared as they are written.
+    // Operation fixtures have no individual names. They are checked only by the comparison of the whole file at the
+    // end.
     let stored = lines.filter_map(|line| line.split_once(' ')).filter(|(name, _)| *name != "op").collect();
     let mut fixtures = Fixtures { stored, written: Vec::new() };
     let at = |minutes: u64| Timestamp(START.0 + minutes * MINUTE);
@@ -157,12 +161,12 @@ fn records_are_read_and_written_as_ever() {
     fixtures.record("secret", &secret("ecr-pullthroughcache/a"));
     fixtures.record("robot", &robot("ci"));
     fixtures.record("node", &NodeRecord { speaks: 1, ..node(1) });
-    fixtures.record("process", &Process { boot: BootId(2), floor: 3, kept: 4, last_at: START });
+    fixtures.record("process", &ProposerSession { boot: BootId(2), floor: 3, kept: 4, last_at: START });
     fixtures.record::<Reply>("reply-refused", &Err(Refusal::PartsMissing(blob(3))));
     fixtures.record::<Reply>("reply", &Ok(Outcome::Repository(Box::new(repository))));
-    fixtures.record("kept-outcome", &KeptOutcome { at: START, outcome: Outcome::Done });
+    fixtures.record("kept-outcome", &StoredOutcome { at: START, outcome: Outcome::Done });
 
-    // From here on: cluster version 3.
+    // The following records were added in cluster version 3.
     fixtures.record("node-lost", &NodeRecord { speaks: 3, state: NodeState::Lost, ..node(2) });
     fixtures.record("member", &Member { maintenance_until: Some(at(3)), placed: 300, ..member(2) });
     fixtures.record("authority", &authority(300));
@@ -193,12 +197,12 @@ fn records_are_read_and_written_as_ever() {
     }
     let document = document_record(document_ops().remove(0));
     fixtures.record("document", &document);
-    let failure = Failure { code: "UpstreamUnavailable".into(), reason: "timeout".into() };
+    let failure = PullThroughFailure { code: "UpstreamUnavailable".into(), reason: "timeout".into() };
     for (name, what) in [
         ("event-image", image_pushed()),
         (
             "event-pull",
-            Happening::PullThrough {
+            EventKind::PullThrough {
                 rule: prefix("hub"),
                 upstream: "registry-1.docker.io".into(),
                 repository: name("hub/a"),
@@ -209,7 +213,7 @@ fn records_are_read_and_written_as_ever() {
         ),
         (
             "event-archive",
-            Happening::StorageClass {
+            EventKind::StorageClass {
                 repository: name("a"),
                 digest: blob(1),
                 archived: true,
@@ -217,7 +221,7 @@ fn records_are_read_and_written_as_ever() {
                 artifact_type: None,
             },
         ),
-        ("event-block", Happening::Block { what: "a".into(), reason: "b".into(), lifted: true }),
+        ("event-block", EventKind::Block { what: "a".into(), reason: "b".into(), lifted: true }),
     ] {
         fixtures.record(name, &Event { at: START, what });
     }
@@ -235,7 +239,7 @@ fn records_are_read_and_written_as_ever() {
     let prefetch = Document::from(CacheRulePrefetch { prefix: prefix("hub"), mode: PrefetchMode::All, pulled });
     fixtures.record("prefetch", &prefetch);
     assert_eq!(Op::PutDocument { expect_revision: 0, document: Box::new(prefetch) }.properties().level, 6);
-    let what = Happening::BlobIntegrity {
+    let what = EventKind::BlobIntegrity {
         state: CopyState::Unrecoverable,
         digest: blob(1),
         node: "n2".into(),
@@ -265,7 +269,7 @@ fn replication_records(fixtures: &mut Fixtures) {
     fixtures.record("replication", &record);
     fixtures.record("backfill", &backfill());
     fixtures.record("backfill-result", &Some(ReplicationFailure::LayersMissing));
-    let what = Happening::Replication {
+    let what = EventKind::Replication {
         repository: name("a"),
         digest: blob(1),
         tag: Some(tag("v1")),
@@ -277,7 +281,7 @@ fn replication_records(fixtures: &mut Fixtures) {
     fixtures.record::<Reply>("refused-backfill", &Err(Refusal::BackfillOver));
 }
 
-/// The log holds operations by their number.
+/// The log stores an operation by its variant index, so the order of the variants must never change.
 #[test]
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
@@ -298,7 +302,7 @@ fn operations_keep_their_numbers() {
 }
 
 #[test]
-fn keys_are_written_as_ever() {
+fn key_encodings_are_unchanged() {
     let (repo, d) = (name("a/b"), blob(0xdd));
     let digest = format!("01{}", "dd".repeat(32));
     for (key, expected) in [
@@ -336,7 +340,7 @@ fn tables_are_numbered_without_gaps() {
 }
 
 #[test]
-fn a_row_of_another_version_is_corrupt_and_not_guessed() {
+fn a_row_of_an_unknown_version_is_an_error() {
     let row = [&[2], &encode_row(&LogIndex(1))[1..]].concat();
     assert!(decode_row::<LogIndex>(BOOKKEEPING, &row).is_err());
     assert!(decode_verbatim(MANIFEST_BYTES, &Bytes::from_static(&[2, 0])).is_err());

@@ -1,4 +1,4 @@
-//! Imports, links and deletions, as a pull through one repository sees them.
+//! Tests importing, linking and deleting images in a pull-through repository.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use flotilla_registry::{
 };
 
 use super::recount;
-use crate::{ImageDeletion, ImportImage, Op, Outcome, PART_LIMIT, Placement, Use, tests::support::*};
+use crate::{ImageDeletion, ImportImage, Op, Outcome, PART_LIMIT, Placement, UsageReport, tests::support::*};
 
 const REPO: &str = "hub/library/nginx";
 
@@ -31,7 +31,7 @@ fn delete(world: &mut World, digest: Option<Digest>, tag_text: Option<&str>) -> 
 }
 
 #[test]
-fn a_first_pull_makes_the_repository_from_its_template() {
+fn a_first_pull_creates_the_repository_from_its_template() {
     let mut world = World::new();
     let settings = RepositorySettings { mutability: Mutability::Immutable, ..Default::default() };
     world.ok(Op::CreateTemplate(Box::new(template("hub", settings.clone()))));
@@ -56,39 +56,39 @@ fn a_tag_moves_only_from_the_version_that_was_read() {
     world.ok(Op::ImportImage(Box::new(quick)));
     world.pull(REPO, Some("latest"), &a);
     assert_eq!(world.run(Op::ImportImage(Box::new(slow))), Err(Refusal::Moved));
-    let held = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
-    assert_eq!((held.digest, held.version), (a.digest, 3), "A, B, A are three versions");
+    let stored = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
+    assert_eq!((stored.digest, stored.version), (a.digest, 3), "A, B, A are three versions");
     recount::check(&world.replica);
 }
 
 #[test]
-fn the_same_digest_moves_only_the_validation() {
+fn importing_the_same_digest_updates_only_the_validation_time() {
     let mut world = World::new();
     let a = image(&[1], None);
     world.pull(REPO, Some("latest"), &a);
     world.now = world.now.plus(Duration::from_secs(60));
     assert_eq!(import_parts(world.pull(REPO, Some("latest"), &a)), (false, 1, true));
-    let held = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
-    assert_eq!((held.moved_at, held.validated_at), (START, world.now));
+    let stored = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
+    assert_eq!((stored.moved_at, stored.validated_at), (START, world.now));
 }
 
 #[test]
-fn a_frozen_tag_stays_and_nothing_is_imported() {
+fn an_immutable_tag_does_not_move_and_nothing_is_imported() {
     let mut world = World::new();
     let (a, b) = (image(&[1], None), image(&[2], None));
     world.pull(REPO, Some("latest"), &a);
     world.ok(Op::PutMutability { name: name(REPO), mutability: Mutability::Immutable });
     world.now = world.now.plus(Duration::from_secs(60));
     assert_eq!(import_parts(world.pull(REPO, Some("latest"), &b)), (false, 1, false));
-    let held = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
-    assert_eq!((held.digest, held.validated_at), (a.digest, world.now));
+    let stored = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
+    assert_eq!((stored.digest, stored.validated_at), (a.digest, world.now));
     assert!(world.tables().image(&name(REPO), &b.digest).unwrap().is_none());
     assert_eq!(import_parts(world.pull(REPO, Some("new"), &b)), (false, 2, true), "a new tag is free");
     recount::check(&world.replica);
 }
 
 #[test]
-fn an_import_is_refused_when_its_ground_has_moved() {
+fn an_import_is_refused_if_its_rule_or_repository_changed() {
     let mut world = World::new();
     let a = image(&[1], None);
     let read = world.import(REPO, Some("latest"), &a);
@@ -104,11 +104,11 @@ fn an_import_is_refused_when_its_ground_has_moved() {
     for (what, before, change) in cases {
         let mut world = World::new();
         before(&mut world);
-        let facts = recount::facts(&world.replica);
+        let facts = recount::content_rows(&world.replica);
         assert_eq!(world.run(Op::ImportImage(Box::new(change(read.clone())))), Err(Refusal::Moved), "{what}");
-        assert_eq!(recount::facts(&world.replica), facts, "{what}");
+        assert_eq!(recount::content_rows(&world.replica), facts, "{what}");
     }
-    // Recreated: another incarnation.
+    // A repository that was deleted and created again has a new incarnation, so the earlier import is refused.
     world.pull(REPO, None, &a);
     let read = ok(&mut world);
     world.ok(Op::DeleteRepository { name: name(REPO), force: true });
@@ -126,7 +126,7 @@ fn update_rule() -> Op {
 }
 
 #[test]
-fn bytes_that_are_not_the_digests_are_refused() {
+fn an_import_with_invalid_or_mismatching_manifest_bytes_is_refused() {
     let mut world = World::new();
     let (a, b) = (image(&[1], None), image(&[2], None));
     let good = world.import(REPO, None, &a);
@@ -147,14 +147,14 @@ fn bytes_that_are_not_the_digests_are_refused() {
     world.ok(Op::ImportImage(Box::new(good)));
 }
 
-/// An index of more bytes than one part.
+/// Returns an index that is too large for a single manifest part.
 fn long() -> Image {
     let padding = "x".repeat(PART_LIMIT.0 as usize);
     Image::of(format!(r#"{{"schemaVersion":2,"manifests":[],"annotations":{{"a":"{padding}"}}}}"#))
 }
 
 #[test]
-fn a_long_manifest_comes_in_parts() {
+fn a_large_manifest_is_imported_in_parts() {
     let mut world = World::new();
     let long = long();
     let parts: Vec<_> = long.bytes.chunks(PART_LIMIT.0 as usize).collect();
@@ -176,7 +176,7 @@ fn a_long_manifest_comes_in_parts() {
     world.ok(import);
     assert_eq!(world.tables().manifest_bytes(&long.digest).unwrap().unwrap(), long.bytes);
     assert!(world.replica.rows(crate::format::STAGED_PARTS).is_empty());
-    // Held now: another repository needs no parts.
+    // The manifest is stored now, so an import into another repository needs no parts.
     let again = ImportImage { bytes: None, ..world.import("hub/other", None, &long) };
     world.ok(Op::ImportImage(Box::new(again)));
     assert_eq!(world.tables().manifest(&long.digest).unwrap().unwrap().references, 2);
@@ -184,7 +184,7 @@ fn a_long_manifest_comes_in_parts() {
 }
 
 #[test]
-fn a_part_that_no_manifest_can_have_is_refused() {
+fn a_manifest_part_with_an_invalid_index_or_length_is_refused() {
     let mut world = World::new();
     let digest = blob(1);
     for (index, len) in [(86, 1), (0, 0), (0, PART_LIMIT.0 as usize + 1)] {
@@ -194,7 +194,7 @@ fn a_part_that_no_manifest_can_have_is_refused() {
 }
 
 #[test]
-fn an_index_is_as_large_as_its_largest_child_that_is_here() {
+fn the_size_of_an_index_is_that_of_its_largest_stored_child() {
     let mut world = World::new();
     let (small, large) = (image(&[1], None), image(&[5], None));
     let inner = index(&[&small, &large]);
@@ -245,7 +245,7 @@ fn images_are_deleted_item_by_item_in_order() {
 }
 
 #[test]
-fn what_comes_back_has_a_new_version_and_incarnation() {
+fn a_recreated_tag_or_repository_gets_a_new_version_or_incarnation() {
     let mut world = World::new();
     let a = image(&[1], None);
     world.pull(REPO, Some("latest"), &a);
@@ -257,28 +257,28 @@ fn what_comes_back_has_a_new_version_and_incarnation() {
 }
 
 #[test]
-fn an_import_of_before_brings_no_deleted_tag_back() {
+fn a_stale_import_does_not_restore_a_deleted_tag() {
     let (a, other) = (image(&[1], None), image(&[2], None));
     for what in ["the tag", "its image", "the repository"] {
         let mut world = World::new();
         if what != "the repository" {
             world.pull(REPO, Some("other"), &other);
         }
-        let read = world.importing(world.import(REPO, Some("latest"), &a));
+        let read = world.import_op(world.import(REPO, Some("latest"), &a));
         world.pull(REPO, Some("latest"), &a);
         match what {
             "the tag" => drop(delete(&mut world, None, Some("latest"))),
             "its image" => drop(delete(&mut world, Some(a.digest), None)),
             _ => drop(world.ok(Op::DeleteRepository { name: name(REPO), force: true })),
         }
-        let facts = recount::facts(&world.replica);
+        let facts = recount::content_rows(&world.replica);
         assert_eq!(world.run(read), Err(Refusal::Moved), "{what}");
-        assert_eq!(recount::facts(&world.replica), facts, "{what}");
+        assert_eq!(recount::content_rows(&world.replica), facts, "{what}");
         assert!(import_parts(world.pull(REPO, Some("latest"), &a)).2, "{what}: who asks anew may have it");
     }
 }
 
-/// As a program of level 3 applies it: their states would differ.
+/// At level 3 deletions must not be counted, or the state would differ from that of a node running a level 3 release.
 #[test]
 fn deletions_are_counted_from_level_four_on() {
     let mut world = World::unfounded();
@@ -298,7 +298,7 @@ fn deletions_are_counted_from_level_four_on() {
 }
 
 #[test]
-fn a_deleted_repository_takes_all_that_is_its_own() {
+fn deleting_a_repository_deletes_everything_that_only_it_uses() {
     let mut world = World::new();
     let child = image(&[1, 2], None);
     let signature = image(&[3], Some(&child));
@@ -325,7 +325,7 @@ fn a_deleted_repository_takes_all_that_is_its_own() {
 }
 
 #[test]
-fn a_link_is_made_once_and_keeps_the_size() {
+fn linking_is_idempotent_and_cannot_change_the_blob_size() {
     let mut world = World::new();
     let link = world.link(REPO, blob(1), 100);
     let Outcome::Linked { incarnation } = world.ok(Op::LinkBlob(link.clone())) else { panic!() };
@@ -345,7 +345,7 @@ fn a_link_is_made_once_and_keeps_the_size() {
 }
 
 #[test]
-fn use_moves_clocks_forward_on_what_is_still_the_same() {
+fn a_usage_report_only_advances_timestamps_of_unchanged_records() {
     let mut world = World::new();
     let a = image(&[1], None);
     world.pull(REPO, Some("latest"), &a);
@@ -353,8 +353,8 @@ fn use_moves_clocks_forward_on_what_is_still_the_same() {
     world.now = world.now.plus(Duration::from_secs(600));
     let at = |seconds: u64| START.plus(Duration::from_secs(seconds));
     let seen = |world: &World| {
-        let held = world.tables().tag(&repo, &latest).unwrap().unwrap();
-        (held.validated_at, world.tables().image(&repo, &a.digest).unwrap().unwrap().last_pulled_at)
+        let stored = world.tables().tag(&repo, &latest).unwrap().unwrap();
+        (stored.validated_at, world.tables().image(&repo, &a.digest).unwrap().unwrap().last_pulled_at)
     };
     for (version, validated, pulled, expected) in [
         (1, 30, 40, (at(30), Some(at(40)))),
@@ -367,14 +367,15 @@ fn use_moves_clocks_forward_on_what_is_still_the_same() {
             (repo.clone(), latest.clone(), version, at(validated)),
         ];
         let pulled = vec![(repo.clone(), blob(1), at(pulled)), (repo.clone(), a.digest, at(pulled))];
-        world.ok(Op::RecordUse(Use { validated, pulled }));
+        world.ok(Op::RecordUse(UsageReport { validated, pulled }));
         assert_eq!(seen(&world), expected);
     }
 }
 
-/// The APIs' largest page: without the one behind it nobody would hear of the next page.
+/// A listing can return one row more than the largest API page. That extra row is how the API knows that a next page
+/// exists.
 #[test]
-fn a_listing_tells_whether_there_is_more_than_a_page() {
+fn a_listing_returns_at_most_one_row_more_than_a_page() {
     let mut world = World::new();
     let a = image(&[1], None);
     for n in 0..PAGE_ROWS + 5 {

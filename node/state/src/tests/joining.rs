@@ -19,7 +19,7 @@ fn joined(outcome: Outcome) -> ClusterNode {
     }
 }
 
-fn later(world: &mut World, minutes: u64) {
+fn advance_minutes(world: &mut World, minutes: u64) {
     for _ in 0..minutes.div_ceil(60) {
         world.now = Timestamp(world.now.0 + minutes.min(60) * MINUTE);
         world.ok(Op::Tick);
@@ -27,14 +27,15 @@ fn later(world: &mut World, minutes: u64) {
 }
 
 #[test]
-fn a_token_lets_as_many_nodes_in_as_it_says() {
-    let mut world = World::of_many();
+fn a_token_admits_as_many_nodes_as_it_has_uses() {
+    let mut world = World::with_join_token();
     world.ok(Op::PutJoinToken(Box::new(join_token(2))));
     world.now = Timestamp(START.0 + MINUTE);
     let node = joined(world.ok(Op::Join(Box::new(join(2, 2)))));
     assert_eq!((node.record.state, node.record.joined_at), (NodeState::Joining, world.now));
     assert_eq!(uses_left(&world, 2), 1);
-    // The answer may have been lost: it comes again, to any node, and costs nothing.
+    // The response may have been lost. Repeating the join with the same key returns the same node, and does not use the
+    // token again.
     let mut again = join(2, 2);
     (again.record.id, again.member.node) = (NodeId(77), NodeId(77));
     assert_eq!(joined(world.ok(Op::Join(Box::new(again)))), node);
@@ -45,12 +46,12 @@ fn a_token_lets_as_many_nodes_in_as_it_says() {
 }
 
 #[test]
-fn a_join_is_refused_for_what_is_wrong_with_it() {
-    let mut world = World::of_many();
+fn each_invalid_join_gets_its_specific_refusal() {
+    let mut world = World::with_join_token();
     world.ok(Op::PutJoinToken(Box::new(JoinToken { name: Some("n5".into()), ..join_token(2) })));
     world.ok(Op::PutJoinToken(Box::new(JoinToken { approve: true, ..join_token(3) })));
     world.activate(2);
-    world.set(2, NodeState::Removed).unwrap();
+    world.set_node_state(2, NodeState::Removed).unwrap();
     world.join(3);
     let record = |change: fn(&mut NodeRecord)| {
         let mut join = join(4, 1);
@@ -85,32 +86,32 @@ fn a_join_is_refused_for_what_is_wrong_with_it() {
     for (join, refusal) in cases {
         assert_eq!(world.run(Op::Join(Box::new(join.clone()))), Err(refusal), "{join:?}");
     }
-    // A name of one that is gone is free again.
+    // The name of a removed node can be reused.
     world.ok(Op::Join(Box::new(record(|record| record.name = "n2".into()))));
 }
 
 #[test]
-fn tokens_expire_by_state_time_and_go_later() {
-    let mut world = World::of_many();
-    later(&mut world, 60);
+fn tokens_expire_by_state_time_and_are_deleted_a_week_later() {
+    let mut world = World::with_join_token();
+    advance_minutes(&mut world, 60);
     assert_eq!(world.run(Op::Join(Box::new(join(2, 1)))), Err(Refusal::JoinTokenExpired));
-    later(&mut world, 6 * 24 * 60);
+    advance_minutes(&mut world, 6 * 24 * 60);
     assert_eq!(world.tables().join_tokens().unwrap().len(), 1);
-    later(&mut world, 24 * 60);
+    advance_minutes(&mut world, 24 * 60);
     assert_eq!(world.tables().join_tokens().unwrap(), []);
 }
 
 #[test]
-fn a_token_is_new_and_good_for_something() {
-    let mut world = World::of_many();
-    for poor in [
+fn tokens_are_validated_revocable_and_limited_in_number() {
+    let mut world = World::with_join_token();
+    for invalid in [
         join_token(1),
         JoinToken { id: "t1".into(), ..join_token(2) },
         JoinToken { id: String::new(), ..join_token(2) },
         JoinToken { uses_left: 0, ..join_token(2) },
         JoinToken { expires_at: START, ..join_token(2) },
     ] {
-        assert_eq!(world.run(Op::PutJoinToken(Box::new(poor))), Err(Refusal::BadSetting("token".into())));
+        assert_eq!(world.run(Op::PutJoinToken(Box::new(invalid))), Err(Refusal::BadSetting("token".into())));
     }
     world.ok(Op::RevokeJoinToken { id: "t1".into() });
     assert_eq!(world.run(Op::RevokeJoinToken { id: "t1".into() }), Err(Refusal::NoJoinToken));
@@ -133,7 +134,7 @@ fn a_token_is_new_and_good_for_something() {
 
 #[test]
 fn an_operator_approves_or_refuses_a_request() {
-    let mut world = World::of_many();
+    let mut world = World::with_join_token();
     world.ok(Op::PutJoinToken(Box::new(JoinToken { approve: true, ..join_token(9) })));
     world.now = Timestamp(START.0 + MINUTE);
     world.ok(Op::RequestJoin(Box::new(join_request(2))));
@@ -154,30 +155,30 @@ fn an_operator_approves_or_refuses_a_request() {
     assert_eq!(world.run(Op::RequestJoin(Box::new(join_request(3)))), Err(Refusal::JoinTokenUsedUp));
     let unknown = JoinRequest { token: [8; 32], ..join_request(3) };
     assert_eq!(world.run(Op::RequestJoin(Box::new(unknown))), Err(Refusal::NoJoinToken));
-    for poor in [
+    for invalid in [
         JoinRequest { certificate_request: Bytes::from(vec![0; 9 << 10]), ..join_request(4) },
         JoinRequest { source: "x".repeat(65), ..join_request(4) },
         JoinRequest { name: "a\n".into(), ..join_request(4) },
         JoinRequest { peer_addresses: vec!["x".repeat(257)], ..join_request(4) },
     ] {
-        assert!(matches!(world.run(Op::RequestJoin(Box::new(poor))), Err(Refusal::BadSetting(_))));
+        assert!(matches!(world.run(Op::RequestJoin(Box::new(invalid))), Err(Refusal::BadSetting(_))));
     }
 }
 
 #[test]
-fn a_request_that_nobody_answers_goes() {
-    let mut world = World::of_many();
+fn an_unanswered_join_request_expires() {
+    let mut world = World::with_join_token();
     world.ok(Op::PutJoinToken(Box::new(join_token(9))));
     world.ok(Op::RequestJoin(Box::new(join_request(2))));
-    later(&mut world, 7 * 24 * 60 - 60);
+    advance_minutes(&mut world, 7 * 24 * 60 - 60);
     assert_eq!(world.tables().join_requests().unwrap().len(), 1);
-    later(&mut world, 60);
+    advance_minutes(&mut world, 60);
     assert_eq!(world.tables().join_requests().unwrap(), []);
 }
 
 #[test]
-fn a_node_comes_back_under_a_new_id_with_its_key_pair() {
-    let mut world = World::of_many();
+fn a_node_rejoins_under_a_new_id_with_its_key_pair() {
+    let mut world = World::with_join_token();
     world.activate(2);
     let rejoin = |old, id, key| {
         let record = NodeRecord { name: "n2".into(), ..node(id) };
@@ -186,7 +187,7 @@ fn a_node_comes_back_under_a_new_id_with_its_key_pair() {
     };
     assert_eq!(world.run(rejoin(7, 12, 2)), Err(Refusal::NoNode(NodeId(7))));
     assert_eq!(world.run(rejoin(2, 12, 3)), Err(Refusal::OtherKeyPair(NodeId(2))));
-    // A node that never told its key pair has none to come back with.
+    // A node that never recorded a key pair cannot rejoin.
     assert_eq!(world.run(rejoin(1, 12, 0)), Err(Refusal::OtherKeyPair(NodeId(1))));
     assert_eq!(world.run(rejoin(2, 1, 2)), Err(Refusal::NodeExists(NodeId(1))));
     let other_name = Op::Rejoin {
@@ -206,17 +207,17 @@ fn a_node_comes_back_under_a_new_id_with_its_key_pair() {
     assert_eq!(cluster.by_name("n2").unwrap().id(), NodeId(12));
     assert_eq!(cluster.by_spki(&[2; 32]).unwrap().id(), NodeId(12));
     assert_eq!(joined(world.ok(rejoin(2, 13, 2))), node, "once more");
-    // Who was lost may come back so; who was removed may not.
-    world.set(12, NodeState::Lost).unwrap();
+    // A lost node may rejoin, but a removed node may not.
+    world.set_node_state(12, NodeState::Lost).unwrap();
     let node = joined(world.ok(rejoin(12, 13, 2)));
     assert_eq!(node.id(), NodeId(13));
-    world.set(13, NodeState::Removed).unwrap();
+    world.set_node_state(13, NodeState::Removed).unwrap();
     assert_eq!(world.run(rejoin(13, 14, 2)), Err(Refusal::NodeGone(NodeId(13))));
 }
 
 #[test]
-fn the_dead_are_remembered_up_to_a_bound() {
-    let mut world = World::of_many();
+fn only_a_limited_number_of_lost_nodes_is_remembered() {
+    let mut world = World::with_join_token();
     let mut overlay = Overlay::over(&world.replica.store).unwrap();
     for id in 10..1_035 {
         let joined_at = Timestamp(START.0 - id);
@@ -232,8 +233,8 @@ fn the_dead_are_remembered_up_to_a_bound() {
 }
 
 #[test]
-fn as_many_nodes_may_join_as_the_limit_says() {
-    let mut world = World::of_many();
+fn joins_are_refused_at_the_node_limit() {
+    let mut world = World::with_join_token();
     world.ok(Op::PutJoinToken(Box::new(JoinToken { uses_left: 2_000, ..join_token(2) })));
     for id in 2..=128 {
         world.ok(Op::Join(Box::new(join(id, 2))));
@@ -243,8 +244,8 @@ fn as_many_nodes_may_join_as_the_limit_says() {
 }
 
 #[test]
-fn authorities_take_each_others_place() {
-    let mut world = World::of_many();
+fn authorities_can_be_added_and_retired_but_one_must_remain() {
+    let mut world = World::with_join_token();
     let retire = |id| Op::RetireAuthority { id };
     assert_eq!(world.run(Op::PutAuthority(Box::new(authority(1)))), Err(Refusal::AuthorityExists(1)));
     assert_eq!(world.run(retire(2)), Err(Refusal::NoAuthority(2)));
@@ -258,7 +259,7 @@ fn authorities_take_each_others_place() {
     let mut by_retired = join(2, 1);
     by_retired.member.authority = 2;
     assert_eq!(world.run(Op::Join(Box::new(by_retired))), Err(Refusal::NoAuthority(2)));
-    later(&mut world, 2);
+    advance_minutes(&mut world, 2);
     for id in 3..=17 {
         world.ok(Op::PutAuthority(Box::new(authority(id))));
     }
@@ -268,8 +269,8 @@ fn authorities_take_each_others_place() {
 }
 
 #[test]
-fn retired_authorities_make_room_the_oldest_first() {
-    let mut world = World::of_many();
+fn the_oldest_retired_authorities_are_dropped_at_the_limit() {
+    let mut world = World::with_join_token();
     for id in 2..=40 {
         world.ok(Op::PutAuthority(Box::new(authority(id))));
         world.ok(Op::RetireAuthority { id: id - 1 });

@@ -16,7 +16,7 @@ fn certificate(id: u64, spki: u8, authority: u64) -> Op {
 }
 
 #[test]
-fn states_follow_one_another_and_both_ends_are_for_good() {
+fn only_the_listed_node_state_transitions_are_allowed() {
     let allowed = [
         (Joining, Active),
         (Active, Draining),
@@ -29,38 +29,38 @@ fn states_follow_one_another_and_both_ends_are_for_good() {
         (Lost, Removed),
     ];
     let states = [Joining, Active, Draining, Removed, Lost];
-    let ways: [(NodeState, &[NodeState]); 5] =
+    let setups: [(NodeState, &[NodeState]); 5] =
         [(Joining, &[]), (Active, &[Active]), (Draining, &[Active, Draining]), (Removed, &[Removed]), (Lost, &[Lost])];
-    for (from, way) in ways {
+    for (from, setup) in setups {
         for to in states {
-            let mut world = World::of_many();
+            let mut world = World::with_join_token();
             world.join(2);
-            for state in way {
-                world.set(2, *state).unwrap();
+            for state in setup {
+                world.set_node_state(2, *state).unwrap();
             }
             let expected = if from == to || allowed.contains(&(from, to)) {
                 Ok(Outcome::Done)
             } else {
                 Err(Refusal::NodeTransition { node: NodeId(2), from, to })
             };
-            assert_eq!(world.set(2, to), expected, "{from} -> {to}");
+            assert_eq!(world.set_node_state(2, to), expected, "{from} -> {to}");
             if to == Removed {
                 assert_eq!(world.tables().member(NodeId(2)).unwrap().unwrap().weight, 0);
             }
         }
     }
-    assert_eq!(World::of_many().set(9, Active), Err(Refusal::NoNode(NodeId(9))));
+    assert_eq!(World::with_join_token().set_node_state(9, Active), Err(Refusal::NoNode(NodeId(9))));
 }
 
 #[test]
-fn a_node_that_was_founded_alone_tells_of_itself() {
-    let mut world = World::of_many();
+fn the_founding_node_gets_its_member_record_by_announcing_itself() {
+    let mut world = World::with_join_token();
     assert_eq!(world.tables().member(NodeId(1)).unwrap(), None);
     let epoch = world.cluster().map.epoch();
     world.ok(announce(1, "a:1", CLUSTER_VERSION));
     world.ok(certificate(1, 1, 1));
-    let held = world.tables().member(NodeId(1)).unwrap().unwrap();
-    assert_eq!((held.peer_addresses, held.spki, held.serial, held.weight), (vec!["a:1".into()], [1; 32], 5, 1));
+    let stored = world.tables().member(NodeId(1)).unwrap().unwrap();
+    assert_eq!((stored.peer_addresses, stored.spki, stored.serial, stored.weight), (vec!["a:1".into()], [1; 32], 5, 1));
     assert_eq!(world.cluster().map.epoch(), epoch, "its share is what it was");
     assert_eq!(world.run(announce(1, "a:1", CLUSTER_VERSION - 1)), Err(Refusal::BadSetting("cluster_version".into())));
     assert_eq!(world.run(announce(1, "", CLUSTER_VERSION)), Err(Refusal::BadSetting("addresses".into())));
@@ -70,8 +70,8 @@ fn a_node_that_was_founded_alone_tells_of_itself() {
 }
 
 #[test]
-fn a_certificate_is_of_a_trusted_authority_and_a_key_pair_of_one_node() {
-    let mut world = World::of_many();
+fn a_certificate_needs_a_trusted_authority_and_a_key_pair_of_its_own() {
+    let mut world = World::with_join_token();
     world.join(2);
     assert_eq!(world.run(certificate(2, 7, 9)), Err(Refusal::NoAuthority(9)));
     assert_eq!(world.run(certificate(9, 7, 1)), Err(Refusal::NoNode(NodeId(9))));
@@ -79,14 +79,14 @@ fn a_certificate_is_of_a_trusted_authority_and_a_key_pair_of_one_node() {
     world.ok(certificate(2, 2, 1));
     world.ok(certificate(2, 7, 1));
     assert_eq!(world.cluster().by_spki(&[7; 32]).unwrap().id(), NodeId(2));
-    world.set(2, Lost).unwrap();
+    world.set_node_state(2, Lost).unwrap();
     assert!(world.cluster().by_spki(&[7; 32]).is_none(), "who is gone proves nothing");
     assert_eq!(world.run(certificate(2, 7, 1)), Err(Refusal::NodeGone(NodeId(2))));
 }
 
 #[test]
-fn maintenance_and_weight_are_of_nodes_that_take_part() {
-    let mut world = World::of_many();
+fn maintenance_and_weight_can_be_set_only_on_current_members() {
+    let mut world = World::with_join_token();
     world.activate(2);
     let until = Some(Timestamp(START.0 + MINUTE));
     world.ok(Op::SetMaintenance { node: NodeId(2), until });
@@ -101,15 +101,15 @@ fn maintenance_and_weight_are_of_nodes_that_take_part() {
     assert_eq!(world.run(Op::SetWeight { node: NodeId(2), weight: 17 }), Err(Refusal::BadSetting("weight".into())));
     world.ok(Op::SetWeight { node: NodeId(2), weight: 0 });
     assert_eq!(world.run(Op::SetWeight { node: NodeId(1), weight: 0 }), Err(Refusal::LastNode(NodeId(1))));
-    world.set(2, Removed).unwrap();
+    world.set_node_state(2, Removed).unwrap();
     for op in [Op::SetWeight { node: NodeId(2), weight: 1 }, Op::SetMaintenance { node: NodeId(2), until: None }] {
         assert_eq!(world.run(op), Err(Refusal::NodeGone(NodeId(2))));
     }
 }
 
 #[test]
-fn voters_are_desired_from_the_version_that_was_read() {
-    let mut world = World::of_many();
+fn desired_voters_change_only_from_the_version_that_was_read() {
+    let mut world = World::with_join_token();
     world.activate(2);
     world.activate(3);
     world.join(4);
@@ -120,14 +120,14 @@ fn voters_are_desired_from_the_version_that_was_read() {
     assert_eq!(world.cluster().voters, DesiredVoters::default());
     world.ok(desire(&[1, 2, 3], 0));
     assert_eq!(world.run(desire(&[1], 0)), Err(Refusal::Moved));
-    world.set(3, Draining).unwrap();
+    world.set_node_state(3, Draining).unwrap();
     world.ok(desire(&[1, 3], 1));
     assert_eq!(world.cluster().voters, DesiredVoters { version: 2, set: [NodeId(1), NodeId(3)].into() });
     assert_eq!(world.run(desire(&[1, 4], 2)), Err(Refusal::NoNode(NodeId(4))), "it has no part in anything yet");
     assert_eq!(world.run(desire(&[1, 9], 2)), Err(Refusal::NoNode(NodeId(9))));
-    world.set(2, Lost).unwrap();
+    world.set_node_state(2, Lost).unwrap();
     world.ok(desire(&[1, 2, 3], 2));
-    world.set(2, Removed).unwrap();
+    world.set_node_state(2, Removed).unwrap();
     assert_eq!(world.run(desire(&[1, 2], 3)), Err(Refusal::NodeGone(NodeId(2))));
     for ids in [&[][..], &[1, 2, 3, 4, 5, 6, 7, 8]] {
         assert_eq!(world.run(desire(ids, 3)), Err(Refusal::BadSetting("voters".into())));
@@ -135,8 +135,8 @@ fn voters_are_desired_from_the_version_that_was_read() {
 }
 
 #[test]
-fn a_record_that_is_put_has_its_share_and_brings_nobody_back() {
-    let mut world = World::of_many();
+fn put_node_updates_the_ring_but_cannot_revive_a_lost_node() {
+    let mut world = World::with_join_token();
     let epoch = world.cluster().map.epoch();
     world.ok(Op::PutNode(Box::new(node(2))));
     world.ok(Op::PutNode(Box::new(node(2))));
@@ -147,8 +147,8 @@ fn a_record_that_is_put_has_its_share_and_brings_nobody_back() {
 }
 
 #[test]
-fn only_nodes_that_take_part_hold_the_cluster_version_back() {
-    let mut world = World::of_many();
+fn only_current_members_block_raising_the_cluster_version() {
+    let mut world = World::with_join_token();
     let old = |state| Box::new(NodeRecord { speaks: 1, state, ..node(2) });
     for state in [Joining, Active, Draining] {
         world.ok(Op::PutNode(old(state)));
@@ -160,20 +160,20 @@ fn only_nodes_that_take_part_hold_the_cluster_version_back() {
 }
 
 #[test]
-fn the_lookups_of_a_cluster_leave_out_who_is_gone() {
-    let mut world = World::of_many();
+fn cluster_lookups_exclude_lost_nodes() {
+    let mut world = World::with_join_token();
     world.activate(2);
     world.join(3);
     world.activate(4);
-    world.set(4, Lost).unwrap();
+    world.set_node_state(4, Lost).unwrap();
     let far = crate::Join {
         record: NodeRecord { region: "far".into(), ..node(5) },
         member: Member { dr: true, ..member(5) },
         ..join(5, 1)
     };
     world.ok(Op::Join(Box::new(far)));
-    world.set(5, Active).unwrap();
-    world.set(2, Draining).unwrap();
+    world.set_node_state(5, Active).unwrap();
+    world.set_node_state(2, Draining).unwrap();
     let cluster = world.cluster();
     let ids = |nodes: &mut dyn Iterator<Item = &crate::ClusterNode>| nodes.map(|node| node.id().0).collect::<Vec<_>>();
     assert_eq!(ids(&mut cluster.present()), [1, 2, 3, 5]);

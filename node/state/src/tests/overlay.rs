@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_base::{
     LogIndex,
-    store::{Batch, Memory, PAGE_BYTES, Rows, Store, Table},
+    store::{Batch, InMemoryStore, PAGE_BYTES, Rows, Store, Table},
 };
 use proptest::prelude::*;
 
@@ -11,13 +11,14 @@ use crate::{Changes, Overlay, Tables, View, format, tests::support::*};
 
 const TABLES: [Table; 3] = [Table(6), Table(7), Table(255)];
 
-/// A table, a key of few, and a new value or none.
+/// Generates a write: a table index, a key from a small set, and a new value or `None` for a removal.
 fn write() -> impl Strategy<Value = (usize, Vec<u8>, Option<u8>)> {
     (0..TABLES.len(), prop::collection::vec(0u8..3, 0..3), any::<Option<u8>>())
 }
 
 proptest! {
-    /// Base, then writes over it, then queries: as if it were one map.
+    /// Reads from an overlay must return the same as a single map to which the base writes and then the overlay writes
+    /// were applied.
     #[test]
     fn an_overlay_reads_as_one_map(
         base in prop::collection::vec(write(), 0..40),
@@ -25,7 +26,7 @@ proptest! {
         from in prop::collection::vec(0u8..3, 0..3),
         limit in 0usize..12,
     ) {
-        let store = Memory::default();
+        let store = InMemoryStore::default();
         let mut model: BTreeMap<(Table, Vec<u8>), Bytes> = BTreeMap::new();
         let mut batch = Batch::default();
         for (table, key, value) in base {
@@ -55,8 +56,8 @@ proptest! {
 }
 
 #[test]
-fn a_page_is_read_on_when_writes_removed_its_rows() {
-    let store = Memory::default();
+fn a_page_skips_rows_that_the_overlay_removed() {
+    let store = InMemoryStore::default();
     let mut batch = Batch::default();
     for n in 0u8..50 {
         batch.put(Table(6), [n], "x");
@@ -72,7 +73,7 @@ fn a_page_is_read_on_when_writes_removed_its_rows() {
 
 #[test]
 fn long_rows_make_short_pages_and_none_is_left_out() {
-    let store = Memory::default();
+    let store = InMemoryStore::default();
     let long = Bytes::from(vec![7; PAGE_BYTES / 4]);
     let mut batch = Batch::default();
     for n in (0u8..40).step_by(2) {
@@ -93,14 +94,14 @@ fn long_rows_make_short_pages_and_none_is_left_out() {
         keys.extend(page.iter().map(|(key, _)| key[0]));
     }
     assert_eq!(keys, expected);
-    let listed = overlay.tables().under(Table(6), &[], None, 1000).unwrap();
+    let listed = overlay.tables().scan_prefix(Table(6), &[], None, 1000).unwrap();
     assert_eq!(listed.len(), expected.len(), "a list is as long as it was asked for");
-    assert_eq!(overlay.tables().under(Table(6), &[], None, 7).unwrap().len(), 7);
+    assert_eq!(overlay.tables().scan_prefix(Table(6), &[], None, 7).unwrap().len(), 7);
 }
 
 #[test]
-fn an_unchanged_row_is_no_write() {
-    let store = Memory::default();
+fn writing_an_unchanged_row_is_not_a_change() {
+    let store = InMemoryStore::default();
     let mut overlay = Overlay::over(&store).unwrap();
     overlay.put(format::SETTINGS, b"x".to_vec(), &1u8).unwrap();
     let (batch, changes, hash) = overlay.finish(LogIndex(1), None);
@@ -113,8 +114,8 @@ fn an_unchanged_row_is_no_write() {
 }
 
 #[test]
-fn what_consensus_keeps_stays_until_it_has_more() {
-    let store = Memory::default();
+fn the_consensus_record_is_kept_when_a_batch_has_none() {
+    let store = InMemoryStore::default();
     for (index, extra) in [(1, Some("first")), (2, None)] {
         let (batch, _, hash) = Overlay::over(&store).unwrap().finish(LogIndex(index), extra.map(Bytes::from));
         store.write(batch).unwrap();

@@ -1,4 +1,4 @@
-//! A node that goes on alone, as its state has it.
+//! Tests the effect of a forced promotion on the state.
 
 use flotilla_base::{Epoch, NodeId};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
@@ -10,13 +10,13 @@ fn promote(epoch: u64, node: u64) -> Op {
 }
 
 #[test]
-fn who_goes_on_has_everything_and_all_others_are_lost() {
-    let mut world = World::of_many();
+fn the_promoted_node_owns_the_whole_ring_and_all_others_are_lost() {
+    let mut world = World::with_join_token();
     for id in 2..=5 {
         world.activate(id);
     }
-    world.set(2, NodeState::Draining).unwrap();
-    world.set(4, NodeState::Removed).unwrap();
+    world.set_node_state(2, NodeState::Draining).unwrap();
+    world.set_node_state(4, NodeState::Removed).unwrap();
     world.join(6);
     let before = world.cluster();
     world.ok(promote(2, 2));
@@ -37,28 +37,28 @@ fn who_goes_on_has_everything_and_all_others_are_lost() {
     assert_eq!(cluster.voters, DesiredVoters { version: before.voters.version + 1, set: [NodeId(2)].into() });
     assert_eq!(world.tables().meta().unwrap().cluster_epoch, Epoch(2));
     assert_eq!(world.tables().promotion().unwrap(), Some(promotion(2, 2)));
-    assert_eq!(world.tables().counted_hash().unwrap(), world.tables().hash().unwrap());
+    assert_eq!(world.tables().compute_hash().unwrap(), world.tables().hash().unwrap());
 }
 
 #[test]
-fn the_others_come_back_as_new_nodes() {
-    let mut world = World::of_many();
+fn lost_nodes_rejoin_under_new_ids_after_a_promotion() {
+    let mut world = World::with_join_token();
     world.activate(2);
     world.activate(3);
     world.ok(promote(2, 2));
     let record = NodeRecord { name: "n3".into(), ..node(13) };
     let member = Member { spki: [3; 32], ..member(13) };
     world.ok(Op::Rejoin { old: NodeId(3), record: Box::new(record), member: Box::new(member) });
-    world.set(13, NodeState::Active).unwrap();
+    world.set_node_state(13, NodeState::Active).unwrap();
     let cluster = world.cluster();
     assert_eq!(cluster.active(None).map(crate::ClusterNode::id).collect::<Vec<_>>(), [NodeId(2), NodeId(13)]);
     assert_eq!(cluster.nodes[&NodeId(3)].record.state, NodeState::Removed);
 }
 
-/// Invariant 15.
+/// Checks invariant 15.
 #[test]
 fn an_epoch_has_one_promotion() {
-    let mut world = World::of_many();
+    let mut world = World::with_join_token();
     world.activate(2);
     for (epoch, node) in [(1, 2), (3, 2)] {
         assert_eq!(world.run(promote(epoch, node)), Err(Refusal::Moved), "epoch {epoch}");
@@ -73,7 +73,7 @@ fn an_epoch_has_one_promotion() {
 }
 
 #[test]
-fn what_is_signed_names_everything() {
+fn the_signed_message_covers_epoch_node_log_index_and_cluster() {
     let signed = promotion(2, 2);
     for other in [
         promotion(3, 2),

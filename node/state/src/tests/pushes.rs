@@ -1,4 +1,4 @@
-//! A push rests on nothing but what is in its repository.
+//! Tests pushes. A pushed manifest may refer only to content of its own repository.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn push(world: &mut World, tag: Option<&str>, image: &Image) -> Reply {
 }
 
 #[test]
-fn a_manifest_needs_all_that_it_names_in_its_repository() {
+fn a_manifest_needs_all_its_references_in_its_repository() {
     let mut world = with_repository(Mutability::Mutable);
     let app = image(&[1, 2], None);
     world.pull("hub/a", Some("latest"), &app);
@@ -55,7 +55,7 @@ fn a_manifest_needs_all_that_it_names_in_its_repository() {
 }
 
 #[test]
-fn a_frozen_tag_stays_and_the_image_is_not_recorded() {
+fn an_immutable_tag_does_not_move_and_the_image_is_not_recorded() {
     let mut world = with_repository(Mutability::Immutable);
     let (first, second) = (image(&[1], None), image(&[2], None));
     for byte in 0..3 {
@@ -68,7 +68,7 @@ fn a_frozen_tag_stays_and_the_image_is_not_recorded() {
 }
 
 #[test]
-fn a_mount_needs_the_link_that_it_comes_from() {
+fn a_mount_needs_a_link_in_the_source_repository() {
     let mut world = with_repository(Mutability::Mutable);
     world.ok(Op::CreateRepository { name: name("own/base"), settings: Box::default() });
     let mount = |world: &World| {
@@ -84,7 +84,7 @@ fn a_mount_needs_the_link_that_it_comes_from() {
 }
 
 #[test]
-fn a_push_is_for_the_repository_that_was_read() {
+fn a_push_is_refused_if_its_repository_was_deleted_or_recreated() {
     let mut world = with_repository(Mutability::Mutable);
     let before = world.push_blob("own/app", blob(0), 10);
     let manifest = world.push_image("own/app", None, &image(&[], None));
@@ -96,7 +96,7 @@ fn a_push_is_for_the_repository_that_was_read() {
 }
 
 #[test]
-fn bytes_that_are_not_what_the_digest_says_are_no_manifest() {
+fn a_manifest_that_does_not_match_its_digest_is_refused() {
     let mut world = with_repository(Mutability::Mutable);
     push_blob(&mut world, "own/app", 0).unwrap();
     let good = world.push_image("own/app", None, &image(&[], None));
@@ -106,7 +106,7 @@ fn bytes_that_are_not_what_the_digest_says_are_no_manifest() {
 }
 
 #[test]
-fn a_repository_is_made_on_push_only_by_a_template() {
+fn a_repository_is_created_on_push_only_from_a_template() {
     let mut world = World::new();
     let create = || Op::CreateRepositoryOnPush { name: name("ci/app") };
     assert_eq!(world.run(create()), Err(Refusal::NoTemplate(name("ci/app"))));
@@ -119,7 +119,7 @@ fn a_repository_is_made_on_push_only_by_a_template() {
 }
 
 #[test]
-fn a_cached_image_that_is_pushed_is_a_pushed_one() {
+fn pushing_a_cached_image_changes_its_provenance_to_pushed() {
     let mut world = World::new();
     let app = image(&[1], None);
     world.pull("hub/a", Some("latest"), &app);
@@ -138,7 +138,7 @@ fn a_cached_image_that_is_pushed_is_a_pushed_one() {
 }
 
 #[test]
-fn an_archived_image_comes_back_when_it_is_pushed_again() {
+fn an_archived_image_is_restored_when_it_is_pushed_again() {
     let mut world = with_repository(Mutability::Mutable);
     push_blob(&mut world, "own/app", 0).unwrap();
     let app = image(&[], None);
@@ -153,7 +153,7 @@ fn an_archived_image_comes_back_when_it_is_pushed_again() {
 }
 
 #[test]
-fn what_no_manifest_came_for_goes_and_comes_back_with_its_bytes() {
+fn a_pushed_blob_without_a_manifest_is_collected_and_can_be_pushed_again() {
     let mut world = with_repository(Mutability::Mutable);
     for byte in 0..3 {
         push_blob(&mut world, "own/app", byte).unwrap();
@@ -180,7 +180,7 @@ fn what_no_manifest_came_for_goes_and_comes_back_with_its_bytes() {
 }
 
 #[test]
-fn a_deleted_image_leaves_its_blobs_to_the_push_that_counts_on_them() {
+fn blobs_of_a_deleted_image_stay_linked_for_a_push_in_progress() {
     let mut world = with_repository(Mutability::Mutable);
     for byte in 0..2 {
         push_blob(&mut world, "own/app", byte).unwrap();
@@ -200,7 +200,8 @@ fn a_deleted_image_leaves_its_blobs_to_the_push_that_counts_on_them() {
         world.ok(Op::UnlinkBlobs { links, older_than: Duration::from_secs(60) })
     };
     later(&mut world, 1);
-    // Whoever pushes the new image has just heard that both blobs are there.
+    // A client pushing the new image has just been told that both blobs exist, so deleting the old image must not
+    // unlink them.
     delete(&mut world, &old);
     assert_eq!(unlink(&mut world), Outcome::Blobs(vec![]), "as young as if they had come now");
     push(&mut world, Some("v2"), &new).unwrap();
@@ -212,7 +213,7 @@ fn a_deleted_image_leaves_its_blobs_to_the_push_that_counts_on_them() {
 }
 
 #[test]
-fn referrers_are_those_of_the_repository() {
+fn pushed_referrers_are_listed_in_digest_order() {
     let mut world = with_repository(Mutability::Mutable);
     for byte in 0..4 {
         push_blob(&mut world, "own/app", byte).unwrap();

@@ -1,36 +1,38 @@
-//! Random commands over a small world, applied in different batchings.
+//! Applies random commands to a small state, and checks that the result does not depend on how they are batched.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, LogIndex, NodeId, OpId, Timestamp, codec, store::Memory};
+use flotilla_base::{ByteLen, LogIndex, NodeId, OpId, Timestamp, codec, store::InMemoryStore};
 use proptest::prelude::*;
 
 use super::{
+    actions::{Action, TAGS, any_action, first_ops, images, ops},
     recount,
-    wishes::{TAGS, Wish, first_ops, images, ops, wish},
 };
 use crate::{
-    Command, CommandBatch, IdempotencyKey, Op, Overlay, Reply, Use, apply, command::COMMAND_VERSION, tests::support::*,
+    Command, CommandBatch, IdempotencyKey, Op, Overlay, Reply, UsageReport, apply, command::COMMAND_VERSION,
+    tests::support::*,
 };
 
-/// One command per entry, and what it was answered.
+/// For each applied command: the log entry that contained only this command, the command, its time, and its reply.
 type History = Vec<(Bytes, Command, Timestamp, Reply)>;
 
-/// Applies the wishes one by one and watches tags; every second command carries a client's mark.
-fn play(wishes: &[(Wish, u64)]) -> (World, History) {
+/// Applies the actions one at a time, and checks the tag invariants after each command. Every second command carries an
+/// idempotency key.
+fn apply_actions(actions: &[(Action, u64)]) -> (World, History) {
     let mut world = World::unfounded();
     let mut history: History = Vec::new();
     let mut highest_version = 0;
     let mut step = |world: &mut World, history: &mut History, command: Command| {
         let tags = recount::all_tags(&world.replica);
         let frozen = frozen(world, &tags);
-        let facts = recount::facts(&world.replica);
+        let facts = recount::content_rows(&world.replica);
         let reply = world.send(command.clone());
         if reply.is_err() {
-            assert_eq!(recount::facts(&world.replica), facts, "refused, and something changed: {command:?}");
+            assert_eq!(recount::content_rows(&world.replica), facts, "refused, and something changed: {command:?}");
         }
-        // One command may set several.
+        // One command may set several tags, so compare each with the highest version from before the command.
         let highest_before = highest_version;
         for (key, record) in recount::all_tags(&world.replica) {
             let before = tags.get(&key);
@@ -48,17 +50,17 @@ fn play(wishes: &[(Wish, u64)]) -> (World, History) {
         let command = world.command(op);
         step(&mut world, &mut history, command);
     }
-    for (wish, minutes) in wishes {
+    for (action, minutes) in actions {
         world.now = Timestamp(world.now.0 + minutes * MINUTE);
-        if let Wish::Again { earlier } = wish {
+        if let Action::Repeat { earlier } = action {
             let command = history[earlier % history.len()].1.clone();
             step(&mut world, &mut history, command);
         }
-        for op in ops(&world, wish) {
+        for op in ops(&world, action) {
             let mut command = world.command(op);
             if command.id.seq.is_multiple_of(2) {
-                // Few marks, so that some come again.
-                let invocation = format!("{:?}", wish);
+                // Derive the idempotency key from the action, so that some keys repeat.
+                let invocation = format!("{:?}", action);
                 command.idempotency = Some(IdempotencyKey { invocation, operation: "x".into(), body: [0; 32] });
             }
             command.acked_below = command.id.seq.saturating_sub(20);
@@ -68,13 +70,13 @@ fn play(wishes: &[(Wish, u64)]) -> (World, History) {
     (world, history)
 }
 
-/// Tags that must not move.
+/// Returns the keys of the immutable tags, which must not move.
 fn frozen(world: &World, tags: &BTreeMap<Vec<u8>, crate::TagRecord>) -> BTreeMap<Vec<u8>, ()> {
     let mut frozen = BTreeMap::new();
     for repository in world.tables().repositories(None, 10).unwrap() {
         for text in TAGS {
             let key = crate::format::tag_key(&repository.name, &tag(text));
-            if tags.contains_key(&key) && repository.settings.mutability.freezes(&tag(text)) {
+            if tags.contains_key(&key) && repository.settings.mutability.is_immutable(&tag(text)) {
                 frozen.insert(key, ());
             }
         }
@@ -82,8 +84,8 @@ fn frozen(world: &World, tags: &BTreeMap<Vec<u8>, crate::TagRecord>) -> BTreeMap
     frozen
 }
 
-/// The history in entries of one or more commands, each of one time.
-fn merged(history: &History, sizes: &[usize]) -> Vec<Bytes> {
+/// Re-encodes the history into entries of up to `sizes` commands. Only commands with the same time share an entry.
+fn rebatched(history: &History, sizes: &[usize]) -> Vec<Bytes> {
     let mut entries = Vec::new();
     let mut at = 0;
     let mut sizes = sizes.iter().cycle();
@@ -103,15 +105,15 @@ proptest! {
 
     #[test]
     fn counts_are_exact_and_batching_changes_nothing(
-        wishes in prop::collection::vec((wish(), 0u64..12), 1..60),
+        actions in prop::collection::vec((any_action(), 0u64..12), 1..60),
         sizes in prop::collection::vec(1usize..5, 1..6),
     ) {
-        let (world, history) = play(&wishes);
+        let (world, history) = apply_actions(&actions);
         recount::check(&world.replica);
         let replies: Vec<&Reply> = history.iter().map(|(_, _, _, reply)| reply).collect();
         let hash = world.tables().hash().unwrap();
         let singles: Vec<Bytes> = history.iter().map(|(entry, ..)| entry.clone()).collect();
-        for entries in [singles, merged(&history, &sizes)] {
+        for entries in [singles, rebatched(&history, &sizes)] {
             let mut other = Replica::default();
             let mut got = Vec::new();
             let mut rest = entries.as_slice();
@@ -130,7 +132,7 @@ proptest! {
 
     #[test]
     fn hostile_entries_never_panic(bytes: Vec<u8>, flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..8)) {
-        let store = Memory::default();
+        let store = InMemoryStore::default();
         let attempt = |entry: &[u8]| {
             let mut overlay = Overlay::over(&store).unwrap();
             let _ = apply(&mut overlay, entry);
@@ -139,7 +141,7 @@ proptest! {
         attempt(&bytes);
         let versioned = [&[COMMAND_VERSION], bytes.as_slice()].concat();
         attempt(&versioned);
-        let (_, history) = play(&[(Wish::Import { repository: 0, tag: Some(0), image: 3, staged: true, stale: false }, 1)]);
+        let (_, history) = apply_actions(&[(Action::Import { repository: 0, tag: Some(0), image: 3, staged: true, stale: false }, 1)]);
         for (entry, ..) in history {
             let mut entry = entry.to_vec();
             for (index, byte) in &flips {
@@ -157,7 +159,8 @@ fn extreme_numbers_never_panic() {
     let mut import = world.import("hub/a", Some("latest"), &images()[0]);
     import.len = ByteLen(u64::MAX);
     import.expect_rule_version = u64::MAX;
-    let use_ = Use { validated: vec![(name("hub/a"), tag("v1"), u64::MAX, Timestamp(u64::MAX))], pulled: vec![] };
+    let use_ =
+        UsageReport { validated: vec![(name("hub/a"), tag("v1"), u64::MAX, Timestamp(u64::MAX))], pulled: vec![] };
     let ops = [Op::ImportImage(Box::new(import)), Op::RecordUse(use_), Op::RaiseClusterVersion { to: 0 }];
     for (n, op) in ops.into_iter().enumerate() {
         let mut command = world.command(op);

@@ -1,4 +1,4 @@
-//! Everything that `apply` keeps beside the facts, counted again from the facts alone.
+//! Recomputes the counters, indexes and hash that `apply` maintains from the primary records, and compares the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +11,15 @@ use crate::{
     meta::Counters, tests::support::Replica,
 };
 
+/// Checks all derived data of the replica.
+///
 /// # Panics
-/// When a count, an index or the state hash is not what the facts say.
+/// If a counter, an index or the state hash disagrees with the primary records.
 pub(crate) fn check(replica: &Replica) {
     let tables = replica.tables();
     let mut expected: BTreeMap<Table, BTreeSet<Vec<u8>>> = BTreeMap::new();
     let mut manifests: BTreeMap<Digest, u64> = BTreeMap::new();
-    // Cached references, pushed references and links.
+    // For each blob, the number of cached references, pushed references and links.
     let mut blobs: BTreeMap<Digest, (u64, u64, u64)> = BTreeMap::new();
     let repositories = tables.repositories(None, 1_000).unwrap();
     for repository in &repositories {
@@ -62,10 +64,10 @@ pub(crate) fn check(replica: &Replica) {
         let keys: BTreeSet<Vec<u8>> = replica.rows(table).into_iter().map(|(key, _)| key.to_vec()).collect();
         assert_eq!(keys, expected.remove(&table).unwrap_or_default(), "{table:?}");
     }
-    let held: BTreeSet<Vec<u8>> = manifests.keys().chain(&deleted).map(Digest::key).collect();
+    let stored: BTreeSet<Vec<u8>> = manifests.keys().chain(&deleted).map(Digest::key).collect();
     for table in [MANIFESTS, MANIFEST_BYTES] {
         let keys: BTreeSet<Vec<u8>> = replica.rows(table).into_iter().map(|(key, _)| key.to_vec()).collect();
-        assert_eq!(keys, held, "{table:?}");
+        assert_eq!(keys, stored, "{table:?}");
     }
     for digest in manifests.keys().chain(&deleted) {
         let references = manifests.get(digest).copied().unwrap_or_default();
@@ -79,7 +81,7 @@ pub(crate) fn check(replica: &Replica) {
         assert_eq!(record.unreferenced_since.is_none(), counted != (0, 0, 0), "{digest}");
     }
     assert!(blobs.is_empty(), "blobs without a record: {blobs:?}");
-    // Of repositories that are gone nothing is left.
+    // No row may belong to a deleted repository.
     let names: BTreeSet<&[u8]> = repositories.iter().map(|repository| repository.name.as_str().as_bytes()).collect();
     let tables_of_names = [
         TAGS,
@@ -123,7 +125,8 @@ pub(crate) fn check(replica: &Replica) {
     assert_eq!(tables.hash().unwrap(), rehash(replica));
 }
 
-/// Manifests of deleted images that can be restored. Each holds its blobs as a link would.
+/// Checks the tables of deleted but restorable images, and returns their digests. Each such image counts as one link of
+/// its blobs in `blobs`.
 fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> BTreeSet<Digest> {
     let tables = replica.tables();
     let (mut by_time, mut manifests) = (BTreeSet::new(), BTreeMap::<Digest, u64>::new());
@@ -149,7 +152,8 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
     manifests.into_keys().collect()
 }
 
-/// Records are of images, and those that are not complete are in their region's queue.
+/// Checks that every replication record belongs to an image, and that exactly the waiting records are in their region's
+/// queue.
 fn check_replication(replica: &Replica) {
     let mut queue = BTreeSet::new();
     for (key, row) in replica.rows(REPLICATIONS) {
@@ -170,7 +174,7 @@ fn check_replication(replica: &Replica) {
     assert_eq!(waiting, queue);
 }
 
-/// The rings are those of the nodes, and no two nodes that take part are alike.
+/// Checks that the ring matches the node records, and that no two members share a name or a key pair.
 fn check_cluster(replica: &Replica) {
     let tables = replica.tables();
     let cluster = tables.cluster(&Cluster::default()).unwrap();
@@ -193,7 +197,7 @@ fn check_cluster(replica: &Replica) {
     assert_eq!(pins().collect::<BTreeSet<_>>().len(), pins().count());
 }
 
-/// Config and layers, or the largest child that is here.
+/// Returns the expected size of an image: its config plus its layers, or for an index its largest stored child.
 fn size(images: &[ImageRecord], manifest: &flotilla_oci::Manifest) -> u64 {
     let children = manifest.children.iter().map(|child| child.digest);
     let present = children.filter_map(|child| images.iter().find(|image| image.digest == child));
@@ -211,13 +215,13 @@ fn rehash(replica: &Replica) -> StateHash {
     hash
 }
 
-/// Every tag of every repository.
+/// Returns every tag of every repository, by row key.
 pub(crate) fn all_tags(replica: &Replica) -> BTreeMap<Vec<u8>, TagRecord> {
     replica.rows(TAGS).into_iter().map(|(key, row)| (key.to_vec(), decode_row(TAGS, &row).unwrap())).collect()
 }
 
-/// The facts: every row that an operation is about, without what is kept of any operation (replies, time).
-pub(crate) fn facts(replica: &Replica) -> Vec<(Table, Vec<flotilla_base::store::Row>)> {
+/// Returns all rows except those that even a refused operation changes, such as stored replies and the time.
+pub(crate) fn content_rows(replica: &Replica) -> Vec<(Table, Vec<flotilla_base::store::Row>)> {
     let kept = [BOOKKEEPING, META, PROCESSES, REPLIES];
     TABLES.into_iter().filter(|table| !kept.contains(table)).map(|table| (table, replica.rows(table))).collect()
 }

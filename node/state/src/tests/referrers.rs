@@ -1,4 +1,4 @@
-//! A stored list of referrers belongs to its subject's image.
+//! Tests stored referrer lists, which exist only as long as their subject image does.
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_registry::{Refusal, image::ImageId};
@@ -7,7 +7,7 @@ use crate::{Op, RecordReferrers, format::REFERRER_LISTS, tests::support::*};
 
 const APP: &str = "hub/app";
 
-/// Describes `list` as the referrers of `subject`, listed now under the current rule.
+/// Returns a payload that records `list` as the referrers of `subject`, at the current time and rule version.
 fn record(world: &World, subject: &Image, list: &Image) -> RecordReferrers {
     RecordReferrers {
         repository: name(APP),

@@ -1,29 +1,29 @@
-//! A backup becomes another cluster: what people made is there, and nothing of the nodes of before.
+//! Tests founding a new cluster from a backup: all user data is kept, and everything about the former nodes is dropped.
 
 use flotilla_base::{
     ClusterId, LogIndex, NodeId,
     store::{Batch, Store},
 };
 use flotilla_registry::{
-    Sealed,
+    Encrypted,
     access::AccessKey,
     document::{DocumentId, HttpAuthority},
     secret::Secret,
 };
 
 use super::recount;
-use crate::{BlobRecord, KnownRow, Op, Placement, Refounding, format::*, tests::support::*};
+use crate::{BackupRow, BlobRecord, Op, Placement, Refounding, format::*, tests::support::*};
 
 const SECRET: &str = "ecr-pullthroughcache/hub";
 
-/// Two nodes, an image that was pushed and is to be in another region, one that was pulled, a secret and a robot.
+/// Returns a state with two nodes, a pushed image that waits for replication, a cached image, a secret and a robot.
 fn cluster() -> World {
-    let mut world = World::of_many();
+    let mut world = World::with_join_token();
     world.activate(2);
     world.ok(Op::PutSecret { expect_revision: 0, secret: Box::new(secret(SECRET)) });
     let key = AccessKey { id: "FLOTILLA0002".into(), ..access_key() };
     world.ok(Op::CreateRobot { robot: Box::new(robot("ci")), key: Box::new(key) });
-    let authority = HttpAuthority { certificate: vec![1], key: Sealed { key_id: 1, bytes: vec![2] } };
+    let authority = HttpAuthority { certificate: vec![1], key: Encrypted { key_id: 1, bytes: vec![2] } };
     world.ok(Op::PutDocument { expect_revision: 0, document: Box::new(authority.into()) });
     world.ok(Op::CreateRepository { name: name("own/app"), settings: Box::default() });
     let app = image(&[1, 2], None);
@@ -46,7 +46,7 @@ fn refounding(root_key: Option<AccessKey>) -> Refounding {
     Refounding { cluster: ClusterId(8), node, root_key }
 }
 
-/// As consensus does it, page by page.
+/// Copies the state table by table and applies the refounding, as the `consensus` crate does.
 fn refounded(from: &Replica, refounding: &Refounding) -> Replica {
     let to = Replica { applied: from.applied, ..Replica::default() };
     for table in TABLES {
@@ -63,7 +63,7 @@ fn refounded(from: &Replica, refounding: &Refounding) -> Replica {
 }
 
 #[test]
-fn everything_but_the_nodes_is_there_again_and_the_books_are_right() {
+fn everything_but_the_nodes_is_restored_with_correct_counts() {
     let before = cluster().replica;
     let after = refounded(&before, &refounding(None));
     recount::check(&after);
@@ -100,7 +100,7 @@ fn everything_but_the_nodes_is_there_again_and_the_books_are_right() {
 }
 
 #[test]
-fn the_new_node_answers_for_what_was_promised() {
+fn durable_blobs_are_assigned_to_the_new_node_and_its_region() {
     let before = cluster().replica;
     let after = refounded(&before, &refounding(None));
     let record = |replica: &Replica, byte| replica.tables().blob(&blob(byte)).unwrap().unwrap();
@@ -114,8 +114,8 @@ fn the_new_node_answers_for_what_was_promised() {
 }
 
 #[test]
-fn what_was_sealed_under_lost_keys_goes() {
-    let secret_of = Sealed { key_id: 1, bytes: vec![9] };
+fn values_encrypted_with_lost_keys_are_dropped() {
+    let secret_of = Encrypted { key_id: 1, bytes: vec![9] };
     let root = AccessKey { id: "FLOTILLA0009".into(), secret: secret_of, ..access_key() };
     let before = cluster().replica;
     let after = refounded(&before, &refounding(Some(root.clone())));
@@ -123,8 +123,8 @@ fn what_was_sealed_under_lost_keys_goes() {
     let tables = after.tables();
     assert_eq!(tables.access_keys(None, 10).unwrap(), [root]);
     assert_eq!(tables.robots(None, 10).unwrap(), before.tables().robots(None, 10).unwrap());
-    let held = before.tables().secret(SECRET).unwrap().unwrap();
-    assert_eq!(tables.secret(SECRET).unwrap(), Some(Secret { versions: vec![], ..held }));
+    let stored = before.tables().secret(SECRET).unwrap().unwrap();
+    assert_eq!(tables.secret(SECRET).unwrap(), Some(Secret { versions: vec![], ..stored }));
     let authority = DocumentId::of::<HttpAuthority>("");
     assert!(before.tables().document(&authority).unwrap().is_some());
     assert_eq!(tables.document(&authority).unwrap(), None, "nobody could certify with it");
@@ -136,14 +136,14 @@ fn a_backup_reads_rows_without_a_store() {
     let app = image(&[1, 2], None);
     let read = |table| {
         let rows = replica.rows(table).into_iter();
-        rows.map(|(key, row)| KnownRow::read(table, &key, &row).unwrap()).collect::<Vec<_>>()
+        rows.map(|(key, row)| BackupRow::read(table, &key, &row).unwrap()).collect::<Vec<_>>()
     };
-    assert!(read(META).contains(&KnownRow::Meta(replica.tables().meta().unwrap())));
-    assert_eq!(read(SETTINGS), [KnownRow::Settings(replica.tables().settings().unwrap())]);
+    assert!(read(META).contains(&BackupRow::Meta(replica.tables().meta().unwrap())));
+    assert_eq!(read(SETTINGS), [BackupRow::Settings(replica.tables().settings().unwrap())]);
     assert_eq!(read(IMAGES).len(), 2);
-    assert!(read(MANIFEST_BYTES).contains(&KnownRow::Manifest(app.digest, app.bytes)));
+    assert!(read(MANIFEST_BYTES).contains(&BackupRow::Manifest(app.digest, app.bytes)));
     let record = replica.tables().blob(&blob(2)).unwrap().unwrap();
-    assert!(read(BLOBS).contains(&KnownRow::Blob(blob(2), record)));
-    assert!(read(LINKS).contains(&KnownRow::Link(name("own/app"), blob(2))));
-    assert_eq!(read(TAGS), [KnownRow::Other, KnownRow::Other]);
+    assert!(read(BLOBS).contains(&BackupRow::Blob(blob(2), record)));
+    assert!(read(LINKS).contains(&BackupRow::Link(name("own/app"), blob(2))));
+    assert_eq!(read(TAGS), [BackupRow::Other, BackupRow::Other]);
 }

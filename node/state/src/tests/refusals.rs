@@ -1,4 +1,5 @@
-//! What each operation on rules, templates, repositories and settings says no to, and what it does otherwise.
+//! Tests the operations on rules, templates, repositories and settings: when they are refused, and what they do
+//! otherwise.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -42,7 +43,7 @@ fn rule_of(outcome: Outcome) -> CacheRule {
 }
 
 #[test]
-fn every_refusal_leaves_the_facts_alone() {
+fn a_refused_operation_changes_no_content() {
     let mut world = World::new();
     world.ok(create_repository("own/app", tagged(49)));
     world.ok(Op::CreateTemplate(Box::new(template("hub", RepositorySettings::default()))));
@@ -89,15 +90,15 @@ fn every_refusal_leaves_the_facts_alone() {
         ),
     ];
     for (op, expected) in cases {
-        let facts = recount::facts(&world.replica);
+        let facts = recount::content_rows(&world.replica);
         assert_eq!(world.run(op.clone()), expected, "{op:?}");
-        assert_eq!(recount::facts(&world.replica), facts, "{op:?}");
+        assert_eq!(recount::content_rows(&world.replica), facts, "{op:?}");
         recount::check(&world.replica);
     }
 }
 
 #[test]
-fn rules_are_stamped_and_their_versions_rise() {
+fn rules_get_timestamps_and_increasing_versions() {
     let mut world = World::new();
     let made = world.tables().rules().unwrap().get(&prefix("hub")).unwrap().clone();
     assert_eq!((made.created_at, made.updated_at, made.version), (START, START, 1));
@@ -115,7 +116,7 @@ fn rules_are_stamped_and_their_versions_rise() {
 }
 
 #[test]
-fn a_default_rule_gives_way_to_a_callers_and_not_to_another_default() {
+fn a_default_rule_is_replaced_by_a_user_rule_but_not_by_another_default() {
     let mut world = World::new();
     let default = || Box::new(CacheRule { is_default: true, ..rule("quay") });
     world.ok(Op::CreateCacheRule(default()));
@@ -130,7 +131,7 @@ fn a_default_rule_gives_way_to_a_callers_and_not_to_another_default() {
 #[test]
 fn rules_and_templates_have_a_limit() {
     let mut world = World::new();
-    // Ten thousand of each would only be slow: the counter is what is asked.
+    // Set the counters directly. The limit check reads only the counters, and creating 10,000 of each would be slow.
     let counters = Counters { rules: 10_000, templates: 10_000, ..Counters::default() };
     let mut batch = flotilla_base::store::Batch::default();
     batch.put(META, crate::format::KEY_COUNTERS, crate::format::encode_row(&counters));
@@ -142,7 +143,7 @@ fn rules_and_templates_have_a_limit() {
 }
 
 #[test]
-fn a_templates_update_changes_what_it_names() {
+fn a_template_update_changes_only_the_given_fields() {
     let mut world = World::new();
     world.ok(Op::CreateTemplate(Box::new(template("hub", tagged(1)))));
     world.now = world.now.plus(Duration::from_secs(60));
@@ -163,7 +164,7 @@ fn a_templates_update_changes_what_it_names() {
 }
 
 #[test]
-fn resource_tags_overwrite_and_go() {
+fn resource_tags_can_be_overwritten_and_removed() {
     let mut world = World::new();
     world.ok(create_repository("own/app", tagged(50)));
     let put: BTreeMap<String, String> = [("k0".into(), "new".into())].into();
@@ -176,7 +177,7 @@ fn resource_tags_overwrite_and_go() {
 }
 
 #[test]
-fn a_first_pull_can_demand_a_template() {
+fn a_first_pull_is_refused_if_a_template_is_required_and_missing() {
     let mut world = World::new();
     world.ok(setting("PULL_THROUGH_REPOSITORY_CREATION", "TEMPLATE_REQUIRED"));
     assert_eq!(world.tables().settings().unwrap().repository_creation, RepositoryCreation::TemplateRequired);
@@ -216,7 +217,7 @@ fn a_blob_that_is_being_collected_is_not_linked() {
 }
 
 #[test]
-fn a_link_holds_only_where_its_rule_does() {
+fn a_link_is_refused_if_its_rule_or_incarnation_does_not_match() {
     let mut world = World::new();
     let good = world.link("hub/app", blob(1), 1);
     let mut elsewhere = good.clone();
@@ -243,7 +244,7 @@ fn the_covering_rule_is_the_one_that_the_view_resolves() {
 }
 
 #[test]
-fn quotas_are_what_an_operator_says() {
+fn configured_repository_and_tag_quotas_are_enforced() {
     let mut world = World::new();
     let quotas = Quotas { limits: [("repositories".into(), 1), ("tags-per-image".into(), 2)].into() };
     world.ok(Op::PutDocument { expect_revision: 0, document: Box::new(quotas.into()) });
@@ -261,12 +262,12 @@ fn quotas_are_what_an_operator_says() {
     push("v2").unwrap();
     push("v1").unwrap();
     assert_eq!(push("v3"), Err(Refusal::Limit { what: "tags of an image".into(), limit: 2 }));
-    // A cache serves: a first pull makes its repository.
+    // The repository quota does not apply to pull-through: a first pull still creates its repository.
     world.pull("hub/a", Some("latest"), &image(&[1], None));
 }
 
 #[test]
-fn a_repository_takes_as_many_pushed_images_as_its_quota_says() {
+fn the_image_quota_limits_pushed_images_only() {
     let mut world = World::new();
     let quotas = Quotas { limits: [("images-per-repository".into(), 2)].into() };
     world.ok(Op::PutDocument { expect_revision: 0, document: Box::new(quotas.into()) });

@@ -1,4 +1,4 @@
-//! Images are on their way to where rules want them, from the moment at which they came.
+//! Tests the replication queue. A new image is queued at once for every region that a rule selects.
 
 use std::time::Duration;
 
@@ -6,24 +6,24 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_registry::{
     Member, NodeRecord, NodeState, Refusal, ReplicationFailure,
     document::{DocumentId, Replication},
-    event::Happening,
+    event::EventKind,
     image::ImageId,
 };
 
 use super::recount;
 use crate::{
-    Backfill, BackfillPage, BackfillStatus, Join, ListedImages, Op, Outcome, REPLICATIONS_MAX, ReplicationOutcome,
+    Backfill, BackfillPage, BackfillStatus, Join, ListedImages, MAX_REPLICATIONS, Op, Outcome, ReplicationOutcome,
     ReplicationRecord, ReplicationReport, ReplicationState, WaitingImage, tests::support::*,
 };
 
 const FAR: &str = "far";
 
-/// With the repository `own/app`, and a node in each of two regions.
-fn of_two_regions(dr: bool) -> World {
-    let mut world = World::of_many();
+/// Returns a state with the repository `own/app` and one node in each of two regions.
+fn with_two_regions(dr: bool) -> World {
+    let mut world = World::with_join_token();
     let (record, member) = (NodeRecord { region: FAR.into(), ..node(2) }, Member { dr, ..member(2) });
     world.ok(Op::Join(Box::new(Join { record, member, ..join(2, 1) })));
-    world.set(2, NodeState::Active).unwrap();
+    world.set_node_state(2, NodeState::Active).unwrap();
     world.ok(Op::CreateRepository { name: name("own/app"), settings: Box::default() });
     for byte in 0..4 {
         let push = world.push_blob("own/app", blob(byte), 100);
@@ -48,7 +48,7 @@ fn report(world: &World, image: &Image, outcome: ReplicationOutcome) -> Replicat
     ReplicationReport { region: FAR.into(), image, incarnation: repository.incarnation, outcome }
 }
 
-fn tell(world: &mut World, image: &Image, outcome: ReplicationOutcome) {
+fn apply_outcome(world: &mut World, image: &Image, outcome: ReplicationOutcome) {
     let report = report(world, image, outcome);
     world.ok(Op::RecordReplication(vec![report]));
     recount::check(&world.replica);
@@ -63,45 +63,45 @@ fn waiting(world: &World) -> Vec<(flotilla_oci::Digest, ByteLen)> {
     page.into_iter().map(|(image, size)| (image.digest, size)).collect()
 }
 
-/// What was told of replications, the oldest first.
-fn told(world: &World) -> Vec<Option<ReplicationFailure>> {
+/// Returns the failure, if any, of each replication event, oldest first.
+fn replication_events(world: &World) -> Vec<Option<ReplicationFailure>> {
     let events = world.tables().events(0, 100).unwrap().into_iter();
     let failure = |event: flotilla_registry::event::Event| match event.what {
-        Happening::Replication { region, failure, .. } if region == FAR => Some(failure),
+        EventKind::Replication { region, failure, .. } if region == FAR => Some(failure),
         _ => None,
     };
     events.filter_map(|(_, event)| failure(event)).collect()
 }
 
 #[test]
-fn what_comes_after_a_rule_waits_for_its_region_and_is_kept_there() {
-    let mut world = of_two_regions(false);
+fn images_added_after_a_rule_are_queued_and_pushed_blobs_get_a_new_home() {
+    let mut world = with_two_regions(false);
     let (before, after) = (image(&[1], None), image(&[2], None));
     push(&mut world, Some("v1"), &before);
     world.ok(replicate(0, "own/", &[FAR]));
     push(&mut world, Some("v1"), &before);
     assert_eq!(record(&world, &before), None, "it was here before the rule");
     push(&mut world, Some("v2"), &after);
-    let held = record(&world, &after).unwrap();
-    assert_eq!((held.state, held.wanted_at, held.retry_at), (ReplicationState::Waiting, START, START));
+    let stored = record(&world, &after).unwrap();
+    assert_eq!((stored.state, stored.wanted_at, stored.retry_at), (ReplicationState::Waiting, START, START));
     assert_eq!(waiting(&world), [(after.digest, ByteLen(210))]);
     assert_eq!(world.tables().waiting_regions().unwrap(), [FAR]);
     let homes = |world: &World, byte| world.tables().blob(&blob(byte)).unwrap().unwrap().homes;
     assert_eq!((homes(&world, 1), homes(&world, 2)), (vec!["local".into()], vec!["local".into(), FAR.to_owned()]));
-    // What is cached is replicated, too, and promised to nobody.
+    // A cached image is replicated too, but its blobs do not become durable in any region.
     let revision = revision(&world);
     world.ok(replicate(revision, "hub/", &[FAR]));
     let cached = image(&[5], None);
     world.pull("hub/a", None, &cached);
-    let held = world.tables().replication(&name("hub/a"), &cached.digest, FAR).unwrap().unwrap();
-    assert!(held.retry_at > held.wanted_at, "its layers come first");
+    let stored = world.tables().replication(&name("hub/a"), &cached.digest, FAR).unwrap().unwrap();
+    assert!(stored.retry_at > stored.wanted_at, "its layers come first");
     assert!(homes(&world, 5).is_empty());
     recount::check(&world.replica);
 }
 
 #[test]
-fn a_region_for_recovery_wants_all() {
-    let mut world = of_two_regions(true);
+fn a_recovery_region_gets_images_without_a_rule() {
+    let mut world = with_two_regions(true);
     let app = image(&[1], None);
     push(&mut world, None, &app);
     assert!(record(&world, &app).is_some());
@@ -109,8 +109,8 @@ fn a_region_for_recovery_wants_all() {
 }
 
 #[test]
-fn a_list_brings_its_children_though_they_came_before_the_rule() {
-    let mut world = of_two_regions(false);
+fn an_index_queues_its_children_even_if_they_predate_the_rule() {
+    let mut world = with_two_regions(false);
     let (one, other) = (image(&[1], None), image(&[2], None));
     let (list, lists) = (index(&[&one]), index(&[&index(&[&one]), &other]));
     for image in [&one, &other, &list] {
@@ -126,10 +126,10 @@ fn a_list_brings_its_children_though_they_came_before_the_rule() {
 }
 
 #[test]
-fn a_list_of_many_brings_them_in_steps() {
-    let mut world = of_two_regions(false);
+fn a_large_index_queues_its_children_in_batches() {
+    let mut world = with_two_regions(false);
     let layers = |n: u8| [n & 3, (n >> 2) & 3, (n >> 4) & 3, n >> 6];
-    let images: Vec<Image> = (0..=u8::MAX).take(REPLICATIONS_MAX + 2).map(|n| image(&layers(n), None)).collect();
+    let images: Vec<Image> = (0..=u8::MAX).take(MAX_REPLICATIONS + 2).map(|n| image(&layers(n), None)).collect();
     images.iter().for_each(|image| push(&mut world, None, image));
     world.ok(replicate(0, "own/", &[FAR]));
     let list = index(&images.iter().collect::<Vec<_>>());
@@ -141,52 +141,52 @@ fn a_list_of_many_brings_them_in_steps() {
     let rest = missing(&world);
     assert_eq!(rest.len(), 2, "one change reads no more manifests");
 
-    let ReplicationReport { region, image: held, incarnation, .. } =
+    let ReplicationReport { region, image: stored, incarnation, .. } =
         report(&world, &list, ReplicationOutcome::Complete);
     let listed = |list: &WaitingImage, images: &[flotilla_oci::Digest]| {
         let (region, list, images) = (region.clone(), list.clone(), images.to_vec());
         Op::ReplicateListed(Box::new(ListedImages { region, list, incarnation, images }))
     };
-    let earlier = WaitingImage { wanted_at: Timestamp(START.0 - 1), ..held.clone() };
+    let earlier = WaitingImage { wanted_at: Timestamp(START.0 - 1), ..stored.clone() };
     world.ok(listed(&earlier, &rest));
     assert_eq!(missing(&world), rest, "it was read before the list came again");
-    world.ok(listed(&held, &rest));
+    world.ok(listed(&stored, &rest));
     assert!(missing(&world).is_empty());
-    let too_many = vec![list.digest; REPLICATIONS_MAX + 1];
-    assert!(matches!(world.run(listed(&held, &too_many)), Err(Refusal::Limit { .. })));
+    let too_many = vec![list.digest; MAX_REPLICATIONS + 1];
+    assert!(matches!(world.run(listed(&stored, &too_many)), Err(Refusal::Limit { .. })));
     recount::check(&world.replica);
 }
 
 #[test]
-fn failures_are_told_once_and_tried_again_later_and_later() {
-    let mut world = of_two_regions(false);
+fn failures_emit_one_event_and_are_retried_with_backoff() {
+    let mut world = with_two_regions(false);
     world.ok(replicate(0, "own/", &[FAR]));
     let app = image(&[1], None);
     push(&mut world, Some("v1"), &app);
     let full = ReplicationFailure::StorageFull;
     let mut waits = Vec::new();
     for outcome in [ReplicationOutcome::NotYet, ReplicationOutcome::Failed(full), ReplicationOutcome::Failed(full)] {
-        tell(&mut world, &app, outcome);
+        apply_outcome(&mut world, &app, outcome);
         waits.push(record(&world, &app).unwrap().retry_at.since(START).as_secs());
     }
     assert_eq!(waits, [5, 10, 20]);
     assert_eq!(record(&world, &app).unwrap().state, ReplicationState::Failed(full));
     for _ in 0..20 {
-        tell(&mut world, &app, ReplicationOutcome::Failed(full));
+        apply_outcome(&mut world, &app, ReplicationOutcome::Failed(full));
     }
     assert_eq!(record(&world, &app).unwrap().retry_at, START.plus(Duration::from_secs(600)));
-    tell(&mut world, &app, ReplicationOutcome::NotYet);
+    apply_outcome(&mut world, &app, ReplicationOutcome::NotYet);
     assert_eq!(record(&world, &app).unwrap().retry_at, START.plus(Duration::from_secs(60)));
-    tell(&mut world, &app, ReplicationOutcome::Complete);
+    apply_outcome(&mut world, &app, ReplicationOutcome::Complete);
     assert_eq!(record(&world, &app).unwrap().state, ReplicationState::Complete);
-    assert_eq!((told(&world), waiting(&world)), (vec![Some(full), None], vec![]));
-    tell(&mut world, &app, ReplicationOutcome::Failed(full));
+    assert_eq!((replication_events(&world), waiting(&world)), (vec![Some(full), None], vec![]));
+    apply_outcome(&mut world, &app, ReplicationOutcome::Failed(full));
     assert_eq!(record(&world, &app).unwrap().state, ReplicationState::Complete, "it is there");
 }
 
 #[test]
-fn what_is_told_of_an_earlier_push_is_no_news() {
-    let mut world = of_two_regions(false);
+fn a_report_about_an_earlier_push_is_ignored() {
+    let mut world = with_two_regions(false);
     world.ok(replicate(0, "own/", &[FAR]));
     let app = image(&[1], None);
     push(&mut world, Some("v1"), &app);
@@ -205,29 +205,29 @@ fn what_is_told_of_an_earlier_push_is_no_news() {
     let other = ReplicationReport { incarnation: 0, ..report(&world, &app, ReplicationOutcome::Complete) };
     world.ok(Op::RecordReplication(vec![early, other]));
     assert_eq!(record(&world, &app).unwrap().state, ReplicationState::Waiting);
-    let many = vec![report(&world, &app, ReplicationOutcome::Complete); REPLICATIONS_MAX + 1];
+    let many = vec![report(&world, &app, ReplicationOutcome::Complete); MAX_REPLICATIONS + 1];
     assert!(matches!(world.run(Op::RecordReplication(many)), Err(Refusal::Limit { .. })));
     world.ok(Op::DeleteRepository { name: name("own/app"), force: true });
     recount::check(&world.replica);
 }
 
 #[test]
-fn only_what_no_rule_wants_leaves_the_queue_undone() {
-    let mut world = of_two_regions(false);
+fn an_image_reported_as_unwanted_is_dequeued_only_if_no_rule_selects_it() {
+    let mut world = with_two_regions(false);
     world.ok(replicate(0, "own/", &[FAR]));
     let app = image(&[1], None);
     push(&mut world, Some("v1"), &app);
-    tell(&mut world, &app, ReplicationOutcome::Unwanted);
+    apply_outcome(&mut world, &app, ReplicationOutcome::Unwanted);
     assert!(record(&world, &app).is_some(), "who said so had not heard of the rule");
     let expect_revision = revision(&world);
     world.ok(Op::DeleteDocument { id: DocumentId::of::<Replication>(""), expect_revision });
-    tell(&mut world, &app, ReplicationOutcome::Unwanted);
+    apply_outcome(&mut world, &app, ReplicationOutcome::Unwanted);
     assert_eq!((record(&world, &app), waiting(&world)), (None, vec![]));
 }
 
 #[test]
-fn who_comes_to_a_region_later_keeps_what_was_pushed_before() {
-    let mut world = World::of_many();
+fn a_region_without_nodes_becomes_a_home_only_when_replication_completes() {
+    let mut world = World::with_join_token();
     world.ok(Op::CreateRepository { name: name("own/app"), settings: Box::default() });
     for byte in 0..2 {
         let push = world.push_blob("own/app", blob(byte), 100);
@@ -238,7 +238,7 @@ fn who_comes_to_a_region_later_keeps_what_was_pushed_before() {
     push(&mut world, None, &app);
     let homes = |world: &World| world.tables().blob(&blob(1)).unwrap().unwrap().homes;
     assert_eq!(homes(&world), ["local"], "nobody is there to keep a promise");
-    tell(&mut world, &app, ReplicationOutcome::Complete);
+    apply_outcome(&mut world, &app, ReplicationOutcome::Complete);
     assert_eq!(homes(&world), ["local", FAR]);
 }
 
@@ -253,8 +253,8 @@ fn extend(number: u64, images: &[&Image]) -> Op {
 }
 
 #[test]
-fn a_backfill_is_over_when_its_images_are_there_or_have_failed() {
-    let mut world = of_two_regions(false);
+fn a_backfill_completes_when_all_its_images_are_replicated_or_failed() {
+    let mut world = with_two_regions(false);
     let (one, other, third) = (image(&[1], None), image(&[2], None), image(&[3], None));
     for image in [&one, &other] {
         push(&mut world, None, image);
@@ -265,19 +265,19 @@ fn a_backfill_is_over_when_its_images_are_there_or_have_failed() {
     let started = backfill(world.ok(start()));
     assert_eq!(started.status, BackfillStatus::Preparing);
     assert_eq!(world.run(start()), Err(Refusal::BackfillRuns(FAR.into())));
-    let held = |world: &World| world.tables().backfill(started.number).unwrap().unwrap();
-    // The third is on its way already.
+    let stored = |world: &World| world.tables().backfill(started.number).unwrap().unwrap();
+    // The third image is already queued, so the backfill does not count it.
     for _ in 0..2 {
         world.ok(extend(started.number, &[&one, &other, &third]));
     }
-    assert_eq!((held(&world).status, held(&world).total), (BackfillStatus::InProgress, 2));
-    tell(&mut world, &third, ReplicationOutcome::Complete);
-    tell(&mut world, &one, ReplicationOutcome::Complete);
+    assert_eq!((stored(&world).status, stored(&world).total), (BackfillStatus::InProgress, 2));
+    apply_outcome(&mut world, &third, ReplicationOutcome::Complete);
+    apply_outcome(&mut world, &one, ReplicationOutcome::Complete);
     for _ in 0..5 {
-        assert!(!held(&world).is_over());
-        tell(&mut world, &other, ReplicationOutcome::Failed(ReplicationFailure::CopyFailed));
+        assert!(!stored(&world).is_finished());
+        apply_outcome(&mut world, &other, ReplicationOutcome::Failed(ReplicationFailure::CopyFailed));
     }
-    let over = held(&world);
+    let over = stored(&world);
     assert_eq!((over.status, over.completed, over.failed), (BackfillStatus::Complete, 1, 1));
     let results = world.tables().backfill_results(started.number, None, 10).unwrap();
     let mut expected = [(one.digest, None), (other.digest, Some(ReplicationFailure::CopyFailed))];
@@ -285,7 +285,7 @@ fn a_backfill_is_over_when_its_images_are_there_or_have_failed() {
     assert_eq!(results.iter().map(|(_, digest, failure)| (*digest, *failure)).collect::<Vec<_>>(), expected);
     assert_eq!(world.run(Op::StopBackfill { number: started.number }), Err(Refusal::BackfillOver));
     assert_eq!(world.run(Op::StopBackfill { number: 0 }), Err(Refusal::NoBackfill));
-    // It goes with its results when nobody asks any more.
+    // A finished backfill and its results are deleted after the retention period.
     let to = START.plus(Duration::from_secs(90 * 24 * 3600));
     world.ok(Op::AdvanceTime { to, clocks: vec![(NodeId(1), to), (NodeId(2), to)] });
     world.ok(Op::Tick);
@@ -294,8 +294,8 @@ fn a_backfill_is_over_when_its_images_are_there_or_have_failed() {
 }
 
 #[test]
-fn a_backfill_that_is_stopped_gives_up_what_it_has_not_brought() {
-    let mut world = of_two_regions(false);
+fn a_stopped_backfill_drops_its_remaining_images() {
+    let mut world = with_two_regions(false);
     let (one, other) = (image(&[1], None), image(&[2], None));
     for image in [&one, &other] {
         push(&mut world, None, image);
@@ -303,15 +303,15 @@ fn a_backfill_that_is_stopped_gives_up_what_it_has_not_brought() {
     world.ok(replicate(0, "own/", &[FAR]));
     let number = backfill(world.ok(Op::StartBackfill { region: FAR.into() })).number;
     world.ok(extend(number, &[&one, &other]));
-    tell(&mut world, &one, ReplicationOutcome::Complete);
-    tell(&mut world, &other, ReplicationOutcome::Unwanted);
+    apply_outcome(&mut world, &one, ReplicationOutcome::Complete);
+    apply_outcome(&mut world, &other, ReplicationOutcome::Unwanted);
     assert!(record(&world, &other).is_some(), "it is wanted");
     assert_eq!(backfill(world.ok(Op::StopBackfill { number })).status, BackfillStatus::Stopping);
-    tell(&mut world, &other, ReplicationOutcome::Unwanted);
+    apply_outcome(&mut world, &other, ReplicationOutcome::Unwanted);
     assert_eq!(record(&world, &other), None);
     let over = world.tables().backfill(number).unwrap().unwrap();
     assert_eq!((over.status, over.total, over.completed), (BackfillStatus::Stopped, 1, 1));
-    // With nothing to wait for it is over at once; and what goes is waited for no more.
+    // A backfill does not wait for a deleted image, so it completes at once when its last image is deleted.
     let number = backfill(world.ok(Op::StartBackfill { region: FAR.into() })).number;
     world.ok(extend(number, &[&other]));
     let images = vec![ImageId { digest: Some(other.digest), tag: None }];

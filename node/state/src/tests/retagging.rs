@@ -1,7 +1,7 @@
-//! Tags that come to stored images or leave them, at level 6 and at level 5.
+//! Tests adding and removing tags of stored images, where levels 5 and 6 behave differently.
 
 use flotilla_base::Timestamp;
-use flotilla_registry::{NodeRecord, Refusal, event::Happening, image::ImageId};
+use flotilla_registry::{NodeRecord, Refusal, event::EventKind, image::ImageId};
 
 use super::recount;
 use crate::{
@@ -22,7 +22,7 @@ fn at_level(level: u16) -> World {
     world
 }
 
-/// Returns whether the push changed nothing.
+/// Pushes the image, and returns whether the push changed nothing.
 fn push(world: &mut World, tag: Option<&str>, image: &Image) -> bool {
     let push = world.push_image(APP, tag, image);
     matches!(world.ok(Op::PushImage(Box::new(push))), Outcome::Pushed { known: true, .. })
@@ -40,7 +40,7 @@ fn complete(world: &mut World, image: &Image) -> String {
     let outcome = ReplicationOutcome::Complete;
     world.ok(Op::RecordReplication(vec![ReplicationReport { region: FAR.into(), image, incarnation, outcome }]));
     match world.tables().events(0, 100).unwrap().pop().unwrap().1.what {
-        Happening::Replication { tag, .. } => tag.unwrap().to_string(),
+        EventKind::Replication { tag, .. } => tag.unwrap().to_string(),
         other => panic!("{other:?}"),
     }
 }

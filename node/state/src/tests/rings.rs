@@ -1,4 +1,5 @@
-//! Ring epochs: raised by every change of a share, settled when all that have one placed what they own.
+//! Tests ring epochs. Every change of a node's share starts a new epoch. An epoch is settled once every node with a
+//! share has reported `Placed` for it.
 
 use flotilla_base::NodeId;
 use flotilla_placement::{ClusterMap, RingKey};
@@ -18,41 +19,41 @@ fn owners(map: &ClusterMap) -> Vec<Vec<NodeId>> {
 }
 
 #[test]
-fn the_ring_of_a_founding_needs_no_row() {
-    let mut world = World::of_many();
+fn the_initial_ring_is_not_stored_as_a_row() {
+    let mut world = World::with_join_token();
     assert_eq!(epochs(&world), [1]);
     assert!(world.replica.rows(RINGS).is_empty());
     assert_eq!(world.cluster().map.share(NodeId(1)), 1.0);
     world.join(2);
     assert!(world.replica.rows(RINGS).is_empty(), "who joins has no share yet");
-    world.set(2, Active).unwrap();
+    world.set_node_state(2, Active).unwrap();
     assert_eq!(epochs(&world), [2, 1]);
 }
 
 #[test]
 fn every_change_of_a_share_raises_the_epoch_and_nothing_else_does() {
-    let mut world = World::of_many();
+    let mut world = World::with_join_token();
     world.activate(2);
     world.activate(3);
     assert_eq!(epochs(&world)[0], 3);
-    world.set(2, Draining).unwrap();
+    world.set_node_state(2, Draining).unwrap();
     assert_eq!(epochs(&world)[0], 4);
-    world.set(2, Removed).unwrap();
+    world.set_node_state(2, Removed).unwrap();
     assert_eq!(epochs(&world)[0], 4, "its share was gone");
-    world.set(3, Lost).unwrap();
+    world.set_node_state(3, Lost).unwrap();
     assert_eq!(epochs(&world)[0], 5);
     world.ok(Op::SetWeight { node: NodeId(1), weight: 2 });
     assert_eq!(epochs(&world)[0], 6);
     world.ok(Op::SetMaintenance { node: NodeId(1), until: Some(START) });
     world.ok(Op::Tick);
     assert_eq!(epochs(&world), [6, 5, 4, 3, 2, 1]);
-    assert_eq!(world.set(1, Draining), Err(Refusal::LastNode(NodeId(1))));
-    assert_eq!(world.set(1, Lost), Err(Refusal::LastNode(NodeId(1))));
+    assert_eq!(world.set_node_state(1, Draining), Err(Refusal::LastNode(NodeId(1))));
+    assert_eq!(world.set_node_state(1, Lost), Err(Refusal::LastNode(NodeId(1))));
 }
 
 #[test]
-fn an_epoch_is_settled_when_all_who_have_a_share_placed_theirs() {
-    let mut world = World::of_many();
+fn an_epoch_settles_when_every_node_with_a_share_has_reported() {
+    let mut world = World::with_join_token();
     world.activate(2);
     world.activate(3);
     assert_eq!(epochs(&world), [3, 2, 1]);
@@ -68,19 +69,19 @@ fn an_epoch_is_settled_when_all_who_have_a_share_placed_theirs() {
     assert_eq!(epochs(&world), [3]);
     assert_eq!(world.placed(3, 4), Err(Refusal::Moved));
     assert_eq!(world.placed(9, 1), Err(Refusal::NoNode(NodeId(9))));
-    // One that leaves is waited for no more.
-    world.set(2, Draining).unwrap();
+    // An epoch does not wait for a node that is leaving.
+    world.set_node_state(2, Draining).unwrap();
     world.placed(1, 4).unwrap();
     assert_eq!(epochs(&world), [4, 3]);
-    world.set(3, Lost).unwrap();
+    world.set_node_state(3, Lost).unwrap();
     assert_eq!(epochs(&world), [5, 4], "who placed nothing is gone");
     world.placed(1, 5).unwrap();
     assert_eq!(epochs(&world), [5]);
 }
 
 #[test]
-fn at_most_eight_epochs_wait_and_the_lost_go_all_the_same() {
-    let mut world = World::of_many();
+fn at_eight_unsettled_epochs_only_lost_or_removed_nodes_change_the_ring() {
+    let mut world = World::with_join_token();
     for id in 2..=9 {
         world.activate(id);
     }
@@ -88,19 +89,20 @@ fn at_most_eight_epochs_wait_and_the_lost_go_all_the_same() {
     let hash = world.tables().cluster(&world.cluster()).unwrap();
     world.join(10);
     for refused in [
-        world.set(10, Active),
-        world.set(4, Draining),
+        world.set_node_state(10, Active),
+        world.set_node_state(4, Draining),
         world.run(Op::SetWeight { node: NodeId(4), weight: 2 }),
         world.run(Op::PutNode(Box::new(node(11)))),
     ] {
         assert_eq!(refused, Err(Refusal::RingBusy(8)));
     }
     assert_eq!(owners(&world.cluster().map), owners(&hash.map));
-    // Into the newest epoch: whoever owned a key by it is asked for it still.
+    // With eight epochs unsettled, the loss is merged into the newest epoch. Reads must still reach the owners of the
+    // replaced ring.
     let before = world.cluster().map;
-    world.set(4, Lost).unwrap();
+    world.set_node_state(4, Lost).unwrap();
     assert_eq!(epochs(&world), [10, 8, 7, 6, 5, 4, 3, 2, 1]);
-    world.set(5, Removed).unwrap();
+    world.set_node_state(5, Removed).unwrap();
     assert_eq!(epochs(&world), [11, 8, 7, 6, 5, 4, 3, 2, 1]);
     let map = world.cluster().map;
     for key in (0..256u64).map(|n| RingKey::of(&n.to_le_bytes())) {
@@ -109,12 +111,12 @@ fn at_most_eight_epochs_wait_and_the_lost_go_all_the_same() {
             assert!(asked.contains(&owner), "{owner} had a copy");
         }
     }
-    // The rest settles and there is room again.
+    // Once the older epochs settle, ring changes are accepted again.
     for id in [1, 2, 3, 6, 7, 8, 9] {
         world.placed(id, 9).unwrap();
     }
     assert_eq!(epochs(&world), [11, 8]);
-    world.set(10, Active).unwrap();
+    world.set_node_state(10, Active).unwrap();
     assert_eq!(epochs(&world), [12, 11, 8]);
 }
 

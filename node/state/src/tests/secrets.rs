@@ -1,4 +1,4 @@
-//! Secrets, robots and the options of rules.
+//! Tests secrets, robots, access keys and the options of cache rules.
 
 use flotilla_registry::{
     Glob, Refusal,
@@ -38,7 +38,7 @@ fn a_secret_changes_only_from_the_revision_that_was_read() {
 }
 
 #[test]
-fn a_secret_belongs_to_the_upstream_of_its_first_rule() {
+fn a_secret_is_pinned_to_the_upstream_of_its_first_rule() {
     let mut world = World::new();
     assert_eq!(world.run(with_secret("a", "quay.io")), Err(Refusal::NoSecret(NAME.into())));
     assert_eq!(world.tables().rules().unwrap().get(&prefix("a")), None);
@@ -52,14 +52,14 @@ fn a_secret_belongs_to_the_upstream_of_its_first_rule() {
     let update =
         CacheRuleUpdate { prefix: prefix("hub"), credential_arn: Some(arn), custom_role_arn, revalidate_after };
     assert_eq!(world.run(Op::UpdateCacheRule(update)), pinned);
-    // Whoever changes the secret cannot take the pin away.
-    let held = world.tables().secret(NAME).unwrap().unwrap();
-    world.ok(put(held.revision, Secret { pinned_host: None, ..held }));
+    // Updating the secret cannot remove its pinned host.
+    let stored = world.tables().secret(NAME).unwrap().unwrap();
+    world.ok(put(stored.revision, Secret { pinned_host: None, ..stored }));
     assert_eq!(world.run(with_secret("c", "evil.example")), pinned);
 }
 
 #[test]
-fn a_new_value_is_a_new_version_of_the_rules_that_use_it() {
+fn a_new_secret_value_raises_the_version_of_the_rules_that_use_it() {
     let mut world = World::new();
     world.ok(put(0, secret(NAME)));
     world.ok(with_secret("a", "quay.io"));
@@ -71,9 +71,9 @@ fn a_new_value_is_a_new_version_of_the_rules_that_use_it() {
     let (before, other) = rules(&world);
     world.now.0 += MINUTE;
     let mut change = |change: &dyn Fn(&mut Secret)| {
-        let mut held = world.tables().secret(NAME).unwrap().unwrap();
-        change(&mut held);
-        world.ok(put(held.revision, held));
+        let mut stored = world.tables().secret(NAME).unwrap().unwrap();
+        change(&mut stored);
+        world.ok(put(stored.revision, stored));
         rules(&world)
     };
     assert_eq!(change(&|secret| secret.description = None), (before, other), "the value is the same");
@@ -85,7 +85,7 @@ fn a_new_value_is_a_new_version_of_the_rules_that_use_it() {
 }
 
 #[test]
-fn a_deleted_secret_goes_when_its_window_ends() {
+fn a_deleted_secret_is_purged_when_its_recovery_window_ends() {
     let mut world = World::new();
     let deletion = Some(Deletion { requested_at: START, purge_at: START.plus(std::time::Duration::from_secs(600)) });
     world.ok(put(0, Secret { deletion, ..secret(NAME) }));
@@ -98,7 +98,7 @@ fn a_deleted_secret_goes_when_its_window_ends() {
 }
 
 #[test]
-fn options_live_and_die_with_their_rule() {
+fn options_are_versioned_and_deleted_with_their_rule() {
     let mut world = World::new();
     let options = CacheRuleOptions { mirror: true, ..CacheRuleOptions::default() };
     let set = |prefix, expect_version, revalidate_after| Op::PutCacheRuleOptions {
@@ -124,7 +124,7 @@ fn options_live_and_die_with_their_rule() {
 }
 
 #[test]
-fn a_rule_is_made_with_its_options_in_one_step() {
+fn a_rule_is_created_with_its_options_in_one_step() {
     let mut world = World::new();
     let options = CacheRuleOptions { deny: vec![Glob("a/*".into())], ..CacheRuleOptions::default() };
     let create = |text: &str, is_default| Op::CreateCacheRuleWithOptions {
@@ -140,7 +140,7 @@ fn a_rule_is_made_with_its_options_in_one_step() {
 }
 
 #[test]
-fn a_robot_goes_with_its_keys_and_roots_last_key_stays() {
+fn deleting_a_robot_deletes_its_keys_and_the_last_root_key_cannot_be_deleted() {
     let mut world = World::new();
     let key = |id: &str, principal| AccessKey { id: id.into(), principal, ..access_key() };
     let create = |robot: Robot, id: &str| Op::CreateRobot {
@@ -179,17 +179,17 @@ fn a_key_changes_only_from_the_generation_that_was_read() {
     world.ok(Op::CreateRobot { robot: Box::new(robot("ci")), key: Box::new(key) });
     world.ok(put("K2", &ci, 1, true));
     assert!(matches!(world.run(put("K3", &ci, 1, true)), Err(Refusal::Limit { limit: 2, .. })));
-    // A change from what is no more the truth, or that would give the key to somebody else.
+    // A change is refused if it names the wrong generation or would move the key to another principal.
     world.ok(put("K2", &ci, 2, false));
     for stale in [put("K2", &ci, 2, true), put("K2", &ci, 4, true), put("K2", &root, 3, true)] {
         assert_eq!(world.run(stale), Err(Refusal::Moved));
     }
-    // What was deleted meanwhile does not come back with a change, nor does a key after its robot.
+    // An update must not recreate a key that was deleted, either directly or together with its robot.
     world.ok(Op::DeleteAccessKey { id: "K2".into() });
     assert_eq!(world.run(put("K2", &ci, 3, true)), Err(Refusal::NoAccessKey("K2".into())));
     world.ok(Op::DeleteRobot { name: "ci".into() });
     assert_eq!(world.run(put("K1", &ci, 2, true)), Err(Refusal::NoAccessKey("K1".into())));
-    // Root keeps one that it can use.
+    // The root user must keep at least one enabled key.
     let id = access_key().id;
     assert_eq!(world.run(put(&id, &root, 2, false)), Err(Refusal::LastRootKey(id.clone())));
     world.ok(put("R2", &root, 1, true));
@@ -198,7 +198,7 @@ fn a_key_changes_only_from_the_generation_that_was_read() {
 }
 
 #[test]
-fn what_came_through_a_credential_stays_private_until_its_repository_goes() {
+fn a_repository_filled_with_a_credential_stays_private_until_it_is_deleted() {
     let mut world = World::new();
     world.ok(put(0, secret(NAME)));
     world.ok(with_secret("team", "quay.io"));

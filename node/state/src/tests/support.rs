@@ -1,14 +1,14 @@
-//! A state to apply commands to, as a node would.
+//! Test fixtures: an in-memory state that applies commands as a node would, and sample records.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use flotilla_base::{
     BootId, ByteLen, ClusterId, Epoch, LogIndex, NodeId, OpId, Timestamp,
-    store::{Memory, PAGE_ROWS, Row, Rows, Store},
+    store::{InMemoryStore, PAGE_ROWS, Row, Rows, Store},
 };
 use flotilla_oci::{Algorithm, Digest, Manifest, MediaType, Name, Tag};
 use flotilla_registry::{
-    Glob, Member, NodeRecord, NodeState, Sealed,
+    Encrypted, Glob, Member, NodeRecord, NodeState,
     access::{AccessKey, PrincipalArn, Robot},
     cache_rule::{CacheRule, Origin},
     document::{Destination, Replication, ReplicationRule},
@@ -22,15 +22,15 @@ use crate::*;
 pub(crate) const MINUTE: u64 = 60_000;
 pub(crate) const START: Timestamp = Timestamp(1_800_000_000_000);
 
-/// One replica: a store and the index of its last entry.
+/// One copy of the state: its store and the index of the last applied entry.
 #[derive(Default)]
 pub(crate) struct Replica {
-    pub(crate) store: Memory,
+    pub(crate) store: InMemoryStore,
     pub(crate) applied: u64,
 }
 
 impl Replica {
-    /// Applies the entries as one batch of writes.
+    /// Applies the entries in a single write batch, and returns the replies of each entry.
     pub(crate) fn apply(&mut self, entries: &[Bytes]) -> Vec<Vec<Reply>> {
         let (batch, replies) = {
             let mut overlay = Overlay::over(&self.store).unwrap();
@@ -53,7 +53,7 @@ impl Replica {
     }
 }
 
-/// A replica with a proposer in front of it: a founded cluster with the rule `hub`.
+/// A replica together with a simulated proposer. [`World::new`] starts with a founded cluster and the cache rule `hub`.
 pub(crate) struct World {
     pub(crate) replica: Replica,
     pub(crate) now: Timestamp,
@@ -69,8 +69,8 @@ impl World {
         world
     }
 
-    /// Founded by node 1, whose authority issues certificates and whose token 1 is good for many.
-    pub(crate) fn of_many() -> Self {
+    /// Like [`World::new`], but with a certificate authority and a join token for 100 nodes.
+    pub(crate) fn with_join_token() -> Self {
         let mut world = Self::new();
         world.ok(Op::PutAuthority(Box::new(authority(1))));
         world.ok(Op::PutJoinToken(Box::new(JoinToken { uses_left: 100, ..join_token(1) })));
@@ -81,14 +81,14 @@ impl World {
         self.ok(Op::Join(Box::new(join(id, 1))));
     }
 
-    pub(crate) fn set(&mut self, id: u64, state: NodeState) -> Reply {
+    pub(crate) fn set_node_state(&mut self, id: u64, state: NodeState) -> Reply {
         self.run(Op::SetNodeState { node: NodeId(id), state })
     }
 
-    /// A node that joined and has a share.
+    /// Joins the node and makes it active, which gives it a share of the ring.
     pub(crate) fn activate(&mut self, id: u64) {
         self.join(id);
-        self.set(id, NodeState::Active).unwrap();
+        self.set_node_state(id, NodeState::Active).unwrap();
     }
 
     pub(crate) fn placed(&mut self, id: u64, epoch: u64) -> Reply {
@@ -132,12 +132,12 @@ impl World {
         self.run(op).unwrap()
     }
 
-    /// An import as a pull proposes it: with what is read now.
+    /// Builds an import as a pull would, with the expected versions read from the current state.
     pub(crate) fn import(&self, repository: &str, tag: Option<&str>, image: &Image) -> ImportImage {
         let name = name(repository);
         let tag = tag.map(|text| {
-            let held = self.tables().tag(&name, &self::tag(text)).unwrap();
-            TagUpdate { tag: self::tag(text), expect_version: held.map_or(0, |held| held.version) }
+            let stored = self.tables().tag(&name, &self::tag(text)).unwrap();
+            TagUpdate { tag: self::tag(text), expect_version: stored.map_or(0, |stored| stored.version) }
         });
         let rule = self.tables().covering_rule(&name).unwrap();
         ImportImage {
@@ -155,11 +155,12 @@ impl World {
 
     pub(crate) fn pull(&mut self, repository: &str, tag: Option<&str>, image: &Image) -> Outcome {
         let import = self.import(repository, tag, image);
-        self.ok(self.importing(import))
+        self.ok(self.import_op(import))
     }
 
-    /// The operation that a pull proposes `import` by, with what is read now.
-    pub(crate) fn importing(&self, import: ImportImage) -> Op {
+    /// Wraps `import` in the operation that a pull would propose: `ImportNewTag` for a new tag, otherwise
+    /// `ImportImage`.
+    pub(crate) fn import_op(&self, import: ImportImage) -> Op {
         let new = import.tag.as_ref().filter(|update| update.expect_version == 0);
         match new.map(|update| self.tables().deletions(&import.repository, &update.tag).unwrap()) {
             Some(expect_deletions) => Op::ImportNewTag { import: Box::new(import), expect_deletions },
@@ -185,7 +186,7 @@ impl World {
         self.tables().repository(&name(repository)).unwrap().map_or(0, |repository| repository.incarnation)
     }
 
-    /// As its node proposes it once the bytes are on two disks.
+    /// Builds the payload that a node proposes once a pushed blob has reached the write quorum.
     pub(crate) fn push_blob(&self, repository: &str, digest: Digest, size: u64) -> PushBlob {
         PushBlob {
             repository: name(repository),
@@ -211,7 +212,7 @@ impl World {
     }
 }
 
-/// Rules that bring what begins with `prefix` to these regions.
+/// Returns an operation that replicates the repositories starting with `prefix` to `regions`.
 pub(crate) fn replicate(expect_revision: u64, prefix: &str, regions: &[&str]) -> Op {
     let to = |region: &&str| Destination { region: (*region).to_owned(), account_id: "000000000000".into() };
     let rule = ReplicationRule {
@@ -249,7 +250,7 @@ fn descriptor(media_type: &str, digest: &Digest, size: u64) -> String {
     format!(r#"{{"mediaType":"{media_type}","digest":"{digest}","size":{size}}}"#)
 }
 
-/// An image manifest: the config is blob 0 with 10 bytes, each layer has 100 times its number.
+/// Returns an image manifest. Its config is blob 0 with 10 bytes, and layer `n` is blob `n` with `100 * n` bytes.
 pub(crate) fn image(layers: &[u8], subject: Option<&Image>) -> Image {
     let layer = |n: &u8| descriptor("application/vnd.oci.image.layer.v1.tar", &blob(*n), u64::from(*n) * 100);
     let layers: Vec<String> = layers.iter().map(layer).collect();
@@ -312,12 +313,12 @@ pub(crate) fn member(id: u64) -> Member {
 }
 
 pub(crate) fn authority(id: u64) -> Authority {
-    let key = Sealed { key_id: 1, bytes: vec![6, 7] };
+    let key = Encrypted { key_id: 1, bytes: vec![6, 7] };
     let not_after = Timestamp(START.0 + 90 * 24 * 60 * MINUTE);
     Authority { id, certificate: Bytes::from_static(b"DER"), key, not_after, retired: false }
 }
 
-/// Good for two nodes within the hour.
+/// Returns a token that admits two nodes and expires after an hour.
 pub(crate) fn join_token(id: u8) -> JoinToken {
     JoinToken {
         id: format!("t{id}"),
@@ -352,7 +353,7 @@ pub(crate) fn join(id: u64, token: u8) -> Join {
     Join { token: Some([token; 32]), record: node(id), member: member(id) }
 }
 
-/// Of the cluster that [`founding`] founds.
+/// Returns a promotion for the cluster that [`founding`] creates.
 pub(crate) fn promotion(epoch: u64, node: u64) -> Promotion {
     Promotion {
         cluster: founding().cluster,
@@ -370,7 +371,7 @@ pub(crate) fn access_key() -> AccessKey {
     AccessKey {
         id: "FLOTILLA0001".into(),
         principal: PrincipalArn::root("000000000000"),
-        secret: Sealed { key_id: 1, bytes: vec![1, 2, 3] },
+        secret: Encrypted { key_id: 1, bytes: vec![1, 2, 3] },
         generation: 1,
         enabled: true,
         created_at: START,
@@ -382,7 +383,7 @@ pub(crate) fn robot(name: &str) -> Robot {
 }
 
 pub(crate) fn secret(name: &str) -> Secret {
-    let value = Sealed { key_id: 1, bytes: vec![4, 5] };
+    let value = Encrypted { key_id: 1, bytes: vec![4, 5] };
     let stages = [secret::CURRENT.to_owned()].into();
     Secret {
         name: name.into(),

@@ -1,7 +1,7 @@
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_registry::{NodeRecord, NodeState, Refusal};
 
-use crate::{ApplyError, CommandBatch, Op, Outcome, Overlay, apply, apply_speaking, tests::support::*};
+use crate::{ApplyError, CommandBatch, Op, Outcome, Overlay, apply, apply_at_level, tests::support::*};
 
 fn time(world: &World) -> Timestamp {
     world.tables().meta().unwrap().time
@@ -12,7 +12,7 @@ fn at(minutes: u64) -> Timestamp {
 }
 
 #[test]
-fn time_follows_the_leaders_stamp_and_never_goes_back() {
+fn time_follows_the_leaders_timestamp_and_never_goes_back() {
     let mut world = World::new();
     for (stamp, expected) in [(1, 1), (0, 1), (61, 61), (30, 61)] {
         world.now = at(stamp);
@@ -45,7 +45,7 @@ fn a_refused_step_can_be_proposed_again() {
 }
 
 #[test]
-fn a_large_step_needs_clocks_that_vouch_for_it() {
+fn a_large_step_needs_clocks_that_confirm_it() {
     let to = at(600);
     let clock = |behind: u64| (NodeId(1), Timestamp(to.0 - behind));
     for (clocks, accepted) in [
@@ -83,7 +83,7 @@ fn a_large_step_needs_the_clocks_of_more_than_half_of_the_nodes() {
 }
 
 #[test]
-fn a_large_step_comes_alone() {
+fn a_large_step_must_be_alone_in_its_entry() {
     let mut world = World::new();
     let step = Op::AdvanceTime { to: at(600), clocks: vec![(NodeId(1), at(600))] };
     let commands = [Op::Tick, step].into_iter().map(|op| world.command(op)).collect();
@@ -92,8 +92,8 @@ fn a_large_step_comes_alone() {
 }
 
 #[test]
-fn an_entry_of_another_version_or_none_at_all_stops_the_node() {
-    let store = flotilla_base::store::Memory::default();
+fn an_undecodable_entry_or_one_of_an_unknown_version_stops_the_node() {
+    let store = flotilla_base::store::InMemoryStore::default();
     let mut overlay = Overlay::over(&store).unwrap();
     assert!(matches!(apply(&mut overlay, &[2, 0, 0]), Err(ApplyError::Unknown(2))));
     for bytes in [&[][..], &[1], &[1, 0, 0, 0], &[1; 70_000]] {
@@ -102,7 +102,7 @@ fn an_entry_of_another_version_or_none_at_all_stops_the_node() {
 }
 
 #[test]
-fn a_cluster_version_that_is_not_spoken_here_stops_the_node() {
+fn an_unsupported_cluster_version_stops_the_node() {
     let mut world = World::new();
     let next = crate::CLUSTER_VERSION + 1;
     assert_eq!(world.run(Op::RaiseClusterVersion { to: next }), Err(Refusal::BadSetting("cluster_version".into())));
@@ -116,12 +116,12 @@ fn a_cluster_version_that_is_not_spoken_here_stops_the_node() {
 }
 
 #[test]
-fn an_operation_of_a_higher_level_than_the_program_stops_it() {
+fn an_operation_above_the_supported_level_stops_the_node() {
     let mut world = World::new();
-    let import = world.importing(world.import("hub/a", Some("latest"), &image(&[1], None)));
+    let import = world.import_op(world.import("hub/a", Some("latest"), &image(&[1], None)));
     let commands = [Op::Tick, import].map(|op| world.command(op)).into();
     let entry = CommandBatch { at: world.now, commands }.encode().unwrap();
     let mut overlay = Overlay::over(&world.replica.store).unwrap();
-    assert!(matches!(apply_speaking(&mut overlay, &entry, 3), Err(ApplyError::Unknown(4))));
-    assert!(apply_speaking(&mut overlay, &entry, 4).unwrap().iter().all(Result::is_ok));
+    assert!(matches!(apply_at_level(&mut overlay, &entry, 3), Err(ApplyError::Unknown(4))));
+    assert!(apply_at_level(&mut overlay, &entry, 4).unwrap().iter().all(Result::is_ok));
 }

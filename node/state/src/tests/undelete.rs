@@ -1,4 +1,4 @@
-//! What was deleted is gone for everybody, and can be had back for a week.
+//! Tests restoring deleted images. A deleted image disappears at once, but can be restored for a week.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::{Op, Outcome, Reply, UNDELETE_WINDOW, tests::support::*};
 
 const APP: &str = "own/app";
 
-/// A rule covers the repository, which has the blobs 0 to 3.
+/// Returns a state whose repository has the blobs 0 to 3 and is covered by a replication rule.
 fn world() -> World {
     let mut world = World::new();
-    cover(&mut world, "own/");
+    set_replicated_prefix(&mut world, "own/");
     world.ok(Op::CreateRepository { name: name(APP), settings: Box::default() });
     for byte in 0..4 {
         let push = world.push_blob(APP, blob(byte), 100);
@@ -28,10 +28,10 @@ fn world() -> World {
     world
 }
 
-/// From now on the one rule is about what begins with `prefix`.
-fn cover(world: &mut World, prefix: &str) {
-    let held = world.tables().document(&DocumentId::of::<Replication>("")).unwrap();
-    world.ok(replicate(held.map_or(0, |held| held.revision), prefix, &["far"]));
+/// Replaces the replication rule with one for the repositories starting with `prefix`.
+fn set_replicated_prefix(world: &mut World, prefix: &str) {
+    let stored = world.tables().document(&DocumentId::of::<Replication>("")).unwrap();
+    world.ok(replicate(stored.map_or(0, |stored| stored.revision), prefix, &["far"]));
 }
 
 fn push(world: &mut World, tag: Option<&str>, image: &Image) {
@@ -42,7 +42,7 @@ fn push(world: &mut World, tag: Option<&str>, image: &Image) {
 fn delete(world: &mut World, image: &Image) {
     let images = vec![ImageId { digest: Some(image.digest), tag: None }];
     world.ok(Op::DeleteImages { repository: name(APP), images });
-    assert!(!is_here(world, image));
+    assert!(!has_image(world, image));
     recount::check(&world.replica);
 }
 
@@ -52,7 +52,7 @@ fn restore(world: &mut World, image: &Image, tag: Option<&str>) -> Reply {
     reply
 }
 
-fn is_here(world: &World, image: &Image) -> bool {
+fn has_image(world: &World, image: &Image) -> bool {
     world.tables().image(&name(APP), &image.digest).unwrap().is_some()
 }
 
@@ -69,8 +69,8 @@ fn no_image(image: &Image) -> Reply {
     Err(Refusal::NoImage { repository: name(APP), digest: Some(image.digest), tag: None })
 }
 
-/// Its time, by the clocks of all nodes.
-fn pass(world: &mut World, time: Duration) {
+/// Advances the state time by `time`, and applies a tick.
+fn advance_by(world: &mut World, time: Duration) {
     let to = world.tables().meta().unwrap().time.plus(time);
     world.ok(Op::AdvanceTime { to, clocks: vec![(NodeId(1), to)] });
     world.ok(Op::Tick);
@@ -78,7 +78,7 @@ fn pass(world: &mut World, time: Duration) {
 }
 
 #[test]
-fn a_deleted_image_is_gone_and_comes_back_as_it_was() {
+fn a_deleted_image_is_hidden_and_can_be_restored_unchanged() {
     let mut world = world();
     let app = image(&[1, 2], None);
     let signature = image(&[3], Some(&app));
@@ -93,11 +93,11 @@ fn a_deleted_image_is_gone_and_comes_back_as_it_was() {
     assert!(tables.referrers(&name(APP), &app.digest, None, 10).unwrap().is_empty());
     assert!(tables.tags(&name(APP), None, 10).unwrap().is_empty());
 
-    // What collection does about the blobs of any deleted image: these are out of reach, and stay.
+    // Run the collection steps. They unlink the blobs, but must not condemn them while the image can be restored.
     let links = (0..4).map(|byte| (name(APP), blob(byte))).collect();
     let all: Vec<Digest> = (0..4).map(blob).collect();
     assert_eq!(world.ok(Op::UnlinkBlobs { links, older_than: Duration::ZERO }), Outcome::Blobs(all.clone()));
-    pass(&mut world, Duration::from_secs(3600));
+    advance_by(&mut world, Duration::from_secs(3600));
     assert_eq!(world.ok(Op::Condemn(all)), Outcome::Blobs(vec![]));
 
     for image in [&app, &signature] {
@@ -111,16 +111,16 @@ fn a_deleted_image_is_gone_and_comes_back_as_it_was() {
 }
 
 #[test]
-fn after_the_window_an_image_goes_as_if_it_was_deleted_then() {
+fn after_the_window_an_image_is_purged_and_its_blobs_become_unreferenced() {
     let mut world = world();
     let app = image(&[1], None);
     push(&mut world, Some("v1"), &app);
     delete(&mut world, &app);
     let links = vec![(name(APP), blob(1))];
     world.ok(Op::UnlinkBlobs { links, older_than: Duration::ZERO });
-    pass(&mut world, UNDELETE_WINDOW - Duration::from_secs(1));
+    advance_by(&mut world, UNDELETE_WINDOW - Duration::from_secs(1));
     assert_eq!(deleted(&world), [app.digest]);
-    pass(&mut world, Duration::from_secs(1));
+    advance_by(&mut world, Duration::from_secs(1));
     assert!(deleted(&world).is_empty() && world.tables().manifest(&app.digest).unwrap().is_none());
     let now = world.tables().meta().unwrap().time;
     assert_eq!(world.tables().blob(&blob(1)).unwrap().unwrap().unreferenced_since, Some(now));
@@ -128,7 +128,7 @@ fn after_the_window_an_image_goes_as_if_it_was_deleted_then() {
 }
 
 #[test]
-fn a_list_brings_its_images_along() {
+fn restoring_an_index_restores_its_children() {
     let mut world = world();
     let (one, other) = (image(&[1], None), image(&[2], None));
     push(&mut world, Some("amd64"), &one);
@@ -143,7 +143,7 @@ fn a_list_brings_its_images_along() {
     assert_eq!((tags(&world, &list), tags(&world, &one)), (vec![tag("v1")], vec![tag("amd64")]));
     assert_eq!(size(&world), before);
 
-    // One that is gone for good is missed.
+    // An index cannot be restored if one of its children was deleted permanently.
     delete(&mut world, &list);
     let expect_revision = world.tables().document(&DocumentId::of::<Replication>("")).unwrap().unwrap().revision;
     world.ok(Op::DeleteDocument { id: DocumentId::of::<Replication>(""), expect_revision });
@@ -153,7 +153,7 @@ fn a_list_brings_its_images_along() {
 }
 
 #[test]
-fn a_tag_that_names_another_image_by_now_stays_there() {
+fn a_restore_moves_a_reused_tag_only_on_request() {
     let mut world = world();
     let (app, next) = (image(&[1], None), image(&[2], None));
     for tag in ["v1", "latest"] {
@@ -187,24 +187,24 @@ fn an_image_that_is_pushed_again_needs_no_restoring() {
 }
 
 #[test]
-fn the_rest_is_gone_at_once() {
+fn uncovered_cached_and_repositoryless_images_cannot_be_restored() {
     let app = image(&[1], None);
-    // Without a rule that covers the repository.
+    // Case 1: no replication rule covers the repository.
     let mut world = world();
     push(&mut world, Some("v1"), &app);
-    cover(&mut world, "other/");
+    set_replicated_prefix(&mut world, "other/");
     delete(&mut world, &app);
     assert!(deleted(&world).is_empty() && world.tables().manifest(&app.digest).unwrap().is_none());
-    // With its repository.
+    // Case 2: the repository is deleted as well.
     push(&mut world, Some("v1"), &app);
-    cover(&mut world, "own/");
+    set_replicated_prefix(&mut world, "own/");
     delete(&mut world, &app);
     assert_eq!(deleted(&world), [app.digest]);
     world.ok(Op::DeleteRepository { name: name(APP), force: false });
     recount::check(&world.replica);
     assert!(world.tables().manifest(&app.digest).unwrap().is_none());
-    // What an upstream has.
-    cover(&mut world, "hub/");
+    // Case 3: the image is only cached from an upstream.
+    set_replicated_prefix(&mut world, "hub/");
     world.pull("hub/a", Some("v1"), &app);
     let images = vec![ImageId { digest: Some(app.digest), tag: None }];
     world.ok(Op::DeleteImages { repository: name("hub/a"), images });

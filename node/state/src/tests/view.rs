@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
-use flotilla_base::{Epoch, LogIndex, NodeId, Seen, store::Store};
+use flotilla_base::{AppliedPosition, Epoch, LogIndex, NodeId, store::Store};
 use flotilla_registry::NodeState;
 
 use crate::{Op, Overlay, View, apply, tests::support::*};
 
-/// Applies one operation and publishes what follows.
+/// Applies one operation, and returns the view that follows `view`.
 fn after(world: &mut World, view: &View, op: Op) -> View {
     let command = world.command(op);
     let entry = crate::CommandBatch { at: world.now, commands: vec![command] }.encode().unwrap();
@@ -19,8 +19,8 @@ fn after(world: &mut World, view: &View, op: Op) -> View {
 }
 
 #[test]
-fn the_cluster_is_a_new_value_only_when_it_changed() {
-    let mut world = World::of_many();
+fn the_cluster_is_shared_between_views_until_it_changes() {
+    let mut world = World::with_join_token();
     let first = View::load(Arc::new(world.replica.store.clone())).unwrap();
     assert_eq!(first.cluster.map.epoch(), 1);
     let second = after(&mut world, &first, Op::Tick);
@@ -32,7 +32,7 @@ fn the_cluster_is_a_new_value_only_when_it_changed() {
     assert_eq!(joined.cluster.nodes.len(), 2);
     let active = after(&mut world, &joined, Op::SetNodeState { node: NodeId(2), state: NodeState::Active });
     assert_eq!(active.cluster.map.epochs().collect::<Vec<_>>(), [2, 1]);
-    assert_eq!(active.seen(), Seen { epoch: Epoch(1), index: active.applied });
+    assert_eq!(active.seen(), AppliedPosition { epoch: Epoch(1), index: active.applied });
     let loaded = View::load(Arc::new(world.replica.store.clone())).unwrap();
     assert_eq!(
         (&loaded.cluster.nodes, loaded.cluster.map.nodes()),
@@ -41,8 +41,8 @@ fn the_cluster_is_a_new_value_only_when_it_changed() {
 }
 
 #[test]
-fn a_later_epoch_is_further_than_any_index_of_an_earlier() {
-    let seen = |epoch, index| Seen { epoch: Epoch(epoch), index: LogIndex(index) };
+fn a_later_epoch_sorts_after_any_index_of_an_earlier_epoch() {
+    let seen = |epoch, index| AppliedPosition { epoch: Epoch(epoch), index: LogIndex(index) };
     assert!(seen(2, 1) > seen(1, 100) && seen(1, 2) > seen(1, 1));
 }
 
@@ -53,8 +53,8 @@ fn a_state_without_a_cluster_has_an_empty_map() {
 }
 
 #[test]
-fn what_takes_something_away_is_obeyed_at_once() {
-    let world = World::of_many();
+fn operations_that_revoke_something_wait_for_all_nodes() {
+    let world = World::with_join_token();
     let moves = Op::ImportImage(Box::new({
         let mut import = world.import("hub/a", Some("latest"), &image(&[], None));
         import.tag.as_mut().unwrap().expect_version = 1;
@@ -73,6 +73,6 @@ fn what_takes_something_away_is_obeyed_at_once() {
         (Op::Tick, false),
         (Op::Condemn(vec![]), false),
     ] {
-        assert_eq!(op.properties().is_obeyed_at_once, expected, "{op:?}");
+        assert_eq!(op.properties().waits_for_all_nodes, expected, "{op:?}");
     }
 }

@@ -26,7 +26,7 @@ pub enum StorageError {
     Busy { digest: Digest },
     /// The blob is already complete, so there is nothing to write.
     #[error("{digest} is already stored")]
-    Sealed { digest: Digest },
+    AlreadyComplete { digest: Digest },
     /// The blob cannot be removed while it is being read.
     #[error("{digest} is being read")]
     Pinned { digest: Digest },

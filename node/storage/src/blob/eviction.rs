@@ -17,15 +17,17 @@ use tokio::time::Instant;
 
 use super::{
     BlobStore, StorageError,
-    room::ASKED_AT_ONCE,
+    eviction::{
+        lru::{LruClass, LruEntry, MIN_EVICTION_AGE_S},
+        on_demand::EVICTABLE_BATCH_SIZE,
+    },
     store::Inner,
-    uses::{Class, Held, YOUNG_S},
 };
 
 /// Number of index slots read per lock acquisition.
-const PAGE: usize = 1_024;
+const INDEX_PAGE_SIZE: usize = 1_024;
 /// Maximum number of candidates per round, which take about 10 MiB. Evicting more takes another pass over the index.
-const LEAVERS_MOST: usize = 65_536;
+const MAX_CANDIDATES: usize = 65_536;
 
 /// Thresholds for background eviction, in percent of the store's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,20 +51,20 @@ impl Watermarks {
 
 /// Selects a set of blobs by passing their digests, page by page, to a callback. It is called in the blocking pool,
 /// possibly more than once.
-pub type Among = Arc<dyn Fn(&mut dyn FnMut(&[Digest])) + Send + Sync>;
+pub type BlobSelection = Arc<dyn Fn(&mut dyn FnMut(&[Digest])) + Send + Sync>;
 
 /// The parameters of one call of [`BlobStore::evict`].
-pub struct Eviction {
+pub struct EvictionRequest {
     pub goal: EvictionGoal,
     /// The blobs that may be evicted, or `None` for all blobs.
-    pub among: Option<Among>,
+    pub selection: Option<BlobSelection>,
     /// Whether to only report what would be evicted, without deleting anything.
-    pub is_rehearsal: bool,
+    pub is_dry_run: bool,
     /// Whether to spare blobs that were used twice as long as any blob used once remains, even one that is too recent
     /// to evict. A flood of new blobs then only displaces other new blobs.
-    pub is_patient: bool,
+    pub prefers_used_once: bool,
     /// Time after which eviction stops even if the goal is not reached. The first batch is always processed.
-    pub within: Duration,
+    pub time_limit: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +78,7 @@ pub enum EvictionGoal {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Amount {
+pub struct BlobTotals {
     pub blobs: u64,
     pub bytes: u64,
 }
@@ -85,9 +87,9 @@ pub struct Amount {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOutcome {
     /// Evicted copies of blobs that other nodes are responsible for keeping.
-    pub edge_copies: Amount,
+    pub edge_copies: BlobTotals,
     /// Evicted copies that this node was responsible for keeping. The next pull fetches them again.
-    pub replicas: Amount,
+    pub replicas: BlobTotals,
     pub end: EvictionEnd,
 }
 
@@ -100,7 +102,7 @@ pub enum EvictionEnd {
     OutOfTime,
 }
 
-impl Amount {
+impl BlobTotals {
     pub fn add(&mut self, bytes: u64) {
         self.blobs += 1;
         self.bytes = self.bytes.saturating_add(bytes);
@@ -138,7 +140,7 @@ impl BlobStore {
     pub async fn fits_below_high_watermark(&self, len: ByteLen) -> Result<bool, StorageError> {
         let inner = self.0.clone();
         let fits = move || {
-            let usage = inner.measure()?;
+            let usage = inner.disk_usage()?;
             Ok(len.0 <= inner.space().room_below(inner.config.watermarks.high_percent, &inner.config, usage))
         };
         self.0.host.blocking.run(fits).await
@@ -146,18 +148,18 @@ impl BlobStore {
 
     /// Returns the number and total size of the selected blobs that are stored here, ignoring duplicates. Uses one bit
     /// of memory per stored blob.
-    pub async fn count(&self, among: Among) -> Amount {
+    pub async fn count(&self, selection: BlobSelection) -> BlobTotals {
         let inner = self.0.clone();
-        self.0.host.blocking.run(move || inner.count(&among)).await
+        self.0.host.blocking.run(move || inner.count(&selection)).await
     }
 
     /// Evicts cached blobs. The eviction runs to completion even if the future is dropped.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub async fn evict(&self, eviction: Eviction) -> Result<EvictionOutcome, StorageError> {
+    pub async fn evict(&self, eviction: EvictionRequest) -> Result<EvictionOutcome, StorageError> {
         let inner = self.0.clone();
-        self.0.host.blocking.run(move || inner.carry_out(&eviction)).await
+        self.0.host.blocking.run(move || inner.run_eviction(&eviction)).await
     }
 }
 
@@ -171,16 +173,16 @@ struct Rank {
 }
 
 /// Collects the lowest-ranked blobs among those offered: just enough to free `need_bytes`, and at most `limit`.
-struct Leavers {
+struct Candidates {
     need_bytes: u64,
-    most: usize,
+    limit: usize,
     bytes: u64,
     ranked: BTreeMap<Rank, u64>,
 }
 
-impl Leavers {
-    fn new(need_bytes: u64, most: usize) -> Self {
-        Self { need_bytes, most, bytes: 0, ranked: BTreeMap::new() }
+impl Candidates {
+    fn new(need_bytes: u64, limit: usize) -> Self {
+        Self { need_bytes, limit, bytes: 0, ranked: BTreeMap::new() }
     }
 
     fn offer(&mut self, rank: Rank, len: u64) {
@@ -189,7 +191,7 @@ impl Leavers {
         }
         while let Some((_, last)) = self.ranked.last_key_value() {
             let without = self.bytes.saturating_sub(*last);
-            if without < self.need_bytes && self.ranked.len() <= self.most {
+            if without < self.need_bytes && self.ranked.len() <= self.limit {
                 return;
             }
             self.ranked.pop_last();
@@ -200,56 +202,57 @@ impl Leavers {
 
 impl Inner {
     fn is_above_high_watermark(&self) -> Result<bool, StorageError> {
-        let usage = self.measure()?;
+        let usage = self.disk_usage()?;
         let mut space = self.space();
         space.free_bytes = usage.free_bytes;
         space.report(&self.metrics);
         self.metrics.set_capacity(space.capacity_bytes(&self.config, usage));
         let high = self.config.watermarks.high_percent;
-        Ok(high < 100 && space.over(high, &self.config, usage) > 0)
+        Ok(high < 100 && space.bytes_above(high, &self.config, usage) > 0)
     }
 
-    fn count(&self, among: &Among) -> Amount {
-        let (mut amount, mut seen) = (Amount::default(), Vec::<u64>::new());
-        among(&mut |digests| {
-            let uses = self.uses();
-            for held in digests.iter().filter_map(|digest| uses.held(digest)) {
-                let (word, bit) = (held.place as usize / 64, 1 << (held.place % 64));
+    fn count(&self, selection: &BlobSelection) -> BlobTotals {
+        let (mut amount, mut seen) = (BlobTotals::default(), Vec::<u64>::new());
+        selection(&mut |digests| {
+            let lru = self.lru();
+            for entry in digests.iter().filter_map(|digest| lru.entry(digest)) {
+                let (word, bit) = (entry.slot as usize / 64, 1 << (entry.slot % 64));
                 if seen.len() <= word {
                     seen.resize(word + 1, 0);
                 }
                 if seen[word] & bit == 0 {
                     seen[word] |= bit;
-                    amount.add(held.len);
+                    amount.add(entry.len);
                 }
             }
         });
         amount
     }
 
-    fn carry_out(&self, eviction: &Eviction) -> Result<EvictionOutcome, StorageError> {
+    fn run_eviction(&self, eviction: &EvictionRequest) -> Result<EvictionOutcome, StorageError> {
         // If the startup scan is loading its blobs into the index, wait until it has loaded them all.
-        drop(self.making_room());
-        let ends = Instant::now() + eviction.within;
+        drop(self.eviction_lock());
+        let deadline = Instant::now() + eviction.time_limit;
         let need_bytes = match eviction.goal {
             EvictionGoal::Percent(percent) => {
-                let usage = self.measure()?;
-                self.space().over(percent, &self.config, usage)
+                let usage = self.disk_usage()?;
+                self.space().bytes_above(percent, &self.config, usage)
             }
             EvictionGoal::Freed(len) => len.0,
             EvictionGoal::Everything => u64::MAX,
         };
-        self.look_at_kept_again();
-        let held_bytes = self.space().sealed_bytes;
-        self.uses().demote(held_bytes);
-        let (edge_copies, replicas) = (Amount::default(), Amount::default());
+        self.recheck_unevictable_if_due();
+        let stored_bytes = self.space().complete_bytes;
+        self.lru().demote(stored_bytes);
+        let (edge_copies, replicas) = (BlobTotals::default(), BlobTotals::default());
         let mut evicted = EvictionOutcome { edge_copies, replicas, end: EvictionEnd::Reached };
-        let spares_protected = eviction.is_patient && self.uses().has_young(self.uses_now_s());
-        let mut behind = None;
+        let spares_protected = eviction.prefers_used_once && self.lru().has_recent_probation(self.lru_now_s());
+        let mut resume_after = None;
         while evicted.bytes() < need_bytes {
             let left = need_bytes - evicted.bytes();
-            let leavers = self.leavers(left, behind.as_ref(), eviction.among.as_ref(), spares_protected);
-            let Some((last, _)) = leavers.last() else {
+            let candidates =
+                self.candidates(left, resume_after.as_ref(), eviction.selection.as_ref(), spares_protected);
+            let Some((last, _)) = candidates.last() else {
                 evicted.end = match eviction.goal {
                     _ if spares_protected || self.evictable.is_deciding() => EvictionEnd::OutOfTime,
                     EvictionGoal::Everything => EvictionEnd::Reached,
@@ -257,40 +260,40 @@ impl Inner {
                 };
                 break;
             };
-            behind = Some(*last);
-            for batch in leavers.chunks(ASKED_AT_ONCE) {
-                self.dismiss(batch, eviction.is_rehearsal, &mut evicted);
+            resume_after = Some(*last);
+            for batch in candidates.chunks(EVICTABLE_BATCH_SIZE) {
+                self.evict_batch(batch, eviction.is_dry_run, &mut evicted);
                 // Check the deadline only after a batch, so that every call makes progress.
-                if Instant::now() >= ends && evicted.bytes() < need_bytes {
+                if Instant::now() >= deadline && evicted.bytes() < need_bytes {
                     evicted.end = EvictionEnd::OutOfTime;
                     return Ok(evicted);
                 }
             }
         }
-        if !eviction.is_rehearsal {
+        if !eviction.is_dry_run {
             self.refresh_free();
         }
         Ok(evicted)
     }
 
     /// Evicts the blobs of `batch` that may be evicted, and adds them to `evicted`.
-    fn dismiss(&self, batch: &[(Rank, u64)], is_rehearsal: bool, evicted: &mut EvictionOutcome) {
+    fn evict_batch(&self, batch: &[(Rank, u64)], is_dry_run: bool, evicted: &mut EvictionOutcome) {
         let digests: Vec<Digest> = batch.iter().map(|(rank, _)| rank.digest).collect();
-        let may_go = self.may_be_evicted(&digests);
+        let is_evictable = self.may_be_evicted(&digests);
         // Take the eviction lock, because a fill that is making room relies on the victims that it has chosen.
-        let _making = self.making_room();
+        let _eviction_lock = self.eviction_lock();
         for (at, (rank, len)) in batch.iter().enumerate() {
-            if may_go.get(at) != Some(&true) {
-                self.uses().keep(&rank.digest);
+            if is_evictable.get(at) != Some(&true) {
+                self.lru().mark_unevictable(&rank.digest);
                 continue;
             }
-            let class = if rank.is_protected { Class::Protected } else { Class::Probation };
-            let freed = if is_rehearsal { Some(*len) } else { self.evict(&rank.digest, class) };
+            let class = if rank.is_protected { LruClass::Protected } else { LruClass::Probation };
+            let freed = if is_dry_run { Some(*len) } else { self.evict(&rank.digest, class) };
             let Some(bytes) = freed else { continue };
             let (amount, copy) =
                 if rank.is_replica { (&mut evicted.replicas, "replica") } else { (&mut evicted.edge_copies, "edge") };
             amount.add(bytes);
-            if !is_rehearsal {
+            if !is_dry_run {
                 self.metrics.evicted_early(copy, bytes);
             }
         }
@@ -298,55 +301,60 @@ impl Inner {
 
     /// Returns the next blobs to evict, in order. Only blobs ranked above `resume_after`, the last candidate of the
     /// previous round, are considered.
-    fn leavers(
+    fn candidates(
         &self,
         need_bytes: u64,
-        behind: Option<&Rank>,
-        among: Option<&Among>,
+        resume_after: Option<&Rank>,
+        selection: Option<&BlobSelection>,
         spares_protected: bool,
     ) -> Vec<(Rank, u64)> {
-        let (busy, now_s) = (self.table().busy(), self.uses_now_s());
-        let mut leavers = Leavers::new(need_bytes, LEAVERS_MOST);
-        let mut offer = |mut page: Vec<Held>| {
-            page.retain(|held| {
-                let is_young = now_s.saturating_sub(held.used_s) < YOUNG_S;
-                let stays = held.class == Class::Kept || (spares_protected && held.class == Class::Protected);
-                !stays && !is_young && !busy.contains(&held.digest)
+        let (busy, now_s) = (self.table().busy(), self.lru_now_s());
+        let mut candidates = Candidates::new(need_bytes, MAX_CANDIDATES);
+        let mut offer = |mut page: Vec<LruEntry>| {
+            page.retain(|entry| {
+                let is_recent = now_s.saturating_sub(entry.used_s) < MIN_EVICTION_AGE_S;
+                let stays =
+                    entry.class == LruClass::Unevictable || (spares_protected && entry.class == LruClass::Protected);
+                !stays && !is_recent && !busy.contains(&entry.digest)
             });
-            let digests: Vec<Digest> = page.iter().map(|held| held.digest).collect();
-            let spare = self.evictable.spare(&digests).unwrap_or_default();
-            for (at, held) in page.into_iter().enumerate() {
+            let digests: Vec<Digest> = page.iter().map(|entry| entry.digest).collect();
+            let is_edge_copy = self.evictable.edge_copies(&digests).unwrap_or_default();
+            for (at, entry) in page.into_iter().enumerate() {
                 let rank = Rank {
-                    is_replica: spare.get(at) != Some(&true),
-                    is_protected: held.class == Class::Protected,
-                    used_s: held.used_s,
-                    digest: held.digest,
+                    is_replica: is_edge_copy.get(at) != Some(&true),
+                    is_protected: entry.class == LruClass::Protected,
+                    used_s: entry.used_s,
+                    digest: entry.digest,
                 };
-                if behind.is_none_or(|behind| rank > *behind) {
-                    leavers.offer(rank, held.len);
+                if resume_after.is_none_or(|resume_after| rank > *resume_after) {
+                    candidates.offer(rank, entry.len);
                 }
             }
         };
-        match among {
-            Some(show) => show(&mut |digests| {
-                let held = {
-                    let uses = self.uses();
-                    digests.iter().filter_map(|digest| uses.held(digest)).collect()
+        match selection {
+            Some(for_each_page) => for_each_page(&mut |digests| {
+                let entry = {
+                    let lru = self.lru();
+                    digests.iter().filter_map(|digest| lru.entry(digest)).collect()
                 };
-                offer(held);
+                offer(entry);
             }),
             None => {
                 let mut from = Some(0);
                 while let Some(at) = from {
-                    let (page, next) = self.uses().page(at, PAGE);
+                    let (page, next) = self.lru().page(at, INDEX_PAGE_SIZE);
                     offer(page);
                     from = next;
                 }
             }
         }
-        leavers.ranked.into_iter().collect()
+        candidates.ranked.into_iter().collect()
     }
 }
 
+pub(super) mod ghosts;
+pub(super) mod lru;
+pub(super) mod on_demand;
 #[cfg(test)]
 mod tests;
+pub(super) mod usage_marks;

@@ -91,7 +91,7 @@ impl Layout {
         self.dir.join("sealed").join(&digest.hex()[..2])
     }
 
-    pub(super) fn sealed(&self, digest: &Digest) -> Paths {
+    pub(super) fn complete(&self, digest: &Digest) -> Paths {
         Paths::new(&self.shard(digest), digest)
     }
 
@@ -125,7 +125,7 @@ impl Layout {
         for folder in [self.dir.join("sealed"), self.partials(), self.quarantine(), self.uploads()] {
             disk.create_dir(&folder).map_err(io_error("create", &folder))?;
         }
-        for (digest, path) in self.whole_blobs(disk, &self.partials(), true)? {
+        for (digest, path) in self.list_and_clean(disk, &self.partials(), true)? {
             inventory.partials.push((digest, len(&path)?));
         }
         for path in disk.list(&self.quarantine()).map_err(io_error("list", &self.quarantine()))? {
@@ -144,16 +144,16 @@ impl Layout {
 
     /// Lists the complete blobs whose hash begins with `byte`, which share one folder. Removes files orphaned by a
     /// crash: temporary files, and outboards without a blob.
-    pub(super) fn sealed_below(&self, disk: &dyn Disk, byte: u8) -> Result<Vec<(Digest, Stat)>, StorageError> {
+    pub(super) fn list_shard(&self, disk: &dyn Disk, byte: u8) -> Result<Vec<(Digest, Stat)>, StorageError> {
         let folder = self.dir.join("sealed").join(format!("{byte:02x}"));
-        let blobs = self.whole_blobs(disk, &folder, false)?.into_iter();
+        let blobs = self.list_and_clean(disk, &folder, false)?.into_iter();
         blobs.map(|(digest, path)| Ok((digest, examine(disk, &path)?))).collect()
     }
 
     /// Lists the blobs in `folder`, and removes files that belong to no blob. With `need_pieces`, also removes data
     /// files that have no `.pieces` file. A partial blob cannot be resumed without that file, whereas a complete blob's
     /// can be rebuilt from its data.
-    fn whole_blobs(
+    fn list_and_clean(
         &self,
         disk: &dyn Disk,
         folder: &Path,

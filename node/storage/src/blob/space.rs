@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use flotilla_oci::Digest;
-use flotilla_runtime::Usage;
+use flotilla_runtime::DiskUsage;
 
-use super::{BlobConfig, layout::Inventory, uses::Need};
+use super::{BlobConfig, eviction::lru::Shortfall, layout::Inventory};
 use crate::metrics::Metrics;
 
 /// Number of inodes left free for other users of the file system.
 const RESERVED_INODES: u64 = 1_024;
 /// Maximum percentage of the capacity that replication of cached blobs may fill, regardless of the watermarks.
-const COPIES_PERCENT: u8 = 95;
+const MAX_REPLICA_FILL_PERCENT: u8 = 95;
 /// Inodes per blob: one for the data and one for the piece hashes.
-const INODES_OF_BLOB: u64 = 2;
+const INODES_PER_BLOB: u64 = 2;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StorageClass {
-    Sealed,
+    Complete,
     Partial,
     Quarantine,
 }
@@ -25,12 +25,12 @@ pub(crate) enum StorageClass {
 #[derive(Default)]
 pub(super) struct Space {
     pub(super) blobs: u64,
-    pub(super) sealed_bytes: u64,
+    pub(super) complete_bytes: u64,
     /// The size of each partial blob that has no writer. Removing an entry transfers ownership of its files to the
     /// caller.
-    pub(super) idle: BTreeMap<Digest, u64>,
+    pub(super) idle_partials: BTreeMap<Digest, u64>,
     /// Bytes reserved for active writers and uploads.
-    pub(super) promised_bytes: u64,
+    pub(super) reserved_bytes: u64,
     /// The part of `reserved_bytes` that has not been written yet.
     pub(super) unwritten_bytes: u64,
     pub(super) quarantined: u64,
@@ -39,7 +39,7 @@ pub(super) struct Space {
     pub(super) free_bytes: u64,
 }
 
-fn part(bytes: u64, percent: u8) -> u64 {
+fn percent_of(bytes: u64, percent: u8) -> u64 {
     let percent = u64::from(percent);
     bytes / 100 * percent + bytes % 100 * percent / 100
 }
@@ -47,7 +47,7 @@ fn part(bytes: u64, percent: u8) -> u64 {
 impl Space {
     pub(super) fn new(inventory: Inventory) -> Self {
         Self {
-            idle: inventory.partials.into_iter().collect(),
+            idle_partials: inventory.partials.into_iter().collect(),
             quarantined: inventory.quarantined,
             quarantined_bytes: inventory.quarantined_bytes,
             ..Self::default()
@@ -55,82 +55,91 @@ impl Space {
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
-        let sums = [self.sealed_bytes, self.partial_bytes(), self.quarantined_bytes];
+        let sums = [self.complete_bytes, self.partial_bytes(), self.quarantined_bytes];
         sums.into_iter().fold(0, u64::saturating_add)
     }
 
     fn partial_bytes(&self) -> u64 {
-        self.idle.values().fold(self.promised_bytes, |sum, bytes| sum.saturating_add(*bytes))
+        self.idle_partials.values().fold(self.reserved_bytes, |sum, bytes| sum.saturating_add(*bytes))
     }
 
     /// Returns whether a blob of `len` bytes fits, given that `existing_bytes` of it are already on disk.
-    pub(super) fn fits(&self, config: &BlobConfig, usage: Usage, len: u64, held: u64) -> bool {
-        self.lacks_beside(self.used_bytes(), config, usage, len, held).is_none()
+    pub(super) fn fits(&self, config: &BlobConfig, usage: DiskUsage, len: u64, existing_bytes: u64) -> bool {
+        self.shortfall(self.used_bytes(), config, usage, len, existing_bytes).is_zero()
     }
 
     /// Returns how much would have to be evicted from the complete blobs to fit `digest`, assuming that all other idle
     /// partial blobs are deleted first.
-    pub(super) fn lacks_without_idle(
+    pub(super) fn shortfall_without_idle(
         &self,
         config: &BlobConfig,
-        usage: Usage,
+        usage: DiskUsage,
         digest: Option<&Digest>,
         len: u64,
-    ) -> Need {
-        let (mut held, mut freed_bytes, mut freed_inodes) = (0, 0u64, 0u64);
-        for (idle, bytes) in &self.idle {
+    ) -> Shortfall {
+        let (mut existing_bytes, mut freed_bytes, mut freed_inodes) = (0, 0u64, 0u64);
+        for (idle, bytes) in &self.idle_partials {
             if Some(idle) == digest {
-                held = *bytes;
+                existing_bytes = *bytes;
             } else {
                 freed_bytes = freed_bytes.saturating_add(*bytes);
-                freed_inodes += INODES_OF_BLOB;
+                freed_inodes += INODES_PER_BLOB;
             }
         }
-        let usage = Usage {
+        let usage = DiskUsage {
             free_bytes: usage.free_bytes.saturating_add(freed_bytes),
             free_inodes: usage.free_inodes.saturating_add(freed_inodes),
             ..usage
         };
-        self.lacks_beside(self.used_bytes().saturating_sub(freed_bytes), config, usage, len, held)
+        self.shortfall(self.used_bytes().saturating_sub(freed_bytes), config, usage, len, existing_bytes)
     }
 
     /// Returns how much would have to be evicted to fit a replica of `len` bytes while leaving room for client
     /// requests. Usage must stay below the low watermark, or eviction and repair would undo each other's work.
-    pub(super) fn lacks_for_copy(&self, config: &BlobConfig, usage: Usage, len: u64) -> Need {
-        let need = self.lacks_beside(self.used_bytes(), config, usage, len, 0);
-        let room = part(self.capacity_bytes(config, usage), config.watermarks.low_percent.min(COPIES_PERCENT));
+    pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
+        let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
+        let room =
+            percent_of(self.capacity_bytes(config, usage), config.watermarks.low_percent.min(MAX_REPLICA_FILL_PERCENT));
         let over = self.used_bytes().saturating_add(len).saturating_sub(room);
-        Need { bytes: need.bytes.max(over), ..need }
+        Shortfall { bytes: need.bytes.max(over), ..need }
     }
 
     /// Returns the store's current capacity: `max_bytes`, or less if the file system cannot provide that much.
-    pub(super) fn capacity_bytes(&self, config: &BlobConfig, usage: Usage) -> u64 {
+    pub(super) fn capacity_bytes(&self, config: &BlobConfig, usage: DiskUsage) -> u64 {
         let of_disk = self.used_bytes().saturating_add(usage.free_bytes);
         let kept = config.reserve.0.saturating_add(self.unwritten_bytes);
         of_disk.saturating_sub(kept).min(config.max_bytes.0)
     }
 
     /// Returns the bytes that may still be added before blobs take `percent` of the capacity.
-    pub(super) fn room_below(&self, percent: u8, config: &BlobConfig, usage: Usage) -> u64 {
-        part(self.capacity_bytes(config, usage), percent).saturating_sub(self.used_bytes())
+    pub(super) fn room_below(&self, percent: u8, config: &BlobConfig, usage: DiskUsage) -> u64 {
+        percent_of(self.capacity_bytes(config, usage), percent).saturating_sub(self.used_bytes())
     }
 
     /// Returns the bytes by which usage exceeds `percent` of the capacity.
-    pub(super) fn over(&self, percent: u8, config: &BlobConfig, usage: Usage) -> u64 {
-        self.used_bytes().saturating_sub(part(self.capacity_bytes(config, usage), percent))
+    pub(super) fn bytes_above(&self, percent: u8, config: &BlobConfig, usage: DiskUsage) -> u64 {
+        self.used_bytes().saturating_sub(percent_of(self.capacity_bytes(config, usage), percent))
     }
 
-    fn lacks_beside(&self, used_bytes: u64, config: &BlobConfig, usage: Usage, len: u64, held: u64) -> Need {
-        let used = used_bytes.saturating_sub(held).saturating_add(len);
-        let wanted = self.unwritten_bytes.saturating_add(len.saturating_sub(held)).saturating_add(config.reserve.0);
+    fn shortfall(
+        &self,
+        used_bytes: u64,
+        config: &BlobConfig,
+        usage: DiskUsage,
+        len: u64,
+        existing_bytes: u64,
+    ) -> Shortfall {
+        let used = used_bytes.saturating_sub(existing_bytes).saturating_add(len);
+        let wanted =
+            self.unwritten_bytes.saturating_add(len.saturating_sub(existing_bytes)).saturating_add(config.reserve.0);
         let over_budget = used.saturating_sub(config.max_bytes.0);
         let over_disk = wanted.saturating_sub(usage.free_bytes);
         let inodes = RESERVED_INODES.saturating_sub(usage.free_inodes);
-        Need { bytes: over_budget.max(over_disk), blobs: inodes.div_ceil(INODES_OF_BLOB) }
+        Shortfall { bytes: over_budget.max(over_disk), blobs: inodes.div_ceil(INODES_PER_BLOB) }
     }
 
     pub(super) fn report(&self, metrics: &Metrics) {
-        metrics.set_bytes(StorageClass::Sealed, self.sealed_bytes);
+        metrics.set_bytes(StorageClass::Complete, self.complete_bytes);
         metrics.set_bytes(StorageClass::Partial, self.partial_bytes());
         metrics.set_bytes(StorageClass::Quarantine, self.quarantined_bytes);
         metrics.set_free(self.free_bytes);

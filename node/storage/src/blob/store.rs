@@ -45,19 +45,22 @@ use tokio::{
 
 use super::{
     BlobReader, PartialWriter, StorageError,
-    buffers::Buffers,
-    damage::DamagedBlobs,
     error::is_damage,
-    eviction::Watermarks,
-    layout::{self, Layout, io_error},
-    live::{Blob, Phase, Pin},
-    marks::Marks,
-    pieces, resume,
-    room::{Evictable, Evicted},
+    eviction::{
+        Watermarks,
+        lru::SegmentedLru,
+        on_demand::{Evictable, EvictionLog},
+        usage_marks::PendingMarks,
+    },
+    integrity::{damage::DamagedBlobs, pieces},
+    layout,
+    layout::{Layout, io_error},
+    open_blob::{OpenBlob, Phase, Pin},
+    read::buffers::BufferPool,
     space::Space,
-    table::Table,
+    table::BlobTable,
     uploads::Uploads,
-    uses::Uses,
+    write::resume,
 };
 use crate::metrics::Metrics;
 
@@ -65,12 +68,12 @@ use crate::metrics::Metrics;
 const STRIPES: usize = 64;
 /// How long a new writer waits for the previous writer's last write or sync. That can take seconds on a busy disk, and
 /// giving up fails the request for the blob.
-const TENURE_END: Duration = Duration::from_secs(30);
+const PREVIOUS_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a new writer waits for a hidden blob to be deleted or become visible again.
-const LEAVING_MOST: Duration = Duration::from_secs(5);
+const HIDDEN_BLOB_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a new writer checks whether the blob is still hidden.
-const LEAVING_EVERY: Duration = Duration::from_millis(50);
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const HIDDEN_BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct BlobConfig {
@@ -88,8 +91,8 @@ pub struct BlobConfig {
 }
 
 /// The result of looking up a blob on this node.
-pub enum Found {
-    Sealed(BlobReader),
+pub enum BlobLookup {
+    Complete(BlobReader),
     /// The blob is being written by this process.
     Partial(BlobReader),
     Absent,
@@ -117,23 +120,23 @@ pub(super) struct Inner {
     pub(super) config: BlobConfig,
     pub(super) layout: Layout,
     pub(super) metrics: Metrics,
-    pub(super) buffers: Buffers,
-    table: Mutex<Table>,
+    pub(super) buffers: BufferPool,
+    table: Mutex<BlobTable>,
     stripes: [Mutex<()>; STRIPES],
     /// Whether the startup scan has added each folder to `space`, indexed by the first byte of the hash. Accessed under
     /// that folder's stripe lock.
     pub(super) counted: [AtomicBool; 256],
     space: Mutex<Space>,
-    uses: Mutex<Uses>,
-    marks: Mutex<Marks>,
+    lru: Mutex<SegmentedLru>,
+    marks: Mutex<PendingMarks>,
     uploads: Mutex<Uploads>,
     pub(super) evictable: Arc<dyn Evictable>,
-    making_room: Mutex<()>,
-    looked_at_kept: Mutex<Instant>,
-    evicted: Mutex<Evicted>,
+    eviction_lock: Mutex<()>,
+    last_unevictable_check: Mutex<Instant>,
+    eviction_log: Mutex<EvictionLog>,
     damaged: Mutex<DamagedBlobs>,
     pub(super) damage_found: Notify,
-    warned: Mutex<Option<Instant>>,
+    last_full_warning: Mutex<Option<Instant>>,
     started: Instant,
     /// The wall-clock time of `started`, for comparison with file modification times.
     pub(super) started_at: Timestamp,
@@ -156,10 +159,10 @@ impl BlobStore {
     ///
     /// # Errors
     /// Fails on a disk error. A missing blob is not an error, but [`BlobLookup::Absent`].
-    pub async fn find(&self, digest: &Digest) -> Result<Found, StorageError> {
-        let found = self.look(digest).await?;
-        if let Found::Sealed(reader) = &found {
-            self.0.note_use(reader.blob());
+    pub async fn find(&self, digest: &Digest) -> Result<BlobLookup, StorageError> {
+        let found = self.peek(digest).await?;
+        if let BlobLookup::Complete(reader) = &found {
+            self.0.record_use(reader.blob());
         }
         Ok(found)
     }
@@ -168,7 +171,7 @@ impl BlobStore {
     ///
     /// # Errors
     /// Same as [`BlobStore::find`].
-    pub async fn look(&self, digest: &Digest) -> Result<Found, StorageError> {
+    pub async fn peek(&self, digest: &Digest) -> Result<BlobLookup, StorageError> {
         if let Some(found) = self.0.lookup(digest) {
             return Ok(found);
         }
@@ -183,16 +186,16 @@ impl BlobStore {
     /// [`StorageError::Full`], [`StorageError::Busy`], [`StorageError::AlreadyComplete`], or a disk error.
     pub async fn begin(&self, digest: &Digest, len: ByteLen) -> Result<PartialWriter, StorageError> {
         // A writer that was just dropped may still have a write in flight.
-        let former = self.0.tenure_of(digest);
-        if let Some(mut former) = former
-            && tokio::time::timeout(TENURE_END, former.changed()).await.is_err()
+        let previous_writer = self.0.failed_writer_of(digest);
+        if let Some(mut previous_writer) = previous_writer
+            && tokio::time::timeout(PREVIOUS_WRITER_TIMEOUT, previous_writer.changed()).await.is_err()
         {
             return Err(StorageError::Busy { digest: *digest });
         }
         // A hidden blob will soon be either deleted or visible again.
-        let hidden_until = Instant::now() + LEAVING_MOST;
-        while self.0.is_leaving(digest) && Instant::now() < hidden_until {
-            tokio::time::sleep(LEAVING_EVERY).await;
+        let hidden_until = Instant::now() + HIDDEN_BLOB_TIMEOUT;
+        while self.0.is_hidden(digest) && Instant::now() < hidden_until {
+            tokio::time::sleep(HIDDEN_BLOB_POLL_INTERVAL).await;
         }
         let (inner, digest) = (self.0.clone(), *digest);
         self.0.host.blocking.run(move || inner.begin(digest, len.0)).await
@@ -230,31 +233,31 @@ impl Inner {
     ) -> Result<Self, StorageError> {
         let layout = Layout::new(config.dir.clone());
         let started_at = host.clock.now();
-        let uses = Uses::new(seconds(config.reuse_after));
+        let lru = SegmentedLru::new(seconds(config.reuse_after));
         let mut inventory = layout.open(&*host.disk)?;
         let uploads = std::mem::take(&mut inventory.uploads);
         let mut space = Space::new(inventory);
-        space.promised_bytes = uploads.iter().map(|(_, len)| len).sum();
+        space.reserved_bytes = uploads.iter().map(|(_, len)| len).sum();
         let inner = Self {
             host,
             config,
             layout,
             metrics,
-            buffers: Buffers::default(),
+            buffers: BufferPool::default(),
             table: Mutex::default(),
             stripes: std::array::from_fn(|_| Mutex::default()),
             counted: std::array::from_fn(|_| AtomicBool::default()),
             space: Mutex::new(space),
-            uses: Mutex::new(uses),
+            lru: Mutex::new(lru),
             marks: Mutex::default(),
             uploads: Mutex::new(Uploads::load(uploads)),
             evictable,
-            making_room: Mutex::default(),
-            looked_at_kept: Mutex::new(Instant::now()),
-            evicted: Mutex::default(),
+            eviction_lock: Mutex::default(),
+            last_unevictable_check: Mutex::new(Instant::now()),
+            eviction_log: Mutex::default(),
             damaged: Mutex::default(),
             damage_found: Notify::new(),
-            warned: Mutex::default(),
+            last_full_warning: Mutex::default(),
             started: Instant::now(),
             started_at,
         };
@@ -262,7 +265,7 @@ impl Inner {
         Ok(inner)
     }
 
-    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
+    pub(super) fn table(&self) -> MutexGuard<'_, BlobTable> {
         lock(&self.table)
     }
 
@@ -270,11 +273,11 @@ impl Inner {
         lock(&self.space)
     }
 
-    pub(super) fn uses(&self) -> MutexGuard<'_, Uses> {
-        lock(&self.uses)
+    pub(super) fn lru(&self) -> MutexGuard<'_, SegmentedLru> {
+        lock(&self.lru)
     }
 
-    pub(super) fn marks(&self) -> MutexGuard<'_, Marks> {
+    pub(super) fn marks(&self) -> MutexGuard<'_, PendingMarks> {
         lock(&self.marks)
     }
 
@@ -282,28 +285,28 @@ impl Inner {
         lock(&self.uploads)
     }
 
-    pub(super) fn making_room(&self) -> MutexGuard<'_, ()> {
-        lock(&self.making_room)
+    pub(super) fn eviction_lock(&self) -> MutexGuard<'_, ()> {
+        lock(&self.eviction_lock)
     }
 
-    pub(super) fn looked_at_kept(&self) -> MutexGuard<'_, Instant> {
-        lock(&self.looked_at_kept)
+    pub(super) fn last_unevictable_check(&self) -> MutexGuard<'_, Instant> {
+        lock(&self.last_unevictable_check)
     }
 
-    pub(super) fn evicted(&self) -> MutexGuard<'_, Evicted> {
-        lock(&self.evicted)
+    pub(super) fn eviction_log(&self) -> MutexGuard<'_, EvictionLog> {
+        lock(&self.eviction_log)
     }
 
     pub(super) fn damaged(&self) -> MutexGuard<'_, DamagedBlobs> {
         lock(&self.damaged)
     }
 
-    pub(super) fn stripe(&self, digest: &Digest) -> MutexGuard<'_, ()> {
-        self.stripe_of(first_byte(digest))
+    pub(super) fn lock_stripe(&self, digest: &Digest) -> MutexGuard<'_, ()> {
+        self.lock_stripe_for_byte(first_byte(digest))
     }
 
     /// Locks the stripe of all blobs whose hash begins with `byte`. Those blobs share one folder.
-    pub(super) fn stripe_of(&self, byte: u8) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_stripe_for_byte(&self, byte: u8) -> MutexGuard<'_, ()> {
         lock(&self.stripes[usize::from(byte) % STRIPES])
     }
 
@@ -316,7 +319,7 @@ impl Inner {
         seconds(self.config.verify_interval).max(1)
     }
 
-    pub(super) fn window_s(&self) -> u32 {
+    pub(super) fn reuse_window_s(&self) -> u32 {
         seconds(self.config.reuse_after)
     }
 
@@ -332,73 +335,73 @@ impl Inner {
     }
 
     pub(super) fn warn_full(&self) {
-        let mut warned = lock(&self.warned);
-        if warned.is_none_or(|last| last.elapsed() >= WARN_EVERY) {
-            *warned = Some(Instant::now());
+        let mut last_full_warning = lock(&self.last_full_warning);
+        if last_full_warning.is_none_or(|last| last.elapsed() >= FULL_WARNING_INTERVAL) {
+            *last_full_warning = Some(Instant::now());
             tracing::warn!(dir = %self.layout.dir().display(), "no room for blobs: pulls are passed through, pushes refused");
         }
     }
 
-    fn found(self: &Arc<Self>, blob: &Arc<Blob>) -> Option<Found> {
+    fn pin_reader(self: &Arc<Self>, blob: &Arc<OpenBlob>) -> Option<BlobLookup> {
         let reader = || BlobReader::new(self.clone(), Pin::new(blob));
         match &*blob.phase.borrow() {
-            Phase::Growing { .. } => Some(Found::Partial(reader())),
-            Phase::Sealed => Some(Found::Sealed(reader())),
+            Phase::Growing { .. } => Some(BlobLookup::Partial(reader())),
+            Phase::Complete => Some(BlobLookup::Complete(reader())),
             Phase::Failed(_) => None,
         }
     }
 
-    fn lookup(self: &Arc<Self>, digest: &Digest) -> Option<Found> {
+    fn lookup(self: &Arc<Self>, digest: &Digest) -> Option<BlobLookup> {
         let mut table = self.table();
-        if table.leaving.contains(digest) {
+        if table.hidden.contains(digest) {
             return None;
         }
-        self.found(table.touch(digest)?)
+        self.pin_reader(table.touch(digest)?)
     }
 
-    fn load(self: &Arc<Self>, digest: &Digest) -> Result<Found, StorageError> {
-        let _stripe = self.stripe(digest);
+    fn load(self: &Arc<Self>, digest: &Digest) -> Result<BlobLookup, StorageError> {
+        let _stripe = self.lock_stripe(digest);
         if let Some(found) = self.lookup(digest) {
             return Ok(found);
         }
-        let paths = self.layout.sealed(digest);
+        let paths = self.layout.complete(digest);
         let disk = &*self.host.disk;
-        if self.is_leaving(digest) || self.set_aside_known(digest).unwrap_or(true) {
-            return Ok(Found::Absent);
+        if self.is_hidden(digest) || self.retry_quarantine(digest).unwrap_or(true) {
+            return Ok(BlobLookup::Absent);
         }
         let (file, len) = match disk.open(&paths.data).and_then(|file| Ok((file.clone(), file.len()?))) {
             Ok(opened) => opened,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 self.check_file(digest);
-                return Ok(Found::Absent);
+                return Ok(BlobLookup::Absent);
             }
             Err(error) if is_damage(&error) => {
                 let len_bytes = disk.stat(&paths.data).map_or(0, |stat| stat.len_bytes);
                 // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
-                let _ = self.set_aside(digest, len_bytes, "its file cannot be opened");
-                return Ok(Found::Absent);
+                let _ = self.move_to_quarantine(digest, len_bytes, "its file cannot be opened");
+                return Ok(BlobLookup::Absent);
             }
             Err(error) => return Err(io_error("open", &paths.data)(error)),
         };
         let outboard = resume::read_pieces(disk, &paths)?;
         let hashes = match outboard.and_then(|content| pieces::parse_outboard(&content, len)) {
             Some(hashes) => hashes,
-            None => match self.rebuild(digest, len, &*file, &paths)? {
+            None => match self.rebuild_outboard(digest, len, &*file, &paths)? {
                 Some(hashes) => hashes,
-                None => return Ok(Found::Absent),
+                None => return Ok(BlobLookup::Absent),
             },
         };
-        let blob = Arc::new(Blob::sealed(*digest, len, file, hashes));
+        let blob = Arc::new(OpenBlob::complete(*digest, len, file, hashes));
         // Pin the blob before inserting it, because the table may close an unpinned blob at once.
-        let found = self.found(&blob).unwrap_or(Found::Absent);
+        let found = self.pin_reader(&blob).unwrap_or(BlobLookup::Absent);
         self.table().insert(blob);
         Ok(found)
     }
 
-    fn tenure_of(&self, digest: &Digest) -> Option<watch::Receiver<()>> {
+    fn failed_writer_of(&self, digest: &Digest) -> Option<watch::Receiver<()>> {
         let table = self.table();
         let blob = table.get(digest).filter(|blob| blob.failure().is_some())?;
-        blob.tenure.clone()
+        blob.writer_released.clone()
     }
 
     /// Deletes the files of a partial blob that will not be resumed.
@@ -414,16 +417,18 @@ impl Inner {
     ///
     /// # Errors
     /// [`StorageError::Busy`] if it has a writer, and [`StorageError::Pinned`] if it has a reader.
-    pub(super) fn check_idle(&self, table: &Table, digest: &Digest) -> Result<(), StorageError> {
+    pub(super) fn check_idle(&self, table: &BlobTable, digest: &Digest) -> Result<(), StorageError> {
         match table.get(digest) {
-            Some(blob) if blob.tenure.is_some() && !blob.is_sealed() => Err(StorageError::Busy { digest: *digest }),
+            Some(blob) if blob.writer_released.is_some() && !blob.is_complete() => {
+                Err(StorageError::Busy { digest: *digest })
+            }
             Some(blob) if blob.is_pinned() => Err(StorageError::Pinned { digest: *digest }),
             _ => Ok(()),
         }
     }
 
     pub(super) fn remove(&self, digest: &Digest) -> Result<(), StorageError> {
-        let _stripe = self.stripe(digest);
+        let _stripe = self.lock_stripe(digest);
         {
             let mut table = self.table();
             self.check_idle(&table, digest)?;
@@ -432,7 +437,7 @@ impl Inner {
         if self.unlink(digest)?.is_none() {
             return Ok(());
         }
-        self.uses().remove(digest);
+        self.lru().remove(digest);
         let shard = self.layout.shard(digest);
         self.host.disk.sync_dir(&shard).map_err(io_error("sync", &shard))?;
         self.refresh_free();
@@ -446,22 +451,22 @@ impl Inner {
     /// Fails on a disk error, which may leave the outboard without its data file.
     pub(super) fn unlink(&self, digest: &Digest) -> Result<Option<u64>, StorageError> {
         let disk = &*self.host.disk;
-        let paths = self.layout.sealed(digest);
+        let paths = self.layout.complete(digest);
         self.check_file(digest);
         let Ok(stat) = disk.stat(&paths.data) else { return Ok(None) };
         layout::remove(disk, &paths.data)?;
-        self.table().bad.remove(digest);
-        self.count_gone(digest, stat.len_bytes);
+        self.table().damaged.remove(digest);
+        self.count_removed(digest, stat.len_bytes);
         layout::remove(disk, &paths.pieces)?;
         Ok(Some(stat.len_bytes))
     }
 
     /// Updates the table when a write guard is dropped: the blob's entry is removed unless the blob was completed.
-    pub(super) fn forget(&self, blob: &Arc<Blob>) {
-        if blob.is_sealed() {
+    pub(super) fn release_writer(&self, blob: &Arc<OpenBlob>) {
+        if blob.is_complete() {
             self.table().trim();
         } else {
-            self.table().remove_this(blob);
+            self.table().remove_if_current(blob);
         }
     }
 }

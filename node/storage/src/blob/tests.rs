@@ -7,22 +7,22 @@ use flotilla_oci::{Algorithm, Digest};
 use flotilla_runtime::{Blocking, Disk, Fault, Host, MemoryDisk};
 use prometheus_client::registry::Registry;
 
-use super::{pieces::PIECE_BYTES, *};
+use super::{integrity::pieces::PIECE_BYTES, *};
 
-mod counting;
+mod background_scan;
 mod damage;
+mod disk_faults;
 mod eviction;
 mod followers;
-mod room;
-mod trouble;
+mod making_room;
 mod uploads;
 
 const P: usize = PIECE_BYTES as usize;
 const DIR: &str = "/blobs";
 
-/// Bytes that differ from piece to piece and from seed to seed.
+/// Returns `len` bytes that differ between pieces and between seeds.
 fn content(len: usize, seed: u8) -> Bytes {
-    // Each piece is the first one, moved on by a step: to make a hundred of them byte by byte takes seconds.
+    // Each piece is a shifted copy of the first, because generating a hundred pieces byte by byte takes seconds.
     const STEP: usize = 7;
     let pieces = len.div_ceil(P);
     let first: Vec<u8> = (0..len.min(P) + STEP * pieces).map(|n| (n / STEP) as u8 ^ seed).collect();
@@ -54,7 +54,7 @@ fn config() -> BlobConfig {
 }
 
 async fn open(disk: &(impl Disk + Clone)) -> BlobStore {
-    BlobStore::open(host(disk), config(), Arc::new(Everything), &mut Registry::default()).await.unwrap()
+    BlobStore::open(host(disk), config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await.unwrap()
 }
 
 async fn fill(store: &BlobStore, bytes: &Bytes) -> Result<BlobReader, StorageError> {
@@ -76,37 +76,37 @@ async fn read(mut reader: BlobReader) -> Result<Vec<u8>, StorageError> {
     Ok(bytes)
 }
 
-async fn sealed(store: &BlobStore, digest: &Digest) -> BlobReader {
+async fn open_complete(store: &BlobStore, digest: &Digest) -> BlobReader {
     match store.find(digest).await.unwrap() {
-        Found::Sealed(reader) => reader,
-        Found::Partial(_) => panic!("partial"),
-        Found::Absent => panic!("absent"),
+        BlobLookup::Complete(reader) => reader,
+        BlobLookup::Partial(_) => panic!("partial"),
+        BlobLookup::Absent => panic!("absent"),
     }
 }
 
 async fn is_absent(store: &BlobStore, digest: &Digest) -> bool {
-    matches!(store.find(digest).await.unwrap(), Found::Absent)
+    matches!(store.find(digest).await.unwrap(), BlobLookup::Absent)
 }
 
-fn files(disk: &impl Disk, folder: &str) -> usize {
+fn file_count(disk: &impl Disk, folder: &str) -> usize {
     disk.list(&Path::new(DIR).join(folder)).unwrap().len()
 }
 
 #[tokio::test]
-async fn what_is_published_is_found_after_a_restart() {
+async fn a_published_blob_is_found_after_a_restart() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     for len in [0, 1, 70_000, P - 1, P, P + 1, 2 * P + 500_000] {
         let bytes = content(len, 3);
         assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes, "{len}");
-        assert!(matches!(fill(&store, &bytes).await, Err(StorageError::Sealed { .. })));
+        assert!(matches!(fill(&store, &bytes).await, Err(StorageError::AlreadyComplete { .. })));
     }
     let again = open(&disk.crash(None)).await;
     assert_eq!(again.usage().blobs, 7);
     assert_eq!(again.usage().used, store.usage().used);
     for len in [0, 1, 70_000, P - 1, P, P + 1, 2 * P + 500_000] {
         let bytes = content(len, 3);
-        assert_eq!(read(sealed(&again, &sha256(&bytes)).await).await.unwrap(), bytes, "{len}");
+        assert_eq!(read(open_complete(&again, &sha256(&bytes)).await).await.unwrap(), bytes, "{len}");
     }
     let wide = digest::digest(&digest::SHA512, b"wide");
     let wide = Digest::from_hash(Algorithm::Sha512, wide.as_ref()).unwrap();
@@ -129,7 +129,7 @@ async fn a_mismatch_never_completes_a_body_and_leaves_nothing() {
     while reader.position() < 2 * P as u64 {
         reader.chunk().await.unwrap().unwrap();
     }
-    // All that is queued gets written; only the verdict is missing.
+    // Let all queued writes finish, so that only the digest check is outstanding.
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
@@ -144,34 +144,34 @@ async fn a_mismatch_never_completes_a_body_and_leaves_nothing() {
         assert!(matches!(end, Some(Err(StorageError::Mismatch { .. }))), "cut, not ended");
     }
     assert!(is_absent(&store, &digest).await);
-    assert_eq!((files(&disk, "partial"), store.usage().used), (0, ByteLen(0)));
+    assert_eq!((file_count(&disk, "partial"), store.usage().used), (0, ByteLen(0)));
     fill(&store, &right).await.unwrap();
 }
 
-/// What was held against its hashes on its way is not hashed again, whoever brought the bytes before and after it.
+/// Chunks that were verified on arrival are not hashed again, even when unverified chunks come before and after them.
 #[tokio::test]
-async fn a_copy_is_sealed_by_its_root_and_each_of_its_pieces_is_known_right() {
+async fn a_copy_is_verified_by_its_root_and_gets_correct_piece_hashes() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let bytes = content(3 * P + 700, 4);
     let len = ByteLen(bytes.len() as u64);
-    let whole = fill(&store, &bytes).await.unwrap();
-    let (hashes, root) = (whole.pieces().unwrap().to_vec(), whole.root().unwrap());
+    let intact = fill(&store, &bytes).await.unwrap();
+    let (hashes, root) = (intact.pieces().unwrap().to_vec(), intact.root().unwrap());
     let mut names = Vec::new();
-    // Checked bytes between these places, others before and after.
+    // The bytes from `from` to `upto` are written as verified chunks, and the rest as unverified ones.
     for (from, upto) in [(0, 4 * P), (0, P + 400_000), (70_000, 2 * P + 5), (P, 2 * P + 300_000)] {
-        // Nobody looks at the digest: these are not its bytes.
+        // The digest is deliberately wrong: a blob that is verified by its root is not checked against its digest.
         let name = sha256(format!("{from} {upto}").as_bytes());
         let mut writer = store.begin(&name, len).await.unwrap();
-        writer.seal_by(root);
+        writer.verify_by_root(root);
         writer.write(bytes.slice(..from)).await.unwrap();
-        let (mut check, mut parts) = (PieceCheck::new(len, from as u64, hashes.clone()).unwrap(), Vec::new());
+        let (mut check, mut parts) = (PieceVerifier::new(len, from as u64, hashes.clone()).unwrap(), Vec::new());
         for chunk in bytes[from..].chunks(300_000) {
-            check.pass(Bytes::copy_from_slice(chunk), &mut parts).unwrap();
+            check.feed(Bytes::copy_from_slice(chunk), &mut parts).unwrap();
         }
         for part in parts {
             if writer.resume_at() < upto as u64 {
-                writer.take(part).await.unwrap();
+                writer.write_chunk(part).await.unwrap();
             }
         }
         let rest = writer.resume_at() as usize;
@@ -180,18 +180,18 @@ async fn a_copy_is_sealed_by_its_root_and_each_of_its_pieces_is_known_right() {
         names.push(name);
     }
     let mut wrong = store.begin(&sha256(b"wrong"), len).await.unwrap();
-    wrong.seal_by([7; 32]);
+    wrong.verify_by_root([7; 32]);
     wrong.write(bytes.clone()).await.unwrap();
     assert!(matches!(wrong.publish().await, Err(StorageError::Mismatch { .. })));
-    // Hashed again when they are read for the first time.
+    // After a restart, the first read checks each piece against its stored hash.
     let again = open(&disk.crash(None)).await;
     for name in names {
-        assert_eq!(read(sealed(&again, &name).await).await.unwrap(), bytes);
+        assert_eq!(read(open_complete(&again, &name).await).await.unwrap(), bytes);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_length_is_held_to_and_less_than_it_is_kept() {
+async fn a_short_blob_stays_partial_and_an_overlong_one_is_discarded() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let bytes = content(P + 100, 1);
@@ -200,7 +200,7 @@ async fn the_length_is_held_to_and_less_than_it_is_kept() {
     let mut writer = begin().await.unwrap();
     writer.write(bytes.slice(..P)).await.unwrap();
     assert!(matches!(begin().await, Err(StorageError::Busy { .. })));
-    assert!(matches!(store.find(&digest).await.unwrap(), Found::Partial(_)));
+    assert!(matches!(store.find(&digest).await.unwrap(), BlobLookup::Partial(_)));
     assert!(matches!(store.remove(&digest).await, Err(StorageError::Busy { .. })));
     assert!(matches!(writer.publish().await, Err(StorageError::Incomplete { .. })));
     assert!(is_absent(&store, &digest).await);
@@ -209,11 +209,11 @@ async fn the_length_is_held_to_and_less_than_it_is_kept() {
     let too_long = writer.write(content(101, 1)).await;
     assert!(matches!(too_long, Err(StorageError::TooLong { .. })));
     drop(writer);
-    assert_eq!(files(&disk, "partial"), 0);
+    assert_eq!(file_count(&disk, "partial"), 0);
 }
 
 #[tokio::test]
-async fn an_interrupted_fill_goes_on_where_its_pieces_still_match() {
+async fn an_interrupted_fill_resumes_after_its_last_valid_piece() {
     let disk = MemoryDisk::default();
     let bytes = content(5 * P + 77, 1);
     let digest = sha256(&bytes);
@@ -226,7 +226,7 @@ async fn an_interrupted_fill_goes_on_where_its_pieces_still_match() {
     while let Some(Ok(_)) = reader.chunk().await {}
     assert!(matches!(store.begin(&digest, len).await.unwrap().resume_at(), n if n == 4 * P as u64));
 
-    // After a loss of power, and with a piece that went bad meanwhile.
+    // Simulate a power loss, and corrupt one piece before the restart.
     let after = disk.crash(None);
     let path = Path::new(DIR).join("partial").join(format!("sha256-{}", digest.hex()));
     after.corrupt(&path, 2 * P + 5);
@@ -250,16 +250,16 @@ async fn a_bad_piece_is_never_sent_and_the_blob_is_fetched_again() {
     let path = Path::new(DIR).join("sealed").join(&digest.hex()[..2]).join(format!("sha256-{}", digest.hex()));
     disk.corrupt(&path, P + 12);
     let mut registry = Registry::default();
-    let store = BlobStore::open(host(&disk), config(), Arc::new(Everything), &mut registry).await.unwrap();
+    let store = BlobStore::open(host(&disk), config(), Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
     let elsewhere = ByteRange { start: 2 * P as u64, end: 2 * P as u64 + 10 };
-    assert_eq!(read(sealed(&store, &digest).await.range(elsewhere)).await.unwrap(), bytes[2 * P..2 * P + 10]);
-    let mut other = sealed(&store, &digest).await;
+    assert_eq!(read(open_complete(&store, &digest).await.range(elsewhere)).await.unwrap(), bytes[2 * P..2 * P + 10]);
+    let mut other = open_complete(&store, &digest).await;
     let within = ByteRange { start: P as u64 + 100, end: P as u64 + 200 };
-    let outcome = read(sealed(&store, &digest).await.range(within)).await;
+    let outcome = read(open_complete(&store, &digest).await.range(within)).await;
     assert!(matches!(outcome, Err(StorageError::Quarantined { .. })), "the piece is bad, if not these bytes of it");
     assert!(matches!(other.chunk().await, Some(Err(StorageError::Quarantined { .. }))), "other readers are cut");
     assert!(is_absent(&store, &digest).await);
-    assert_eq!((files(&disk, "quarantine"), store.usage().quarantined, store.usage().blobs), (1, 1, 0));
+    assert_eq!((file_count(&disk, "quarantine"), store.usage().quarantined, store.usage().blobs), (1, 1, 0));
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     assert!(text.contains("flotilla_blobs_quarantined_total 1"), "{text}");
@@ -269,7 +269,7 @@ async fn a_bad_piece_is_never_sent_and_the_blob_is_fetched_again() {
 }
 
 #[tokio::test]
-async fn a_lost_outboard_is_made_again_from_bytes_that_match() {
+async fn a_damaged_outboard_is_rebuilt_if_the_data_matches_the_digest() {
     let disk = MemoryDisk::default();
     let (bytes, bad) = (content(2 * P + 1, 1), content(2 * P + 1, 2));
     for bytes in [&bytes, &bad] {
@@ -282,19 +282,19 @@ async fn a_lost_outboard_is_made_again_from_bytes_that_match() {
         }
     }
     let store = open(&disk).await;
-    assert_eq!(read(sealed(&store, &sha256(&bytes)).await).await.unwrap(), bytes);
+    assert_eq!(read(open_complete(&store, &sha256(&bytes)).await).await.unwrap(), bytes);
     assert!(is_absent(&store, &sha256(&bad)).await);
-    assert_eq!(files(&disk, "quarantine"), 1);
+    assert_eq!(file_count(&disk, "quarantine"), 1);
 }
 
 #[tokio::test]
-async fn a_blob_that_is_read_is_not_removed() {
+async fn a_blob_with_an_open_reader_is_not_removed() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let bytes = content(P + 5, 1);
     let digest = sha256(&bytes);
     let reader = fill(&store, &bytes).await.unwrap();
-    let again = reader.again();
+    let again = reader.reopen();
     drop(reader);
     assert!(matches!(store.remove(&digest).await, Err(StorageError::Pinned { .. })));
     assert_eq!(read(again).await.unwrap(), bytes);
@@ -306,7 +306,7 @@ async fn a_blob_that_is_read_is_not_removed() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_and_partials_without_a_writer_make_room() {
+async fn a_blob_that_does_not_fit_is_refused_and_idle_partials_are_evicted() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let digest = |n: u8| sha256(&[n]);
@@ -328,7 +328,7 @@ async fn what_does_not_fit_is_refused_and_partials_without_a_writer_make_room() 
 }
 
 #[tokio::test]
-async fn what_nobody_went_on_with_goes_after_its_time() {
+async fn stale_partials_are_removed() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let of = |seed| sha256(&content(5 * P, seed));
@@ -340,7 +340,7 @@ async fn what_nobody_went_on_with_goes_after_its_time() {
     let written = |seed, at| disk.set_modified(&store.0.layout.partial(&of(seed)).data, Timestamp(at)).unwrap();
     written(1, 1_000);
     written(2, 2_000);
-    assert_eq!(store.remove_left(Timestamp(2_000)).await.unwrap(), 1);
+    assert_eq!(store.remove_stale_partials(Timestamp(2_000)).await.unwrap(), 1);
     let writer = store.begin(&of(1), ByteLen(5 * P as u64)).await.unwrap();
     assert_eq!(writer.resume_at(), 0);
     let writer = store.begin(&of(2), ByteLen(5 * P as u64)).await.unwrap();
@@ -348,7 +348,7 @@ async fn what_nobody_went_on_with_goes_after_its_time() {
 }
 
 #[tokio::test]
-async fn a_disk_that_fills_up_cuts_readers_and_frees_the_partial() {
+async fn a_disk_that_fills_up_fails_readers_and_frees_the_partial() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let bytes = content(3 * P, 1);
@@ -374,50 +374,52 @@ async fn a_disk_that_fills_up_cuts_readers_and_frees_the_partial() {
     assert!(position <= P as u64);
     drop(writer);
     tokio::task::yield_now().await;
-    assert_eq!((files(&disk, "partial"), store.usage().used), (0, ByteLen(0)));
+    assert_eq!((file_count(&disk, "partial"), store.usage().used), (0, ByteLen(0)));
 }
 
-/// Fills two blobs and removes the first, until the disk fails; says which are sealed for sure, and which are gone.
-async fn history(disk: &MemoryDisk, blobs: &[(Digest, Bytes)]) -> (Vec<Digest>, Vec<Digest>) {
-    let (mut sealed, mut removed) = (Vec::new(), Vec::new());
-    let Ok(store) = BlobStore::open(host(disk), config(), Arc::new(Everything), &mut Registry::default()).await else {
-        return (sealed, removed);
+/// Fills the blobs and then removes the first one, as far as the failing disk allows. Returns the digests that must
+/// exist afterwards, and the digests that must be gone.
+async fn run_workload(disk: &MemoryDisk, blobs: &[(Digest, Bytes)]) -> (Vec<Digest>, Vec<Digest>) {
+    let (mut completed, mut removed) = (Vec::new(), Vec::new());
+    let Ok(store) = BlobStore::open(host(disk), config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await
+    else {
+        return (completed, removed);
     };
     for (digest, bytes) in blobs {
         if fill_as(&store, digest, bytes).await.is_ok() {
-            sealed.push(*digest);
+            completed.push(*digest);
         }
     }
-    if let Some(first) = sealed.first().copied() {
-        sealed.remove(0);
+    if let Some(first) = completed.first().copied() {
+        completed.remove(0);
         if store.remove(&first).await.is_ok() {
             removed.push(first);
         }
     }
-    (sealed, removed)
+    (completed, removed)
 }
 
 #[tokio::test]
-async fn a_cut_at_every_step_loses_no_published_blob_and_publishes_no_wrong_one() {
+async fn power_loss_at_any_step_loses_no_published_blob_and_publishes_no_wrong_one() {
     let blobs = [content(P + 300_000, 1), content(1000, 2), content(70_000, 3)].map(|bytes| (sha256(&bytes), bytes));
-    let whole = MemoryDisk::default();
-    history(&whole, &blobs).await;
-    for step in 1..=whole.steps() {
+    let intact = MemoryDisk::default();
+    run_workload(&intact, &blobs).await;
+    for step in 1..=intact.steps() {
         for seed in [None, Some(step), Some(step + 10_000)] {
             let disk = MemoryDisk::default();
             disk.fail(Some(Fault::cut(step)));
-            let (sealed_for_sure, removed) = history(&disk, &blobs).await;
+            let (must_exist, removed) = run_workload(&disk, &blobs).await;
             let after = disk.crash(seed);
             let store = open(&after).await;
             for (digest, bytes) in &blobs {
                 match store.find(digest).await.unwrap() {
-                    Found::Sealed(reader) => {
+                    BlobLookup::Complete(reader) => {
                         assert!(!removed.contains(digest), "step {step}: removed, and there again");
                         assert_eq!(read(reader).await.unwrap(), *bytes, "step {step}, seed {seed:?}");
                     }
-                    Found::Partial(_) => panic!("no writer lives"),
-                    Found::Absent => {
-                        assert!(!sealed_for_sure.contains(digest), "step {step}, seed {seed:?}: lost");
+                    BlobLookup::Partial(_) => panic!("no writer lives"),
+                    BlobLookup::Absent => {
+                        assert!(!must_exist.contains(digest), "step {step}, seed {seed:?}: lost");
                         let reader = fill_as(&store, digest, bytes).await.expect("a partial that is left is taken up");
                         assert_eq!(read(reader).await.unwrap(), *bytes);
                     }

@@ -7,26 +7,26 @@
 //!
 //! Space is reserved ahead in steps, evicting cached blobs if necessary. If the disk is full, the upload is refused.
 
-mod room;
-mod seal;
+mod commit;
+mod reservation;
+mod session;
 mod sweep;
-mod upload;
-mod work;
+mod workers;
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
+pub use session::Upload;
+use session::{Session, SessionState};
 use tokio::time::Instant;
-pub use upload::Upload;
-use upload::{Session, State};
 
 use super::{BlobStore, StorageError, layout::io_error, store::Inner};
 
 /// Maximum number of concurrent upload sessions. Each may hold an open file, 2 MiB of queued bytes, and its piece
 /// hashes.
-const SESSIONS_MOST: usize = 1_000;
+const MAX_SESSIONS: usize = 1_000;
 /// How long a request waits for another request to release the same session. The other request may have been
 /// interrupted and still be finishing.
-const TURN: Duration = Duration::from_secs(10);
+const SESSION_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from an upload session.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -88,14 +88,14 @@ impl FromStr for UploadId {
 pub(super) struct Uploads {
     sessions: BTreeMap<UploadId, Arc<Session>>,
     /// Whether the task that removes abandoned uploads is running.
-    swept: bool,
+    is_sweeper_running: bool,
 }
 
 impl Uploads {
     /// Restores the sessions of an earlier process, given the id and length of each upload file.
     pub(super) fn load(found: Vec<(UploadId, u64)>) -> Self {
-        let sessions = found.into_iter().map(|(id, len)| (id, Arc::new(Session::new(State::left(len)))));
-        Self { sessions: sessions.collect(), swept: false }
+        let sessions = found.into_iter().map(|(id, len)| (id, Arc::new(Session::new(SessionState::recovered(len)))));
+        Self { sessions: sessions.collect(), is_sweeper_running: false }
     }
 }
 
@@ -105,7 +105,7 @@ impl BlobStore {
     /// # Errors
     /// [`UploadError::TooMany`], [`UploadError::Full`], or a disk error.
     pub async fn start_upload(&self) -> Result<UploadId, UploadError> {
-        if self.0.uploads().sessions.len() >= SESSIONS_MOST {
+        if self.0.uploads().sessions.len() >= MAX_SESSIONS {
             return Err(UploadError::TooMany);
         }
         let id = UploadId(self.0.host.entropy.u128());
@@ -122,8 +122,8 @@ impl BlobStore {
     /// [`UploadError::Unknown`], [`UploadError::Busy`], or the error of a failed earlier write.
     pub async fn upload(&self, id: UploadId) -> Result<Upload, UploadError> {
         let session = self.0.uploads().sessions.get(&id).cloned().ok_or(UploadError::Unknown)?;
-        let turn = tokio::time::timeout(TURN, session.state.clone().lock_owned()).await;
-        let state = turn.map_err(|_| UploadError::Busy)?;
+        let locked = tokio::time::timeout(SESSION_LOCK_TIMEOUT, session.state.clone().lock_owned()).await;
+        let state = locked.map_err(|_| UploadError::Busy)?;
         Upload::open(self.0.clone(), id, session, state).await
     }
 }
@@ -140,7 +140,7 @@ impl Inner {
         let folder = self.layout.uploads();
         let file = self.host.disk.create(&path).map_err(io_error("create", &path))?;
         self.host.disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
-        Ok(Session::new(State::begun(&self.host, path, file)))
+        Ok(Session::new(SessionState::new(&self.host, path, file)))
     }
 
     /// Removes a session from the table. The caller is responsible for its file.
@@ -148,7 +148,7 @@ impl Inner {
         self.uploads().sessions.remove(&id);
     }
 
-    fn touched(&self, id: UploadId) -> Option<Instant> {
-        self.uploads().sessions.get(&id).map(|session| session.touched())
+    fn upload_last_active(&self, id: UploadId) -> Option<Instant> {
+        self.uploads().sessions.get(&id).map(|session| session.last_active())
     }
 }

@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 /// PBKDF2 iterations, as OWASP recommends (2023) for passphrases chosen by people. They take about 0.2 s at each start.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("is not zero");
 /// Maximum PBKDF2 iterations accepted from a file, so that a damaged file cannot stall the start for an hour.
-const ROUNDS_MAX: u32 = 10_000_000;
+const MAX_ROUNDS: u32 = 10_000_000;
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Wrapped {
+pub(super) struct WrappedKeyring {
     salt: [u8; 16],
     rounds: u32,
     nonce: [u8; NONCE_LEN],
     text: Vec<u8>,
 }
 
-impl Wrapped {
-    pub(super) fn seal(host: &Host, passphrase: &Secret, content: Vec<u8>) -> Self {
+impl WrappedKeyring {
+    pub(super) fn encrypt(host: &Host, passphrase: &Secret, content: Vec<u8>) -> Self {
         let (salt, nonce, mut text) = (host.entropy.bytes(), host.entropy.bytes(), content);
         cipher(passphrase, &salt, ROUNDS)
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text)
@@ -33,8 +33,8 @@ impl Wrapped {
     }
 
     /// Decrypts the content. Returns `None` if the passphrase is wrong or the file is damaged.
-    pub(super) fn open(mut self, passphrase: &Secret) -> Option<Vec<u8>> {
-        let rounds = NonZeroU32::new(self.rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX)?;
+    pub(super) fn decrypt(mut self, passphrase: &Secret) -> Option<Vec<u8>> {
+        let rounds = NonZeroU32::new(self.rounds).filter(|rounds| rounds.get() <= MAX_ROUNDS)?;
         let cipher = cipher(passphrase, &self.salt, rounds);
         let plain =
             cipher.open_in_place(Nonce::assume_unique_for_key(self.nonce), Aad::empty(), &mut self.text).ok()?;

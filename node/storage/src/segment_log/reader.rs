@@ -27,8 +27,8 @@ impl LogReader {
         let slots = Slots::open(&*disk, dir)?;
         let mut segments = VecDeque::from(segments_in(&*disk, dir)?);
         // Skip segments left over from an interrupted purge, because they may not be contiguous with the rest.
-        if let Some(floor) = slots.purged_upto() {
-            while segments.get(1).is_some_and(|(next, _)| next.0 <= floor.0.saturating_add(1)) {
+        if let Some(purge_point) = slots.purged_upto() {
+            while segments.get(1).is_some_and(|(next, _)| next.0 <= purge_point.0.saturating_add(1)) {
                 segments.pop_front();
             }
         }
@@ -48,12 +48,16 @@ impl LogReader {
         let Some((first, path)) = self.segments.pop_front() else { return Ok(None) };
         let next = self.segments.front().map(|(next, _)| *next);
         let mut entries = segment::entries(&*self.disk, &path, first, next.is_none())?;
-        let behind = LogIndex(first.0.saturating_add(entries.len() as u64));
-        if next.is_some_and(|next| next != behind) {
-            return Err(LogError::Corrupt { path, offset: 0, reason: "the next segment is not contiguous with this one" });
+        let end = LogIndex(first.0.saturating_add(entries.len() as u64));
+        if next.is_some_and(|next| next != end) {
+            return Err(LogError::Corrupt {
+                path,
+                offset: 0,
+                reason: "the next segment is not contiguous with this one",
+            });
         }
-        if let Some(floor) = self.slots.purged_upto() {
-            entries.retain(|(index, _)| *index > floor);
+        if let Some(purge_point) = self.slots.purged_upto() {
+            entries.retain(|(index, _)| *index > purge_point);
         }
         Ok(Some(entries))
     }
@@ -72,7 +76,7 @@ mod tests {
         range.map(|index| (LogIndex(index), Bytes::from(format!("entry {index}")))).collect()
     }
 
-    /// Of several files, each append a batch.
+    /// Writes a log that spans several segment files, in batches of three entries.
     fn written() -> (MemoryDisk, SegmentLog) {
         let disk = MemoryDisk::default();
         let config = SegmentLogConfig { segment_bytes: 200 };
@@ -99,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn it_shows_what_the_log_has() {
+    fn the_reader_returns_the_entries_of_the_log() {
         let (disk, mut log) = written();
         assert!(files(&disk).len() > 3);
         assert_eq!(read(&disk).unwrap(), entries(1..40));
@@ -114,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_append_is_left_out_and_damage_is_named() {
+    fn a_torn_append_is_skipped_and_damage_is_reported_with_its_path() {
         let (disk, _log) = written();
         let files = files(&disk);
         let torn = disk.crash(None);

@@ -21,7 +21,7 @@ pub(super) const EXTENSION: &str = "seg";
 const MAGIC: [u8; 8] = *b"FLOTLOG\x01";
 const HEADER_BYTES: usize = 24;
 /// The bytes that start every record. They let the search for records after a damaged one skip most offsets.
-const MARK: [u8; 4] = *b"\xf1\x07fl";
+const RECORD_MARKER: [u8; 4] = *b"\xf1\x07fl";
 const RECORD_HEADER_BYTES: usize = 32;
 /// Maximum size of a segment file that is read. Segments are closed at a few MiB, so a larger file indicates damage.
 const READ_LIMIT_BYTES: u64 = 256 << 20;
@@ -61,7 +61,7 @@ fn header(first: LogIndex) -> [u8; HEADER_BYTES] {
 
 fn encode(out: &mut Vec<u8>, index: LogIndex, batch: u64, payload: &[u8]) {
     let start = out.len();
-    out.extend_from_slice(&MARK);
+    out.extend_from_slice(&RECORD_MARKER);
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     out.extend_from_slice(&index.0.to_le_bytes());
     out.extend_from_slice(&batch.to_le_bytes());
@@ -74,7 +74,7 @@ fn encode(out: &mut Vec<u8>, index: LogIndex, batch: u64, payload: &[u8]) {
 fn decode(bytes: &[u8], offset: usize) -> Option<Record> {
     let (head, rest) = bytes.get(offset..)?.split_at_checked(RECORD_HEADER_BYTES)?;
     let (fields, sum) = head.split_at_checked(RECORD_HEADER_BYTES - 8)?;
-    let fields = fields.strip_prefix(&MARK)?;
+    let fields = fields.strip_prefix(&RECORD_MARKER)?;
     let (len, fields) = fields.split_first_chunk::<4>()?;
     let (index, batch) = fields.split_first_chunk::<8>()?;
     let len = usize::try_from(u32::from_le_bytes(*len)).ok().filter(|len| *len <= MAX_ENTRY_BYTES)?;
@@ -126,7 +126,7 @@ fn scan(path: &Path, bytes: &[u8], first: LogIndex, last: bool) -> Result<Scan, 
         scan.batch = usize::try_from(record.batch).map_or(scan.end, |batch| batch.min(scan.end));
         scan.end = record.payload.end;
     }
-    if scan.end < bytes.len() && (!last || later_batch(bytes, scan.end)) {
+    if scan.end < bytes.len() && (!last || has_later_batch(bytes, scan.end)) {
         return Err(corrupt(scan.end, "record does not match its checksum"));
     }
     Ok(scan)
@@ -158,7 +158,7 @@ pub(super) fn entries(
 }
 
 /// Parses a segment's first index from its file name.
-pub(super) fn first_of(path: &Path) -> Result<LogIndex, LogError> {
+pub(super) fn parse_first_index(path: &Path) -> Result<LogIndex, LogError> {
     let name = path.file_stem().and_then(|name| name.to_str());
     let index = name.and_then(|name| name.parse().ok());
     index.map(LogIndex).ok_or_else(|| LogError::Corrupt {
@@ -209,8 +209,8 @@ impl Segment {
         if last {
             // The last batch may exist only in the page cache, because its sync may have failed or never started. After
             // a failed sync, another sync succeeds without writing anything, so write the bytes again first.
-            let shown = bytes.get(batch..offset).unwrap_or_default();
-            file.write_at(batch as u64, shown).map_err(io_error("write", path))?;
+            let last_batch = bytes.get(batch..offset).unwrap_or_default();
+            file.write_at(batch as u64, last_batch).map_err(io_error("write", path))?;
             file.sync().map_err(io_error("sync", path))?;
         }
         Ok(Some(Self { path: path.to_owned(), file, first, offsets, len_bytes: offset as u64 }))
@@ -303,9 +303,9 @@ impl Segment {
 
 /// Returns whether a valid record of a later batch follows the damage at `offset`. If so, the damaged batch had been
 /// synced, and is not a torn append.
-fn later_batch(bytes: &[u8], offset: usize) -> bool {
+fn has_later_batch(bytes: &[u8], offset: usize) -> bool {
     let Some(rest) = bytes.get(offset..) else { return false };
-    let marks = rest.windows(MARK.len()).enumerate().filter(|(_, window)| *window == MARK);
+    let marks = rest.windows(RECORD_MARKER.len()).enumerate().filter(|(_, window)| *window == RECORD_MARKER);
     let mut records = marks.filter_map(|(n, _)| decode(bytes, offset + n));
     records.any(|record| record.batch > offset as u64)
 }

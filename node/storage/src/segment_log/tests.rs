@@ -59,7 +59,7 @@ fn reads_are_bounded_but_give_at_least_one_entry() {
 }
 
 #[test]
-fn a_gap_changes_nothing() {
+fn an_append_that_is_not_contiguous_is_refused() {
     let mut log = open(&MemoryDisk::default()).unwrap();
     log.append(&entries(1..5)).unwrap();
     for wrong in [entries(6..8), entries(4..8), vec![entry(5), entry(7)]] {
@@ -70,7 +70,7 @@ fn a_gap_changes_nothing() {
 }
 
 #[test]
-fn truncated_entries_stay_away_and_others_take_their_place() {
+fn truncation_survives_a_crash_and_the_indexes_can_be_reused() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).unwrap();
     log.append(&entries(1..60)).unwrap();
@@ -84,7 +84,7 @@ fn truncated_entries_stay_away_and_others_take_their_place() {
 }
 
 #[test]
-fn a_purge_beyond_the_log_lets_it_go_on_after_the_snapshot() {
+fn after_a_purge_beyond_its_end_the_log_continues_after_the_snapshot() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).unwrap();
     log.append(&entries(1..60)).unwrap();
@@ -101,7 +101,7 @@ fn a_purge_beyond_the_log_lets_it_go_on_after_the_snapshot() {
 }
 
 #[test]
-fn damage_before_the_last_batch_is_named_and_never_dropped() {
+fn damage_before_the_last_batch_is_reported_and_never_truncated() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk).unwrap();
     for index in 1..20 {
@@ -112,10 +112,10 @@ fn damage_before_the_last_batch_is_named_and_never_dropped() {
     assert!(paths.len() > 2);
     let last = paths.last().unwrap().clone();
     for path in paths {
-        let whole = disk.stat(&path).unwrap().len_bytes as usize;
-        // Of the last segment all but its last record, which could be torn.
-        let sound = if path == last { whole - 32 - entry(19).1.len() } else { whole };
-        for offset in 0..sound {
+        let file_len = disk.stat(&path).unwrap().len_bytes as usize;
+        // Skip the final record of the last segment, because damage there looks like a torn write.
+        let checked_len = if path == last { file_len - 32 - entry(19).1.len() } else { file_len };
+        for offset in 0..checked_len {
             let damaged = disk.crash(None);
             damaged.corrupt(&path, offset);
             match open(&damaged) {
@@ -151,18 +151,18 @@ fn after_a_failed_sync_nothing_more_is_written() {
 }
 
 #[test]
-fn a_batch_that_was_never_synced_is_durable_once_it_was_shown() {
+fn an_unsynced_batch_is_made_durable_when_the_log_is_reopened() {
     let disk = TestDisk::default();
     let start = || SegmentLog::open(Arc::new(disk.clone()), dir(), SMALL).unwrap();
     let mut log = start();
     log.append(&entries(1..3)).unwrap();
     disk.memory.fail(Some(Fault::once(2, io::ErrorKind::Other)));
     assert!(log.append(&entries(3..30)).is_err(), "the sync fails");
-    // The process starts again, without a loss of power.
+    // Restart the process without a power loss.
     let mut log = start();
     assert_eq!(all(&log), entries(1..30));
     assert_eq!(all(&open(&disk.memory.crash(None)).unwrap()), entries(1..30));
-    // The segment is full, so it is never synced by an append.
+    // The segment is full, so later appends go to a new file and never sync this one.
     log.append(&entries(30..32)).unwrap();
     assert_eq!(all(&open(&disk.memory.crash(None)).unwrap()), entries(1..32));
 }
@@ -176,11 +176,11 @@ enum Step {
     Reopen,
 }
 
-/// What an acknowledged history amounts to.
+/// The expected contents of the log after a sequence of acknowledged steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
     entries: std::collections::BTreeMap<u64, Bytes>,
-    floor: u64,
+    purged_up_to: u64,
     next: u64,
     vote: Option<u8>,
 }
@@ -188,9 +188,10 @@ struct Model {
 impl Model {
     fn of(log: &SegmentLog) -> Self {
         let entries: std::collections::BTreeMap<u64, Bytes> = all(log).into_iter().map(|(n, e)| (n.0, e)).collect();
-        let floor = log.slot(Slot::Purged).map_or(0, |value| u64::from_le_bytes(value.as_ref().try_into().unwrap()));
-        let next = entries.last_key_value().map_or(floor, |(last, _)| *last) + 1;
-        Self { entries, floor, next, vote: log.slot(Slot::Vote).map(|vote| vote[0]) }
+        let purged_up_to =
+            log.slot(Slot::Purged).map_or(0, |value| u64::from_le_bytes(value.as_ref().try_into().unwrap()));
+        let next = entries.last_key_value().map_or(purged_up_to, |(last, _)| *last) + 1;
+        Self { entries, purged_up_to, next, vote: log.slot(Slot::Vote).map(|vote| vote[0]) }
     }
 
     fn apply(&mut self, step: &Step, salt: u64) -> Vec<(LogIndex, Bytes)> {
@@ -203,14 +204,14 @@ impl Model {
                 return batch;
             }
             Step::Truncate(back) => {
-                let from = self.next.saturating_sub(*back).max(self.floor + 1);
+                let from = self.next.saturating_sub(*back).max(self.purged_up_to + 1);
                 self.entries.retain(|n, _| *n < from);
                 self.next = self.next.min(from);
             }
             Step::Purge(ahead) => {
-                self.floor += ahead;
-                self.entries.retain(|n, _| *n > self.floor);
-                self.next = self.next.max(self.floor + 1);
+                self.purged_up_to += ahead;
+                self.entries.retain(|n, _| *n > self.purged_up_to);
+                self.next = self.next.max(self.purged_up_to + 1);
             }
             Step::Vote(vote) => self.vote = Some(*vote),
             Step::Reopen => {}
@@ -229,7 +230,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs `steps`, and returns what must be there and what may be there instead, when the disk fails on the way.
+/// Runs `steps` until the disk fails. Returns the acknowledged state and, if a step failed, the state that this step
+/// would have produced.
 fn run(disk: &MemoryDisk, steps: &[Step]) -> (Model, Option<Model>) {
     let mut model = Model { next: 1, ..Model::default() };
     let mut log = match open(disk) {
@@ -242,7 +244,7 @@ fn run(disk: &MemoryDisk, steps: &[Step]) -> (Model, Option<Model>) {
         let outcome = match step {
             Step::Append(_) => log.append(&batch),
             Step::Truncate(_) => log.truncate(LogIndex(after.next)),
-            Step::Purge(_) => log.purge(LogIndex(after.floor), &after.floor.to_le_bytes()),
+            Step::Purge(_) => log.purge(LogIndex(after.purged_up_to), &after.purged_up_to.to_le_bytes()),
             Step::Vote(vote) => log.save(Slot::Vote, &[*vote]),
             Step::Reopen => open(disk).map(|opened| log = opened),
         };
@@ -258,36 +260,36 @@ fn run(disk: &MemoryDisk, steps: &[Step]) -> (Model, Option<Model>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Invariant: at every cut, what was acknowledged is there; what was not is there whole, in part from its front, or
-    /// not at all.
+    /// After a power loss at any step, every acknowledged change is present. An unacknowledged change is present
+    /// completely, as a prefix, or not at all.
     #[test]
-    fn a_cut_at_every_step_loses_nothing_that_was_acknowledged(
+    fn power_loss_at_any_step_loses_nothing_acknowledged(
         steps in prop::collection::vec(step(), 1..14),
         seed: u64,
     ) {
         let disk = MemoryDisk::default();
         run(&disk, &steps);
         let total = disk.steps();
-        let luck = Entropy::Seeded(Arc::new(seed.into()));
+        let entropy = Entropy::Seeded(Arc::new(seed.into()));
         for cut in 1..=total {
             let disk = MemoryDisk::default();
             disk.fail(Some(Fault::cut(cut)));
-            let (sure, maybe) = run(&disk, &steps);
-            let seed = (cut % 3 != 0).then(|| luck.u64());
+            let (acknowledged, maybe) = run(&disk, &steps);
+            let seed = (cut % 3 != 0).then(|| entropy.u64());
             let after = disk.crash(seed);
             let found = Model::of(&open(&after).unwrap());
             let between = maybe.as_ref().is_some_and(|maybe| {
-                let (short, long) = if sure.next <= maybe.next { (&sure, maybe) } else { (maybe, &sure) };
+                let (short, long) = if acknowledged.next <= maybe.next { (&acknowledged, maybe) } else { (maybe, &acknowledged) };
                 let same = |n: &u64, e: &Bytes| long.entries.get(n).is_none_or(|entry| entry == e);
-                // Part of an append or of a truncation, and a purge either done or not.
+                // An append or truncation may be partly done. A purge is either done or not.
                 found.next >= short.next && found.next <= long.next
-                    && (found.floor == sure.floor || found.floor == maybe.floor)
-                    && (found.vote == sure.vote || found.vote == maybe.vote)
+                    && (found.purged_up_to == acknowledged.purged_up_to || found.purged_up_to == maybe.purged_up_to)
+                    && (found.vote == acknowledged.vote || found.vote == maybe.vote)
                     && found.entries.iter().all(|(n, e)| same(n, e))
-                    && short.entries.iter().all(|(n, e)| *n <= found.floor || found.entries.get(n) == Some(e))
+                    && short.entries.iter().all(|(n, e)| *n <= found.purged_up_to || found.entries.get(n) == Some(e))
             });
-            prop_assert!(found == sure || between, "cut {cut}: found {found:?}\nsure {sure:?}\nmaybe {maybe:?}");
-            // And it goes on from there.
+            prop_assert!(found == acknowledged || between, "cut {cut}: found {found:?}\nsure {acknowledged:?}\nmaybe {maybe:?}");
+            // The recovered log must accept new entries.
             let mut log = open(&after).unwrap();
             log.append(&[(LogIndex(found.next), Bytes::from("goes on"))]).unwrap();
         }

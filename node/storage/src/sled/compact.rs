@@ -33,7 +33,7 @@ impl Default for Threshold {
 /// Rows copied per batch, which bounds the memory used at 16 MiB.
 const COPY_ROWS: usize = 1_000;
 
-fn beside(dir: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
     let mut name: OsString = dir.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -52,13 +52,13 @@ fn remove(dir: &Path) -> Result<(), StoreError> {
 
 /// Cleans up after a compaction that was interrupted by a crash.
 #[expect(clippy::disallowed_methods, reason = "sled accesses its folder directly, not through Disk")]
-pub(super) fn settle(dir: &Path) -> Result<(), StoreError> {
-    let old = beside(dir, ".old");
+pub(super) fn recover(dir: &Path) -> Result<(), StoreError> {
+    let old = with_suffix(dir, ".old");
     let exists = |path: &Path| path.try_exists().map_err(io_error("examine the store's folder"));
     if !exists(dir)? && exists(&old)? {
         fs::rename(&old, dir).map_err(io_error("restore the store after an interrupted compaction"))?;
     }
-    remove(&beside(dir, ".new"))?;
+    remove(&with_suffix(dir, ".new"))?;
     remove(&old)
 }
 
@@ -78,7 +78,7 @@ pub(super) fn compact(dir: &Path, db: Db, live_bytes: u64, threshold: Threshold)
     if on_disk <= threshold.disk_bytes || live_bytes >= on_disk / threshold.times_live.max(1) {
         return Ok(db);
     }
-    let (new, old) = (beside(dir, ".new"), beside(dir, ".old"));
+    let (new, old) = (with_suffix(dir, ".new"), with_suffix(dir, ".old"));
     if let Err(error) = copy(&db, &new) {
         // The original store is still intact, even if the disk is full. The next start removes any remains of the copy.
         let _ = remove(&new);

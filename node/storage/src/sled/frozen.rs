@@ -15,30 +15,30 @@ use super::{Inner, rows};
 
 /// The old values of the keys changed since one view was created. `None` means that the key did not exist.
 #[derive(Default)]
-pub(super) struct Images(Mutex<State>);
+pub(super) struct BeforeImages(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     rows: BTreeMap<(Table, Vec<u8>), Option<Bytes>>,
     bytes: usize,
     /// Whether the before-images exceeded the budget and were discarded, which makes the view unreadable.
-    spent: bool,
+    overflowed: bool,
 }
 
 /// Approximate memory per before-image in addition to its key and value: the map's node and two allocations.
 const IMAGE_OVERHEAD_BYTES: usize = 128;
 
-impl Images {
+impl BeforeImages {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Saves the current values of the keys that `batch` is about to change. The caller must hold the tree's write
     /// lock.
-    pub(super) fn keep(&self, db: &Db, batch: &Batch, budget_bytes: usize) -> Result<(), StoreError> {
+    pub(super) fn save_old_values(&self, db: &Db, batch: &Batch, budget_bytes: usize) -> Result<(), StoreError> {
         let mut state = self.lock();
         for (table, key) in batch.0.keys() {
-            if state.spent {
+            if state.overflowed {
                 break;
             }
             let Entry::Vacant(free) = state.rows.entry((*table, key.clone())) else { continue };
@@ -47,7 +47,7 @@ impl Images {
             free.insert(old);
             state.bytes += cost;
             if state.bytes > budget_bytes {
-                *state = State { spent: true, ..State::default() };
+                *state = State { overflowed: true, ..State::default() };
             }
         }
         Ok(())
@@ -55,20 +55,20 @@ impl Images {
 }
 
 /// A read-only view of the store as it was when the view was created.
-pub(super) struct Frozen {
+pub(super) struct FrozenView {
     pub(super) inner: Arc<Inner>,
-    pub(super) images: Arc<Images>,
+    pub(super) images: Arc<BeforeImages>,
 }
 
-impl Frozen {
+impl FrozenView {
     /// Locks the before-images, or fails if they were discarded. The caller must hold the tree's read lock.
     fn images(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = self.images.lock();
-        if state.spent { Err(StoreError::FrozenTooLong) } else { Ok(state) }
+        if state.overflowed { Err(StoreError::FrozenTooLong) } else { Ok(state) }
     }
 }
 
-impl Rows for Frozen {
+impl Rows for FrozenView {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let _guard = self.inner.read();
         if let Some(image) = self.images()?.rows.get(&(table, key.to_vec())) {

@@ -51,19 +51,19 @@ pub(super) fn value(db: &Db, table: Table, key: &[u8], head: &[u8]) -> Result<By
         Head::Inline(value) => return Ok(Bytes::copy_from_slice(value)),
         Head::Split { pieces, len } => (pieces, len as usize),
     };
-    let mut whole = BytesMut::new();
+    let mut joined = BytesMut::new();
     for number in 0..pieces {
         let piece = db.get(piece_key(table, key, number)).map_err(sled_error("read the store"))?;
         let piece = piece.filter(|piece| piece.len() <= PIECE_BYTES);
-        whole.put_slice(&piece.ok_or_else(|| StoreError::Corrupt {
+        joined.put_slice(&piece.ok_or_else(|| StoreError::Corrupt {
             table,
             reason: format!("piece {number} of {pieces} is missing or too long"),
         })?);
     }
-    if whole.len() != len {
-        return Err(StoreError::Corrupt { table, reason: format!("{} bytes in pieces, {len} expected", whole.len()) });
+    if joined.len() != len {
+        return Err(StoreError::Corrupt { table, reason: format!("{} bytes in pieces, {len} expected", joined.len()) });
     }
-    Ok(whole.freeze())
+    Ok(joined.freeze())
 }
 
 pub(super) fn get(db: &Db, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {

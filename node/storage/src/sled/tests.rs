@@ -23,20 +23,20 @@ fn put(store: &Sled, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) {
     store.write(batch).unwrap();
 }
 
-/// Heads and pieces of rows.
+/// Returns the number of sled entries that store rows. A large row takes one header entry and several piece entries.
 fn items(store: &Sled) -> usize {
-    store.0.db.len() - usize::from(store.0.db.contains_key(live::KEY).unwrap())
+    store.0.db.len() - usize::from(store.0.db.contains_key(live_size::KEY).unwrap())
 }
 
 #[test]
-fn sled_keeps_the_contract() {
+fn sled_satisfies_the_store_contract() {
     let (_folder, _, store) = store();
     check_contract(&store).unwrap();
     assert_eq!(items(&store), 2, "no piece of a removed value is left beside the rows of other tables");
 }
 
 #[test]
-fn a_value_that_shrinks_or_goes_leaves_no_piece_behind() {
+fn a_value_that_shrinks_leaves_no_piece_behind() {
     let (_folder, _, store) = store();
     for (len, left) in [(100_000, 8), (40_000, 4), (16_384, 1), (16_385, 3), (0, 1)] {
         put(&store, "key", vec![7; len]);
@@ -46,7 +46,7 @@ fn a_value_that_shrinks_or_goes_leaves_no_piece_behind() {
 }
 
 #[test]
-fn keys_that_begin_alike_keep_their_order_and_their_own_pieces() {
+fn keys_with_a_common_prefix_keep_their_order_and_their_own_pieces() {
     let (_folder, _, store) = store();
     let keys: [&[u8]; 5] = [b"", b"a", b"a\0", b"a\0\0\0\0\0", b"b"];
     for key in keys {
@@ -61,16 +61,16 @@ fn keys_that_begin_alike_keep_their_order_and_their_own_pieces() {
 }
 
 #[test]
-fn what_was_written_is_there_after_a_restart() {
+fn synced_rows_survive_a_restart() {
     let (_folder, dir, store) = store();
     put(&store, "key", vec![1; 50_000]);
-    store.durable().unwrap();
+    store.make_durable().unwrap();
     drop(store);
     assert_eq!(Sled::open(&dir).unwrap().get(T, b"key").unwrap().unwrap(), vec![1; 50_000]);
 }
 
 #[test]
-fn a_store_knows_how_much_of_it_lives_and_does_not_read_it_for_that() {
+fn the_live_size_is_stored_and_computed_only_if_missing() {
     let (_folder, dir, store) = store();
     for (key, len) in [("a", 5), ("b", 100_000), ("a", 70_000), ("b", 3), ("c", 0)] {
         put(&store, key, vec![7; len]);
@@ -79,21 +79,21 @@ fn a_store_knows_how_much_of_it_lives_and_does_not_read_it_for_that() {
     batch.remove(T, "a");
     batch.remove(T, "none");
     store.write(batch).unwrap();
-    assert_eq!(live::bytes(&store.0.db).unwrap(), 5, "two keys and three bytes");
-    store.durable().unwrap();
+    assert_eq!(live_size::bytes(&store.0.db).unwrap(), 5, "two keys and three bytes");
+    store.make_durable().unwrap();
     drop(store);
 
     let db = open_db(&dir).unwrap();
     let mut wrong = sled::Batch::default();
-    live::keep(&mut wrong, 1 << 40);
+    live_size::store(&mut wrong, 1 << 40);
     db.apply_batch(wrong).unwrap();
-    assert_eq!(live::bytes(&db).unwrap(), 1 << 40, "what is kept is taken for true");
-    db.remove(live::KEY).unwrap();
-    assert_eq!(live::bytes(&db).unwrap(), 11, "with what the tree adds to keys and values");
+    assert_eq!(live_size::bytes(&db).unwrap(), 1 << 40, "what is kept is taken for true");
+    db.remove(live_size::KEY).unwrap();
+    assert_eq!(live_size::bytes(&db).unwrap(), 11, "with what the tree adds to keys and values");
 }
 
 #[test]
-fn a_store_of_which_little_lives_is_rewritten() {
+fn a_store_with_little_live_data_is_compacted() {
     let (_folder, dir, store) = store();
     for n in 0..200u32 {
         put(&store, n.to_be_bytes(), vec![n as u8; 40_000]);
@@ -103,25 +103,26 @@ fn a_store_of_which_little_lives_is_rewritten() {
         batch.remove(T, n.to_be_bytes());
         store.write(batch).unwrap();
     }
-    store.durable().unwrap();
+    store.make_durable().unwrap();
     drop(store);
     let size = || fs::metadata(dir.join("db")).unwrap().len();
     let before = size();
-    drop(Sled::open_with(&dir, NEVER, FROZEN_BYTES).unwrap());
+    drop(Sled::open_with(&dir, NEVER, MAX_BEFORE_IMAGE_BYTES).unwrap());
     assert!(size() * 2 > before, "a store below the threshold stays as it is");
-    let store = Sled::open_with(&dir, Threshold { disk_bytes: 1 << 20, times_live: 4 }, FROZEN_BYTES).unwrap();
+    let store =
+        Sled::open_with(&dir, Threshold { disk_bytes: 1 << 20, times_live: 4 }, MAX_BEFORE_IMAGE_BYTES).unwrap();
     assert!(size() * 2 < before, "{} of {before}", size());
     assert_eq!(store.page(T, &[], 10).unwrap().len(), 2);
     assert_eq!(store.get(T, &1u32.to_be_bytes()).unwrap().unwrap(), vec![1; 40_000]);
 }
 
 #[test]
-fn a_store_that_cannot_be_rewritten_opens_as_it_is() {
+fn a_store_that_cannot_be_compacted_opens_unchanged() {
     let (_folder, dir, store) = store();
     put(&store, "key", vec![1; 50_000]);
-    store.durable().unwrap();
+    store.make_durable().unwrap();
     drop(store);
-    // Where the copy would go there is something that sled does not open.
+    // Put a folder that sled cannot open at the path of the compacted copy.
     let new = dir.with_extension("new");
     fs::create_dir(&new).unwrap();
     fs::write(new.join("conf"), [0x5a; 64]).unwrap();
@@ -133,10 +134,10 @@ fn a_store_that_cannot_be_rewritten_opens_as_it_is() {
 }
 
 #[test]
-fn a_rewrite_cut_between_its_renames_is_taken_back() {
+fn a_compaction_interrupted_between_its_renames_is_rolled_back() {
     let (_folder, dir, store) = store();
     put(&store, "key", "value");
-    store.durable().unwrap();
+    store.make_durable().unwrap();
     drop(store);
     fs::rename(&dir, dir.with_extension("old")).unwrap();
     fs::create_dir(dir.with_extension("new")).unwrap();
@@ -146,7 +147,7 @@ fn a_rewrite_cut_between_its_renames_is_taken_back() {
 }
 
 #[test]
-fn a_store_that_another_holds_is_an_error() {
+fn opening_a_locked_store_fails() {
     let (_folder, dir, _store) = store();
     let Err(StoreError::Io { source, .. }) = Sled::open(&dir) else { panic!("two have it") };
     assert_eq!(source.kind(), io::ErrorKind::WouldBlock, "it is not taken for damaged");
@@ -170,17 +171,17 @@ fn a_store_that_is_being_closed_is_waited_for() {
 
 #[test]
 fn a_panic_of_sled_at_open_is_an_error() {
-    assert!(matches!(caught(|| panic!("damaged log")), Err(StoreError::Io { .. })));
+    assert!(matches!(open_catching_panic(|| panic!("damaged log")), Err(StoreError::Io { .. })));
 }
 
 #[test]
-fn a_frozen_view_does_not_move_while_others_write() {
+fn a_frozen_view_is_unaffected_by_concurrent_writes() {
     const KEYS: u32 = 3_000;
     let (_folder, _, store) = store();
     let value = |round: u32| Bytes::from(round.to_be_bytes().to_vec());
     let round = |round: u32| {
         let mut batch = Batch::default();
-        // Each round holds every second key, with its number.
+        // Each round stores its number under every second key, and removes the other keys.
         for n in (0..KEYS).filter(|n| n % 2 == round % 2) {
             batch.put(T, n.to_be_bytes(), value(round));
         }
@@ -215,7 +216,7 @@ fn a_frozen_view_does_not_move_while_others_write() {
 }
 
 #[test]
-fn a_view_that_costs_more_than_its_budget_is_spent_and_others_go_on() {
+fn a_frozen_view_over_its_memory_budget_expires_without_affecting_new_ones() {
     let folder = tempfile::tempdir().unwrap();
     let store = Sled::open_with(&folder.path().join("state"), NEVER, 100_000).unwrap();
     for n in 0..20u32 {

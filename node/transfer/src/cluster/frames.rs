@@ -9,16 +9,16 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{ByteStream, StreamError};
 use serde::{Deserialize, Serialize};
 
-use super::reason::Reason;
+use super::failure_reason::FailureReason;
 
 const FORMAT: u8 = 1;
 /// Maximum payload size of a head frame or end frame, in bytes.
-const HEAD_MOST: usize = 64 << 10;
+const MAX_CONTROL_FRAME_LEN: usize = 64 << 10;
 /// Maximum size of a blob's list of piece hashes, in bytes. This covers blobs of up to 32 GiB. Larger blobs are
 /// verified only by their digest.
-pub(crate) const PIECES_MOST: usize = 1 << 20;
+pub(crate) const MAX_PIECE_HASHES_LEN: usize = 1 << 20;
 /// Maximum payload size of a data frame, in bytes.
-const DATA_MOST: usize = 16 << 20;
+const MAX_DATA_FRAME_LEN: usize = 16 << 20;
 
 const WAIT: u8 = 0;
 const HEAD: u8 = 1;
@@ -28,33 +28,33 @@ const PIECES: u8 = 4;
 
 /// The frame that confirms that the blob is available. It precedes the data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct BlobHead {
     pub len: ByteLen,
-    pub sealed: bool,
+    pub complete: bool,
     /// Indexes into the request's `origins` of the origins that confirmed having the blob.
-    pub delivered: Vec<u16>,
+    pub confirmed_origins: Vec<u16>,
 }
 
 /// The last frame of a response, which gives its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum End {
     /// All bytes were sent, and they match the digest.
-    Sealed { root: [u8; 32] },
+    Complete { root: [u8; 32] },
     /// The sender sent all the bytes it has, but they are only part of the blob.
-    Short,
+    Incomplete,
     /// The sender has no part of the blob and will not fetch it.
     NotHere,
     /// All of the requester's origins failed, each for the given reason.
-    Failed(Vec<(Origin, Reason)>),
+    Failed(Vec<(Origin, FailureReason)>),
     /// The sender cannot serve the request right now. The requester should try the next candidate.
-    Moved,
+    Declined,
 }
 
 #[derive(Debug)]
 pub(crate) enum Frame {
     /// A keep-alive: the sender has nothing to send yet.
     Wait,
-    Head(Head),
+    BlobHead(BlobHead),
     /// The BLAKE3 hash of each piece of a complete blob.
     Pieces(Vec<[u8; 32]>),
     /// The next bytes of the blob. This may be only part of a data frame.
@@ -69,7 +69,7 @@ pub(crate) enum FrameError {
     #[error("malformed frame")]
     Malformed(#[source] codec::CodecError),
     #[error("the frame stream ended unexpectedly")]
-    Cut(#[source] Option<StreamError>),
+    Truncated(#[source] Option<StreamError>),
 }
 
 fn header(kind: u8, len: usize) -> [u8; 5] {
@@ -78,33 +78,33 @@ fn header(kind: u8, len: usize) -> [u8; 5] {
     header
 }
 
-fn small(kind: u8, payload: &[u8]) -> Bytes {
+fn control_frame(kind: u8, payload: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(5 + payload.len());
     frame.extend_from_slice(&header(kind, payload.len()));
     frame.extend_from_slice(payload);
     frame.freeze()
 }
 
-fn coded<T: Serialize>(kind: u8, value: &T) -> Bytes {
+fn encode_frame<T: Serialize>(kind: u8, value: &T) -> Bytes {
     // Serializing these types cannot fail. If it did, the receiver would reject the empty frame as malformed.
-    small(kind, &codec::encode(FORMAT, value).unwrap_or_default())
+    control_frame(kind, &codec::encode(FORMAT, value).unwrap_or_default())
 }
 
 pub(crate) fn wait() -> Bytes {
     Bytes::from_static(&[WAIT, 0, 0, 0, 0])
 }
 
-pub(crate) fn head(head: &Head) -> Bytes {
-    coded(HEAD, head)
+pub(crate) fn head(head: &BlobHead) -> Bytes {
+    encode_frame(HEAD, head)
 }
 
 pub(crate) fn end(end: &End) -> Bytes {
-    coded(END, end)
+    encode_frame(END, end)
 }
 
 /// Encodes the piece hashes as a frame. Returns `None` if there are too many for one frame.
 pub(crate) fn pieces(hashes: &[[u8; 32]]) -> Option<Bytes> {
-    (hashes.len() * 32 <= PIECES_MOST).then(|| small(PIECES, hashes.as_flattened()))
+    (hashes.len() * 32 <= MAX_PIECE_HASHES_LEN).then(|| control_frame(PIECES, hashes.as_flattened()))
 }
 
 /// Appends a data frame to `out`, as a header followed by `bytes`, which are not copied.
@@ -114,19 +114,19 @@ pub(crate) fn data(bytes: Bytes, out: &mut VecDeque<Bytes>) {
 }
 
 /// Splits a byte stream into frames.
-pub(crate) struct Frames {
+pub(crate) struct FrameReader {
     body: ByteStream,
     /// Received bytes that have not been parsed yet.
     chunk: Bytes,
     /// The bytes collected so far of a frame header or a control frame's payload.
-    gathered: BytesMut,
+    buffer: BytesMut,
     /// Kind and length of the frame that is being read.
     current: Option<(u8, usize)>,
 }
 
-impl Frames {
+impl FrameReader {
     pub(crate) fn new(body: ByteStream) -> Self {
-        Self { body, chunk: Bytes::new(), gathered: BytesMut::new(), current: None }
+        Self { body, chunk: Bytes::new(), buffer: BytesMut::new(), current: None }
     }
 
     /// Returns the next frame. Cancel safe.
@@ -135,36 +135,36 @@ impl Frames {
     /// Fails if the stream ends, breaks or is not validly framed. Do not read again after an error.
     pub(crate) async fn next(&mut self) -> Result<Frame, FrameError> {
         loop {
-            if let Some(frame) = self.take()? {
+            if let Some(frame) = self.parse_next()? {
                 return Ok(frame);
             }
             match self.body.chunk().await {
                 Some(Ok(chunk)) => self.chunk = chunk,
-                Some(Err(error)) => return Err(FrameError::Cut(Some(error))),
-                None => return Err(FrameError::Cut(None)),
+                Some(Err(error)) => return Err(FrameError::Truncated(Some(error))),
+                None => return Err(FrameError::Truncated(None)),
             }
         }
     }
 
     /// Parses the next frame from the received bytes. Returns `None` if more bytes are needed.
-    fn take(&mut self) -> Result<Option<Frame>, FrameError> {
+    fn parse_next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
             match self.current {
                 None => {
-                    if !self.gather(5) {
+                    if !self.fill_buffer(5) {
                         return Ok(None);
                     }
-                    let [kind, a, b, c, d] = self.gathered[..] else { return Ok(None) };
+                    let [kind, a, b, c, d] = self.buffer[..] else { return Ok(None) };
                     let len = usize::try_from(u32::from_le_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-                    self.gathered.clear();
-                    let most = match kind {
+                    self.buffer.clear();
+                    let limit = match kind {
                         WAIT => 0,
-                        HEAD | END => HEAD_MOST,
-                        PIECES => PIECES_MOST,
-                        DATA => DATA_MOST,
+                        HEAD | END => MAX_CONTROL_FRAME_LEN,
+                        PIECES => MAX_PIECE_HASHES_LEN,
+                        DATA => MAX_DATA_FRAME_LEN,
                         _ => return Err(FrameError::Unknown(kind, len)),
                     };
-                    if len > most {
+                    if len > limit {
                         return Err(FrameError::Unknown(kind, len));
                     }
                     self.current = Some((kind, len));
@@ -179,16 +179,16 @@ impl Frames {
                     return Ok(Some(Frame::Data(bytes)));
                 }
                 Some((kind, len)) => {
-                    if !self.gather(len) {
+                    if !self.fill_buffer(len) {
                         return Ok(None);
                     }
                     self.current = None;
-                    let payload = self.gathered.split().freeze();
-                    let limit = ByteLen(HEAD_MOST as u64);
+                    let payload = self.buffer.split().freeze();
+                    let limit = ByteLen(MAX_CONTROL_FRAME_LEN as u64);
                     return Ok(Some(match kind {
-                        HEAD => {
-                            Frame::Head(codec::decode_version(FORMAT, limit, &payload).map_err(FrameError::Malformed)?)
-                        }
+                        HEAD => Frame::BlobHead(
+                            codec::decode_version(FORMAT, limit, &payload).map_err(FrameError::Malformed)?,
+                        ),
                         END => {
                             Frame::End(codec::decode_version(FORMAT, limit, &payload).map_err(FrameError::Malformed)?)
                         }
@@ -204,9 +204,9 @@ impl Frames {
     }
 
     /// Moves received bytes into `buffer` until it holds `len` bytes, and returns whether it does.
-    fn gather(&mut self, len: usize) -> bool {
-        let missing = len.saturating_sub(self.gathered.len()).min(self.chunk.len());
-        self.gathered.extend_from_slice(&self.chunk.split_to(missing));
-        self.gathered.len() >= len
+    fn fill_buffer(&mut self, len: usize) -> bool {
+        let missing = len.saturating_sub(self.buffer.len()).min(self.chunk.len());
+        self.buffer.extend_from_slice(&self.chunk.split_to(missing));
+        self.buffer.len() >= len
     }
 }

@@ -10,30 +10,30 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     COPIES, Cluster, blob_key,
-    protocol::{Have, Held},
+    protocol::{Have, Holding},
 };
 
 /// The time that a healthy node needs to check its disk for a blob.
-const ANSWER: Duration = Duration::from_millis(50);
+const EXPECTED_LOOKUP_TIME: Duration = Duration::from_millis(50);
 
 /// A node that has some or all of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub node: NodeId,
-    pub held: Held,
+    pub held: Holding,
 }
 
 impl Holder {
-    pub(crate) fn is_sealed(&self) -> bool {
-        matches!(self.held, Held::Sealed { .. })
+    pub(crate) fn is_complete(&self) -> bool {
+        matches!(self.held, Holding::Complete { .. })
     }
 
     /// Returns how many bytes the node has, counted from the start of the blob.
-    pub(crate) fn prefix(&self) -> u64 {
+    pub(crate) fn prefix_len(&self) -> u64 {
         match self.held {
-            Held::None => 0,
-            Held::Partial { prefix, .. } => prefix,
-            Held::Sealed { len, .. } => len.0,
+            Holding::None => 0,
+            Holding::Partial { prefix, .. } => prefix,
+            Holding::Complete { len, .. } => len.0,
         }
     }
 }
@@ -67,7 +67,7 @@ impl Cluster {
         }
         let read_set = self.read_set(digest);
         let holders = self.holders_among(&read_set, digest).await;
-        if !holders.is_empty() || !self.is_promised(digest) {
+        if !holders.is_empty() || !self.is_durable(digest) {
             return holders;
         }
         // Ask all remaining nodes too. A node that rejoined, as all do after a promotion, still has its blobs but has
@@ -78,43 +78,45 @@ impl Cluster {
         self.holders_among(&rest, digest).await
     }
 
-    fn is_promised(&self, digest: &Digest) -> bool {
-        self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_promised()))
+    fn is_durable(&self, digest: &Digest) -> bool {
+        self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_durable()))
     }
 
     async fn holders_among(&self, nodes: &[NodeId], digest: &Digest) -> Vec<Holder> {
         let health = self.health.load();
-        let asked = nodes.iter().copied().filter(|node| *node != self.node && !health.is_suspect(*node));
-        let asked: Vec<NodeId> = asked.collect();
-        let slowest = asked.iter().map(|node| health.rtt(*node)).max().unwrap_or_default();
-        let mut near_left = asked.iter().filter(|node| self.is_near(**node)).count();
-        let mut enough = std::pin::pin!(sleep(slowest * 2 + ANSWER));
+        let targets = nodes.iter().copied().filter(|node| *node != self.node && !health.is_suspect(*node));
+        let targets: Vec<NodeId> = targets.collect();
+        let slowest = targets.iter().map(|node| health.rtt(*node)).max().unwrap_or_default();
+        let mut pending_in_region = targets.iter().filter(|node| self.is_in_region(**node)).count();
+        let mut deadline = std::pin::pin!(sleep(slowest * 2 + EXPECTED_LOOKUP_TIME));
         let request = vec![*digest];
         let (request, peers) = (&request, &self.peers);
-        let mut answers: FuturesUnordered<_> = asked
+        let mut answers: FuturesUnordered<_> = targets
             .into_iter()
             .map(|node| async move {
-                let answer = timeout(self.silence(node), peers.call::<Have>(node, request)).await;
+                let answer = timeout(self.idle_timeout(node), peers.call::<Have>(node, request)).await;
                 let held = answer.ok().and_then(Result::ok).and_then(|answer| answer.head.first().copied());
-                (node, held.filter(|held| *held != Held::None))
+                (node, held.filter(|held| *held != Holding::None))
             })
             .collect();
         let mut holders: Vec<Holder> = Vec::new();
-        while near_left > 0 || !holders.iter().any(|holder| holder.is_sealed() && self.is_near(holder.node)) {
+        while pending_in_region > 0
+            || !holders.iter().any(|holder| holder.is_complete() && self.is_in_region(holder.node))
+        {
             tokio::select! {
                 biased;
                 answer = answers.next() => match answer {
                     Some((node, held)) => {
-                        near_left -= usize::from(self.is_near(node));
+                        pending_in_region -= usize::from(self.is_in_region(node));
                         holders.extend(held.map(|held| Holder { node, held }));
                     }
                     None => break,
                 },
-                () = &mut enough, if holders.iter().any(Holder::is_sealed) => break,
+                () = &mut deadline, if holders.iter().any(Holder::is_complete) => break,
             }
         }
         holders.sort_by_key(|holder| {
-            (!holder.is_sealed(), !self.is_near(holder.node), health.rtt(holder.node), holder.node)
+            (!holder.is_complete(), !self.is_in_region(holder.node), health.rtt(holder.node), holder.node)
         });
         holders
     }

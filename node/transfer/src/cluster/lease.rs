@@ -23,8 +23,8 @@ use tokio::{
 };
 
 use super::{
-    Cluster, Debt,
-    protocol::{Claim, ClaimAnswer, ClaimRequest, FillId, Release, ReleaseRequest},
+    Cluster, Obligation,
+    protocol::{Claim, ClaimAnswer, ClaimId, ClaimRequest, Release, ReleaseRequest},
     ring_key,
 };
 use crate::{
@@ -34,16 +34,16 @@ use crate::{
 
 /// How long the holder treats a lease as valid, counted from when it sent the granting round. This is shorter than
 /// [`super::lease_table::LEASE_TTL`], so the holder stops before the members expire the lease.
-pub(crate) const VALID: Duration = Duration::from_millis(2_700);
+pub(crate) const HOLDER_VALIDITY: Duration = Duration::from_millis(2_700);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The delay between two rounds after a split vote. A random delay of up to [`RETRY_JITTER`] is added.
-const RETRY: Duration = Duration::from_millis(300);
-const RETRY_SPREAD: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+const RETRY_JITTER: Duration = Duration::from_millis(200);
 /// How long a requester with an outdated ring waits for the newer one.
-const CATCH_UP: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to try for a majority before continuing without a lease. This applies whatever the failure detector says,
 /// and also when the members answer but cannot grant.
-const GIVE_UP: Duration = Duration::from_secs(10);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
     cluster: Cluster,
@@ -54,19 +54,19 @@ pub(crate) struct MajorityLease {
 
 /// The result of one round of claim requests.
 #[derive(Debug)]
-enum Round {
+enum RoundResult {
     Granted {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
     /// A majority has granted the lease to this other claim, or a competing claim with a lower id is under way.
-    Running(FillId),
+    HeldBy(ClaimId),
     Split,
     /// A member has a newer ring, with this epoch, so the round does not count.
     Stale(u64),
-    Spent,
+    IdExpired,
     /// Fewer than a majority of the members answered.
-    Silent,
+    NoQuorum,
 }
 
 impl MajorityLease {
@@ -75,40 +75,42 @@ impl MajorityLease {
         Self { cluster, boot, counter: AtomicU64::new(0), metrics }
     }
 
-    fn mint(&self) -> FillId {
-        if !self.cluster.members().rules().spent {
-            return FillId { priority: self.boot, node: self.cluster.node, boot: self.boot, counter: 0 };
+    fn new_claim_id(&self) -> ClaimId {
+        if !self.cluster.lease_table().rules().unique_ids {
+            return ClaimId { priority: self.boot, node: self.cluster.node, boot: self.boot, counter: 0 };
         }
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
-        FillId { priority: self.cluster.host.entropy.u64(), node: self.cluster.node, boot: self.boot, counter }
+        ClaimId { priority: self.cluster.host.entropy.u64(), node: self.cluster.node, boot: self.boot, counter }
     }
 
     async fn claim_now(&self, key: &LeaseKey) -> Result<Box<dyn LeaseGuard>, HeldBy> {
-        let begun = Instant::now();
-        let mut attempt = Attempt::new(&self.cluster, key, self.mint());
+        let started = Instant::now();
+        let mut attempt = ClaimAttempt::new(&self.cluster, key, self.new_claim_id());
         loop {
             match attempt.round(false).await {
-                Round::Granted { sent, last_holder } => {
-                    self.metrics.lease(LeaseResult::Granted);
-                    return Ok(Box::new(attempt.hold(Some(sent), last_holder, self.metrics.clone())));
+                RoundResult::Granted { sent, last_holder } => {
+                    self.metrics.record_lease(LeaseResult::Granted);
+                    return Ok(Box::new(attempt.into_guard(Some(sent), last_holder, self.metrics.clone())));
                 }
-                Round::Running(fill_id) if fill_id.node != self.cluster.node => {
-                    self.metrics.lease(LeaseResult::HeldByOther);
+                RoundResult::HeldBy(fill_id) if fill_id.node != self.cluster.node => {
+                    self.metrics.record_lease(LeaseResult::HeldByOther);
                     return Err(HeldBy(fill_id.node));
                 }
-                round @ (Round::Silent | Round::Split | Round::Stale(_)) if attempt.gives_up(&round, begun) => {
-                    self.metrics.lease(LeaseResult::Ungoverned);
+                round @ (RoundResult::NoQuorum | RoundResult::Split | RoundResult::Stale(_))
+                    if attempt.should_give_up(&round, started) =>
+                {
+                    self.metrics.record_lease(LeaseResult::Ungoverned);
                     self.metrics.ungoverned.inc();
                     tracing::warn!(%key, "no majority granted the lease, continuing without one");
-                    return Ok(Box::new(attempt.hold(None, None, self.metrics.clone())));
+                    return Ok(Box::new(attempt.into_guard(None, None, self.metrics.clone())));
                 }
-                Round::Stale(epoch) => attempt.catch_up(epoch).await,
-                Round::Spent => {
-                    attempt = Attempt::new(&self.cluster, key, self.mint());
-                    attempt.pause().await;
+                RoundResult::Stale(epoch) => attempt.catch_up(epoch).await,
+                RoundResult::IdExpired => {
+                    attempt = ClaimAttempt::new(&self.cluster, key, self.new_claim_id());
+                    attempt.back_off().await;
                 }
                 // `HeldBy` here is an earlier attempt of this node, whose release is still in flight.
-                Round::Running(_) | Round::Split | Round::Silent => attempt.pause().await,
+                RoundResult::HeldBy(_) | RoundResult::Split | RoundResult::NoQuorum => attempt.back_off().await,
             }
         }
     }
@@ -121,25 +123,25 @@ impl Lease for MajorityLease {
 }
 
 /// One attempt to hold a lease under one claim id. Dropping it releases any grants.
-struct Attempt {
+struct ClaimAttempt {
     cluster: Cluster,
     key: LeaseKey,
-    fill_id: FillId,
+    fill_id: ClaimId,
     /// The members that may have received the claim, and so must be sent the release.
-    asked: Vec<NodeId>,
+    contacted: Vec<NodeId>,
     done: bool,
-    _debt: Debt,
+    _obligation: Obligation,
 }
 
-impl Attempt {
-    fn new(cluster: &Cluster, key: &LeaseKey, fill_id: FillId) -> Self {
+impl ClaimAttempt {
+    fn new(cluster: &Cluster, key: &LeaseKey, fill_id: ClaimId) -> Self {
         Self {
             cluster: cluster.clone(),
             key: key.clone(),
             fill_id,
-            asked: Vec::new(),
+            contacted: Vec::new(),
             done: false,
-            _debt: cluster.owe(),
+            _obligation: cluster.begin_obligation(),
         }
     }
 
@@ -151,7 +153,7 @@ impl Attempt {
     }
 
     /// Returns how long to wait for a member's answer.
-    fn patience(&self, members: &[NodeId]) -> Duration {
+    fn response_timeout(&self, members: &[NodeId]) -> Duration {
         let health = self.cluster.health.load();
         let others = members.iter().filter(|member| **member != self.cluster.node);
         let slowest = others.map(|member| health.rtt(*member)).max().unwrap_or_default();
@@ -159,105 +161,106 @@ impl Attempt {
     }
 
     /// Sends the claim to every member once. Cancel safe: any grants are released when the attempt is dropped.
-    async fn round(&mut self, renew: bool) -> Round {
+    async fn round(&mut self, renew: bool) -> RoundResult {
         let (epoch, members) = self.members();
         for member in &members {
-            if !self.asked.contains(member) {
-                self.asked.push(*member);
+            if !self.contacted.contains(member) {
+                self.contacted.push(*member);
             }
         }
         let request = ClaimRequest { key: self.key.clone(), epoch, fill_id: self.fill_id, renew };
         let sent = Instant::now();
         if members == [self.cluster.node] {
-            let answer = self.cluster.claim_here(&request);
-            return self.judge(sent, renew, 1, &[answer]);
+            let answer = self.cluster.claim_locally(&request);
+            return self.tally(sent, renew, 1, &[answer]);
         }
-        let patience = self.patience(&members);
+        let response_timeout = self.response_timeout(&members);
         let (cluster, request) = (&self.cluster, &request);
         let mut answers: FuturesUnordered<_> = members
             .iter()
             .map(|member| async move {
                 if *member == cluster.node {
-                    return Some(cluster.claim_here(request));
+                    return Some(cluster.claim_locally(request));
                 }
                 // Suspect members are asked too. The suspicion may be wrong, and a majority can decide without them.
-                let answer = timeout(patience, cluster.peers.call::<Claim>(*member, request)).await;
+                let answer = timeout(response_timeout, cluster.peers.call::<Claim>(*member, request)).await;
                 answer.ok()?.ok().map(|answer| answer.head)
             })
             .collect();
-        let mut heard = Vec::with_capacity(members.len());
+        let mut received = Vec::with_capacity(members.len());
         while let Some(answer) = answers.next().await {
-            heard.extend(answer);
-            if !matches!(self.judge(sent, renew, members.len(), &heard), Round::Split | Round::Silent) {
+            received.extend(answer);
+            if !matches!(self.tally(sent, renew, members.len(), &received), RoundResult::Split | RoundResult::NoQuorum)
+            {
                 break;
             }
         }
         drop(answers);
-        self.judge(sent, renew, members.len(), &heard)
+        self.tally(sent, renew, members.len(), &received)
     }
 
     /// Computes the result of a round from the answers so far. For a renewal, a majority of grants is enough even if
     /// another member missed an earlier renewal and expired the lease.
-    fn judge(&self, sent: Instant, renew: bool, members: usize, heard: &[ClaimAnswer]) -> Round {
+    fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
         let majority = members / 2 + 1;
         let mut granted = 0;
         let mut last_holder = None;
-        let mut running: Vec<(FillId, usize)> = Vec::new();
-        for answer in heard {
+        let mut running: Vec<(ClaimId, usize)> = Vec::new();
+        for answer in received {
             match answer {
-                ClaimAnswer::Stale { epoch } => return Round::Stale(*epoch),
-                ClaimAnswer::Spent if renew => {}
-                ClaimAnswer::Spent => return Round::Spent,
+                ClaimAnswer::Stale { epoch } => return RoundResult::Stale(*epoch),
+                ClaimAnswer::IdExpired if renew => {}
+                ClaimAnswer::IdExpired => return RoundResult::IdExpired,
                 ClaimAnswer::Ok { last_holder: last } => {
                     granted += 1;
                     last_holder = last_holder.or(*last);
                 }
-                ClaimAnswer::Running { fill_id } => match running.iter_mut().find(|(known, _)| known == fill_id) {
+                ClaimAnswer::HeldBy { fill_id } => match running.iter_mut().find(|(known, _)| known == fill_id) {
                     Some((_, count)) => *count += 1,
                     None => running.push((*fill_id, 1)),
                 },
-                ClaimAnswer::Behind | ClaimAnswer::NotMember | ClaimAnswer::Warming | ClaimAnswer::Full => {}
+                ClaimAnswer::Behind | ClaimAnswer::NotMember | ClaimAnswer::WarmingUp | ClaimAnswer::Full => {}
             }
         }
         if granted >= majority {
-            return Round::Granted { sent, last_holder };
+            return RoundResult::Granted { sent, last_holder };
         }
-        let wins = |fill_id: &FillId| !renew && *fill_id < self.fill_id;
+        let wins = |fill_id: &ClaimId| !renew && *fill_id < self.fill_id;
         let holder = running.iter().find(|(fill_id, count)| *count >= majority || wins(fill_id));
         match holder {
-            Some((fill_id, _)) => Round::Running(*fill_id),
-            None if heard.len() >= majority => Round::Split,
-            None => Round::Silent,
+            Some((fill_id, _)) => RoundResult::HeldBy(*fill_id),
+            None if received.len() >= majority => RoundResult::Split,
+            None => RoundResult::NoQuorum,
         }
     }
 
     /// Returns whether to continue without a lease, because a majority is unreachable or has not granted it for too
     /// long. Members whose ring differs from this node's must not block a client forever.
-    fn gives_up(&self, round: &Round, begun: Instant) -> bool {
+    fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
         let enough = if members.len() < 3 { 1 } else { 2 };
-        let waited = begun.elapsed();
-        let is_cut_off = matches!(round, Round::Silent) && suspects >= enough;
-        (is_cut_off && waited >= self.patience(&members)) || waited >= GIVE_UP
+        let waited = started.elapsed();
+        let is_cut_off = matches!(round, RoundResult::NoQuorum) && suspects >= enough;
+        (is_cut_off && waited >= self.response_timeout(&members)) || waited >= CLAIM_TIMEOUT
     }
 
     async fn catch_up(&self, epoch: u64) {
         let mut view = self.cluster.view.clone();
         let newer = view.wait_until(|view| view.cluster.map.epoch() >= epoch);
-        if timeout(CATCH_UP, newer).await.is_err() {
-            self.pause().await;
+        if timeout(CATCH_UP_TIMEOUT, newer).await.is_err() {
+            self.back_off().await;
         }
     }
 
-    async fn pause(&self) {
-        tokio::time::sleep(RETRY + RETRY_SPREAD.mul_f64(self.cluster.host.entropy.unit())).await;
+    async fn back_off(&self) {
+        tokio::time::sleep(RETRY_DELAY + RETRY_JITTER.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
     /// Starts the renewal task and returns the lease's guard. `sent` is when the granting round was sent, or `None` if
     /// no majority granted the lease.
-    fn hold(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> Guard {
-        let state = Arc::new(State {
+    fn into_guard(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> MajorityLeaseGuard {
+        let state = Arc::new(LeaseState {
             cluster: self.cluster.clone(),
             base: Instant::now(),
             valid_ms: AtomicU64::new(0),
@@ -269,39 +272,40 @@ impl Attempt {
             state.extend(sent);
         }
         let last_holder = last_holder.filter(|node| *node != self.cluster.node);
-        let (dropped, gone) = watch::channel(());
+        let (dropped, guard_dropped) = watch::channel(());
         let tasks = self.cluster.host.tasks.clone();
-        tasks.spawn("lease", keep(self, state.clone(), gone, metrics));
-        Guard { state, last_holder, _dropped: dropped }
+        tasks.spawn("lease", renew_loop(self, state.clone(), guard_dropped, metrics));
+        MajorityLeaseGuard { state, last_holder, _dropped: dropped }
     }
 }
 
-impl Drop for Attempt {
+impl Drop for ClaimAttempt {
     fn drop(&mut self) {
-        if self.asked.is_empty() {
+        if self.contacted.is_empty() {
             return;
         }
         let release = ReleaseRequest { key: self.key.clone(), fill_id: self.fill_id, done: self.done };
-        let (here, others): (Vec<_>, Vec<_>) = self.asked.drain(..).partition(|member| *member == self.cluster.node);
+        let (here, others): (Vec<_>, Vec<_>) =
+            self.contacted.drain(..).partition(|member| *member == self.cluster.node);
         if !here.is_empty() {
-            self.cluster.members().release(&release, Instant::now());
+            self.cluster.lease_table().release(&release, Instant::now());
         }
         if others.is_empty() {
             return;
         }
-        let (cluster, debt) = (self.cluster.clone(), self.cluster.owe());
+        let (cluster, obligation) = (self.cluster.clone(), self.cluster.begin_obligation());
         self.cluster.host.tasks.spawn("lease release", async move {
-            let _debt = debt;
+            let _obligation = obligation;
             let release = &release;
-            let told = others.iter().map(|member| cluster.peers.call::<Release>(*member, release));
-            let mut told: FuturesUnordered<_> = told.collect();
+            let releases = others.iter().map(|member| cluster.peers.call::<Release>(*member, release));
+            let mut releases: FuturesUnordered<_> = releases.collect();
             // Failures are ignored: a lease whose release is lost simply expires.
-            while told.next().await.is_some() {}
+            while releases.next().await.is_some() {}
         });
     }
 }
 
-struct State {
+struct LeaseState {
     cluster: Cluster,
     base: Instant,
     /// The end of the lease's validity, in milliseconds after `base`.
@@ -311,9 +315,9 @@ struct State {
     done: AtomicBool,
 }
 
-impl State {
+impl LeaseState {
     fn extend(&self, sent: Instant) {
-        let valid = (sent + VALID).saturating_duration_since(self.base);
+        let valid = (sent + HOLDER_VALIDITY).saturating_duration_since(self.base);
         self.valid_ms.store(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX), Ordering::Release);
     }
 
@@ -328,18 +332,18 @@ impl State {
     }
 }
 
-struct Guard {
-    state: Arc<State>,
+struct MajorityLeaseGuard {
+    state: Arc<LeaseState>,
     last_holder: Option<NodeId>,
     _dropped: watch::Sender<()>,
 }
 
-impl LeaseGuard for Guard {
+impl LeaseGuard for MajorityLeaseGuard {
     fn is_valid(&self) -> bool {
         self.state.is_valid()
     }
 
-    fn is_governed(&self) -> bool {
+    fn has_majority(&self) -> bool {
         !self.state.ungoverned.load(Ordering::Acquire)
     }
 
@@ -347,21 +351,26 @@ impl LeaseGuard for Guard {
         self.last_holder
     }
 
-    fn done(&self) {
+    fn mark_done(&self) {
         self.state.done.store(true, Ordering::Release);
     }
 }
 
 /// Renews the lease until the guard is dropped or the lease is lost. An attempt without a majority keeps claiming, and
 /// stops as soon as another node holds the lease.
-async fn keep(mut attempt: Attempt, state: Arc<State>, mut gone: watch::Receiver<()>, metrics: Metrics) {
+async fn renew_loop(
+    mut attempt: ClaimAttempt,
+    state: Arc<LeaseState>,
+    mut guard_dropped: watch::Receiver<()>,
+    metrics: Metrics,
+) {
     let mut wait = RENEW_EVERY;
     loop {
         let next = tokio::time::sleep(wait);
         wait = RENEW_EVERY;
         tokio::select! {
             biased;
-            _ = gone.changed() => return let_go(&mut attempt, &state, &metrics),
+            _ = guard_dropped.changed() => return finish_attempt(&mut attempt, &state, &metrics),
             () = next => {}
         }
         if !state.is_valid() {
@@ -370,33 +379,33 @@ async fn keep(mut attempt: Attempt, state: Arc<State>, mut gone: watch::Receiver
         let renew = !state.ungoverned.load(Ordering::Acquire);
         let round = tokio::select! {
             biased;
-            _ = gone.changed() => return let_go(&mut attempt, &state, &metrics),
+            _ = guard_dropped.changed() => return finish_attempt(&mut attempt, &state, &metrics),
             round = attempt.round(renew) => round,
         };
         match round {
             // A renewal only counts while the lease is still valid. After that the claim id must not be used again.
-            Round::Granted { sent, .. } if state.is_valid() => {
+            RoundResult::Granted { sent, .. } if state.is_valid() => {
                 state.extend(sent);
                 state.ungoverned.store(false, Ordering::Release);
             }
-            Round::Granted { .. } => break,
-            Round::Running(fill_id) if !renew && fill_id != attempt.fill_id => break,
-            Round::Spent if !renew => break,
-            Round::Stale(epoch) => {
+            RoundResult::Granted { .. } => break,
+            RoundResult::HeldBy(fill_id) if !renew && fill_id != attempt.fill_id => break,
+            RoundResult::IdExpired if !renew => break,
+            RoundResult::Stale(epoch) => {
                 attempt.catch_up(epoch).await;
                 wait = Duration::ZERO;
             }
-            Round::Running(_) | Round::Spent | Round::Split | Round::Silent => {}
+            RoundResult::HeldBy(_) | RoundResult::IdExpired | RoundResult::Split | RoundResult::NoQuorum => {}
         }
     }
     state.lost.store(true, Ordering::Release);
-    metrics.lease(LeaseResult::Lost);
+    metrics.record_lease(LeaseResult::Lost);
 }
 
 /// Finishes an attempt whose guard was dropped. Counts the lease as lost if it expired before the work was done.
-fn let_go(attempt: &mut Attempt, state: &State, metrics: &Metrics) {
+fn finish_attempt(attempt: &mut ClaimAttempt, state: &LeaseState, metrics: &Metrics) {
     attempt.done = state.done.load(Ordering::Acquire);
     if !attempt.done && !state.is_valid() {
-        metrics.lease(LeaseResult::Lost);
+        metrics.record_lease(LeaseResult::Lost);
     }
 }

@@ -15,7 +15,7 @@ use crate::LeaseKey;
 /// The unique id of one attempt to hold a lease. An id is never used again after its lease was released or has expired.
 /// In a split vote the lower id wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct FillId {
+pub(crate) struct ClaimId {
     /// A random number that is compared first, so that the same node does not always win.
     pub priority: u64,
     pub node: NodeId,
@@ -24,7 +24,7 @@ pub(crate) struct FillId {
     pub counter: u64,
 }
 
-impl fmt::Display for FillId {
+impl fmt::Display for ClaimId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{}-{:x}-{}", self.priority, self.node, self.boot, self.counter)
     }
@@ -38,7 +38,7 @@ pub(crate) struct ClaimRequest {
     pub key: LeaseKey,
     /// The epoch of the ring from which the requester chose the members.
     pub epoch: u64,
-    pub fill_id: FillId,
+    pub fill_id: ClaimId,
     /// Whether the requester already holds the lease and is renewing it.
     pub renew: bool,
 }
@@ -49,8 +49,8 @@ pub(crate) enum ClaimAnswer {
         /// The node that recently finished the work for this key, if any.
         last_holder: Option<NodeId>,
     },
-    Running {
-        fill_id: FillId,
+    HeldBy {
+        fill_id: ClaimId,
     },
     /// The requester's ring is older than the member's.
     Stale {
@@ -60,9 +60,9 @@ pub(crate) enum ClaimAnswer {
     Behind,
     NotMember,
     /// The member is warming up: an earlier grant by it, or by the previous member, may still be valid.
-    Warming,
+    WarmingUp,
     /// The claim id was released or has expired.
-    Spent,
+    IdExpired,
     /// The member's lease table has no room for another key.
     Full,
 }
@@ -82,7 +82,7 @@ pub(crate) struct Release;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReleaseRequest {
     pub key: LeaseKey,
-    pub fill_id: FillId,
+    pub fill_id: ClaimId,
     /// Whether the releasing node finished the work for the key and has the result.
     pub done: bool,
 }
@@ -100,19 +100,19 @@ impl Protocol for Release {
 pub(crate) struct Have;
 
 /// Maximum number of digests in one `Have` request.
-pub(crate) const HAVE_MOST: usize = 256;
+pub(crate) const MAX_HAVE_DIGESTS: usize = 256;
 
 /// How much of a blob a node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Held {
+pub(crate) enum Holding {
     None,
     /// The node has the first `prefix` bytes. `has_lease` says whether its fill holds the lease to fetch from an
     /// upstream.
     Partial {
         prefix: u64,
-        rooted: bool,
+        has_lease: bool,
     },
-    Sealed {
+    Complete {
         len: ByteLen,
         root: [u8; 32],
     },
@@ -124,7 +124,7 @@ impl Protocol for Have {
     const DEADLINE: Duration = Duration::from_secs(3);
     const AFTER_SEEN: bool = false;
     type Request = Vec<Digest>;
-    type Response = Vec<Held>;
+    type Response = Vec<Holding>;
 }
 
 /// Request for the bytes of a blob, starting at offset `from`. The response is sent immediately, and the frames in its
@@ -137,7 +137,7 @@ pub(crate) struct WantRequest {
     pub len: Option<ByteLen>,
     /// The origins that the requester's clients are allowed to fetch the blob from.
     pub origins: Vec<Origin>,
-    pub class: upstream::Class,
+    pub class: upstream::Priority,
     pub from: u64,
     pub mode: WantMode,
     /// The requester's applied log index. A node that has applied this index knows the rules that `origins` refer to.
@@ -146,7 +146,7 @@ pub(crate) struct WantRequest {
 
 /// Maximum number of origins in one `Want` request. A request combines the origins of all followers of the blob on one
 /// node.
-pub(crate) const ORIGINS_MOST: usize = 64;
+pub(crate) const MAX_ORIGINS: usize = 64;
 
 /// How the receiving node should serve a `Want` request. A node only follows a partial blob on a node that is closer to
 /// an upstream, so two nodes never wait for each other.

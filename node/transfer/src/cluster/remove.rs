@@ -20,20 +20,20 @@ use flotilla_placement::ClusterMap;
 use flotilla_registry::NodeState;
 use flotilla_runtime::BoxFuture;
 use flotilla_state::{BlobRecord, Placement, View};
-use flotilla_storage::{Leaving, StorageError};
+use flotilla_storage::{HiddenBlob, StorageError};
 
 use super::{
-    COPIES, Whom, blob_key,
-    owed::{Owed, PROMISED_COPIES, keepers, owed},
-    protocol::HAVE_MOST,
+    COPIES, SurveyScope, blob_key,
+    protocol::MAX_HAVE_DIGESTS,
+    replica_requirement::{DURABLE_COPIES, ReplicaRequirement, keepers, replica_requirement},
 };
 use crate::Transfer;
 
 /// Maximum number of blobs in one removal batch. A batch shares one read barrier.
-pub const REMOVALS_MOST: usize = HAVE_MOST;
+pub const MAX_REMOVAL_BATCH: usize = MAX_HAVE_DIGESTS;
 
 /// A read barrier. The caller supplies it, because this crate does not depend on consensus.
-pub trait Barrier: Send + Sync {
+pub trait RemovalBarrier: Send + Sync {
     /// Waits until this node has applied every change that was acknowledged before the call. Returns `false` if that
     /// cannot be confirmed. Cancel safe.
     fn pass(&self) -> BoxFuture<'_, bool>;
@@ -70,19 +70,19 @@ pub enum Removal {
     /// The blob is being read or written.
     InUse,
     /// The blob is unreferenced, but it is within the grace period or is guarded against deletion.
-    Young,
+    TooRecent,
     /// The cluster relies on this copy.
     Needed,
     /// The blob was kept because a required check or confirmation failed.
-    Unsure,
+    Unconfirmed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
-    Goes,
-    Stays(Removal),
+enum RemovalDecision {
+    Delete,
+    Keep(Removal),
     /// Delete the blob only if each of these nodes has it.
-    GoesIfHeld(Vec<NodeId>),
+    DeleteIfStoredOn(Vec<NodeId>),
 }
 
 impl Transfer {
@@ -91,19 +91,19 @@ impl Transfer {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn surplus(&self, from: usize, most: usize) -> Result<SurplusPage, StoreError> {
+    pub fn surplus(&self, from: usize, limit: usize) -> Result<SurplusPage, StoreError> {
         let cluster = &self.core.cluster;
         let view = cluster.view.load();
-        let (held, next) = self.core.blobs.sealed_page(from, most);
+        let (held, next) = self.core.blobs.digests_page(from, limit);
         let mut blobs = Vec::new();
         for digest in held {
-            let place = Place::of(&view, cluster.node, &digest);
+            let placement = BlobPlacement::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
             // Skip guarded blobs. Removal would briefly hide them and then keep them anyway.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
-            if let Some(surplus) = place.surplus(record.as_ref()) {
+            if let Some(surplus) = placement.surplus(record.as_ref()) {
                 blobs.push((digest, surplus));
             }
         }
@@ -111,10 +111,10 @@ impl Transfer {
     }
 
     /// Deletes partial blobs that have not been written to for `age`. Cancel safe.
-    pub async fn remove_left(&self, age: Duration) {
+    pub async fn remove_stale_partials(&self, age: Duration) {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let before = Timestamp(self.core.host.clock.now().0.saturating_sub(age));
-        match self.core.blobs.remove_left(before).await {
+        match self.core.blobs.remove_stale_partials(before).await {
             Ok(0) => {}
             Ok(removed) => tracing::info!(removed, "removed abandoned partial blobs"),
             Err(error) => tracing::warn!(%error, "failed to remove abandoned partial blobs"),
@@ -123,41 +123,41 @@ impl Transfer {
 
     /// Deletes each of the first [`MAX_REMOVAL_BATCH`] blobs that is safe to delete, and returns their outcomes in
     /// order. Cancel safe: blobs that were not deleted yet are kept.
-    pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn Barrier) -> Vec<Removal> {
-        let digests = &digests[..digests.len().min(REMOVALS_MOST)];
+    pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn RemovalBarrier) -> Vec<Removal> {
+        let digests = &digests[..digests.len().min(MAX_REMOVAL_BATCH)];
         // Verify before hiding the blobs: a keeper that finds its copy damaged may need this node's copy for repair.
         let verified = self.verified_by_keepers(digests).await;
-        let mut hidden: Vec<Result<Leaving, Removal>> = Vec::new();
+        let mut hidden: Vec<Result<HiddenBlob, Removal>> = Vec::new();
         for digest in digests {
             if verified.get(digest).is_some_and(Option::is_none) {
-                hidden.push(Err(Removal::Unsure));
+                hidden.push(Err(Removal::Unconfirmed));
                 continue;
             }
-            hidden.push(match self.core.blobs.leave(digest).await {
+            hidden.push(match self.core.blobs.hide(digest).await {
                 Ok(Some(leaving)) => Ok(leaving),
                 Ok(None) => Err(Removal::Absent),
                 Err(StorageError::Pinned { .. } | StorageError::Busy { .. }) => Err(Removal::InUse),
                 Err(error) => {
                     tracing::warn!(%digest, %error, "failed to check a blob for removal");
-                    Err(Removal::Unsure)
+                    Err(Removal::Unconfirmed)
                 }
             });
         }
-        let governed = barrier.pass().await;
-        let judged: Vec<Result<(Leaving, Verdict), Removal>> =
-            hidden.into_iter().map(|hidden| self.judge(hidden?, governed, barrier.grace())).collect();
-        let held = self.held_by_owners(&judged).await;
-        let mut removals = Vec::with_capacity(judged.len());
-        for judged in judged {
-            removals.push(match judged {
-                Ok((leaving, Verdict::Goes)) => remove(leaving).await,
-                Ok((leaving, Verdict::GoesIfHeld(owners))) => {
+        let is_state_current = barrier.pass().await;
+        let decisions: Vec<Result<(HiddenBlob, RemovalDecision), Removal>> =
+            hidden.into_iter().map(|hidden| self.decide_removal(hidden?, is_state_current, barrier.grace())).collect();
+        let held = self.held_by_owners(&decisions).await;
+        let mut removals = Vec::with_capacity(decisions.len());
+        for decisions in decisions {
+            removals.push(match decisions {
+                Ok((leaving, RemovalDecision::Delete)) => remove(leaving).await,
+                Ok((leaving, RemovalDecision::DeleteIfStoredOn(owners))) => {
                     let lists = [held.get(leaving.digest()), verified.get(leaving.digest()).and_then(Option::as_ref)];
                     let is_held =
                         |owner: &NodeId| lists.iter().all(|nodes| nodes.is_some_and(|nodes| nodes.contains(owner)));
-                    if owners.iter().all(is_held) { remove(leaving).await } else { Removal::Unsure }
+                    if owners.iter().all(is_held) { remove(leaving).await } else { Removal::Unconfirmed }
                 }
-                Ok((_, Verdict::Stays(why))) | Err(why) => why,
+                Ok((_, RemovalDecision::Keep(why))) | Err(why) => why,
             });
         }
         removals
@@ -172,7 +172,7 @@ impl Transfer {
             let surplus = {
                 let view = cluster.view.load();
                 let record = view.tables().blob(digest).ok().flatten();
-                Place::of(&view, cluster.node, digest).surplus(record.as_ref())
+                BlobPlacement::of(&view, cluster.node, digest).surplus(record.as_ref())
             };
             if surplus == Some(Surplus::Moved) && self.holds(digest).await.unwrap_or(false) {
                 let keepers = self.other_keepers(digest);
@@ -183,52 +183,60 @@ impl Transfer {
         verified
     }
 
-    fn judge(&self, leaving: Leaving, governed: bool, grace: Duration) -> Result<(Leaving, Verdict), Removal> {
+    fn decide_removal(
+        &self,
+        leaving: HiddenBlob,
+        is_state_current: bool,
+        grace: Duration,
+    ) -> Result<(HiddenBlob, RemovalDecision), Removal> {
         let cluster = &self.core.cluster;
         let view = cluster.view.load();
         let record = view.tables().blob(leaving.digest()).map_err(|error| {
             tracing::error!(digest = %leaving.digest(), %error, "failed to read the replicated state, keeping the blob");
-            Removal::Unsure
+            Removal::Unconfirmed
         })?;
-        let place = Place::of(&view, cluster.node, leaving.digest());
-        let is_young = cluster.host.clock.now().since(leaving.used_at()) < grace
+        let placement = BlobPlacement::of(&view, cluster.node, leaving.digest());
+        let is_recent = cluster.host.clock.now().since(leaving.used_at()) < grace
             || self.is_guarded(leaving.digest(), record.as_ref());
-        let verdict = place.decide(record.as_ref(), is_young, governed);
-        Ok((leaving, verdict))
+        let decision = placement.decide(record.as_ref(), is_recent, is_state_current);
+        Ok((leaving, decision))
     }
 
     /// Returns whether the blob has no record and the store guards it against deletion. If the blob has a record, the
     /// record decides.
     fn is_guarded(&self, digest: &Digest, record: Option<&BlobRecord>) -> bool {
-        record.is_none() && self.core.blobs.is_guarded(digest)
+        record.is_none() && self.core.blobs.is_retained(digest)
     }
 
     /// Returns the current holders of each blob that may only be deleted if other nodes have it. Call this after hiding
     /// the blobs, so that two nodes cannot each rely on the other's copy.
-    async fn held_by_owners(&self, judged: &[Result<(Leaving, Verdict), Removal>]) -> BTreeMap<Digest, Vec<NodeId>> {
-        let asked = judged.iter().filter_map(|judged| match judged {
-            Ok((leaving, Verdict::GoesIfHeld(_))) => Some(*leaving.digest()),
+    async fn held_by_owners(
+        &self,
+        decisions: &[Result<(HiddenBlob, RemovalDecision), Removal>],
+    ) -> BTreeMap<Digest, Vec<NodeId>> {
+        let digests = decisions.iter().filter_map(|decisions| match decisions {
+            Ok((leaving, RemovalDecision::DeleteIfStoredOn(_))) => Some(*leaving.digest()),
             _ => None,
         });
-        let asked: Vec<Digest> = asked.collect();
-        let surveyed = self.core.cluster.survey(&asked, Whom::ReadSet).await;
-        asked.into_iter().zip(surveyed.into_iter().map(|surveyed| surveyed.holders)).collect()
+        let digests: Vec<Digest> = digests.collect();
+        let surveyed = self.core.cluster.survey(&digests, SurveyScope::ReadSet).await;
+        digests.into_iter().zip(surveyed.into_iter().map(|surveyed| surveyed.holders)).collect()
     }
 }
 
-async fn remove(leaving: Leaving) -> Removal {
+async fn remove(leaving: HiddenBlob) -> Removal {
     let digest = *leaving.digest();
     match leaving.remove().await {
         Ok(()) => Removal::Removed,
         Err(error) => {
             tracing::warn!(%digest, %error, "failed to remove a blob");
-            Removal::Unsure
+            Removal::Unconfirmed
         }
     }
 }
 
 /// A blob's placement on the rings, from this node's point of view.
-struct Place<'a> {
+struct BlobPlacement<'a> {
     map: &'a ClusterMap,
     node: NodeId,
     /// Whether this node is joining. It then owns nothing yet, but may hold the only other copy of a blob that it is
@@ -237,7 +245,7 @@ struct Place<'a> {
     digest: &'a Digest,
 }
 
-impl<'a> Place<'a> {
+impl<'a> BlobPlacement<'a> {
     fn of(view: &'a View, node: NodeId, digest: &'a Digest) -> Self {
         let is_joining = view.cluster.get(node).is_some_and(|known| known.record.state == NodeState::Joining);
         Self { map: &view.cluster.map, node, is_joining, digest }
@@ -249,25 +257,29 @@ impl<'a> Place<'a> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
         let here = self.map.region_of(self.node).unwrap_or_default();
-        let is_kept = owed(self.map, here, record) == Owed::Kept;
-        let is_moved = is_kept && !is_named && !self.is_joining && !self.owns(PROMISED_COPIES);
+        let is_kept = replica_requirement(self.map, here, record) == ReplicaRequirement::Durable;
+        let is_moved = is_kept && !is_named && !self.is_joining && !self.owns(DURABLE_COPIES);
         is_moved.then_some(Surplus::Moved)
     }
 
-    fn decide(&self, record: Option<&BlobRecord>, is_young: bool, governed: bool) -> Verdict {
-        if !governed {
+    fn decide(&self, record: Option<&BlobRecord>, is_recent: bool, is_state_current: bool) -> RemovalDecision {
+        if !is_state_current {
             // The barrier failed, so the local state may be outdated. Delete only edge copies of cached blobs.
-            let is_edge = record.is_some_and(|record| !record.is_promised()) && !self.owns(COPIES);
-            return if is_edge { Verdict::Goes } else { Verdict::Stays(Removal::Unsure) };
+            let is_edge = record.is_some_and(|record| !record.is_durable()) && !self.owns(COPIES);
+            return if is_edge { RemovalDecision::Delete } else { RemovalDecision::Keep(Removal::Unconfirmed) };
         }
         match self.surplus(record) {
-            None => Verdict::Stays(Removal::Needed),
-            Some(Surplus::Unreferenced) if is_young => Verdict::Stays(Removal::Young),
-            Some(Surplus::Unreferenced) => Verdict::Goes,
+            None => RemovalDecision::Keep(Removal::Needed),
+            Some(Surplus::Unreferenced) if is_recent => RemovalDecision::Keep(Removal::TooRecent),
+            Some(Surplus::Unreferenced) => RemovalDecision::Delete,
             Some(Surplus::Moved) => {
                 let keepers = record.map(|record| keepers(self.map, self.digest, record)).unwrap_or_default();
                 // Keep the blob if no other node is there to store it.
-                if keepers.is_empty() { Verdict::Stays(Removal::Needed) } else { Verdict::GoesIfHeld(keepers) }
+                if keepers.is_empty() {
+                    RemovalDecision::Keep(Removal::Needed)
+                } else {
+                    RemovalDecision::DeleteIfStoredOn(keepers)
+                }
             }
         }
     }

@@ -6,20 +6,20 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{ByteStream, StreamError};
-use flotilla_storage::{Part, PieceCheck};
+use flotilla_storage::{BlobChunk, PieceVerifier};
 use tokio::time::timeout;
 
 use super::{
     Cluster,
-    frames::{End, Frame, FrameError, Frames, Head},
+    failure_reason::FailureReason,
+    frames::{BlobHead, End, Frame, FrameError, FrameReader},
     protocol::{Want, WantRequest},
-    reason::Reason,
 };
 
 /// A blob that is being downloaded from another node.
-pub(crate) struct Remote {
+pub(crate) struct PeerDownload {
     pub len: ByteLen,
-    pub head: Head,
+    pub head: BlobHead,
     /// The blob's BLAKE3 root hash from the replicated state. If set, each piece is verified against it before it is
     /// returned.
     pub root: Option<[u8; 32]>,
@@ -28,7 +28,7 @@ pub(crate) struct Remote {
 
 /// The reason why a download from another node failed or ended early.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PeerCut {
+pub(crate) enum PeerDownloadError {
     /// The node was unreachable, timed out or sent an invalid response.
     #[error("lost contact with node {node}")]
     Lost {
@@ -37,23 +37,23 @@ pub(crate) enum PeerCut {
         source: Option<FrameError>,
     },
     #[error("node {0} has only part of the blob")]
-    Short(NodeId),
+    Incomplete(NodeId),
     #[error("node {0} does not have the blob")]
     NotHere(NodeId),
     #[error("node {0} declined to serve the blob")]
-    Moved(NodeId),
+    Declined(NodeId),
     #[error("node {node} reports that every origin failed")]
-    Failed { node: NodeId, reasons: Vec<(Origin, Reason)> },
+    Failed { node: NodeId, reasons: Vec<(Origin, FailureReason)> },
     #[error("node {0} sent bytes that do not match the blob's hashes")]
     WrongBytes(NodeId),
 }
 
-impl PeerCut {
-    fn ended(node: NodeId, end: End) -> Self {
+impl PeerDownloadError {
+    fn from_end(node: NodeId, end: End) -> Self {
         match end {
-            End::Sealed { .. } | End::Short => Self::Short(node),
+            End::Complete { .. } | End::Incomplete => Self::Incomplete(node),
             End::NotHere => Self::NotHere(node),
-            End::Moved => Self::Moved(node),
+            End::Declined => Self::Declined(node),
             End::Failed(reasons) => Self::Failed { node, reasons },
         }
     }
@@ -63,12 +63,12 @@ impl PeerCut {
 /// hashes are returned.
 pub(crate) struct PeerBody {
     node: NodeId,
-    frames: Frames,
-    silence: Duration,
-    is_over: bool,
-    check: Option<PieceCheck>,
+    frames: FrameReader,
+    idle_timeout: Duration,
+    is_finished: bool,
+    check: Option<PieceVerifier>,
     /// Verified pieces that have not been returned yet.
-    ready: VecDeque<Part>,
+    ready: VecDeque<BlobChunk>,
 }
 
 impl Cluster {
@@ -76,34 +76,34 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is unreachable or does not serve the blob.
-    pub(crate) async fn want(&self, node: NodeId, request: &WantRequest) -> Result<Remote, PeerCut> {
-        let lost = |source| PeerCut::Lost { node, source };
-        let silence = self.silence(node);
-        let answer = timeout(silence, self.peers.call::<Want>(node, request)).await;
+    pub(crate) async fn want(&self, node: NodeId, request: &WantRequest) -> Result<PeerDownload, PeerDownloadError> {
+        let lost = |source| PeerDownloadError::Lost { node, source };
+        let idle_timeout = self.idle_timeout(node);
+        let answer = timeout(idle_timeout, self.peers.call::<Want>(node, request)).await;
         let answer = answer.map_err(|_| lost(None))?.map_err(|error| {
             tracing::debug!(%node, digest = %request.digest, %error, "failed to request a blob from a node");
             lost(None)
         })?;
-        let (frames, ready) = (Frames::new(answer.body), VecDeque::new());
-        let mut body = PeerBody { node, frames, silence, is_over: false, check: None, ready };
+        let (frames, ready) = (FrameReader::new(answer.body), VecDeque::new());
+        let mut body = PeerBody { node, frames, idle_timeout, is_finished: false, check: None, ready };
         let mut pieces = None;
         loop {
             match body.next().await.map_err(lost)? {
                 Frame::Wait => {}
                 Frame::Pieces(hashes) => pieces = Some(hashes),
-                Frame::Head(head) => {
-                    body.check = pieces.and_then(|pieces| PieceCheck::new(head.len, request.from, pieces));
+                Frame::BlobHead(head) => {
+                    body.check = pieces.and_then(|pieces| PieceVerifier::new(head.len, request.from, pieces));
                     let recorded = self.view.load().tables().blob_root(&request.digest).ok().flatten();
                     if let (Some(check), Some(recorded)) = (&body.check, recorded)
                         && check.root() != recorded
                     {
-                        return Err(PeerCut::WrongBytes(node));
+                        return Err(PeerDownloadError::WrongBytes(node));
                     }
                     let root = recorded.filter(|_| body.check.is_some());
-                    return Ok(Remote { len: head.len, head, root, body });
+                    return Ok(PeerDownload { len: head.len, head, root, body });
                 }
                 Frame::Data(_) => return Err(lost(None)),
-                Frame::End(end) => return Err(PeerCut::ended(node, end)),
+                Frame::End(end) => return Err(PeerDownloadError::from_end(node, end)),
             }
         }
     }
@@ -111,7 +111,7 @@ impl Cluster {
 
 impl PeerBody {
     /// Checks the pieces against the requester's own hashes instead of the hashes that the other node sent.
-    pub(crate) fn checked_by(self, check: PieceCheck) -> Self {
+    pub(crate) fn checked_by(self, check: PieceVerifier) -> Self {
         Self { check: Some(check), ..self }
     }
 
@@ -120,33 +120,33 @@ impl PeerBody {
     /// # Errors
     /// Fails with `None` on a timeout, and with the frame error if the stream is broken.
     async fn next(&mut self) -> Result<Frame, Option<FrameError>> {
-        timeout(self.silence, self.frames.next()).await.map_err(|_| None)?.map_err(Some)
+        timeout(self.idle_timeout, self.frames.next()).await.map_err(|_| None)?.map_err(Some)
     }
 
     /// Returns the next bytes, or `None` after the last bytes or an error. Cancel safe.
-    pub(crate) async fn part(&mut self) -> Option<Result<Part, PeerCut>> {
+    pub(crate) async fn next_part(&mut self) -> Option<Result<BlobChunk, PeerDownloadError>> {
         let node = self.node;
-        while !self.is_over {
+        while !self.is_finished {
             if let Some(part) = self.ready.pop_front() {
                 return Some(Ok(part));
             }
             let cut = match self.next().await {
                 Ok(Frame::Data(bytes)) => match &mut self.check {
                     None => return Some(Ok(bytes.into())),
-                    Some(check) => match check.pass(bytes, &mut self.ready) {
+                    Some(check) => match check.feed(bytes, &mut self.ready) {
                         Ok(()) => continue,
-                        Err(_) => PeerCut::WrongBytes(node),
+                        Err(_) => PeerDownloadError::WrongBytes(node),
                     },
                 },
-                Ok(Frame::Wait | Frame::Head(_) | Frame::Pieces(_)) => continue,
-                Ok(Frame::End(End::Sealed { .. })) => {
-                    self.is_over = true;
+                Ok(Frame::Wait | Frame::BlobHead(_) | Frame::Pieces(_)) => continue,
+                Ok(Frame::End(End::Complete { .. })) => {
+                    self.is_finished = true;
                     return None;
                 }
-                Ok(Frame::End(end)) => PeerCut::ended(node, end),
-                Err(source) => PeerCut::Lost { node, source },
+                Ok(Frame::End(end)) => PeerDownloadError::from_end(node, end),
+                Err(source) => PeerDownloadError::Lost { node, source },
             };
-            self.is_over = true;
+            self.is_finished = true;
             return Some(Err(cut));
         }
         None
@@ -156,7 +156,7 @@ impl PeerBody {
     /// [`PeerDownloadError`]s.
     pub(crate) fn into_stream(self) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold(self, |mut body| async move {
-            let part = body.part().await?;
+            let part = body.next_part().await?;
             Some((part.map(Bytes::from).map_err(|cut| StreamError(Box::new(cut))), body))
         }))
     }

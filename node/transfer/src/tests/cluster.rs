@@ -1,4 +1,5 @@
-//! Fills over several nodes (`protocols.md` §1). Time is paused: it goes on when all nodes wait.
+//! Tests of fills across several nodes (`docs/protocols.md#fills`). Time is paused, and advances only when all nodes
+//! are waiting.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,104 +8,104 @@ use flotilla_upstream::UpstreamError;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    LEN,
-    fake::{Reply, blob_of, data_of, drained, drained_stream, seal, through},
+    LEN, expect_local,
+    fake::{Reply, blob_of, data_path, expect_pass_through, read_all, read_stream, store_blob},
     fleet::Fleet,
-    local, origin, pulled, unheard, wanted,
+    ignore_delivery, origin, pull_blob, wanted,
 };
 use crate::{
-    Blob, Removal, TransferError, Wanted,
+    Blob, BlobRequest, Removal, TransferError,
     cluster::{
         protocol::{WantMode, WantRequest},
-        want::PeerCut,
+        want::PeerDownloadError,
     },
-    fill::Standing,
+    fill::FillLeaseStatus,
 };
 
-async fn open_unproven(fleet: &Fleet, node: NodeId, wanted: &Wanted) -> Result<Option<Blob>, TransferError> {
-    fleet.node(node).transfer.open_unproven(wanted, &wanted.class.into(), &unheard()).await
+async fn open_unproven(fleet: &Fleet, node: NodeId, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
+    fleet.node(node).transfer.open_unproven(wanted, &wanted.class.into(), &ignore_delivery()).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn sixty_askers_on_three_nodes_cost_one_fetch_and_the_owners_keep_it() {
-    let fleet = Fleet::of(3).await;
+async fn sixty_requests_on_three_nodes_share_one_fetch_and_the_owners_store_the_blob() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(1, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
-    let mut askers = JoinSet::new();
+    let mut requesters = JoinSet::new();
     for n in 0..60 {
         let (transfer, wanted) = (fleet.nodes[n % 3].transfer.clone(), wanted.clone());
-        askers.spawn(async move { pulled(&transfer, &wanted).await });
+        requesters.spawn(async move { pull_blob(&transfer, &wanted).await });
     }
-    while let Some(got) = askers.join_next().await {
+    while let Some(got) = requesters.join_next().await {
         assert_eq!(got.unwrap(), bytes);
     }
     assert_eq!(fleet.fetch.opened(), [("a".to_owned(), 0)]);
     for node in &fleet.nodes {
-        assert!(fleet.comes_to_keep(node.id, &wanted.digest).await);
+        assert!(fleet.eventually_stores(node.id, &wanted.digest).await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_asker_leaves_a_copy_with_each_owner() {
-    let fleet = Fleet::of(5).await;
+async fn one_request_leaves_a_copy_on_each_owner() {
+    let fleet = Fleet::new(5).await;
     let bytes = blob_of(2, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
-    let asker = fleet.node(order[4]);
-    let got = pulled(&asker.transfer, &wanted).await;
+    let requester = fleet.node(order[4]);
+    let got = pull_blob(&requester.transfer, &wanted).await;
     assert_eq!(got, bytes);
     for owner in [order[0], order[1], order[4]] {
-        assert!(fleet.comes_to_keep(owner, &wanted.digest).await, "{owner}");
+        assert!(fleet.eventually_stores(owner, &wanted.digest).await, "{owner}");
     }
     let mut holders = vec![order[0], order[1], order[4]];
     holders.sort();
-    assert_eq!(fleet.sealed_on(&wanted.digest).await, holders);
-    // Another asker: nobody asks an upstream, with the head gone too.
+    assert_eq!(fleet.nodes_storing(&wanted.digest).await, holders);
+    // Another node gets the blob without any upstream request, even though the region head is dead.
     fleet.kill(order[0]);
     fleet.suspect(&[order[0]]);
-    let other = Wanted { origin: None, ..wanted };
-    let got = pulled(&fleet.node(order[3]).transfer, &other).await;
+    let other = BlobRequest { origin: None, ..wanted };
+    let got = pull_blob(&fleet.node(order[3]).transfer, &other).await;
     assert_eq!((got, fleet.fetch.opened().len()), (bytes, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_source_said_lately_keeps_nobody_from_what_other_nodes_have() {
-    let fleet = Fleet::of(4).await;
+async fn a_cached_upstream_failure_does_not_hide_a_blob_stored_on_another_node() {
+    let fleet = Fleet::new(4).await;
     let bytes = blob_of(12, LEN);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
-    let asker = &fleet.node(order[3]).transfer;
+    let requester = &fleet.node(order[3]).transfer;
     fleet.fetch.script("a", [Reply::Throttled]);
-    assert!(asker.open(&wanted).await.is_err());
-    seal(&fleet.node(order[1]).blobs, &bytes).await;
-    assert_eq!(pulled(asker, &wanted).await, bytes);
+    assert!(requester.open(&wanted).await.is_err());
+    store_blob(&fleet.node(order[1]).blobs, &bytes).await;
+    assert_eq!(pull_blob(requester, &wanted).await, bytes);
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_range_is_read_through_another_node() {
-    let fleet = Fleet::of(3).await;
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(3, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
-    let asker = fleet.node(fleet.candidates(&wanted.digest)[2]);
-    let reader = local(asker.transfer.open(&wanted).await.unwrap());
+    let requester = fleet.node(fleet.candidates(&wanted.digest)[2]);
+    let reader = expect_local(requester.transfer.open(&wanted).await.unwrap());
     let range = ByteRange { start: 1_000_000, end: 2_500_000 };
-    assert_eq!(drained(reader.range(range)).await.unwrap(), bytes.slice(1_000_000..2_500_000));
+    assert_eq!(read_all(reader.range(range)).await.unwrap(), bytes.slice(1_000_000..2_500_000));
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_that_dies_in_the_middle_is_replaced_and_no_byte_is_fetched_twice() {
-    let fleet = Fleet::of(5).await;
+async fn a_fill_resumes_from_the_copied_part_when_the_region_head_dies() {
+    let fleet = Fleet::new(5).await;
     let bytes = blob_of(4, LEN);
     let (reply, feed) = Reply::fed(LEN);
     fleet.fetch.script("a", [reply, Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
-    let mut reader = local({
+    let mut reader = expect_local({
         let transfer = fleet.node(order[4]).transfer.clone();
         let opening = tokio::spawn({
             let wanted = wanted.clone();
@@ -119,19 +120,19 @@ async fn a_head_that_dies_in_the_middle_is_replaced_and_no_byte_is_fetched_twice
     }
     fleet.kill(order[0]);
     let begun = Instant::now();
-    got.extend_from_slice(&drained(reader).await.unwrap());
+    got.extend_from_slice(&read_all(reader).await.unwrap());
     assert_eq!(got, bytes);
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     let opened = fleet.fetch.opened();
     assert_eq!(opened.len(), 2, "{opened:?}");
     assert!(opened[1].1 >= 2 << 20, "what others have is not fetched again: {opened:?}");
-    assert!(!fleet.node(order[4]).metric("flotilla_fills_ungoverned_total 1"));
+    assert!(!fleet.node(order[4]).has_metric("flotilla_fills_ungoverned_total 1"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_that_is_known_to_be_dead_costs_no_time_and_one_that_is_not_costs_its_silence() {
+async fn a_dead_region_head_is_skipped_at_once_if_suspect_and_otherwise_after_a_timeout() {
     for (suspected, within) in [(true, Duration::from_millis(300)), (false, Duration::from_millis(1_500))] {
-        let fleet = Fleet::of(5).await;
+        let fleet = Fleet::new(5).await;
         let bytes = blob_of(5, LEN);
         fleet.fetch.script("a", [Reply::body(&bytes)]);
         let wanted = wanted(&bytes, "a");
@@ -141,71 +142,71 @@ async fn a_head_that_is_known_to_be_dead_costs_no_time_and_one_that_is_not_costs
             fleet.suspect(&[order[0]]);
         }
         let begun = Instant::now();
-        let asker = fleet.node(order[4]);
-        assert_eq!(pulled(&asker.transfer, &wanted).await, bytes);
+        let requester = fleet.node(order[4]);
+        assert_eq!(pull_blob(&requester.transfer, &wanted).await, bytes);
         assert!(begun.elapsed() < within, "{:?}", begun.elapsed());
-        assert!(asker.metric(&format!("flotilla_fill_lost_peers_total {}", u8::from(!suspected))));
+        assert!(requester.has_metric(&format!("flotilla_fill_lost_peers_total {}", u8::from(!suspected))));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_nodes_that_disagree_about_the_head_fetch_once() {
-    let fleet = Fleet::of(5).await;
+async fn two_nodes_that_disagree_about_the_region_head_fetch_once() {
+    let fleet = Fleet::new(5).await;
     let bytes = blob_of(7, LEN);
     let (reply, feed) = Reply::fed(LEN);
     fleet.fetch.script("a", [reply]);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
-    // One believes that the first is dead.
+    // One requester wrongly suspects the first candidate.
     fleet.node(order[4]).suspect(&[order[0]]);
-    let mut askers = JoinSet::new();
-    for asker in [order[3], order[4]] {
-        let (transfer, wanted) = (fleet.node(asker).transfer.clone(), wanted.clone());
-        askers.spawn(async move { pulled(&transfer, &wanted).await });
+    let mut requesters = JoinSet::new();
+    for requester in [order[3], order[4]] {
+        let (transfer, wanted) = (fleet.node(requester).transfer.clone(), wanted.clone());
+        requesters.spawn(async move { pull_blob(&transfer, &wanted).await });
     }
     for at in (0..LEN).step_by(500_000) {
         tokio::time::sleep(Duration::from_millis(100)).await;
         feed.send(Ok(bytes.slice(at..LEN.min(at + 500_000)))).await.unwrap();
     }
-    while let Some(got) = askers.join_next().await {
+    while let Some(got) = requesters.join_next().await {
         assert_eq!(got.unwrap(), bytes);
     }
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn absence_is_said_to_those_alone_whose_own_source_said_so() {
-    let fleet = Fleet::of(3).await;
+async fn not_found_is_returned_only_to_callers_whose_source_lacks_the_blob() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(8, LEN);
     fleet.fetch.script("absent", [Reply::Absent]);
     fleet.fetch.script("busy", [Reply::Throttled]);
     let order = fleet.candidates(&wanted(&bytes, "a").digest);
     let open = async |node: usize, rule: &str| fleet.node(order[node]).transfer.open(&wanted(&bytes, rule)).await.err();
-    assert!(matches!(open(1, "absent").await, Some(TransferError::Nowhere(_))));
+    assert!(matches!(open(1, "absent").await, Some(TransferError::NotFound(_))));
     let Some(TransferError::Upstream(error)) = open(2, "busy").await else { panic!("it was throttled") };
     assert!(matches!(&*error, UpstreamError::Throttled { .. }), "{error}");
-    // Both were told by the head and are remembered by it.
-    assert!(matches!(open(2, "absent").await, Some(TransferError::Nowhere(_))));
+    // Both failures came from the region head, which caches them.
+    assert!(matches!(open(2, "absent").await, Some(TransferError::NotFound(_))));
     assert_eq!(fleet.fetch.opened().len(), 2);
     fleet.fetch.script("b", [Reply::body(&bytes)]);
     let got = fleet.node(order[1]).transfer.open(&wanted(&bytes, "b")).await.unwrap();
-    assert_eq!(drained(local(got)).await.unwrap(), bytes);
+    assert_eq!(read_all(expect_local(got)).await.unwrap(), bytes);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blob_that_is_nowhere_is_nowhere_without_an_origin_too() {
-    let fleet = Fleet::of(3).await;
+async fn a_blob_without_an_origin_or_a_holder_is_not_found_on_any_node() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(9, 10);
-    let nowhere = Wanted { origin: None, ..wanted(&bytes, "a") };
+    let nowhere = BlobRequest { origin: None, ..wanted(&bytes, "a") };
     for node in &fleet.nodes {
         let opened = node.transfer.open(&nowhere).await;
-        assert!(matches!(opened, Err(TransferError::Nowhere(_))));
+        assert!(matches!(opened, Err(TransferError::NotFound(_))));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_that_lives_a_node_goes_on_alone_and_it_is_counted() {
-    let fleet = Fleet::of(3).await;
+async fn without_a_live_majority_a_node_fetches_without_a_lease_and_counts_it() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(10, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
@@ -215,50 +216,52 @@ async fn without_a_majority_that_lives_a_node_goes_on_alone_and_it_is_counted() 
     fleet.suspect(&order[..2]);
     let begun = Instant::now();
     let alone = fleet.node(order[2]);
-    assert_eq!(pulled(&alone.transfer, &wanted).await, bytes);
+    assert_eq!(pull_blob(&alone.transfer, &wanted).await, bytes);
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
-    assert!(alone.metric("flotilla_fills_ungoverned_total 1"));
+    assert!(alone.has_metric("flotilla_fills_ungoverned_total 1"));
 }
 
-/// Makes a node send wrong bytes, as one of an earlier release may. Adding the polynomial of CRC-32 keeps the checksums right,
-/// and the hashes of the pieces were checked a moment ago.
-fn damage_unnoticed(host: &flotilla_runtime::Host, wanted: &Wanted, at: u64) {
-    let file = host.disk.open(&data_of(std::path::Path::new("/blobs"), &wanted.digest.hex())).unwrap();
+/// Corrupts the stored blob so that the node sends wrong bytes, as a node of an earlier release may.
+///
+/// The node does not notice: XOR with the CRC-32 polynomial leaves the checksums valid, and the piece hashes were
+/// verified a moment ago.
+fn damage_unnoticed(host: &flotilla_runtime::Host, wanted: &BlobRequest, at: u64) {
+    let file = host.disk.open(&data_path(std::path::Path::new("/blobs"), &wanted.digest.hex())).unwrap();
     let mut bytes = [0; 8];
     file.read_at(at, &mut bytes).unwrap();
     file.write_at(at, &(u64::from_le_bytes(bytes) ^ 0x1_db71_0641).to_le_bytes()).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_sends_wrong_bytes_is_left_and_no_client_notices() {
-    let fleet = Fleet::of(5).await;
+async fn a_node_that_sends_wrong_bytes_is_abandoned_and_no_client_notices() {
+    let fleet = Fleet::new(5).await;
     let bytes = blob_of(11, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
     let first = fleet.node(order[0]);
-    assert_eq!(pulled(&first.transfer, &wanted).await, bytes);
-    assert!(fleet.comes_to_keep(order[1], &wanted.digest).await);
+    assert_eq!(pull_blob(&first.transfer, &wanted).await, bytes);
+    assert!(fleet.eventually_stores(order[1], &wanted.digest).await);
     damage_unnoticed(&first.host, &wanted, 1_500_000);
-    let asker = fleet.node(order[4]);
-    assert_eq!(pulled(&asker.transfer, &wanted).await, bytes);
-    assert!(asker.metric("flotilla_fill_wrong_peers_total 1"));
+    let requester = fleet.node(order[4]);
+    assert_eq!(pull_blob(&requester.transfer, &wanted).await, bytes);
+    assert!(requester.has_metric("flotilla_fill_wrong_peers_total 1"));
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
 
-/// A copy that is known by its root is hashed once, piece by piece, and never as a whole: what is wrong stops before it is
-/// written, whoever sends it (2).
+/// If the blob's BLAKE3 root is recorded, a copy is verified only piece by piece and never as a whole. A wrong piece is
+/// rejected before it is written, whichever node sends it (invariant 2).
 #[tokio::test(start_paused = true)]
-async fn no_wrong_piece_reaches_a_client_whose_copy_is_known_by_its_root() {
-    let fleet = Fleet::of(5).await;
+async fn no_wrong_piece_reaches_a_client_if_the_root_hash_is_recorded() {
+    let fleet = Fleet::new(5).await;
     let bytes = blob_of(20, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
     let first = fleet.node(order[0]);
-    assert_eq!(pulled(&first.transfer, &wanted).await, bytes);
-    assert!(fleet.comes_to_keep(order[1], &wanted.digest).await);
-    let Ok(flotilla_storage::Found::Sealed(held)) = first.blobs.look(&wanted.digest).await else {
+    assert_eq!(pull_blob(&first.transfer, &wanted).await, bytes);
+    assert!(fleet.eventually_stores(order[1], &wanted.digest).await);
+    let Ok(flotilla_storage::BlobLookup::Complete(held)) = first.blobs.peek(&wanted.digest).await else {
         panic!("it is here")
     };
     let root = held.root().unwrap();
@@ -267,8 +270,8 @@ async fn no_wrong_piece_reaches_a_client_whose_copy_is_known_by_its_root() {
     for (holder, at) in [(order[0], 1_500_000), (order[1], 2_500_000)] {
         damage_unnoticed(&fleet.node(holder).host, &wanted, at);
     }
-    let asker = fleet.node(order[4]);
-    let mut reader = local(asker.transfer.open(&wanted).await.unwrap());
+    let requester = fleet.node(order[4]);
+    let mut reader = expect_local(requester.transfer.open(&wanted).await.unwrap());
     let mut at = 0;
     while let Some(chunk) = reader.chunk().await {
         let chunk = chunk.unwrap();
@@ -276,45 +279,45 @@ async fn no_wrong_piece_reaches_a_client_whose_copy_is_known_by_its_root() {
         at += chunk.len();
     }
     assert_eq!(at, LEN);
-    assert!(asker.metric("flotilla_fill_wrong_peers_total 2"));
+    assert!(requester.has_metric("flotilla_fill_wrong_peers_total 2"));
     assert_eq!(fleet.fetch.opened().len(), 1, "each piece is right on one of them");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_head_leaves_the_fill_to_the_next() {
-    let fleet = Fleet::of(5).await;
+async fn a_pull_succeeds_and_the_next_owner_stores_it_if_the_region_head_is_full() {
+    let fleet = Fleet::new(5).await;
     let bytes = blob_of(12, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let order = fleet.candidates(&wanted.digest);
-    fleet.tell_full(order[0]);
-    let asker = fleet.node(order[4]);
-    assert_eq!(pulled(&asker.transfer, &wanted).await, bytes);
-    assert!(fleet.comes_to_keep(order[1], &wanted.digest).await);
+    fleet.report_disk_full(order[0]);
+    let requester = fleet.node(order[4]);
+    assert_eq!(pull_blob(&requester.transfer, &wanted).await, bytes);
+    assert!(fleet.eventually_stores(order[1], &wanted.digest).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_regions_share_one_fetch() {
     let nodes = [1, 2, 3, 4, 5, 6].map(|id| (NodeId(id), if id < 4 { "r" } else { "s" }));
-    let fleet = Fleet::over(&nodes).await;
+    let fleet = Fleet::with_nodes(&nodes).await;
     fleet.set_delay(Duration::from_millis(40));
     let bytes = blob_of(13, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
-    let mut askers = JoinSet::new();
+    let mut requesters = JoinSet::new();
     for node in &fleet.nodes {
         let (transfer, wanted) = (node.transfer.clone(), wanted.clone());
-        askers.spawn(async move { pulled(&transfer, &wanted).await });
+        requesters.spawn(async move { pull_blob(&transfer, &wanted).await });
     }
-    while let Some(got) = askers.join_next().await {
+    while let Some(got) = requesters.join_next().await {
         assert_eq!(got.unwrap(), bytes);
     }
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_unbelieved_origin_sends_feeds_no_other_node() {
-    let fleet = Fleet::of(3).await;
+async fn bytes_from_an_untrusted_origin_are_not_sent_to_other_nodes() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(14, LEN);
     let (hostile, feed) = Reply::fed(LEN);
     fleet.fetch.script("hostile", [hostile, Reply::Absent]);
@@ -324,26 +327,26 @@ async fn what_an_unbelieved_origin_sends_feeds_no_other_node() {
     let leading = {
         let (transfer, unproven) = (fleet.node(order[2]).transfer.clone(), unproven.clone());
         tokio::spawn(async move {
-            let turn = flotilla_upstream::Turn::from(unproven.class);
-            let done: crate::Delivered = Arc::new(|_| ());
+            let turn = flotilla_upstream::SharedPriority::from(unproven.class);
+            let done: crate::OnDelivered = Arc::new(|_| ());
             transfer.open_unproven(&unproven, &turn, &done).await
         })
     };
     feed.send(Ok(bytes.slice(..1_500_000))).await.unwrap();
-    fleet.fetch.asked("hostile").await;
-    let asker = fleet.node(order[1]);
-    let got = asker.transfer.open(&wanted(&bytes, "a")).await.unwrap();
-    assert_eq!(drained(local(got)).await.unwrap(), bytes);
+    fleet.fetch.wait_for_request("hostile").await;
+    let requester = fleet.node(order[1]);
+    let got = requester.transfer.open(&wanted(&bytes, "a")).await.unwrap();
+    assert_eq!(read_all(expect_local(got)).await.unwrap(), bytes);
     drop(feed);
     if let Ok(Ok(Some(blob))) = leading.await {
-        assert!(drained_stream(blob.into_stream()).await.is_err());
+        assert!(read_stream(blob.into_stream()).await.is_err());
     }
     assert_eq!(fleet.fetch.opened().iter().filter(|(rule, _)| rule == "a").count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asked_an_unbelieved_origin_gets_nobody_elses_bytes_when_its_fill_gives_way() {
-    let fleet = Fleet::of(3).await;
+async fn a_preempted_fill_from_an_untrusted_origin_gets_no_bytes_from_other_sources() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(18, LEN);
     let (reply, _feed) = Reply::fed(LEN);
     fleet.fetch.script("hostile", [reply, Reply::Absent]);
@@ -351,14 +354,15 @@ async fn who_asked_an_unbelieved_origin_gets_nobody_elses_bytes_when_its_fill_gi
     let order = fleet.candidates(&wanted(&bytes, "a").digest);
     let hostile = open_unproven(&fleet, order[2], &wanted(&bytes, "hostile")).await.unwrap().unwrap();
     let got = fleet.node(order[1]).transfer.open(&wanted(&bytes, "a")).await.unwrap();
-    assert_eq!(drained(local(got)).await.unwrap(), bytes);
-    assert!(drained(local(hostile)).await.is_err(), "the cluster holds it, and that proves nothing (6)");
+    assert_eq!(read_all(expect_local(got)).await.unwrap(), bytes);
+    assert!(read_all(expect_local(hostile)).await.is_err(), "the cluster holds it, and that proves nothing (6)");
 }
 
-/// Else two nodes wait for each other: the lease went to the one that copies, and the other one copies from it.
+/// Otherwise two nodes could wait for each other: the copying node gets the lease, and the former holder starts copying
+/// from it.
 #[tokio::test(start_paused = true)]
-async fn who_copies_from_a_fill_that_lost_its_lease_gets_no_more_of_it() {
-    let fleet = Fleet::of(3).await;
+async fn a_copy_from_a_fill_ends_when_that_fill_loses_its_lease() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(19, LEN);
     let (reply, feed) = Reply::fed(LEN);
     fleet.fetch.script("a", [reply]);
@@ -378,23 +382,23 @@ async fn who_copies_from_a_fill_that_lost_its_lease_gets_no_more_of_it() {
     };
     let remote = fleet.node(order[1]).transfer.core.cluster.want(order[0], &request).await.unwrap();
     let mut copy = remote.body;
-    copy.part().await.unwrap().unwrap();
-    holder.core.fill_of(&wanted.digest).unwrap().stand(Standing::Undecided);
+    copy.next_part().await.unwrap().unwrap();
+    holder.core.fill_of(&wanted.digest).unwrap().set_lease_status(FillLeaseStatus::Undecided);
     let cut = async {
         loop {
-            if let Err(cut) = copy.part().await.unwrap() {
+            if let Err(cut) = copy.next_part().await.unwrap() {
                 break cut;
             }
         }
     };
     let cut = tokio::time::timeout(Duration::from_secs(30), cut).await.expect("an end");
-    assert!(matches!(cut, PeerCut::Short(_)), "{cut}");
+    assert!(matches!(cut, PeerDownloadError::Incomplete(_)), "{cut}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ring_that_moves_under_a_fill_makes_no_second_one() {
+async fn a_ring_change_during_a_fill_causes_no_second_fetch() {
     let nodes: Vec<(NodeId, &str)> = (1..=5).map(|id| (NodeId(id), "r")).collect();
-    let mut fleet = Fleet::over(&nodes).await;
+    let mut fleet = Fleet::with_nodes(&nodes).await;
     let bytes = blob_of(15, LEN);
     let (reply, feed) = Reply::fed(LEN);
     fleet.fetch.script("a", [reply]);
@@ -402,17 +406,17 @@ async fn a_ring_that_moves_under_a_fill_makes_no_second_one() {
     let order = fleet.candidates(&wanted.digest);
     let first = {
         let (transfer, wanted) = (fleet.node(order[4]).transfer.clone(), wanted.clone());
-        tokio::spawn(async move { pulled(&transfer, &wanted).await })
+        tokio::spawn(async move { pull_blob(&transfer, &wanted).await })
     };
     feed.send(Ok(bytes.slice(..1_200_000))).await.unwrap();
-    fleet.fetch.asked("a").await;
-    // The head leaves the ring; it serves on.
+    fleet.fetch.wait_for_request("a").await;
+    // The region head leaves the ring but keeps serving.
     let left: Vec<_> = nodes.iter().copied().filter(|(node, _)| *node != order[0]).collect();
-    fleet.rering(&left);
+    fleet.change_ring(&left);
     tokio::time::sleep(Duration::from_secs(4)).await;
     let second = {
         let (transfer, wanted) = (fleet.node(order[3]).transfer.clone(), wanted.clone());
-        tokio::spawn(async move { pulled(&transfer, &wanted).await })
+        tokio::spawn(async move { pull_blob(&transfer, &wanted).await })
     };
     tokio::time::sleep(Duration::from_secs(2)).await;
     feed.send(Ok(bytes.slice(1_200_000..))).await.unwrap();
@@ -421,17 +425,17 @@ async fn a_ring_that_moves_under_a_fill_makes_no_second_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_does_not_fit_passes_through_from_the_node_that_keeps_it() {
+async fn a_blob_that_does_not_fit_passes_through_from_a_node_that_stores_it() {
     let bytes = blob_of(17, LEN);
     let wanted = wanted(&bytes, "a");
     let nodes: Vec<(NodeId, &str)> = (1..=5).map(|id| (NodeId(id), "r")).collect();
-    let last = Fleet::over(&nodes).await.candidates(&wanted.digest)[4];
+    let last = Fleet::with_nodes(&nodes).await.candidates(&wanted.digest)[4];
     let room = |node| if node == last { ByteLen::mib(1) } else { ByteLen::gib(1) };
-    let fleet = Fleet::sized(&nodes, room).await;
+    let fleet = Fleet::with_store_sizes(&nodes, room).await;
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     for _ in 0..2 {
-        let (len, body) = through(fleet.node(last).transfer.open(&wanted).await.unwrap());
-        assert_eq!((len, drained_stream(body).await.unwrap()), (ByteLen(LEN as u64), bytes.clone()));
+        let (len, body) = expect_pass_through(fleet.node(last).transfer.open(&wanted).await.unwrap());
+        assert_eq!((len, read_stream(body).await.unwrap()), (ByteLen(LEN as u64), bytes.clone()));
     }
     assert_eq!(fleet.fetch.opened().len(), 1);
     fleet.fetch.trust("b");
@@ -439,44 +443,44 @@ async fn what_does_not_fit_passes_through_from_the_node_that_keeps_it() {
     assert!(unproven.is_none(), "whose upstream has not spoken gets nothing of what others hold (6)");
 }
 
-/// The state is as new as it can be, or nobody can say.
-struct Governed(bool);
+/// A read barrier with a fixed result: `true` if the state is up to date, `false` if that cannot be confirmed.
+struct FixedBarrier(bool);
 
-impl crate::Barrier for Governed {
+impl crate::RemovalBarrier for FixedBarrier {
     fn pass(&self) -> flotilla_runtime::BoxFuture<'_, bool> {
         Box::pin(std::future::ready(self.0))
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_counts_on_is_removed_and_what_is_read_or_young_is_not() {
-    let fleet = Fleet::of(3).await;
+async fn an_unreferenced_blob_is_removed_unless_it_is_open_recent_or_guarded() {
+    let fleet = Fleet::new(3).await;
     let bytes = blob_of(16, LEN);
     fleet.fetch.script("a", [Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let node = &fleet.nodes[0];
-    let reader = local(node.transfer.open(&wanted).await.unwrap());
+    let reader = expect_local(node.transfer.open(&wanted).await.unwrap());
     let batch = [wanted.digest, super::fake::digest_of(b"nowhere")];
-    assert_eq!(drained(reader.again()).await.unwrap(), bytes);
-    assert!(node.transfer.sealed(&wanted.digest).await);
-    // Until nobody copies from it any more.
+    assert_eq!(read_all(reader.reopen()).await.unwrap(), bytes);
+    assert!(node.transfer.wait_for_fill(&wanted.digest).await);
+    // Wait until the other nodes have finished copying from this one.
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let removed = node.transfer.remove_local(&batch, &Governed(true)).await;
+    let removed = node.transfer.remove_local(&batch, &FixedBarrier(true)).await;
     assert_eq!(removed, [Removal::InUse, Removal::Absent]);
     drop(reader);
-    // A disk in memory knows no time of its own.
-    let path = data_of(std::path::Path::new("/blobs"), &wanted.digest.hex());
+    // The in-memory disk has no clock, so set the modification time explicitly.
+    let path = data_path(std::path::Path::new("/blobs"), &wanted.digest.hex());
     node.host.disk.set_modified(&path, node.host.clock.now()).unwrap();
-    assert_eq!(node.transfer.remove_local(&batch[..1], &Governed(true)).await, [Removal::Young]);
+    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::TooRecent]);
     node.host.disk.set_modified(&path, flotilla_base::Timestamp(0)).unwrap();
-    assert_eq!(node.transfer.remove_local(&batch[..1], &Governed(false)).await, [Removal::Unsure]);
-    assert!(node.transfer.held(&wanted.digest).await.unwrap().is_some(), "shown again");
+    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(false)).await, [Removal::Unconfirmed]);
+    assert!(node.transfer.open_local(&wanted.digest).await.unwrap().is_some(), "shown again");
     let offered = || node.transfer.surplus(0, 10).unwrap().blobs.len();
     assert_eq!(offered(), 1);
-    node.blobs.guard([wanted.digest].into());
+    node.blobs.set_retained([wanted.digest].into());
     assert_eq!(offered(), 0);
-    assert_eq!(node.transfer.remove_local(&batch[..1], &Governed(true)).await, [Removal::Young]);
-    node.blobs.guard([].into());
-    assert_eq!(node.transfer.remove_local(&batch[..1], &Governed(true)).await, [Removal::Removed]);
-    assert!(node.transfer.held(&wanted.digest).await.unwrap().is_none());
+    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::TooRecent]);
+    node.blobs.set_retained([].into());
+    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::Removed]);
+    assert!(node.transfer.open_local(&wanted.digest).await.unwrap().is_none());
 }

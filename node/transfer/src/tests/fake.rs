@@ -7,23 +7,27 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use flotilla_base::{ByteLen, NodeId, store::Memory};
+use flotilla_base::{ByteLen, NodeId, store::InMemoryStore};
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_peer::{Health, Peers};
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{BoxFuture, ByteStream, Host, Published, Publisher, StreamError};
 use flotilla_state::View;
-use flotilla_storage::{BlobConfig, BlobStore, Everything, Watermarks};
-use flotilla_upstream::{Class, Download, Turn, UpstreamError};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Watermarks};
+use flotilla_upstream::{Download, Priority, SharedPriority, UpstreamError};
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::{Blob, NoRecords, Proof, Reader, Transfer, TransferError, cluster::Cluster, fetch::Fetch, shares::Site};
+use crate::{
+    Blob, NoRecords, Proof, Reader, Transfer, TransferError,
+    cluster::Cluster,
+    origins::{fetch::Fetch, limits::UpstreamHost},
+};
 
-/// Bodies that may pass by from one origin at once.
-pub(super) const PASSES: usize = 2;
+/// The maximum number of concurrent pass-through downloads per origin.
+pub(super) const PASS_THROUGH_SLOTS: usize = 2;
 
-pub(super) struct Bench {
+pub(super) struct TestNode {
     pub transfer: Arc<Transfer>,
     pub fetch: Arc<FakeFetch>,
     pub blobs: BlobStore,
@@ -32,7 +36,7 @@ pub(super) struct Bench {
     _dir: Option<tempfile::TempDir>,
 }
 
-impl Bench {
+impl TestNode {
     pub(super) async fn new() -> Self {
         Self::with(Host::system(), ByteLen::gib(1)).await
     }
@@ -43,7 +47,7 @@ impl Bench {
         Self { _dir: Some(dir), ..Self::at(&path, host, max_bytes).await }
     }
 
-    /// Over what an earlier one left in `dir`.
+    /// Starts a node on the blob store in `dir`, which an earlier node may have filled.
     pub(super) async fn at(dir: &Path, host: Host, max_bytes: ByteLen) -> Self {
         let mut registry = Registry::default();
         let config = BlobConfig {
@@ -54,45 +58,46 @@ impl Bench {
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::default(),
         };
-        let blobs = BlobStore::open(host.clone(), config, Arc::new(Everything), &mut registry).await.unwrap();
+        let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let fetch = Arc::new(FakeFetch::default());
-        let view = nobody_else();
+        let view = unfounded_view();
         let (_, health) = Publisher::new(Health::default());
         let cluster = Cluster::new(NodeId(1), host.clone(), Peers::none(view.clone()), health, view);
-        let transfer = Transfer::over(cluster, blobs.clone(), fetch.clone(), Arc::new(NoRecords), &mut registry);
+        let transfer =
+            Transfer::from_cluster(cluster, blobs.clone(), fetch.clone(), Arc::new(NoRecords), &mut registry);
         Self { transfer, fetch, blobs, host, registry, _dir: None }
     }
 
-    /// Whether the metrics have this line.
-    pub(super) fn metric(&self, line: &str) -> bool {
+    /// Returns whether the encoded metrics contain exactly this line.
+    pub(super) fn has_metric(&self, line: &str) -> bool {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
         text.lines().any(|found| found == line)
     }
 
     /// Waits until the fill of `digest` has `count` followers.
-    pub(super) async fn followers(&self, digest: &Digest, count: usize) {
+    pub(super) async fn wait_for_followers(&self, digest: &Digest, count: usize) {
         self.transfer.followers(digest, count).await;
     }
 }
 
-/// Origins by the name of their rule, each with the answers it is still to give.
+/// Scripted origins, keyed by the name of their rule. Each has a queue of the replies that it will give.
 #[derive(Default)]
 pub(super) struct FakeFetch {
     scripts: Mutex<HashMap<String, Script>>,
     opened: watch::Sender<Vec<(String, u64)>>,
-    turns: Mutex<Vec<Turn>>,
+    turns: Mutex<Vec<SharedPriority>>,
     trusted: Mutex<Vec<String>>,
 }
 
-/// Replies in order, each behind its gate if it has one.
+/// A queue of replies. A reply with a gate is held back until the gate is opened.
 type Script = VecDeque<(Option<oneshot::Receiver<()>>, Reply)>;
 
 pub(super) enum Reply {
     Absent,
     Throttled,
-    Circle,
-    /// The bytes from the asked offset to this end, then a cut if that is not theirs.
+    Loop,
+    /// Sends the bytes from the requested offset up to the given end. If the blob is longer, the stream then fails.
     Body(Bytes, usize),
     Fed(usize, mpsc::Receiver<Result<Bytes, StreamError>>),
 }
@@ -102,7 +107,7 @@ impl Reply {
         Self::Body(bytes.clone(), bytes.len())
     }
 
-    pub(super) fn cut(bytes: &Bytes, at: usize) -> Self {
+    pub(super) fn truncated(bytes: &Bytes, at: usize) -> Self {
         Self::Body(bytes.clone(), at)
     }
 
@@ -118,7 +123,7 @@ impl FakeFetch {
         self.scripts.lock().unwrap().entry(rule.to_owned()).or_default().extend(replies);
     }
 
-    /// The reply is given when the gate is opened.
+    /// Queues a reply that is held back until the returned sender fires.
     pub(super) fn script_gated(&self, rule: &str, reply: Reply) -> oneshot::Sender<()> {
         let (open, gate) = oneshot::channel();
         self.scripts.lock().unwrap().entry(rule.to_owned()).or_default().push_back((Some(gate), reply));
@@ -133,16 +138,16 @@ impl FakeFetch {
         self.opened.borrow().clone()
     }
 
-    /// Of each time that somebody was asked, as it is now.
-    pub(super) fn classes(&self) -> Vec<Class> {
-        self.turns.lock().unwrap().iter().map(Turn::class).collect()
+    /// Returns the current priority of each request made so far.
+    pub(super) fn priorities(&self) -> Vec<Priority> {
+        self.turns.lock().unwrap().iter().map(SharedPriority::priority).collect()
     }
 
-    pub(super) async fn asked_times(&self, times: usize) {
+    pub(super) async fn wait_for_request_count(&self, times: usize) {
         self.opened.subscribe().wait_for(|opened| opened.len() >= times).await.unwrap();
     }
 
-    pub(super) async fn asked(&self, rule: &str) {
+    pub(super) async fn wait_for_request(&self, rule: &str) {
         let mut opened = self.opened.subscribe();
         opened.wait_for(|opened| opened.iter().any(|(asked, _)| asked == rule)).await.unwrap();
     }
@@ -154,7 +159,7 @@ impl Fetch for FakeFetch {
         origin: &'a Origin,
         digest: &'a Digest,
         from: u64,
-        turn: Turn,
+        turn: SharedPriority,
     ) -> BoxFuture<'a, Result<Download, TransferError>> {
         Box::pin(async move {
             let rule = origin.rule.as_str();
@@ -167,16 +172,16 @@ impl Fetch for FakeFetch {
             }
             let host: Arc<str> = rule.into();
             match reply {
-                Reply::Absent => Err(TransferError::of_upstream(digest, UpstreamError::NotFound { host })),
+                Reply::Absent => Err(TransferError::from_upstream(digest, UpstreamError::NotFound { host })),
                 Reply::Throttled => {
                     let error = UpstreamError::Throttled { host, retry_after: None };
-                    Err(TransferError::of_upstream(digest, error))
+                    Err(TransferError::from_upstream(digest, error))
                 }
-                Reply::Circle => Err(TransferError::of_upstream(digest, UpstreamError::Loop { host })),
+                Reply::Loop => Err(TransferError::from_upstream(digest, UpstreamError::Loop { host })),
                 Reply::Body(bytes, end) => {
                     let (feed, fed) = mpsc::channel(4096);
                     let from = usize::try_from(from).unwrap();
-                    // Odd pieces, so that the pump has something to gather.
+                    // Send small chunks of an odd size, so that the fill has to coalesce them.
                     for at in (from..end).step_by(7_777) {
                         feed.try_send(Ok(bytes.slice(at..end.min(at + 7_777)))).unwrap();
                     }
@@ -190,13 +195,18 @@ impl Fetch for FakeFetch {
         })
     }
 
-    fn prove<'a>(&'a self, origin: &'a Origin, _: &'a Digest, _: Turn) -> BoxFuture<'a, Result<Proof, TransferError>> {
+    fn prove<'a>(
+        &'a self,
+        origin: &'a Origin,
+        _: &'a Digest,
+        _: SharedPriority,
+    ) -> BoxFuture<'a, Result<Proof, TransferError>> {
         let trusted = self.is_trusted(origin);
         Box::pin(async move { Ok(Proof { len: None, trusted }) })
     }
 
-    fn site(&self, origin: &Origin) -> Option<Site> {
-        Some(Site { host: origin.rule.as_str().to_owned(), passes: PASSES })
+    fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost> {
+        Some(UpstreamHost { host: origin.rule.as_str().to_owned(), max_pass_through: PASS_THROUGH_SLOTS })
     }
 
     fn is_trusted(&self, origin: &Origin) -> bool {
@@ -217,9 +227,9 @@ impl futures_core::Stream for Fed {
     }
 }
 
-/// The state of a cluster that is not founded.
-pub(super) fn nobody_else() -> Published<View> {
-    Publisher::new(View::load(Arc::new(Memory::default())).unwrap()).1
+/// Returns the view of a cluster that has not been founded, so there are no other nodes.
+pub(super) fn unfounded_view() -> Published<View> {
+    Publisher::new(View::load(Arc::new(InMemoryStore::default())).unwrap()).1
 }
 
 pub(super) fn cut() -> StreamError {
@@ -230,7 +240,7 @@ pub(crate) fn origin(rule: &str) -> Origin {
     Origin { rule: rule.parse().unwrap(), name: "some/image".parse().unwrap() }
 }
 
-/// Bytes that no other `seed` has.
+/// Returns `len` pseudo-random bytes that differ for each `seed`.
 pub(super) fn blob_of(seed: u64, len: usize) -> Bytes {
     let entropy = flotilla_runtime::Entropy::Seeded(Arc::new(seed.wrapping_mul(0x9e37_79b9).into()));
     let mut bytes = BytesMut::zeroed(len);
@@ -243,19 +253,19 @@ pub(super) fn digest_of(bytes: &[u8]) -> Digest {
     Digest::from_hash(Algorithm::Sha256, hash.as_ref()).unwrap()
 }
 
-/// Puts it into the store, from nowhere.
-pub(super) async fn seal(blobs: &BlobStore, bytes: &Bytes) {
+/// Writes a complete blob directly into the store.
+pub(super) async fn store_blob(blobs: &BlobStore, bytes: &Bytes) {
     let mut writer = blobs.begin(&digest_of(bytes), ByteLen(bytes.len() as u64)).await.unwrap();
     writer.write(bytes.clone()).await.unwrap();
     writer.publish().await.unwrap();
 }
 
-/// Where the store in `dir` keeps a sealed blob's bytes.
-pub(super) fn data_of(dir: &Path, hex: &str) -> std::path::PathBuf {
+/// Returns the path of a complete blob's data file in the store at `dir`.
+pub(super) fn data_path(dir: &Path, hex: &str) -> std::path::PathBuf {
     dir.join("sealed").join(&hex[..2]).join(format!("sha256-{hex}"))
 }
 
-pub(super) async fn drained(mut reader: Reader) -> Result<Bytes, TransferError> {
+pub(super) async fn read_all(mut reader: Reader) -> Result<Bytes, TransferError> {
     let mut bytes = BytesMut::new();
     while let Some(chunk) = reader.chunk().await {
         bytes.extend_from_slice(&chunk?);
@@ -263,8 +273,8 @@ pub(super) async fn drained(mut reader: Reader) -> Result<Bytes, TransferError> 
     Ok(bytes.freeze())
 }
 
-/// All bytes, or how many came before the cut.
-pub(super) async fn drained_stream(mut body: ByteStream) -> Result<Bytes, usize> {
+/// Reads the stream to its end. If it fails, returns the number of bytes received before the error.
+pub(super) async fn read_stream(mut body: ByteStream) -> Result<Bytes, usize> {
     let mut bytes = BytesMut::new();
     while let Some(chunk) = body.chunk().await {
         match chunk {
@@ -275,9 +285,9 @@ pub(super) async fn drained_stream(mut body: ByteStream) -> Result<Bytes, usize>
     Ok(bytes.freeze())
 }
 
-pub(super) fn through(blob: Blob) -> (ByteLen, ByteStream) {
+pub(super) fn expect_pass_through(blob: Blob) -> (ByteLen, ByteStream) {
     match blob {
-        Blob::Through { len, body } => (len, body),
+        Blob::PassThrough { len, body } => (len, body),
         Blob::Local(_) => panic!("the blob should pass through"),
     }
 }

@@ -1,4 +1,4 @@
-//! Several nodes in one process, over a network in memory and one scripted upstream.
+//! Test fixture: several nodes in one process, with an in-memory network and shared scripted origins.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,26 +11,31 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{
     ByteLen, LogIndex, NodeId, OpId, Timestamp,
-    store::{Memory, Store},
+    store::{InMemoryStore, Store},
 };
 use flotilla_oci::Digest;
-use flotilla_peer::{Health, Hub, PeerError, PeerHealth, PeerNetwork, Peers, Request, Response, Router, Sample};
+use flotilla_peer::{
+    Health, HealthSample, MemoryNetwork, PeerError, PeerHealth, PeerNetwork, Peers, Request, Response, Router,
+};
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{BoxFuture, ByteStream, Host, MemoryDisk, Publisher, StreamError, Tasks};
 use flotilla_state::{CLUSTER_VERSION, Cluster as Nodes, Command, CommandBatch, Op, Overlay, View};
-use flotilla_storage::{BlobConfig, BlobStore, Everything, Found, Watermarks};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 use super::fake::FakeFetch;
-use crate::{NoRecords, Transfer, cluster::Cluster, cluster::blob_key};
+use crate::{
+    NoRecords, Transfer,
+    cluster::{Cluster, blob_key},
+};
 
 pub(super) struct Fleet {
     pub nodes: Vec<Node>,
     pub fetch: Arc<FakeFetch>,
-    hub: Hub,
-    dead: Dead,
+    hub: MemoryNetwork,
+    dead: DeadNodes,
     map: ClusterMap,
 }
 
@@ -56,10 +61,10 @@ fn map(epoch: u64, nodes: &[(NodeId, &str)]) -> ClusterMap {
 }
 
 fn view_of(map: ClusterMap) -> View {
-    view_over(Memory::default(), map)
+    view_over(InMemoryStore::default(), map)
 }
 
-fn view_over(store: Memory, map: ClusterMap) -> View {
+fn view_over(store: InMemoryStore, map: ClusterMap) -> View {
     let mut view = View::load(Arc::new(store)).unwrap();
     view.cluster = Arc::new(Nodes { map, ..Nodes::default() });
     view.meta.cluster_version = CLUSTER_VERSION;
@@ -67,26 +72,26 @@ fn view_over(store: Memory, map: ClusterMap) -> View {
 }
 
 impl Fleet {
-    /// `count` nodes of one region, past their warming.
-    pub(super) async fn of(count: u64) -> Self {
+    /// Starts `count` nodes in one region, and waits until their lease tables have warmed up.
+    pub(super) async fn new(count: u64) -> Self {
         let nodes: Vec<(NodeId, &str)> = (1..=count).map(|id| (NodeId(id), "r")).collect();
-        Self::over(&nodes).await
+        Self::with_nodes(&nodes).await
     }
 
-    pub(super) async fn over(nodes: &[(NodeId, &str)]) -> Self {
-        Self::sized(nodes, |_| ByteLen::gib(1)).await
+    pub(super) async fn with_nodes(nodes: &[(NodeId, &str)]) -> Self {
+        Self::with_store_sizes(nodes, |_| ByteLen::gib(1)).await
     }
 
-    /// With so much room for blobs on each node.
-    pub(super) async fn sized(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
-        let fleet = Self::warming(nodes, room).await;
+    /// Starts the nodes and waits for their warm-up. `room` gives the size of each node's blob store.
+    pub(super) async fn with_store_sizes(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
+        let fleet = Self::without_warm_up(nodes, room).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         fleet
     }
 
-    /// Right after their start: nobody grants a lease yet.
-    pub(super) async fn warming(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
-        let (hub, dead, map) = (Hub::default(), Dead::default(), map(1, nodes));
+    /// Starts the nodes without waiting for their warm-up, so no node grants a lease yet.
+    pub(super) async fn without_warm_up(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
+        let (hub, dead, map) = (MemoryNetwork::default(), DeadNodes::default(), map(1, nodes));
         let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, map };
         for (id, _) in nodes {
             let node = fleet.start(*id, room(*id)).await;
@@ -106,13 +111,14 @@ impl Fleet {
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::default(),
         };
-        let blobs = BlobStore::open(host.clone(), config, Arc::new(Everything), &mut registry).await.unwrap();
+        let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let (health, lives) = Publisher::new(Health::default());
         let (view, views) = Publisher::new(view_of(self.map.clone()));
-        let network = Arc::new(Mortal { inner: self.hub.port(id), node: id, dead: self.dead.clone() });
+        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead: self.dead.clone() });
         let peers = Peers::new(network, views.clone());
         let cluster = Cluster::new(id, host.clone(), peers.clone(), lives, views.clone());
-        let transfer = Transfer::over(cluster, blobs.clone(), self.fetch.clone(), Arc::new(NoRecords), &mut registry);
+        let transfer =
+            Transfer::from_cluster(cluster, blobs.clone(), self.fetch.clone(), Arc::new(NoRecords), &mut registry);
         peers.serve(Arc::new(transfer.mount(Router::new(views))));
         Node { id, transfer, blobs, host, view, health, registry }
     }
@@ -121,7 +127,7 @@ impl Fleet {
         self.nodes.iter().find(|node| node.id == id).unwrap()
     }
 
-    /// In the order in which they are asked for the blob.
+    /// Returns the nodes of region `r` in the order in which they are asked for the blob.
     pub(super) fn candidates(&self, digest: &Digest) -> Vec<NodeId> {
         self.candidates_in("r", digest)
     }
@@ -130,39 +136,40 @@ impl Fleet {
         self.map.candidates(region, blob_key(digest), 8).as_slice().to_vec()
     }
 
-    /// It says nothing any more, and hears nothing.
+    /// Disconnects the node: it neither sends nor receives anything from now on.
     pub(super) fn kill(&self, id: NodeId) {
         self.dead.lock().unwrap().insert(id);
         self.hub.remove(id);
     }
 
-    /// The failure detectors of the others find out.
+    /// Makes the failure detector of every node suspect `ids`.
     pub(super) fn suspect(&self, ids: &[NodeId]) {
         for node in &self.nodes {
             node.suspect(ids);
         }
     }
 
-    pub(super) fn tell_full(&self, id: NodeId) {
-        let full = PeerHealth { sample: Sample { disk_full: true, ..Sample::default() }, ..PeerHealth::default() };
+    pub(super) fn report_disk_full(&self, id: NodeId) {
+        let full =
+            PeerHealth { sample: HealthSample { disk_full: true, ..HealthSample::default() }, ..PeerHealth::default() };
         for node in &self.nodes {
             node.health.publish(Health::new(BTreeMap::from([(id, full.clone())])));
         }
     }
 
-    /// Another ring, at the next epoch.
-    pub(super) fn rering(&mut self, nodes: &[(NodeId, &str)]) {
+    /// Publishes a ring of `nodes` with the next epoch to every node.
+    pub(super) fn change_ring(&mut self, nodes: &[(NodeId, &str)]) {
         self.map = map(self.map.epoch() + 1, nodes);
         self.nodes.iter().for_each(|node| node.view.publish(view_of(self.map.clone())));
     }
 
-    /// The next epoch of the same ring is known to one node alone.
-    pub(super) fn rering_only(&self, first: NodeId) {
+    /// Publishes the next epoch of the same ring to `first` only.
+    pub(super) fn bump_epoch_on(&self, first: NodeId) {
         let nodes: Vec<(NodeId, &str)> = self.nodes.iter().map(|node| (node.id, "r")).collect();
         self.node(first).view.publish(view_of(map(self.map.epoch() + 1, &nodes)));
     }
 
-    /// More of the log is known to all but one.
+    /// Advances the applied log index of every node except `behind`.
     pub(super) fn leave_behind(&self, behind: NodeId) {
         for node in self.nodes.iter().filter(|node| node.id != behind) {
             let mut view = view_of(self.map.clone());
@@ -171,12 +178,12 @@ impl Fleet {
         }
     }
 
-    /// All nodes know the blob by its BLAKE3 from now on.
+    /// Records the blob's BLAKE3 root in the state of every node.
     pub(super) fn record_root(&self, digest: Digest, root: [u8; 32]) {
         let (id, by) = (OpId::default(), PrincipalArn::system());
         let command = Command { id, acked_below: 0, by, idempotency: None, op: Op::RecordRoots(vec![(digest, root)]) };
         let entry = CommandBatch { at: Timestamp(0), commands: vec![command] }.encode().unwrap();
-        let store = Memory::default();
+        let store = InMemoryStore::default();
         let mut overlay = Overlay::over(&store).unwrap();
         flotilla_state::apply(&mut overlay, &entry).unwrap().remove(0).unwrap();
         let (batch, ..) = overlay.finish(LogIndex(1), None);
@@ -184,7 +191,7 @@ impl Fleet {
         self.nodes.iter().for_each(|node| node.view.publish(view_over(store.clone(), self.map.clone())));
     }
 
-    /// These two do not reach each other until [`Fleet::heal`].
+    /// Cuts the link between the two nodes until [`Fleet::heal`] is called.
     pub(super) fn cut(&self, one: NodeId, other: NodeId) {
         self.hub.cut(one, other);
     }
@@ -197,10 +204,11 @@ impl Fleet {
         self.hub.set_delay(delay);
     }
 
-    /// Whether the node comes to have it sealed: an owner that did not ask for it begins when it is told.
-    pub(super) async fn comes_to_keep(&self, node: NodeId, digest: &Digest) -> bool {
+    /// Waits up to a minute for the node to store the complete blob, and returns whether it did. An owner that did not
+    /// request the blob starts copying only when it is notified.
+    pub(super) async fn eventually_stores(&self, node: NodeId, digest: &Digest) -> bool {
         let until = Instant::now() + Duration::from_secs(60);
-        while !self.node(node).transfer.sealed(digest).await {
+        while !self.node(node).transfer.wait_for_fill(digest).await {
             if Instant::now() > until {
                 return false;
             }
@@ -209,11 +217,11 @@ impl Fleet {
         true
     }
 
-    /// Those that have it sealed, by their ids.
-    pub(super) async fn sealed_on(&self, digest: &Digest) -> Vec<NodeId> {
+    /// Returns the ids of the nodes that store the complete blob.
+    pub(super) async fn nodes_storing(&self, digest: &Digest) -> Vec<NodeId> {
         let mut on = Vec::new();
         for node in &self.nodes {
-            if matches!(node.blobs.look(digest).await.unwrap(), Found::Sealed(_)) {
+            if matches!(node.blobs.peek(digest).await.unwrap(), BlobLookup::Complete(_)) {
                 on.push(node.id);
             }
         }
@@ -222,57 +230,57 @@ impl Fleet {
 }
 
 impl Node {
-    /// Its own failure detector says so.
+    /// Makes this node's failure detector suspect `ids`.
     pub(super) fn suspect(&self, ids: &[NodeId]) {
         let peer = |id: &NodeId| (*id, PeerHealth { suspect: true, ..PeerHealth::default() });
         self.health.publish(Health::new(ids.iter().map(peer).collect()));
     }
 
-    /// Its own failure detector has measured these round trips.
-    pub(super) fn measure(&self, rtts: &[(NodeId, Duration)]) {
+    /// Makes this node's failure detector report these round-trip times.
+    pub(super) fn set_rtts(&self, rtts: &[(NodeId, Duration)]) {
         let peer = |(id, rtt): &(NodeId, Duration)| (*id, PeerHealth { rtt: Some(*rtt), ..PeerHealth::default() });
         self.health.publish(Health::new(rtts.iter().map(peer).collect()));
     }
 
-    pub(super) fn metric(&self, line: &str) -> bool {
+    pub(super) fn has_metric(&self, line: &str) -> bool {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
         text.lines().any(|found| found == line)
     }
 }
 
-type Dead = Arc<Mutex<BTreeSet<NodeId>>>;
+type DeadNodes = Arc<Mutex<BTreeSet<NodeId>>>;
 
-/// A port: what another node sends stops in the middle when that one dies, as it does on a wire.
-struct Mortal {
+/// A network port whose response bodies stall when the sending node is killed, as on a real network.
+struct KillablePort {
     inner: Arc<dyn PeerNetwork>,
     node: NodeId,
-    dead: Dead,
+    dead: DeadNodes,
 }
 
-struct Fading {
+struct KillableBody {
     body: ByteStream,
-    of: NodeId,
-    dead: Dead,
+    sender: NodeId,
+    dead: DeadNodes,
 }
 
-impl futures_core::Stream for Fading {
+impl futures_core::Stream for KillableBody {
     type Item = Result<Bytes, StreamError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let is_dead = self.dead.lock().unwrap().contains(&self.of);
+        let is_dead = self.dead.lock().unwrap().contains(&self.sender);
         if is_dead { Poll::Pending } else { self.body.poll_chunk(cx) }
     }
 }
 
-impl PeerNetwork for Mortal {
+impl PeerNetwork for KillablePort {
     fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
         Box::pin(async move {
             if self.dead.lock().unwrap().contains(&self.node) {
                 return Err(PeerError::unreachable(to, "dead"));
             }
             let response = self.inner.exchange(to, request).await?;
-            let fade = |body| ByteStream::new(Fading { body, of: to, dead: self.dead.clone() });
+            let fade = |body| ByteStream::new(KillableBody { body, sender: to, dead: self.dead.clone() });
             Ok(response.map(|(head, body)| (head, fade(body))))
         })
     }

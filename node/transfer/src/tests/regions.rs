@@ -1,38 +1,38 @@
-//! What another region has comes over the link between them once, for all nodes of this one.
+//! Tests that a blob stored in another region crosses the link between the regions only once, for all local nodes.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
-use flotilla_storage::Found;
+use flotilla_storage::BlobLookup;
 use tokio::{task::JoinHandle, time::Instant};
 
 use super::{
-    LEN,
-    fake::{Reply, blob_of, drained, seal},
+    LEN, expect_local,
+    fake::{Reply, blob_of, read_all, store_blob},
     fleet::{Fleet, Node},
-    local, pulled, wanted,
+    pull_blob, wanted,
 };
-use crate::{Kept, Supplier};
+use crate::{StoreOutcome, Supplier};
 
-/// In the other region.
+/// The nodes of the remote region.
 const FAR: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-/// Bytes a second with which a piece takes longer than a minute.
-const SLOWLY: ByteLen = ByteLen::kib(10);
+/// A rate, in bytes per second, at which one piece takes more than a minute.
+const SLOW_RATE: ByteLen = ByteLen::kib(10);
 
-/// Three nodes in `r`, whose order the fleet tells.
+/// Starts three nodes in the local region `r` and two in the remote region `far`.
 async fn two_regions() -> Fleet {
-    Fleet::over(&[1, 2, 3, 4, 5].map(|id| (NodeId(id), if id < 3 { "far" } else { "r" }))).await
+    Fleet::with_nodes(&[1, 2, 3, 4, 5].map(|id| (NodeId(id), if id < 3 { "far" } else { "r" }))).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_owners_have_their_copies_when_the_head_alone_reaches_the_other_region() {
+async fn all_owners_get_copies_when_only_the_region_head_reaches_the_other_region() {
     let fleet = two_regions().await;
     let bytes = blob_of(1, LEN);
     let digest = wanted(&bytes, "a").digest;
-    seal(&fleet.node(FAR[0]).blobs, &bytes).await;
+    store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
     let order = fleet.candidates(&digest);
     for owner in &order[1..] {
         FAR.into_iter().for_each(|far| fleet.cut(*owner, far));
@@ -45,33 +45,33 @@ async fn all_owners_have_their_copies_when_the_head_alone_reaches_the_other_regi
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_foreseen_in_the_other_region_comes_through_the_head_of_this_one() {
+async fn a_blob_hinted_in_another_region_is_fetched_through_the_local_region_head() {
     let fleet = two_regions().await;
     let bytes = blob_of(2, LEN);
     let wanted = wanted(&bytes, "a");
-    seal(&fleet.node(FAR[1]).blobs, &bytes).await;
+    store_blob(&fleet.node(FAR[1]).blobs, &bytes).await;
     let order = fleet.candidates(&wanted.digest);
-    let asker = &fleet.node(order[2]).transfer;
-    asker.look_ahead(|| vec![wanted.digest]);
+    let requester = &fleet.node(order[2]).transfer;
+    requester.locate_in_background(|| vec![wanted.digest]);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(drained(local(asker.open(&wanted).await.unwrap())).await.unwrap(), bytes);
-    assert!(fleet.comes_to_keep(order[0], &wanted.digest).await, "the next one finds it there");
+    assert_eq!(read_all(expect_local(requester.open(&wanted).await.unwrap())).await.unwrap(), bytes);
+    assert!(fleet.eventually_stores(order[0], &wanted.digest).await, "the next one finds it there");
     assert!(fleet.fetch.opened().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_owner_is_to_keep_from_another_region_comes_to_all_owners_at_once() {
+async fn a_copy_from_another_region_to_one_owner_also_reaches_the_next_owner() {
     let fleet = two_regions().await;
     let bytes = blob_of(3, LEN);
     let digest = wanted(&bytes, "a").digest;
-    seal(&fleet.node(FAR[0]).blobs, &bytes).await;
+    store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
     let order = fleet.candidates(&digest);
     for near in &order[1..] {
         FAR.into_iter().for_each(|far| fleet.cut(*near, far));
     }
-    let asker = &fleet.node(order[2]).transfer;
-    assert_eq!(asker.keep_at(order[0], &digest, ByteLen(LEN as u64), &[FAR[0]]).await, Kept::Held);
-    // Nobody has asked the second one for anything.
+    let requester = &fleet.node(order[2]).transfer;
+    assert_eq!(requester.store_on(order[0], &digest, ByteLen(LEN as u64), &[FAR[0]]).await, StoreOutcome::Stored);
+    // The second owner received no request, but must get a copy too.
     let comes = async {
         while !fleet.node(order[1]).transfer.holds(&digest).await.unwrap() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -82,34 +82,37 @@ async fn what_an_owner_is_to_keep_from_another_region_comes_to_all_owners_at_onc
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_waits_for_comes_as_slowly_as_it_is_told() {
+async fn a_background_copy_obeys_its_rate_limit() {
     let fleet = two_regions().await;
     let bytes = blob_of(6, LEN);
     let digest = wanted(&bytes, "a").digest;
     let len = ByteLen(LEN as u64);
-    seal(&fleet.node(FAR[0]).blobs, &bytes).await;
+    store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
     let order = fleet.candidates(&digest);
-    assert!(fleet.node(order[0]).transfer.is_head(&digest) && !fleet.node(order[1]).transfer.is_head(&digest));
+    assert!(
+        fleet.node(order[0]).transfer.is_region_head(&digest) && !fleet.node(order[1]).transfer.is_region_head(&digest)
+    );
     let began = Instant::now();
-    let kept = fleet.node(order[1]).transfer.keep_slowly_at(order[0], &digest, len, &[FAR[0]], SLOWLY).await;
-    assert_eq!(kept, Kept::Held);
-    // All but the last of three pieces are waited for, and no silence ends it.
+    let kept = fleet.node(order[1]).transfer.store_throttled_on(order[0], &digest, len, &[FAR[0]], SLOW_RATE).await;
+    assert_eq!(kept, StoreOutcome::Stored);
+    // The sender pauses after each of the three pieces except the last, and these pauses do not trigger the idle
+    // timeout.
     assert!(began.elapsed() >= Duration::from_secs(200), "{:?}", began.elapsed());
     assert!(fleet.fetch.opened().is_empty());
 }
 
-/// A copy that `owner` takes from the other region, of which something has come.
-async fn begun_slowly(owner: &Node, digest: Digest) -> JoinHandle<Kept> {
+/// Starts a throttled copy from the remote region to `owner`, and returns once the first bytes have arrived.
+async fn start_throttled_copy(owner: &Node, digest: Digest) -> JoinHandle<StoreOutcome> {
     let copy = tokio::spawn({
         let (transfer, node) = (owner.transfer.clone(), owner.id);
-        async move { transfer.keep_slowly_at(node, &digest, ByteLen(LEN as u64), &[FAR[0]], SLOWLY).await }
+        async move { transfer.store_throttled_on(node, &digest, ByteLen(LEN as u64), &[FAR[0]], SLOW_RATE).await }
     });
     let has_begun = async {
         loop {
-            match owner.blobs.look(&digest).await.unwrap() {
-                Found::Partial(reader) if reader.readable() > ByteLen(0) => break,
-                Found::Sealed(_) => panic!("it comes slowly"),
-                Found::Partial(_) | Found::Absent => tokio::time::sleep(Duration::from_millis(10)).await,
+            match owner.blobs.peek(&digest).await.unwrap() {
+                BlobLookup::Partial(reader) if reader.readable() > ByteLen(0) => break,
+                BlobLookup::Complete(_) => panic!("it comes slowly"),
+                BlobLookup::Partial(_) | BlobLookup::Absent => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
     };
@@ -117,77 +120,78 @@ async fn begun_slowly(owner: &Node, digest: Digest) -> JoinHandle<Kept> {
     copy
 }
 
-/// A client of the node that takes the copy, and one of another node.
+/// Covers a client of the node that is making the copy, and a client of another node.
 #[tokio::test(start_paused = true)]
-async fn who_wants_what_comes_slowly_does_not_wait_for_it() {
+async fn a_client_request_lifts_the_rate_limit_of_a_background_copy() {
     let fleet = two_regions().await;
     for (seed, at) in [(7, 0), (8, 2)] {
         let bytes = blob_of(seed, LEN);
         let wanted = wanted(&bytes, "a");
-        seal(&fleet.node(FAR[0]).blobs, &bytes).await;
+        store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
         let order = fleet.candidates(&wanted.digest);
-        let copy = begun_slowly(fleet.node(order[0]), wanted.digest).await;
-        let got = pulled(&fleet.node(order[at]).transfer, &wanted);
-        // The next piece alone would take longer.
+        let copy = start_throttled_copy(fleet.node(order[0]), wanted.digest).await;
+        let got = pull_blob(&fleet.node(order[at]).transfer, &wanted);
+        // At the throttled rate, the next piece alone would exceed this timeout.
         let got = tokio::time::timeout(Duration::from_secs(60), got).await.expect("it comes at once");
         assert_eq!(got, bytes);
-        assert_eq!(copy.await.unwrap(), Kept::Held);
+        assert_eq!(copy.await.unwrap(), StoreOutcome::Stored);
     }
     assert!(fleet.fetch.opened().is_empty());
 }
 
-/// Neither an upload of the same blob, which is sealed after it, nor the end of the node that sends it.
+/// A throttled copy must not delay the shutdown of the sending node, or an upload of the same blob, which completes
+/// only after the copy.
 #[tokio::test(start_paused = true)]
-async fn what_comes_slowly_holds_up_nobody() {
+async fn a_throttled_copy_delays_neither_a_shutdown_nor_an_upload() {
     let fleet = two_regions().await;
     let bytes = blob_of(9, LEN);
     let digest = wanted(&bytes, "a").digest;
-    seal(&fleet.node(FAR[0]).blobs, &bytes).await;
+    store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
     let owner = fleet.node(fleet.candidates(&digest)[0]);
-    let copy = begun_slowly(owner, digest).await;
-    let is_free = fleet.node(FAR[0]).transfer.until_free();
+    let copy = start_throttled_copy(owner, digest).await;
+    let is_free = fleet.node(FAR[0]).transfer.wait_until_idle();
     tokio::time::timeout(Duration::from_secs(5), is_free).await.expect("it may stop");
-    owner.transfer.hurry(&digest);
-    // The next piece alone would take longer.
+    owner.transfer.lift_rate_limit(&digest);
+    // At the throttled rate, the next piece alone would exceed this timeout.
     let kept = tokio::time::timeout(Duration::from_secs(60), copy).await.expect("it comes at once");
-    assert_eq!(kept.unwrap(), Kept::Held);
+    assert_eq!(kept.unwrap(), StoreOutcome::Stored);
 }
 
-/// By the round trips that were measured, whatever their ids are.
+/// The measured round-trip times decide which region is nearer, not the node ids.
 #[tokio::test(start_paused = true)]
-async fn what_two_other_regions_have_is_taken_from_the_nearer_one() {
+async fn holders_in_other_regions_are_ordered_by_round_trip_time() {
     let [here, one, other] = [1, 2, 3].map(NodeId);
-    let fleet = Fleet::over(&[(here, "r"), (one, "s"), (other, "t")]).await;
+    let fleet = Fleet::with_nodes(&[(here, "r"), (one, "s"), (other, "t")]).await;
     let bytes = blob_of(4, LEN);
     let digest = wanted(&bytes, "a").digest;
     for far in [one, other] {
-        seal(&fleet.node(far).blobs, &bytes).await;
+        store_blob(&fleet.node(far).blobs, &bytes).await;
     }
     let node = fleet.node(here);
     for order in [[other, one], [one, other]] {
-        node.measure(&[(order[0], Duration::from_millis(20)), (order[1], Duration::from_millis(80))]);
+        node.set_rtts(&[(order[0], Duration::from_millis(20)), (order[1], Duration::from_millis(80))]);
         let holders = node.transfer.core.cluster.holders(&digest).await;
         assert_eq!(holders.iter().map(|holder| holder.node).collect::<Vec<_>>(), order, "of a pull");
         assert_eq!(node.transfer.survey(&[digest]).await[0].holders, order, "of a copy");
     }
 }
 
-/// For a push that is acknowledged when they have it.
+/// This is used for pushes that are acknowledged only once the recovery region has the blob.
 #[tokio::test(start_paused = true)]
 async fn two_nodes_of_a_region_for_recovery_are_given_a_blob() {
-    let fleet = Fleet::over(&[1, 2, 3, 4, 5].map(|id| (NodeId(id), if id < 3 { "r" } else { "dr" }))).await;
+    let fleet = Fleet::with_nodes(&[1, 2, 3, 4, 5].map(|id| (NodeId(id), if id < 3 { "r" } else { "dr" }))).await;
     let [pushed, asked] = [1, 2].map(NodeId);
     let transfer = &fleet.node(asked).transfer;
     let mut gone = Vec::new();
     for round in 1..=3 {
         let bytes = blob_of(round, LEN);
         let digest = wanted(&bytes, "a").digest;
-        seal(&fleet.node(pushed).blobs, &bytes).await;
+        store_blob(&fleet.node(pushed).blobs, &bytes).await;
         let is_there = transfer.sync_regions(&[(digest, ByteLen(LEN as u64))]).await;
         let living: Vec<NodeId> =
             fleet.candidates_in("dr", &digest).into_iter().filter(|node| !gone.contains(node)).collect();
         let first = &living[..living.len().min(2)];
-        let on = fleet.sealed_on(&digest).await;
+        let on = fleet.nodes_storing(&digest).await;
         assert!(first.iter().all(|node| on.contains(node)), "{on:?}, not {first:?}");
         assert_eq!((on.len(), is_there), (first.len() + 1, first.len() == 2), "round {round}");
         gone.push(first[0]);
@@ -197,24 +201,25 @@ async fn two_nodes_of_a_region_for_recovery_are_given_a_blob() {
     assert!(fleet.fetch.opened().is_empty());
 }
 
-/// What the node says of a blob that it is asked for as the candidate `at`, before it has it.
+/// Pulls the blob through the candidate at index `at`, and returns the supplier that the reader reports when it is
+/// opened.
 async fn supplier(fleet: &Fleet, bytes: &Bytes, at: usize) -> Option<Supplier> {
     let wanted = wanted(bytes, "a");
     let node = fleet.node(fleet.candidates(&wanted.digest)[at]);
-    let reader = local(node.transfer.open(&wanted).await.unwrap());
+    let reader = expect_local(node.transfer.open(&wanted).await.unwrap());
     let supplier = reader.supplier();
-    assert_eq!(drained(reader).await.unwrap(), *bytes);
-    assert!(node.transfer.sealed(&wanted.digest).await);
+    assert_eq!(read_all(reader).await.unwrap(), *bytes);
+    assert!(node.transfer.wait_for_fill(&wanted.digest).await);
     supplier
 }
 
-/// The log and the metrics of a node tell whence its clients' bytes came.
+/// A node's log and metrics report where the bytes for its clients came from.
 #[tokio::test(start_paused = true)]
-async fn who_gives_a_blob_is_known_to_who_serves_it() {
+async fn a_reader_reports_the_supplier_of_its_blob() {
     let fleet = two_regions().await;
     let [new, far] = [4, 5].map(|seed| blob_of(seed, LEN));
     fleet.fetch.script("a", [Reply::body(&new)]);
-    seal(&fleet.node(FAR[0]).blobs, &far).await;
+    store_blob(&fleet.node(FAR[0]).blobs, &far).await;
     assert_eq!(supplier(&fleet, &new, 0).await, Some(Supplier::Upstream));
     assert_eq!(supplier(&fleet, &far, 0).await, Some(Supplier::Region));
     for (bytes, seen) in [(&new, Some(Supplier::Node)), (&new, None), (&far, Some(Supplier::Node))] {

@@ -9,7 +9,8 @@ use crate::{Probe, UpstreamError};
 
 const PULL: &str = "/token?service=registry&scope=repository%3Ateam%2Fapp%3Apull";
 
-/// A registry that wants tokens of its own `/token`; `refuses` says which tokens, and how.
+/// Starts a registry that requires tokens from its own `/token` endpoint. `refuses` returns the status with which a
+/// token is rejected, if any.
 async fn registry(refuses: impl Fn(&str) -> Option<u16> + Send + Sync + 'static) -> Server {
     Server::start(move |request| {
         if request.target.starts_with("/token") {
@@ -33,7 +34,7 @@ fn targets(server: &Server) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_token_is_asked_for_once_per_repository() {
+async fn a_token_is_requested_once_per_repository() {
     let server = registry(|_| None).await;
     let upstream = Node::new(&server).anonymous();
     for _ in 0..3 {
@@ -47,9 +48,9 @@ async fn a_token_is_asked_for_once_per_repository() {
 }
 
 #[tokio::test]
-async fn a_refused_token_is_dropped_once_whatever_the_status() {
+async fn a_cached_token_is_renewed_once_after_a_400_401_or_403() {
     for status in [400, 401, 403] {
-        // The first token is good once, as if it expired.
+        // The first token works only once, as if it then expired.
         let used = std::sync::atomic::AtomicU32::new(0);
         let server = registry(move |token| {
             let first = used.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
@@ -111,7 +112,7 @@ async fn basic_is_sent_to_a_registry_that_wants_it() {
 }
 
 #[tokio::test]
-async fn a_realm_elsewhere_is_never_given_the_credential() {
+async fn a_realm_on_another_host_gets_the_credential_only_if_listed() {
     let elsewhere = Server::start(|_| Reply::ok(r#"{"token":"t"}"#)).await;
     let realm = elsewhere.url("/token");
     let asking = Server::start(move |_| {
@@ -129,7 +130,7 @@ async fn a_realm_elsewhere_is_never_given_the_credential() {
 }
 
 #[tokio::test]
-async fn the_token_service_in_trouble_is_told_apart() {
+async fn token_service_failures_map_to_specific_errors() {
     for status in [401, 403, 429, 503, 404] {
         let server = Server::start(move |request| {
             let realm = format!(r#"Bearer realm="http://{}/token""#, request.header("host").unwrap());
@@ -151,7 +152,7 @@ async fn the_token_service_in_trouble_is_told_apart() {
 }
 
 #[tokio::test]
-async fn a_probe_uses_new_tokens_and_believes_only_an_answer() {
+async fn a_probe_fetches_a_new_token_and_checks_it_against_the_registry() {
     let server = registry(|token| (token == "t1").then_some(401)).await;
     let node = Node::new(&server);
     let upstream = node.user("s3cret");
@@ -162,8 +163,9 @@ async fn a_probe_uses_new_tokens_and_believes_only_an_answer() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_changed_its_mind_is_asked_again() {
-    // Basic for which there is no credential, a realm that is refused, a token service that refuses; then nothing.
+async fn an_unusable_challenge_is_not_remembered() {
+    // The server sends in turn: a Basic challenge (the client has no credential), a realm that the client blocks, a
+    // realm whose token service refuses, and finally no challenge.
     let server = Server::start(|request| {
         let own = format!("http://{}/token", request.header("host").unwrap());
         match (request.target.starts_with("/token"), request.nth) {
@@ -232,7 +234,7 @@ async fn a_token_service_that_is_no_longer_needed_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_realm_that_moves_elsewhere_later_is_judged_anew() {
+async fn a_realm_that_moves_to_another_host_is_checked_again() {
     let elsewhere = Server::start(|_| Reply::ok(r#"{"token":"t"}"#)).await;
     let moved = elsewhere.url("/token");
     let server = Server::start(move |request| {

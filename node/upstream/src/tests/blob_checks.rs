@@ -1,4 +1,4 @@
-//! Tests of blob proofs, and of responses whose headers mislead or tell too little.
+//! Tests blob proofs, and responses whose headers are misleading or incomplete.
 
 use std::io::Write;
 
@@ -12,7 +12,7 @@ use super::{
 use crate::UpstreamError;
 
 const SMALL: usize = 5000;
-/// More than is kept in memory.
+/// A size above the limit up to which a response body is kept in memory.
 const LARGE: usize = (1 << 20) + 5000;
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
@@ -79,9 +79,9 @@ async fn a_page_that_is_sent_for_every_path_proves_no_blob_even_with_its_length_
 }
 
 #[tokio::test]
-async fn where_head_fails_or_tells_too_little_one_byte_is_fetched() {
+async fn one_byte_is_fetched_if_head_fails_or_gives_no_length() {
     let refusals = [400, 401, 403, 404, 405, 500, 501, 503].map(|status| (status, false));
-    // The last two tell a length of 0, and none.
+    // The last two cases are successful HEAD responses: one with a length of 0, and one without a length.
     for (status, chunked) in refusals.into_iter().chain([(200, false), (200, true)]) {
         let server = Server::start(move |request| match request.method.as_str() {
             _ if request.target == "/v2/" => Reply::ok(""),
@@ -148,12 +148,12 @@ async fn a_gzip_encoded_blob_is_resumed_from_its_start() {
     let encoded = gzip(&blob(LARGE));
     let server = Server::start(move |request| {
         let reply = Reply::ok(encoded.clone()).header("Content-Encoding", "gzip");
-        if request.nth == 1 { reply.cut_at(encoded.len() / 2) } else { reply }
+        if request.nth == 1 { reply.close_at(encoded.len() / 2) } else { reply }
     })
     .await;
     let (got, end) = read(Node::new(&server).anonymous().blob(&name(), &digest(&blob(LARGE)), 0).await.unwrap()).await;
     assert!(end.is_ok() && got == blob(LARGE), "{end:?}");
-    assert_eq!(server.log().iter().map(Request::from).collect::<Vec<_>>(), [None; 3]);
+    assert_eq!(server.log().iter().map(Request::range_start).collect::<Vec<_>>(), [None; 3]);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Where an upstream may lead us, on real connections.
+//! Tests, on real connections, which addresses an upstream may direct requests to.
 
 use std::{
     net::{IpAddr, Ipv4Addr, UdpSocket},
@@ -17,23 +17,24 @@ use super::{
 };
 use crate::{AddressKind, BlockReason, Resolver, Upstream, UpstreamConfig, UpstreamError};
 
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
 const PRIVATE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 255, 255, 1));
 
-/// Gives `answers` one after the other, whatever the name; the last one again and again. Counts the questions.
+/// Returns a resolver that yields `answers` in turn for any name and then repeats the last one, and a counter of its
+/// lookups.
 fn resolver(answers: &'static [IpAddr]) -> (Resolver, Arc<AtomicUsize>) {
-    let asked = Arc::<AtomicUsize>::default();
-    let count = asked.clone();
+    let lookups = Arc::<AtomicUsize>::default();
+    let count = lookups.clone();
     let script = move |_: &str| {
         let nth = count.fetch_add(1, Ordering::SeqCst);
         vec![answers[nth.min(answers.len() - 1)]]
     };
-    (Resolver::Scripted(Arc::new(script)), asked)
+    (Resolver::Scripted(Arc::new(script)), lookups)
 }
 
-/// [`HOST`] is at `url`.
-fn at(config: &mut UpstreamConfig, url: &str) {
+/// Sets the base URL of [`HOST`] to `url`.
+fn set_base_url(config: &mut UpstreamConfig, url: &str) {
     config.hosts.get_mut(HOST).unwrap().base_url = Some(Url::parse(url).unwrap());
 }
 
@@ -44,22 +45,22 @@ async fn blocked(upstream: &Upstream) -> BlockReason {
     }
 }
 
-/// An address of this machine that is not loopback, where it has one.
+/// Returns a non-loopback address of this machine, if it has a suitable one.
 fn other_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    // Sends nothing: the kernel chooses the address that it would send from.
+    // Connecting a UDP socket sends nothing. It only makes the kernel choose the source address.
     socket.connect("192.0.2.1:9").ok()?;
     let ip = socket.local_addr().ok()?.ip();
-    // What this machine has must be an address that upstreams may not lead to.
-    crate::address::kind(ip).is_some_and(|kind| kind != AddressKind::Loopback).then_some(ip)
+    // The tests need an address that upstreams are not allowed to redirect to.
+    crate::net::address::kind(ip).is_some_and(|kind| kind != AddressKind::Loopback).then_some(ip)
 }
 
 #[tokio::test]
-async fn a_name_that_is_bound_anew_to_the_metadata_service_is_not_followed() {
+async fn dns_rebinding_to_the_metadata_service_is_blocked() {
     let server = Server::start(|_| Reply::ok("x").header("Connection", "close")).await;
-    let (resolver, asked) = resolver(&[HERE, METADATA]);
+    let (resolver, lookups) = resolver(&[LOOPBACK, METADATA]);
     let node = Node::with(&server, |config| {
-        at(config, &server.named_url(""));
+        set_base_url(config, &server.named_url(""));
         config.resolver = resolver;
     });
     let upstream = node.anonymous();
@@ -67,22 +68,23 @@ async fn a_name_that_is_bound_anew_to_the_metadata_service_is_not_followed() {
     assert!(end.is_ok());
     server.all_closed().await;
     assert_eq!(blocked(&upstream).await, BlockReason::Metadata { address: METADATA });
-    assert_eq!(asked.load(Ordering::SeqCst), 2, "one question per connection: what is judged is what is dialled");
+    assert_eq!(lookups.load(Ordering::SeqCst), 2, "one question per connection: what is judged is what is dialled");
     assert_eq!(node.metric(r#"flotilla_upstream_blocked_total{reason="metadata"}"#), 1);
     assert_eq!((server.log().len(), node.requests("refused")), (1, 1));
 }
 
 #[tokio::test]
-async fn what_was_judged_is_what_is_dialled() {
-    // A second question would be answered with what is refused, and the first with what is not.
+async fn the_checked_address_is_the_one_that_is_dialled() {
+    // The first lookup returns an allowed address and the second a blocked one, so resolving twice for one connection
+    // would fail the test.
     let server = Server::start(|_| Reply::ok("x").header("Connection", "close")).await;
-    let (resolver, asked) = resolver(&[HERE, PRIVATE, HERE]);
+    let (resolver, lookups) = resolver(&[LOOPBACK, PRIVATE, LOOPBACK]);
     let to = server.named_url("/signed");
     let registry = Server::start(move |_| Reply::redirect(to.as_str())).await;
     let node = Node::with(&registry, |config| config.resolver = resolver);
     let upstream = node.anonymous();
     assert!(read(upstream.blob(&name(), &digest(b"x"), 0).await.unwrap()).await.1.is_ok());
-    assert_eq!(asked.load(Ordering::SeqCst), 1);
+    assert_eq!(lookups.load(Ordering::SeqCst), 1);
     server.all_closed().await;
     let kind = AddressKind::Private;
     assert_eq!(blocked(&upstream).await, BlockReason::Address { address: PRIVATE, kind }, "bound anew");
@@ -91,7 +93,7 @@ async fn what_was_judged_is_what_is_dialled() {
 }
 
 #[tokio::test]
-async fn a_redirect_or_a_realm_leads_inside_only_where_that_is_listed() {
+async fn a_redirect_or_realm_to_an_internal_address_must_be_listed() {
     let Some(ip) = other_address() else { return };
     let storage = Server::start_at(ip, |_| Reply::ok(r#"{"token":"t"}"#)).await;
     let registry = {
@@ -130,9 +132,9 @@ async fn a_redirect_or_a_realm_leads_inside_only_where_that_is_listed() {
 }
 
 #[tokio::test]
-async fn a_connection_that_stands_is_judged_again_for_a_redirect() {
+async fn a_pooled_connection_is_checked_again_for_a_redirect() {
     let Some(ip) = other_address() else { return };
-    // As a token service it is listed; as where a redirect leads it is not.
+    // This server is allowed as a token service, but not as a redirect target.
     let inside = Server::start_at(ip, |_| Reply::ok(r#"{"token":"t"}"#)).await;
     let (realm, signed) = (inside.url("/token"), inside.url("/signed"));
     let registry = Server::start(move |request| match request.header("authorization") {
@@ -143,19 +145,19 @@ async fn a_connection_that_stands_is_judged_again_for_a_redirect() {
     let listed = inside.address().to_string();
     let node = Node::with(&registry, |config| config.realm_allow.push(listed));
     assert!(matches!(blocked(&node.anonymous()).await, BlockReason::Address { address, .. } if address == ip));
-    let asked: Vec<_> = inside.log().into_iter().map(|request| request.target).collect();
-    assert_eq!((asked.len(), inside.accepted()), (1, 1), "{asked:?}");
+    let lookups: Vec<_> = inside.log().into_iter().map(|request| request.target).collect();
+    assert_eq!((lookups.len(), inside.accepted()), (1, 1), "{lookups:?}");
 }
 
 #[tokio::test]
 async fn an_upstream_that_is_this_node_is_refused_before_a_byte_is_sent() {
     let server = Server::start(|_| Reply::ok("{}")).await;
     let own = server.address();
-    let (resolver, _) = resolver(&[HERE]);
+    let (resolver, _) = resolver(&[LOOPBACK]);
     let wildcard = (Ipv4Addr::UNSPECIFIED, own.port()).into();
     for (listener, url) in [(own, server.url("")), (own, server.named_url("")), (wildcard, server.named_url(""))] {
         let node = Node::with(&server, |config| {
-            at(config, &url);
+            set_base_url(config, &url);
             config.resolver = resolver.clone();
             config.own_addresses = vec![listener];
         });
@@ -163,26 +165,26 @@ async fn an_upstream_that_is_this_node_is_refused_before_a_byte_is_sent() {
         assert_eq!(node.metric(r#"flotilla_upstream_blocked_total{reason="own"}"#), 1);
     }
     assert_eq!(server.accepted(), 0);
-    // Another process of this machine is another upstream.
-    let node = Node::with(&server, |config| config.own_addresses = vec![(HERE, own.port() ^ 1).into()]);
+    // Another port on the same machine is not this node, so it is allowed.
+    let node = Node::with(&server, |config| config.own_addresses = vec![(LOOPBACK, own.port() ^ 1).into()]);
     assert!(node.anonymous().head(&name(), &tag()).await.is_ok());
 }
 
 #[tokio::test]
-async fn the_node_of_a_drill_asks_nobody_not_even_for_a_name() {
+async fn a_restore_drill_node_makes_no_connections_or_dns_lookups() {
     let server = Server::start(|_| Reply::ok("{}")).await;
-    let (resolver, asked) = resolver(&[HERE]);
+    let (resolver, lookups) = resolver(&[LOOPBACK]);
     let node = Node::with(&server, |config| {
-        at(config, &server.named_url(""));
+        set_base_url(config, &server.named_url(""));
         config.resolver = resolver;
         config.is_drill = true;
     });
     assert_eq!(blocked(&node.anonymous()).await, BlockReason::Drill);
-    assert_eq!((asked.load(Ordering::SeqCst), server.accepted()), (0, 0));
+    assert_eq!((lookups.load(Ordering::SeqCst), server.accepted()), (0, 0));
 }
 
 #[tokio::test]
-async fn a_circle_that_another_cluster_has_seen_ends_without_another_attempt() {
+async fn a_508_loop_detected_response_is_not_retried() {
     let server = Server::start(|_| Reply::new(508)).await;
     let error = Node::new(&server).anonymous().manifest(&name(), &tag()).await.unwrap_err();
     assert!(matches!(error, UpstreamError::Loop { .. }), "{error:?}");

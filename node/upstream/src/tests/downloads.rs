@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::{
-    Node, PATIENCE, blob, digest, name, read, read_past,
+    Node, TEST_TIMEOUT, blob, digest, name, read, read_with_stalls,
     server::{Reply, Request, Server},
 };
 use crate::UpstreamError;
@@ -9,16 +9,16 @@ use crate::UpstreamError;
 const LEN: usize = 1 << 20;
 
 async fn get(server: &Server, from: u64) -> (Node, Vec<u8>, Result<(), UpstreamError>) {
-    get_past(server, from, &[]).await
+    get_with_stalls(server, from, &[]).await
 }
 
-/// As [`get`], until nothing comes for too long at each offset of `stalls`.
-async fn get_past(server: &Server, from: u64, stalls: &[usize]) -> (Node, Vec<u8>, Result<(), UpstreamError>) {
+/// Like [`get`], but lets the progress timeout expire at each offset in `stalls`.
+async fn get_with_stalls(server: &Server, from: u64, stalls: &[usize]) -> (Node, Vec<u8>, Result<(), UpstreamError>) {
     let node = Node::new(server);
     match node.anonymous().blob(&name(), &digest(b"x"), from).await {
         Ok(download) => {
             assert_eq!(download.len.0, LEN as u64);
-            let (bytes, end) = read_past(download, stalls, PATIENCE).await;
+            let (bytes, end) = read_with_stalls(download, stalls, TEST_TIMEOUT).await;
             (node, bytes, end)
         }
         Err(error) => (node, Vec::new(), Err(error)),
@@ -26,14 +26,14 @@ async fn get_past(server: &Server, from: u64, stalls: &[usize]) -> (Node, Vec<u8
 }
 
 fn ranges(server: &Server) -> Vec<Option<usize>> {
-    server.log().iter().map(Request::from).collect()
+    server.log().iter().map(Request::range_start).collect()
 }
 
 #[tokio::test]
-async fn a_cut_body_goes_on_where_it_was_cut() {
+async fn an_interrupted_body_resumes_where_it_stopped() {
     let server = Server::start(|request| {
         let reply = Reply::blob(request, &blob(LEN));
-        if request.nth == 0 { reply.cut_at(LEN * 2 / 5) } else { reply }
+        if request.nth == 0 { reply.close_at(LEN * 2 / 5) } else { reply }
     })
     .await;
     let (node, bytes, end) = get(&server, 0).await;
@@ -45,34 +45,34 @@ async fn a_cut_body_goes_on_where_it_was_cut() {
 }
 
 #[tokio::test]
-async fn a_stalled_body_is_cut_and_goes_on() {
+async fn a_stalled_body_times_out_and_resumes() {
     let server = Server::start(|request| {
         let reply = Reply::blob(request, &blob(LEN));
         if request.nth < 2 { reply.stall_at(LEN / 4) } else { reply }
     })
     .await;
-    let (_, bytes, end) = get_past(&server, 0, &[LEN / 4, LEN / 2]).await;
+    let (_, bytes, end) = get_with_stalls(&server, 0, &[LEN / 4, LEN / 2]).await;
     assert!(end.is_ok() && bytes == blob(LEN));
     assert_eq!(ranges(&server), [None, Some(LEN / 4), Some(LEN / 2)]);
     assert_eq!(server.sent(), LEN as u64);
 }
 
 #[tokio::test]
-async fn a_slow_body_is_left_alone() {
-    let pause = PATIENCE * 2 / 3;
+async fn a_slow_but_progressing_body_is_not_interrupted() {
+    let pause = TEST_TIMEOUT * 2 / 3;
     let server = Server::start(move |_| Reply::ok(blob(4)).trickle(pause)).await;
     let download = Node::new(&server).anonymous().blob(&name(), &digest(b"x"), 0).await.unwrap();
-    let (bytes, end) = read_past(download, &[1, 2, 3], pause).await;
+    let (bytes, end) = read_with_stalls(download, &[1, 2, 3], pause).await;
     assert!(end.is_ok() && bytes == blob(4));
     assert_eq!(server.log().len(), 1);
 }
 
 #[tokio::test]
-async fn a_body_can_begin_anywhere_and_a_server_without_ranges_is_skipped_through() {
+async fn a_download_can_start_at_an_offset_even_without_range_support() {
     let ranged = Server::start(|request| Reply::blob(request, &blob(LEN))).await;
     let plain = Server::start(|request| {
         let reply = Reply::ok(blob(LEN));
-        if request.nth == 0 { reply.cut_at(LEN / 2 + 10) } else { reply }
+        if request.nth == 0 { reply.close_at(LEN / 2 + 10) } else { reply }
     })
     .await;
     for server in [&ranged, &plain] {
@@ -84,7 +84,7 @@ async fn a_body_can_begin_anywhere_and_a_server_without_ranges_is_skipped_throug
 }
 
 #[tokio::test]
-async fn a_resumption_that_does_not_fit_is_an_error() {
+async fn a_resumed_response_with_the_wrong_range_or_length_is_an_error() {
     let wrong: [fn(Reply) -> Reply; 5] = [
         |_| Reply::new(206).header("Content-Range", format!("bytes 0-{}/{LEN}", LEN - 1)).body(blob(LEN)),
         |_| {
@@ -102,7 +102,7 @@ async fn a_resumption_that_does_not_fit_is_an_error() {
             if request.nth == 0 { reply.stall_at(LEN / 2) } else { wrong(reply) }
         })
         .await;
-        let (_, bytes, end) = get_past(&server, 0, &[LEN / 2]).await;
+        let (_, bytes, end) = get_with_stalls(&server, 0, &[LEN / 2]).await;
         assert!(matches!(end, Err(UpstreamError::Mismatch { .. })), "{i}: {end:?}");
         assert!(bytes == blob(LEN)[..LEN / 2], "{i}");
         assert_eq!(server.log().len(), 2, "{i}");
@@ -110,7 +110,7 @@ async fn a_resumption_that_does_not_fit_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_length_that_is_not_in_the_response_is_asked_for() {
+async fn a_missing_content_length_is_requested_with_head() {
     let server = Server::start(|request| match request.method.as_str() {
         "HEAD" => Reply::ok(blob(LEN)),
         _ => Reply::ok(blob(LEN)).chunked(),
@@ -125,20 +125,21 @@ async fn a_length_that_is_not_in_the_response_is_asked_for() {
 }
 
 #[tokio::test]
-async fn more_bytes_than_told_are_an_error() {
+async fn bytes_beyond_the_announced_length_are_never_returned() {
     let server = Server::start(|request| match request.method.as_str() {
         "HEAD" => Reply::ok(blob(LEN)),
         _ => Reply::ok(blob(LEN + 1)).chunked(),
     })
     .await;
     let (_, bytes, end) = get(&server, 0).await;
-    // What follows a complete body is never looked at, unless it came with the last of its bytes.
+    // The client stops reading at the announced length. It notices extra bytes only if they arrive in the same chunk as
+    // the last expected byte.
     assert!(bytes.len() <= LEN && blob(LEN).starts_with(&bytes));
     assert!(matches!(end, Ok(()) | Err(UpstreamError::Mismatch { .. })), "{end:?}");
 }
 
 #[tokio::test]
-async fn trouble_while_resuming_is_waited_out() {
+async fn temporary_failures_while_resuming_are_retried() {
     let server = Server::start(|request| {
         let reply = Reply::blob(request, &blob(LEN));
         match request.nth {
@@ -150,27 +151,27 @@ async fn trouble_while_resuming_is_waited_out() {
         }
     })
     .await;
-    let (_, bytes, end) = get_past(&server, 0, &[LEN / 2]).await;
+    let (_, bytes, end) = get_with_stalls(&server, 0, &[LEN / 2]).await;
     assert!(end.is_ok() && bytes == blob(LEN));
     assert_eq!(server.log().len(), 5);
 }
 
 #[tokio::test]
-async fn what_cannot_pass_while_resuming_ends_the_body() {
+async fn a_permanent_failure_while_resuming_ends_the_body() {
     for (status, wait) in [(404, "0"), (403, "0"), (429, "61")] {
         let server = Server::start(move |request| match request.nth {
             0 => Reply::ok(blob(LEN)).stall_at(LEN / 2),
             _ => Reply::new(status).header("Retry-After", wait),
         })
         .await;
-        let (node, bytes, end) = get_past(&server, 0, &[LEN / 2]).await;
+        let (node, bytes, end) = get_with_stalls(&server, 0, &[LEN / 2]).await;
         assert!(end.is_err() && bytes.len() == LEN / 2);
         assert_eq!(node.requests(&status.to_string()), 1);
     }
 }
 
 #[tokio::test]
-async fn a_body_that_is_dropped_closes_its_connection_and_frees_its_place() {
+async fn a_dropped_body_closes_its_connection_and_frees_its_slot() {
     let server = Server::start(|_| Reply::ok(blob(LEN)).stall_at(10)).await;
     let node = Node::with(&server, |config| config.concurrency = 1);
     for _ in 0..2 {
@@ -184,7 +185,7 @@ async fn a_body_that_is_dropped_closes_its_connection_and_frees_its_place() {
 }
 
 #[tokio::test]
-async fn a_body_that_has_ended_frees_its_place_even_if_it_is_kept() {
+async fn a_finished_body_frees_its_slot_before_it_is_dropped() {
     let server = Server::start(|_| Reply::ok("x")).await;
     let node = Node::with(&server, |config| {
         config.concurrency = 1;
@@ -204,9 +205,9 @@ async fn an_empty_blob_and_an_offset_at_the_end_are_empty_bodies() {
     let (bytes, end) = read(download).await;
     assert!(end.is_ok() && bytes.is_empty());
 
-    let whole = Server::start(|_| Reply::ok(blob(LEN))).await;
-    let (_, bytes, end) = get(&whole, LEN as u64).await;
+    let no_ranges = Server::start(|_| Reply::ok(blob(LEN))).await;
+    let (_, bytes, end) = get(&no_ranges, LEN as u64).await;
     assert!(end.is_ok() && bytes.is_empty());
-    let (_, _, end) = get(&whole, LEN as u64 + 1).await;
+    let (_, _, end) = get(&no_ranges, LEN as u64 + 1).await;
     assert!(matches!(end, Err(UpstreamError::Mismatch { .. })), "{end:?}");
 }

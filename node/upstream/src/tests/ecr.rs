@@ -1,4 +1,4 @@
-//! Passwords of Amazon ECR, from a scripted `GetAuthorizationToken`.
+//! Tests signing in to Amazon ECR with passwords from a scripted `GetAuthorizationToken`.
 
 use std::sync::Arc;
 
@@ -9,9 +9,10 @@ use super::{
     server::{Reply, Request, Server},
     tag,
 };
-use crate::{Account, AwsKeys, Credential, Refusal, Upstream, UpstreamError};
+use crate::{Account, AuthFailure, AwsKeys, Credential, Upstream, UpstreamError};
 
-/// What `POST /` answers: a password for an hour, of which the number says how many there were.
+/// Answers `GetAuthorizationToken` with a password that is valid for an hour: `p0` for the first call, `p1` for the
+/// second, and so on.
 fn password(request: &Request) -> Reply {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let token = BASE64_STANDARD.encode(format!("AWS:p{}", request.nth));
@@ -19,7 +20,8 @@ fn password(request: &Request) -> Reply {
     Reply::ok(format!(r#"{{"authorizationData":[{data}]}}"#))
 }
 
-/// A registry that wants Basic, and takes the passwords that `accepts`.
+/// Starts a registry that requires Basic authentication and checks passwords with `accepts`. `answer` handles
+/// `GetAuthorizationToken`.
 async fn registry(
     answer: impl Fn(&Request) -> Reply + Send + Sync + 'static,
     accepts: impl Fn(&str) -> bool + Send + Sync + 'static,
@@ -61,7 +63,7 @@ fn logins(server: &Server) -> Vec<Request> {
 }
 
 #[tokio::test]
-async fn a_crowd_costs_one_signed_call_and_the_keys_stay_here() {
+async fn concurrent_requests_share_one_signed_call_that_does_not_contain_the_secret_key() {
     let server = registry(password, |password| password == "p0").await;
     let node = node(&server);
     let upstream = upstream(&node);
@@ -84,9 +86,9 @@ async fn a_crowd_costs_one_signed_call_and_the_keys_stay_here() {
 }
 
 #[tokio::test]
-async fn a_password_that_is_refused_is_asked_for_anew_once() {
+async fn a_refused_password_is_renewed_once() {
     let used = std::sync::atomic::AtomicU32::new(0);
-    // The first is good once, as if it had been taken back.
+    // The first password works only once, as if it were then revoked.
     let accepts = move |password: &str| match password {
         "p0" => used.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0,
         other => other == "p1",
@@ -106,11 +108,11 @@ async fn a_password_that_is_refused_is_asked_for_anew_once() {
 }
 
 #[tokio::test]
-async fn refusals_say_what_is_wrong_and_status_knows() {
+async fn ecr_errors_map_to_specific_reasons_and_mark_the_account_as_refused() {
     for (code, reason) in [
-        ("UnrecognizedClientException", Refusal::AwsKeys),
-        ("com.amazonaws#AccessDeniedException", Refusal::AwsDenied),
-        ("ExpiredTokenException", Refusal::AwsExpired),
+        ("UnrecognizedClientException", AuthFailure::AwsKeys),
+        ("com.amazonaws#AccessDeniedException", AuthFailure::AwsDenied),
+        ("ExpiredTokenException", AuthFailure::AwsExpired),
     ] {
         let refuse = move |_: &Request| Reply::new(400).body(format!(r#"{{"__type":"{code}","message":"no"}}"#));
         let server = registry(refuse, |_| false).await;
@@ -119,16 +121,16 @@ async fn refusals_say_what_is_wrong_and_status_knows() {
         assert!(matches!(&error, UpstreamError::Unauthorized { reason: found, .. } if *found == reason), "{error}");
         assert!(node.upstreams.account_refused(HOST), "{code}");
     }
-    // A host that is no registry of Amazon's gets no signature.
+    // No signed request is sent for a host that is not an ECR registry.
     let server = registry(password, |_| true).await;
     let node = Node::new(&server);
     let error = upstream(&node).head(&name(), &tag()).await.unwrap_err();
-    assert!(matches!(error, UpstreamError::Unauthorized { reason: Refusal::NotEcr, .. }), "{error}");
+    assert!(matches!(error, UpstreamError::Unauthorized { reason: AuthFailure::NotEcr, .. }), "{error}");
     assert_eq!(logins(&server).len(), 0);
 }
 
 #[tokio::test]
-async fn an_account_that_is_forgotten_asks_again() {
+async fn a_forgotten_account_signs_in_again() {
     let server = registry(password, |_| true).await;
     let node = node(&server);
     let keys = |secret: &str| AwsKeys {
@@ -137,7 +139,7 @@ async fn an_account_that_is_forgotten_asks_again() {
         session_token: None,
     };
     let account = |secret: &str| Account { host: HOST.to_owned(), credential: Some(Credential::Aws(keys(secret))) };
-    assert!(account("a").is(&account("a")) && !account("a").is(&account("b")));
+    assert!(account("a").is_same_as(&account("a")) && !account("a").is_same_as(&account("b")));
     for times in 1..=3 {
         node.upstreams.client(&account("a")).head(&name(), &tag()).await.unwrap();
         node.upstreams.client(&account("a")).head(&name(), &tag()).await.unwrap();

@@ -12,7 +12,8 @@ fn tag_page(tags: &[&str]) -> Reply {
     Reply::ok(json!({ "tags": tags }).to_string())
 }
 
-/// Lists the tags of an upstream whose first page has `link`, and returns them with the request for the second page.
+/// Lists the tags of an upstream whose first page has the `Link` header `link`. Returns the tags and the target of the
+/// second request, if there was one.
 async fn follow(link: &'static str) -> (Result<Vec<String>, UpstreamError>, Option<String>) {
     let server = Server::start(move |request| match request.target.contains("last=") {
         true => tag_page(&["b", "a"]),
@@ -62,7 +63,7 @@ async fn a_list_that_cannot_be_read_to_its_end_is_an_error() {
 }
 
 #[tokio::test]
-async fn an_endless_list_is_given_up() {
+async fn an_endless_list_fails_at_the_page_limit() {
     let page = AtomicUsize::new(0);
     let server = Server::start(move |_| {
         let link = format!("<?page={}>; rel=next", page.fetch_add(1, Ordering::Relaxed));
@@ -89,7 +90,7 @@ async fn the_pages_of_referrers_become_one_index() {
 }
 
 #[tokio::test]
-async fn a_missing_referrers_api_is_told_from_a_failure() {
+async fn a_missing_referrers_api_is_distinguished_from_a_failure() {
     for (status, is_missing) in [(404, true), (400, true), (405, true), (501, true), (403, false), (503, false)] {
         let server = Server::start(move |_| Reply::new(status)).await;
         let index = Node::new(&server).anonymous().referrers(&name(), &digest(b"x"), || {}).await;

@@ -18,7 +18,7 @@ fn manifest() -> Reply {
 }
 
 #[tokio::test]
-async fn a_manifest_is_fetched_and_asked_for_as_the_spec_says() {
+async fn manifest_requests_follow_the_distribution_spec() {
     let server = Server::start(|_| manifest().header("RateLimit-Remaining", "76;w=21600")).await;
     let node = Node::with(&server, |config| config.hop_header_id = "cluster-7".to_owned());
     let upstream = node.anonymous();
@@ -54,9 +54,10 @@ async fn a_manifest_is_fetched_and_asked_for_as_the_spec_says() {
 
 #[tokio::test]
 async fn a_request_carries_all_clusters_that_it_came_through() {
-    // The first body is cut, so that it is resumed while it is read: outside of the request that opened it.
+    // The first response is truncated, so the download resumes while it is being read, outside the scope of the
+    // original `Trail`.
     let server = Server::start(|request| match request.nth {
-        0 => Reply::ok(blob(1000)).cut_at(500),
+        0 => Reply::ok(blob(1000)).close_at(500),
         _ => Reply::blob(request, &blob(1000)),
     })
     .await;
@@ -70,13 +71,13 @@ async fn a_request_carries_all_clusters_that_it_came_through() {
 }
 
 #[tokio::test]
-async fn content_that_is_not_what_was_promised_is_an_error() {
+async fn html_mismatching_oversized_and_truncated_manifests_are_errors() {
     let other = digest(b"other");
     let server = Server::start(move |request| match request.target.as_str() {
         "/v2/team/app/manifests/html" => Reply::ok("<html>").header("Content-Type", "text/html; charset=utf-8"),
         "/v2/team/app/manifests/long" => Reply::ok(blob((4 << 20) + 1)),
         "/v2/team/app/manifests/endless" => Reply::ok(blob((4 << 20) + 1)).chunked(),
-        "/v2/team/app/manifests/short" => manifest().cut_at(5),
+        "/v2/team/app/manifests/short" => manifest().close_at(5),
         _ => Reply::ok(MANIFEST),
     })
     .await;
@@ -96,7 +97,7 @@ async fn content_that_is_not_what_was_promised_is_an_error() {
 }
 
 #[tokio::test]
-async fn the_body_of_a_manifest_counts_whatever_the_headers_say() {
+async fn a_valid_manifest_is_accepted_despite_misleading_headers() {
     for (header, value) in [
         ("Docker-Content-Digest", digest(b"other").to_string()),
         ("Docker-Content-Digest", "sha256:x".to_owned()),
@@ -112,7 +113,7 @@ async fn the_body_of_a_manifest_counts_whatever_the_headers_say() {
 }
 
 #[tokio::test]
-async fn schema_1_is_named_although_its_digest_leaves_out_the_signatures() {
+async fn a_schema_1_manifest_is_reported_as_such_and_not_as_a_digest_mismatch() {
     let server = Server::start(|_| Reply::ok(r#"{"schemaVersion":1,"fsLayers":[],"signatures":[]}"#)).await;
     for reference in [tag(), Reference::Digest(digest(br#"{"schemaVersion":1,"fsLayers":[]}"#))] {
         let error = Node::new(&server).anonymous().manifest(&name(), &reference).await.unwrap_err();
@@ -121,7 +122,7 @@ async fn schema_1_is_named_although_its_digest_leaves_out_the_signatures() {
 }
 
 #[tokio::test]
-async fn statuses_have_their_meaning() {
+async fn http_statuses_map_to_specific_errors() {
     let server = Server::start(|request| {
         let status = request.target.rsplit('-').next().unwrap();
         Reply::new(status.parse().unwrap()).body("{}")
@@ -145,7 +146,7 @@ async fn statuses_have_their_meaning() {
 }
 
 #[tokio::test]
-async fn a_base_url_with_a_path_is_put_before_everything() {
+async fn the_path_of_a_base_url_is_prepended_to_requests() {
     let server = Server::start(|_| manifest()).await;
     let node = Node::with(&server, |config| {
         let own = config.hosts.get_mut(super::HOST).unwrap();
@@ -156,7 +157,7 @@ async fn a_base_url_with_a_path_is_put_before_everything() {
 }
 
 #[tokio::test]
-async fn a_probe_tells_a_registry_from_a_web_site() {
+async fn a_probe_distinguishes_a_registry_from_a_web_site() {
     let open = Server::start(|_| Reply::ok("{}").header("Content-Type", "application/json")).await;
     assert_eq!(Node::new(&open).anonymous().probe().await.unwrap(), Probe::Open);
     assert_eq!(open.log()[0].target, "/v2/");
@@ -168,7 +169,7 @@ async fn a_probe_tells_a_registry_from_a_web_site() {
         || Reply::new(401),
     ] {
         let site = Server::start(move |_| reply()).await;
-        let verdict = Node::new(&site).anonymous().probe().await;
-        assert!(matches!(verdict, Err(UpstreamError::NotARegistry { .. })), "{verdict:?}");
+        let result = Node::new(&site).anonymous().probe().await;
+        assert!(matches!(result, Err(UpstreamError::NotARegistry { .. })), "{result:?}");
     }
 }

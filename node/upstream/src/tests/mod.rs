@@ -1,10 +1,11 @@
-//! The calls of an upstream against a scripted HTTP server on a port of its own.
+//! Tests the upstream client against a scripted HTTP server on a local port.
 
 mod auth;
 mod blob_checks;
 mod destinations;
 mod downloads;
 mod ecr;
+mod failures;
 mod listing;
 mod manifests;
 mod proxies;
@@ -12,7 +13,6 @@ mod redirects;
 mod server;
 mod sign_in;
 mod tls;
-mod trouble;
 mod webhooks;
 
 use std::{sync::Arc, time::Duration};
@@ -27,11 +27,11 @@ use crate::{Account, Credential, Download, HostConfig, Upstream, UpstreamConfig,
 
 const HOST: &str = "registry.example";
 
-/// How long a node waits for an upstream, and a test for what must come: a busy machine may stand still for seconds. Where
-/// waiting shall end, [`elapse`] ends it.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for upstream requests and for events that a test waits for. It is long because a busy machine may stall
+/// for seconds. A test that needs it to expire calls [`elapse`].
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node's upstreams, of which [`HOST`] is at `server`.
+/// The upstream clients of one node, configured so that [`HOST`] points to a test server.
 struct Node {
     upstreams: Upstreams,
     registry: Registry,
@@ -47,9 +47,9 @@ impl Node {
         let own = HostConfig { base_url: Some(Url::parse(&server.url("")).unwrap()), ..HostConfig::default() };
         let mut config = UpstreamConfig {
             hosts: [(HOST.to_owned(), own)].into(),
-            connect_timeout: PATIENCE,
-            head_timeout: PATIENCE,
-            progress_timeout: PATIENCE,
+            connect_timeout: TEST_TIMEOUT,
+            head_timeout: TEST_TIMEOUT,
+            progress_timeout: TEST_TIMEOUT,
             ..UpstreamConfig::default()
         };
         change(&mut config);
@@ -67,7 +67,7 @@ impl Node {
         self.upstreams.client(&Account { host: HOST.to_owned(), credential: Some(credential) })
     }
 
-    /// The value of a line of the metrics, zero when there is none.
+    /// Returns the value of the metric line that starts with `line`, or zero if there is none.
     fn metric(&self, line: &str) -> u64 {
         let mut text = String::new();
         encode(&mut text, &self.registry).unwrap();
@@ -97,25 +97,25 @@ fn digest(bytes: &[u8]) -> Digest {
     Digest::from_hash(Algorithm::Sha256, hash.as_ref()).unwrap()
 }
 
-/// Bytes of which no two neighbouring stretches are alike.
+/// Returns `len` bytes that depend on their position, so that a wrong offset is noticed.
 fn blob(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i ^ (i >> 8) ^ (i >> 16)) as u8).collect()
 }
 
-/// Lets `time` pass at once for every timer of the test, so that none runs out before the test says so.
+/// Advances tokio's clock by `time` in one jump, so that a timeout expires exactly when the test wants it to.
 async fn elapse(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
-/// What a download gives, and how it ends.
+/// Reads a download to its end. Returns the bytes received and the final result.
 async fn read(download: Download) -> (Vec<u8>, Result<(), crate::UpstreamError>) {
-    read_past(download, &[], Duration::ZERO).await
+    read_with_stalls(download, &[], Duration::ZERO).await
 }
 
-/// As [`read`], from the first byte on; after so many bytes as `stalls` say, `time` passes before more comes.
-async fn read_past(
+/// Like [`read`], but advances the clock by `time` whenever the number of bytes received is in `stalls`.
+async fn read_with_stalls(
     download: Download,
     stalls: &[usize],
     time: Duration,
@@ -124,7 +124,7 @@ async fn read_past(
     let mut all = Vec::new();
     loop {
         let chunk = match stalls.contains(&all.len()) {
-            // The body first: it is waited for when the time passes.
+            // Poll the body first, so that its timeout is already running when the clock advances.
             true => tokio::join!(biased; body.chunk(), elapse(time)).0,
             false => body.chunk().await,
         };

@@ -1,4 +1,4 @@
-//! Through proxies: what they see, what they do not, and when they are not asked.
+//! Tests requests through proxies: which data a proxy sees, and when it is bypassed.
 
 use std::{
     io::Write,
@@ -24,13 +24,13 @@ use super::{
 use crate::{BlockReason, HttpError, Resolver, UpstreamConfig, UpstreamError};
 
 /// A proxy that tunnels every CONNECT to one server.
-struct Tunnels {
+struct ConnectProxy {
     port: u16,
     heads: Arc<Mutex<Vec<String>>>,
     _tasks: JoinSet<()>,
 }
 
-impl Tunnels {
+impl ConnectProxy {
     async fn start(tls: Option<TlsAcceptor>, to: std::net::SocketAddr, answer: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -85,12 +85,12 @@ fn secret(text: impl Into<String>) -> Option<Secret> {
     Some(Secret::from(text.into()))
 }
 
-/// Every name is this machine; only a proxy's is asked for.
-fn here(config: &mut UpstreamConfig) {
+/// Makes every host name resolve to the loopback address.
+fn resolve_to_loopback(config: &mut UpstreamConfig) {
     config.resolver = Resolver::Scripted(Arc::new(|_| vec![IpAddr::V4(Ipv4Addr::LOCALHOST)]));
 }
 
-fn base(config: &mut UpstreamConfig, url: &str) {
+fn set_base_url(config: &mut UpstreamConfig, url: &str) {
     config.hosts.get_mut(HOST).unwrap().base_url = Some(Url::parse(url).unwrap());
 }
 
@@ -101,7 +101,7 @@ fn file(pem: &str) -> tempfile::NamedTempFile {
 }
 
 #[tokio::test]
-async fn an_http_upstream_is_asked_for_by_its_whole_url() {
+async fn an_http_request_goes_to_the_proxy_with_its_absolute_url() {
     let basic = format!("Basic {}", BASE64_STANDARD.encode("us:pr0xy"));
     let proxy = Server::start(|request| match request.header("proxy-authorization") {
         None => Reply::new(407),
@@ -111,7 +111,7 @@ async fn an_http_upstream_is_asked_for_by_its_whole_url() {
     .await;
     let port = proxy.address().port();
     let node = Node::with(&proxy, |config| {
-        base(config, &format!("http://{NAME}:81"));
+        set_base_url(config, &format!("http://{NAME}:81"));
         config.http_proxy = secret(format!("http://us:pr0xy@127.0.0.1:{port}"));
     });
     for _ in 0..2 {
@@ -124,7 +124,7 @@ async fn an_http_upstream_is_asked_for_by_its_whole_url() {
     assert_eq!((proxy.log().len(), proxy.accepted()), (2, 1), "the connection is used again");
 
     let wrong = Node::with(&proxy, |config| {
-        base(config, &format!("http://{NAME}:81"));
+        set_base_url(config, &format!("http://{NAME}:81"));
         config.http_proxy = secret(format!("127.0.0.1:{port}"));
     });
     assert!(matches!(
@@ -134,7 +134,7 @@ async fn an_http_upstream_is_asked_for_by_its_whole_url() {
 }
 
 #[tokio::test]
-async fn an_https_upstream_is_at_the_end_of_a_tunnel() {
+async fn an_https_request_goes_through_a_connect_tunnel() {
     let (server, pem) = Server::start_tls(|request| match request.header("authorization") {
         Some(_) => Reply::ok("x"),
         None => Reply::new(401).header("WWW-Authenticate", "Basic realm=\"x\""),
@@ -143,10 +143,10 @@ async fn an_https_upstream_is_at_the_end_of_a_tunnel() {
     let (proxy_tls, proxy_pem) = certificate();
     let ca = file(&format!("{pem}{proxy_pem}"));
     for (scheme, tls) in [("http", None), ("https", Some(proxy_tls))] {
-        let proxy = Tunnels::start(tls, server.address(), "200 Connection established").await;
+        let proxy = ConnectProxy::start(tls, server.address(), "200 Connection established").await;
         let node = Node::with(&server, |config| {
-            base(config, &format!("https://{NAME}"));
-            here(config);
+            set_base_url(config, &format!("https://{NAME}"));
+            resolve_to_loopback(config);
             config.ca_file = Some(ca.path().to_owned());
             config.https_proxy = secret(format!("{scheme}://us:pr0xy@127.0.0.1:{}", proxy.port));
         });
@@ -159,10 +159,10 @@ async fn an_https_upstream_is_at_the_end_of_a_tunnel() {
         assert!(heads[0].contains(&basic) && !heads[0].contains("\r\nAuthorization"), "{heads:?}");
     }
     assert!(server.log().iter().all(|request| request.header("proxy-authorization").is_none()));
-    // Trusted by the file for all, and by nothing else.
-    let proxy = Tunnels::start(None, server.address(), "200 OK").await;
+    // The server's certificate is trusted only through the global `ca_file`, so without that setting TLS fails.
+    let proxy = ConnectProxy::start(None, server.address(), "200 OK").await;
     let node = Node::with(&server, |config| {
-        base(config, &format!("https://{NAME}"));
+        set_base_url(config, &format!("https://{NAME}"));
         config.https_proxy = secret(format!("http://127.0.0.1:{}", proxy.port));
     });
     let error = node.anonymous().head(&name(), &tag()).await.unwrap_err();
@@ -170,34 +170,34 @@ async fn an_https_upstream_is_at_the_end_of_a_tunnel() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_refuses_is_named_without_its_password() {
+async fn a_proxy_error_names_the_proxy_but_not_its_password() {
     let (server, _) = Server::start_tls(|_| Reply::ok("x")).await;
     for (answer, refused) in [("407 Proxy Authentication Required", true), ("nonsense", false)] {
-        let proxy = Tunnels::start(None, server.address(), answer).await;
+        let proxy = ConnectProxy::start(None, server.address(), answer).await;
         let node = Node::with(&server, |config| {
-            base(config, &server.named_url(""));
-            here(config);
+            set_base_url(config, &server.named_url(""));
+            resolve_to_loopback(config);
             config.https_proxy = secret(format!("http://us:pr0xy@127.0.0.1:{}", proxy.port));
         });
         let error = node.anonymous().head(&name(), &tag()).await.unwrap_err();
         let UpstreamError::Unavailable { source, .. } = &error else { panic!("{error:?}") };
         assert_eq!(matches!(source, HttpError::ProxyStatus { status: 407, .. }), refused, "{source:?}");
-        let told = format!("{error:?} {source}");
-        assert!(told.contains(&format!("127.0.0.1:{}", proxy.port)) && !told.contains("pr0xy@"), "{told}");
+        let message = format!("{error:?} {source}");
+        assert!(message.contains(&format!("127.0.0.1:{}", proxy.port)) && !message.contains("pr0xy@"), "{message}");
         assert_eq!(node.requests("proxy"), 1, "it is not asked again");
     }
     assert_eq!(server.accepted(), 0, "nobody goes round the proxy");
 }
 
 #[tokio::test]
-async fn what_is_listed_goes_without_the_proxy() {
+async fn hosts_in_no_proxy_bypass_the_proxy() {
     let server = Server::start(|_| Reply::ok("{}")).await;
     let proxy = Server::start(|_| Reply::ok("{}")).await;
     for (entry, direct) in [(NAME, true), (".test", true), ("other.test", false)] {
         let before = (server.log().len(), proxy.log().len());
         let node = Node::with(&server, |config| {
-            base(config, &server.named_url(""));
-            here(config);
+            set_base_url(config, &server.named_url(""));
+            resolve_to_loopback(config);
             config.http_proxy = secret(proxy.url(""));
             config.no_proxy = Some(vec![entry.to_owned()]);
         });
@@ -208,7 +208,7 @@ async fn what_is_listed_goes_without_the_proxy() {
 }
 
 #[tokio::test]
-async fn a_redirect_behind_a_proxy_is_judged_by_what_is_known_here() {
+async fn a_proxied_redirect_is_checked_against_local_name_resolution() {
     for (to, refused) in [("10.0.0.1", true), ("127.0.0.1", true), ("inside.test", true), ("outside.test", false)] {
         let location = format!("http://{to}/signed");
         let proxy = Server::start(move |request| match request.target.starts_with("http://registry.test/") {
@@ -217,11 +217,11 @@ async fn a_redirect_behind_a_proxy_is_judged_by_what_is_known_here() {
         })
         .await;
         let node = Node::with(&proxy, |config| {
-            base(config, &format!("http://{NAME}"));
+            set_base_url(config, &format!("http://{NAME}"));
             config.http_proxy = secret(proxy.url(""));
             config.resolver = Resolver::Scripted(Arc::new(|name| match name {
                 "inside.test" => vec!["10.0.0.1".parse().unwrap()],
-                // Known to the proxy alone.
+                // Other names do not resolve locally; only the proxy would know them.
                 _ => Vec::new(),
             }));
         });

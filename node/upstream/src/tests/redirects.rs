@@ -4,7 +4,7 @@ use super::{
 };
 use crate::UpstreamError;
 
-/// A registry with Basic that redirects every authorized request to `location`.
+/// Starts a registry that requires Basic authentication and redirects every authenticated request to `location`.
 async fn redirecting(location: String) -> Server {
     Server::start(move |request| match request.header("authorization") {
         Some(_) => Reply::redirect(location.as_str()),
@@ -14,7 +14,7 @@ async fn redirecting(location: String) -> Server {
 }
 
 #[tokio::test]
-async fn the_credential_stays_behind_when_a_redirect_leads_elsewhere() {
+async fn the_credential_is_dropped_on_a_redirect_to_another_host() {
     let bytes = blob(100_000);
     let storage = {
         let bytes = bytes.clone();
@@ -38,8 +38,9 @@ async fn the_credential_stays_behind_when_a_redirect_leads_elsewhere() {
 }
 
 #[tokio::test]
-async fn the_credential_stays_behind_for_good() {
-    // registry → storage → registry: the way back must not bring it back.
+async fn a_dropped_credential_is_not_restored_by_a_redirect_back() {
+    // The registry redirects to the storage host, which redirects back. The credential must not be sent on the final
+    // hop either.
     let storage =
         Server::start(|request| Reply::redirect(format!("http://{}", request.target.strip_prefix("/to/").unwrap())))
             .await;
@@ -57,7 +58,7 @@ async fn the_credential_stays_behind_for_good() {
 }
 
 #[tokio::test]
-async fn the_credential_goes_along_within_the_upstream() {
+async fn the_credential_is_kept_on_a_redirect_within_the_upstream() {
     let server = Server::start(|request| match (request.target.as_str(), request.header("authorization")) {
         (_, None) => Reply::new(401).header("WWW-Authenticate", "Basic realm=\"x\""),
         ("/elsewhere", Some(_)) => Reply::ok("x"),
@@ -69,7 +70,7 @@ async fn the_credential_goes_along_within_the_upstream() {
 }
 
 #[tokio::test]
-async fn redirects_into_the_dark_are_refused() {
+async fn redirects_to_internal_addresses_or_invalid_urls_are_refused() {
     for location in [
         "http://169.254.169.254/latest/meta-data",
         "http://[::ffff:169.254.169.254]/",
@@ -95,7 +96,7 @@ async fn redirects_into_the_dark_are_refused() {
 }
 
 #[tokio::test]
-async fn a_circle_of_redirects_ends() {
+async fn a_redirect_loop_ends_after_ten_redirects() {
     let server = Server::start(|_| Reply::redirect("/again")).await;
     let error = Node::new(&server).anonymous().blob(&name(), &digest(b"x"), 0).await.err().unwrap();
     assert!(matches!(error, UpstreamError::Blocked { .. }), "{error}");
@@ -103,7 +104,7 @@ async fn a_circle_of_redirects_ends() {
 }
 
 #[tokio::test]
-async fn cookies_stay_where_they_came_from_and_are_not_kept() {
+async fn no_cookies_or_referer_are_ever_sent() {
     let storage = Server::start(|_| Reply::ok("x").header("Set-Cookie", "s=1")).await;
     let to = storage.url("/signed?X-Signature=hush");
     let server =
@@ -120,7 +121,7 @@ async fn cookies_stay_where_they_came_from_and_are_not_kept() {
 }
 
 #[tokio::test]
-async fn a_web_page_is_no_blob_wherever_it_comes_from() {
+async fn an_html_page_is_not_accepted_as_a_blob_even_after_a_redirect() {
     let storage = Server::start(|_| Reply::ok("<html>").header("Content-Type", "text/html")).await;
     for server in [redirecting(storage.url("/portal")).await, storage] {
         let upstream = Node::new(&server).user("s");

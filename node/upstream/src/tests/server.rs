@@ -17,15 +17,15 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::PATIENCE;
+use super::TEST_TIMEOUT;
 
-/// A name that no resolver but a test's own knows.
+/// A host name that only a test's scripted resolver can resolve.
 pub(super) const NAME: &str = "registry.test";
 
-/// A TLS server's end and its certificate, for `127.0.0.1` and [`NAME`], as PEM.
+/// Returns a TLS acceptor and its self-signed PEM certificate, which is valid for `127.0.0.1` and [`NAME`].
 pub(super) fn certificate() -> (TlsAcceptor, String) {
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned(), NAME.to_owned()]).unwrap();
-    // As `openssl req -x509` makes it.
+    // Mark the certificate as a CA, as `openssl req -x509` does.
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let key = rcgen::KeyPair::generate().unwrap();
     let own = params.self_signed(&key).unwrap();
@@ -36,14 +36,14 @@ pub(super) fn certificate() -> (TlsAcceptor, String) {
     (TlsAcceptor::from(Arc::new(config)), own.pem())
 }
 
-/// One request as it came, names of headers in lower case.
+/// A request as the server received it, with header names in lower case.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) method: String,
     pub(super) target: String,
     pub(super) headers: HashMap<String, String>,
     pub(super) body: String,
-    /// How many came before for the same target.
+    /// The number of earlier requests for the same target.
     pub(super) nth: usize,
 }
 
@@ -52,32 +52,32 @@ impl Request {
         self.headers.get(name).map(String::as_str)
     }
 
-    /// The offset of `Range: bytes=N-`.
-    pub(super) fn from(&self) -> Option<usize> {
+    /// Returns `N` from a `Range: bytes=N-` header.
+    pub(super) fn range_start(&self) -> Option<usize> {
         self.header("range")?.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok()
     }
 }
 
-/// What the script answers.
+/// A scripted response.
 pub(super) struct Reply {
     status: u16,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
-    /// How many bytes of the body are sent, and what happens then.
+    /// If set, only this many bytes of the body are sent, and the response then ends in the given way.
     end: Option<(usize, End)>,
     chunked: bool,
-    /// Sends the body in pieces of one byte with this pause after each.
+    /// If set, the body is sent one byte at a time, with this pause after each byte.
     trickle: Option<Duration>,
 }
 
 #[derive(Clone, Copy)]
 enum End {
-    Cut,
+    Close,
     Stall,
-    /// Closes without a word.
-    Silence,
-    /// Says nothing and stays.
-    Mute,
+    /// Closes the connection without sending a response.
+    HangUp,
+    /// Sends no response and keeps the connection open.
+    NoResponse,
 }
 
 impl Reply {
@@ -89,9 +89,9 @@ impl Reply {
         Self::new(200).body(body)
     }
 
-    /// 200, or 206 from the offset that was asked for.
+    /// Returns a 200 response, or a 206 response if the request has a `Range` offset.
     pub(super) fn blob(request: &Request, body: &[u8]) -> Self {
-        match request.from() {
+        match request.range_start() {
             None => Self::ok(body),
             Some(from) => Self::new(206)
                 .header("Content-Range", format!("bytes {from}-{}/{}", body.len() - 1, body.len()))
@@ -113,8 +113,8 @@ impl Reply {
         self
     }
 
-    pub(super) fn cut_at(mut self, bytes: usize) -> Self {
-        self.end = Some((bytes, End::Cut));
+    pub(super) fn close_at(mut self, bytes: usize) -> Self {
+        self.end = Some((bytes, End::Close));
         self
     }
 
@@ -123,14 +123,14 @@ impl Reply {
         self
     }
 
-    /// Nothing at all, then the end of the connection.
+    /// Returns a reply that closes the connection without sending anything.
     pub(super) fn hang_up() -> Self {
-        Self { end: Some((0, End::Silence)), ..Self::new(200) }
+        Self { end: Some((0, End::HangUp)), ..Self::new(200) }
     }
 
-    /// Nothing at all, and the connection stays.
-    pub(super) fn mute() -> Self {
-        Self { end: Some((0, End::Mute)), ..Self::new(200) }
+    /// Returns a reply that sends nothing and keeps the connection open.
+    pub(super) fn no_response() -> Self {
+        Self { end: Some((0, End::NoResponse)), ..Self::new(200) }
     }
 
     pub(super) fn chunked(mut self) -> Self {
@@ -150,7 +150,7 @@ pub(super) struct Server {
     log: Arc<watch::Sender<Vec<Request>>>,
     sent: Arc<AtomicU64>,
     accepted: Arc<AtomicU64>,
-    /// Connections that stand.
+    /// The number of open connections.
     open: watch::Receiver<usize>,
     _tasks: JoinSet<()>,
 }
@@ -160,12 +160,12 @@ impl Server {
         Self::start_on(Ipv4Addr::LOCALHOST.into(), None, script).await
     }
 
-    /// On another address of this machine than loopback.
+    /// Starts the server on `ip`, a non-loopback address of this machine.
     pub(super) async fn start_at(ip: IpAddr, script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Self {
         Self::start_on(ip, None, script).await
     }
 
-    /// With TLS; the certificate, for `127.0.0.1` and [`NAME`], comes as PEM.
+    /// Starts the server with TLS. Also returns its PEM certificate, which is valid for `127.0.0.1` and [`NAME`].
     pub(super) async fn start_tls(script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> (Self, String) {
         let (tls, pem) = certificate();
         (Self::start_on(Ipv4Addr::LOCALHOST.into(), Some(tls), script).await, pem)
@@ -181,7 +181,7 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let (log, sent, accepted) = (Arc::default(), Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
         let (opened, open) = watch::channel(0);
-        let serve = Arc::new(Serve { script: Box::new(script), log: Arc::clone(&log), sent: sent.clone() });
+        let serve = Arc::new(ConnectionHandler { script: Box::new(script), log: Arc::clone(&log), sent: sent.clone() });
         let mut tasks = JoinSet::new();
         let count = accepted.clone();
         tasks.spawn(async move {
@@ -210,7 +210,7 @@ impl Server {
         format!("{}://{}{path}", self.scheme, self.address)
     }
 
-    /// Under [`NAME`], which a resolver has to know.
+    /// Returns a URL with the host name [`NAME`], which the test's resolver must be able to resolve.
     pub(super) fn named_url(&self, path: &str) -> String {
         format!("{}://{NAME}:{}{path}", self.scheme, self.address.port())
     }
@@ -223,13 +223,13 @@ impl Server {
         self.log.borrow().clone()
     }
 
-    /// Waits until so many requests have come.
-    pub(super) async fn asked(&self, requests: usize) {
+    /// Waits until the server has received at least `requests` requests.
+    pub(super) async fn wait_for_requests(&self, requests: usize) {
         let mut log = self.log.subscribe();
-        tokio::time::timeout(PATIENCE, log.wait_for(|log| log.len() >= requests)).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, log.wait_for(|log| log.len() >= requests)).await.unwrap().unwrap();
     }
 
-    /// Bytes of bodies that were handed to the network.
+    /// Returns the number of body bytes written so far.
     pub(super) fn sent(&self) -> u64 {
         self.sent.load(Ordering::SeqCst)
     }
@@ -238,29 +238,30 @@ impl Server {
         self.accepted.load(Ordering::SeqCst)
     }
 
-    /// Waits until no connection stands.
+    /// Waits until all connections are closed.
     pub(super) async fn all_closed(&self) {
         let mut open = self.open.clone();
-        tokio::time::timeout(PATIENCE, open.wait_for(|open| *open == 0)).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, open.wait_for(|open| *open == 0)).await.unwrap().unwrap();
     }
 }
 
-struct Serve {
+struct ConnectionHandler {
     script: Box<dyn Fn(&Request) -> Reply + Send + Sync>,
     log: Arc<watch::Sender<Vec<Request>>>,
     sent: Arc<AtomicU64>,
 }
 
-impl Serve {
+impl ConnectionHandler {
     async fn connection(&self, stream: impl AsyncRead + AsyncWrite) -> std::io::Result<()> {
         let (reader, writer) = tokio::io::split(stream);
-        // A head and its short body leave together: a client does not wait long for a body that it only throws away.
+        // Buffer writes so that the header and a short body are sent together. The client waits only briefly for a body
+        // that it discards.
         let (mut reader, mut writer) = (BufReader::new(reader), BufWriter::new(writer));
         while let Some(request) = self.request(&mut reader).await? {
             let reply = (self.script)(&request);
             let Some(end) = self.reply(&request, reply, &mut writer).await? else { continue };
-            if matches!(end, End::Stall | End::Mute) {
-                // Until the client goes.
+            if matches!(end, End::Stall | End::NoResponse) {
+                // Keep the connection open until the client closes it.
                 let _ = reader.read_u8().await;
             }
             return Ok(());
@@ -303,7 +304,7 @@ impl Serve {
         reply: Reply,
         writer: &mut (impl AsyncWriteExt + Unpin),
     ) -> std::io::Result<Option<End>> {
-        if let Some((_, end @ (End::Silence | End::Mute))) = reply.end {
+        if let Some((_, end @ (End::HangUp | End::NoResponse))) = reply.end {
             return Ok(Some(end));
         }
         let mut head = format!("HTTP/1.1 {} X\r\n", reply.status);

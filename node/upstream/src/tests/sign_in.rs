@@ -1,4 +1,4 @@
-//! Ways of signing in that container engines follow, and where the credential stays on each.
+//! Tests the authentication flows that container engines support, and which hosts receive the credential in each.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_base::Secret;
@@ -21,7 +21,8 @@ fn challenge(request: &Request, more: &str) -> Reply {
     Reply::new(401).header("WWW-Authenticate", format!(r#"Bearer realm="{realm}",service="s"{more}"#))
 }
 
-/// A registry that wants the token `t`; `service` answers below `/token`, and challenges end with `more`.
+/// Starts a registry that requires the token `t`. `service` handles paths below `/token`, and `more` is appended to
+/// each challenge.
 async fn registry(more: &'static str, service: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Server {
     Server::start(move |request| match request.header("authorization") {
         _ if request.target.starts_with("/token") => service(request),
@@ -37,7 +38,7 @@ fn saw_credential(server: &Server) -> bool {
 }
 
 #[tokio::test]
-async fn a_token_service_may_redirect_and_the_credential_stays_with_it() {
+async fn a_token_service_may_redirect_but_other_hosts_do_not_get_the_credential() {
     let own = registry("", |request| match request.target.starts_with("/token/") {
         true if request.header("authorization") == Some(&basic()) => Reply::ok(TOKEN),
         true => Reply::new(401),
@@ -79,7 +80,7 @@ async fn a_challenge_that_comes_only_from_v2_is_answered() {
 }
 
 #[tokio::test]
-async fn an_absence_stands_where_an_account_cannot_sign_in_and_v2_is_asked_once() {
+async fn a_404_is_final_if_the_account_cannot_sign_in_and_v2_is_requested_once() {
     let server = Server::start(|request| match request.target.as_str() {
         "/v2/" => Reply::new(401).header("WWW-Authenticate", "Basic realm=\"x\""),
         _ => Reply::new(404),
@@ -107,7 +108,8 @@ async fn a_registry_behind_a_redirect_gets_an_anonymous_token_for_its_own_scope(
 #[tokio::test]
 async fn a_host_behind_a_redirect_gets_neither_the_password_nor_a_token_of_the_account() {
     for scheme in ["Basic", "Bearer"] {
-        // It names the upstream's own token service, which gives a better token for the credential.
+        // The storage host's challenge names the upstream's own token service, which would issue a privileged token for
+        // the credential.
         let storage = Server::start(move |request| {
             let upstream = request.target.trim_start_matches('/');
             let challenge = format!(r#"{scheme} realm="http://{upstream}/token",service="s""#);
@@ -157,7 +159,7 @@ async fn the_scope_of_the_challenge_is_used_where_the_usual_one_fails() {
 }
 
 #[tokio::test]
-async fn oauth2_is_used_where_get_is_not_and_for_a_refresh_token() {
+async fn oauth2_post_is_used_if_get_is_unsupported_or_for_a_refresh_token() {
     for (username, grant) in [
         ("user", "grant_type=password&username=user&password=s3cret&"),
         ("<token>", "grant_type=refresh_token&refresh_token=s3cret&"),

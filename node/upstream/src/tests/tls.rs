@@ -61,7 +61,7 @@ async fn neither_a_redirect_nor_a_realm_leads_from_https_to_http() {
 }
 
 #[tokio::test]
-async fn an_https_registry_that_names_itself_with_http_is_asked_for_its_token_with_https() {
+async fn an_http_realm_on_the_https_registrys_own_host_is_upgraded_to_https() {
     let (server, pem) = Server::start_tls(|request| match request.header("authorization") {
         Some(_) => Reply::ok(r#"{"token":"t"}"#),
         None => {
@@ -75,7 +75,7 @@ async fn an_https_registry_that_names_itself_with_http_is_asked_for_its_token_wi
 }
 
 #[test]
-fn a_bad_ca_file_is_named() {
+fn an_invalid_or_missing_ca_file_is_a_configuration_error() {
     let new = |ca: &std::path::Path| {
         let own = HostConfig { ca_file: Some(ca.to_owned()), ..HostConfig::default() };
         let config = UpstreamConfig { hosts: [(HOST.to_owned(), own)].into(), ..UpstreamConfig::default() };

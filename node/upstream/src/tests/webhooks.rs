@@ -34,7 +34,7 @@ async fn an_event_is_posted_with_its_signature_and_its_id() {
 }
 
 #[tokio::test]
-async fn a_receiver_is_believed_no_more_than_an_upstream() {
+async fn webhook_urls_are_checked_and_redirects_are_not_followed() {
     let server = Server::start(|_| Reply::redirect("http://127.0.0.1:1/")).await;
     let port = server.address().port();
     let node = Node::new(&server);
@@ -58,8 +58,8 @@ async fn a_receiver_is_believed_no_more_than_an_upstream() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_says_nothing_is_not_waited_for() {
-    let server = Server::start(|_| Reply::mute()).await;
+async fn an_unresponsive_receiver_times_out() {
+    let server = Server::start(|_| Reply::no_response()).await;
     let node = Node::with(&server, |config| {
         config.allow_hosts = vec![server.address().to_string()];
         config.head_timeout = Duration::from_millis(100);

@@ -8,7 +8,7 @@ use std::{
 use cluster_tests::Image;
 use serde_json::json;
 
-use super::{REPOSITORY, filling, several};
+use super::{REPOSITORY, filling, start_nodes};
 use crate::{
     Effort, load,
     table::{Bound, Row, Table},
@@ -16,20 +16,20 @@ use crate::{
 
 const REPOSITORIES: usize = 10_000;
 const CONNECTIONS: usize = 64;
-/// Who make repositories.
+/// The number of threads that create repositories.
 const CALLERS: usize = 48;
-/// So many tags may not be felt when a node starts.
-const STARTS_AT_ONCE: usize = 100_000;
+/// With up to this many tags, a node must start within one second.
+const MAX_TAGS_FOR_FAST_START: usize = 100_000;
 
-/// The same manifest read while there are more and more tags, and the start of the node that has them all. Of one node: what
-/// a state costs those who read it does not depend on how many have it.
+/// Measures the manifest request rate and the startup time as the number of tags grows. One node is enough, because
+/// reads are local.
 pub fn tags(flotilla: &Path, effort: Effort, table: &mut Table) {
     let image = Image::oci(6, &[1000]);
-    let (_hub, mut cluster) = several(flotilla, &image, 1);
+    let (_hub, mut cluster) = start_nodes(flotilla, &image, 1);
     let path = format!("/v2/{REPOSITORY}/manifests/v1");
     assert_eq!(cluster.client(0).get(&path).status, 200);
     let aws = cluster.aws(0);
-    each_once(0..REPOSITORIES, |number| {
+    for_each_parallel(0..REPOSITORIES, |number| {
         aws.ecr("CreateRepository", &json!({"repositoryName": format!("own/r{number}")}));
     });
     let mut reads =
@@ -55,21 +55,21 @@ pub fn tags(flotilla: &Path, effort: Effort, table: &mut Table) {
         let started = begun.elapsed().as_secs_f64();
         println!("{name}: {:.0} requests/s, started again in {started:.2} s", rate.per_second);
         starts.figure(&name, started, 2, String::new());
-        if *count <= STARTS_AT_ONCE {
-            starts.limit(&name, 1.0);
+        if *count <= MAX_TAGS_FOR_FAST_START {
+            starts.check_at_most(&name, 1.0);
         }
         if smallest.is_empty() {
             smallest = name;
         } else {
-            reads.hold(&name, &smallest, Bound::Least(0.8));
+            reads.check_relative(&name, &smallest, Bound::MinRatio(0.8));
         }
     }
     table.add(reads);
     table.add(starts);
 }
 
-/// Does `work` for each number once, by many callers.
-fn each_once(numbers: Range<usize>, work: impl Fn(usize) + Sync) {
+/// Calls `work` once for each number, from `CALLERS` threads.
+fn for_each_parallel(numbers: Range<usize>, work: impl Fn(usize) + Sync) {
     let next = AtomicUsize::new(numbers.start);
     std::thread::scope(|scope| {
         for _ in 0..CALLERS {

@@ -8,31 +8,32 @@ use std::{
 
 use cluster_tests::{Cluster, Content, Image, wait_for};
 
-use super::{REPOSITORY, three};
+use super::{REPOSITORY, start_three_nodes};
 use crate::{
     Effort, load,
     machine::cpu_seconds,
     table::{Bound, Row, Table, median},
 };
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const OWNER: &str = "an owner";
 const OTHER: &str = "a node without it";
 const LEADER: &str = "the leader";
 const FOLLOWER: &str = "a follower";
 const GIB: f64 = (1_u64 << 30) as f64;
 
-/// A blob from a node that holds it, and the same blob from one that has to take it from there.
+/// Compares downloading a blob from an owner with downloading it from a node that must fetch it from an owner.
 pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let (hub, cluster) = three(flotilla, &Image::oci(1, &[1000]));
+    let (hub, cluster) = start_three_nodes(flotilla, &Image::oci(1, &[1000]));
     let (mut rates, mut costs) = (BTreeMap::<_, Vec<f64>>::new(), BTreeMap::<_, Vec<f64>>::new());
     let mut seed = 100;
     while rates.get(OTHER).is_none_or(|rates| rates.len() < effort.rounds) {
         seed += 1;
         let blob = Content::seeded(seed, effort.blob_bytes);
         hub.put_blob("library/app", &blob);
-        let Some((owner, other)) = placed(&cluster, &blob) else { continue };
-        // The nodes know a blob by its BLAKE3 half a second after it was sealed; nobody says so.
+        let Some((owner, other)) = find_owner_and_other(&cluster, &blob) else { continue };
+        // The blob's BLAKE3 hash is recorded half a second after the fill completes, and there is no signal to wait
+        // for.
         std::thread::sleep(Duration::from_secs(1));
         let path = format!("/v2/{REPOSITORY}/blobs/{}", blob.digest());
         for (name, node) in [(OWNER, owner), (OTHER, other)] {
@@ -50,7 +51,7 @@ pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
         row.figure(name, median(&rates[name]), 2, String::new());
         cost.figure(name, median(&costs[name]), 2, String::new());
     }
-    row.hold(OTHER, OWNER, Bound::Least(0.5));
+    row.check_relative(OTHER, OWNER, Bound::MinRatio(0.5));
     cost.figure("a plain TCP copy, both ends", tcp_cost(effort), 2, String::new());
     table.add(row);
     table.add(cost);
@@ -59,16 +60,16 @@ pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
     );
 }
 
-/// A node that holds the blob, and one that does not; `None` when every node came to hold it.
-fn placed(cluster: &Cluster, blob: &Content) -> Option<(usize, usize)> {
+/// Pulls `blob` once. Returns a node that stores it and a node that does not, or `None` if all nodes store it.
+fn find_owner_and_other(cluster: &Cluster, blob: &Content) -> Option<(usize, usize)> {
     let stored = |node: usize| cluster.node(node).metrics().sum("flotilla_storage_bytes", &[]).unwrap_or(0.0);
     let before: Vec<f64> = (0..3).map(stored).collect();
     let has = |node: usize| stored(node) - before[node] >= blob.len() as f64;
     let path = format!("/v2/{REPOSITORY}/blobs/{}", blob.digest());
     let fetched = cluster.client(0).fetch(&path, &[]);
-    assert!(fetched.is(blob), "{fetched:?}");
-    // What grows counts as stored.
-    wait_for("two copies", SOON, || {
+    assert!(fetched.matches(blob), "{fetched:?}");
+    // Also wait for the fills to end, because the storage metric includes partial blobs.
+    wait_for("two copies", WAIT_TIMEOUT, || {
         cluster.sum("flotilla_fills_in_flight", &[]) == 0.0 && (0..3).filter(|node| has(*node)).count() >= 2
     });
     Some(((0..3).find(|node| has(*node))?, (0..3).find(|node| !has(*node))?))
@@ -78,7 +79,7 @@ fn cluster_cpu(cluster: &Cluster) -> f64 {
     (0..cluster.len()).map(|node| cpu_seconds(cluster.node(node).pid())).sum()
 }
 
-/// Seconds per GiB of a writer and a reader over loopback, which look at nothing.
+/// Returns the CPU seconds per GiB of a plain TCP copy over loopback, for sender and receiver together.
 fn tcp_cost(effort: Effort) -> f64 {
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let address = listener.local_addr().expect("a bound socket has an address");
@@ -98,10 +99,10 @@ fn tcp_cost(effort: Effort) -> f64 {
     (cpu_seconds(std::process::id()) - before) / (effort.blob_bytes as f64 / GIB)
 }
 
-/// HEAD of a held manifest by its tag.
+/// Compares the rate of HEAD requests for a cached manifest on the leader and on a follower.
 pub fn manifests(flotilla: &Path, effort: Effort, table: &mut Table) {
     const CONNECTIONS: usize = 64;
-    let (_hub, cluster) = three(flotilla, &Image::oci(2, &[1000]));
+    let (_hub, cluster) = start_three_nodes(flotilla, &Image::oci(2, &[1000]));
     let path = format!("/v2/{REPOSITORY}/manifests/v1");
     (0..3).for_each(|node| assert_eq!(cluster.client(node).get(&path).status, 200));
     let leader = cluster.leader(0);
@@ -119,20 +120,20 @@ pub fn manifests(flotilla: &Path, effort: Effort, table: &mut Table) {
     for name in [LEADER, FOLLOWER] {
         row.figure(name, median(&rates[name]), 0, String::new());
     }
-    row.hold(FOLLOWER, LEADER, Bound::Least(0.9));
+    row.check_relative(FOLLOWER, LEADER, Bound::MinRatio(0.9));
     table.add(row);
 }
 
-/// Anonymous memory of the nodes: at rest, and while 32 clients read through a node that takes the blob from another.
+/// Measures the nodes' anonymous memory when idle, and while 32 clients download one uncached blob through one node.
 pub fn memory(flotilla: &Path, effort: Effort, table: &mut Table) {
     const MIB: f64 = (1 << 20) as f64;
-    let (hub, cluster) = three(flotilla, &Image::oci(3, &[1000]));
+    let (hub, cluster) = start_three_nodes(flotilla, &Image::oci(3, &[1000]));
     let resident = || (0..3).map(|node| cluster.node(node).memory().anonymous as f64 / MIB).fold(0.0, f64::max);
     let idle = resident();
     let blob = Content::seeded(300, effort.blob_bytes);
     hub.put_blob("library/app", &blob);
     let path = format!("/v2/{REPOSITORY}/blobs/{}", blob.digest());
-    let mut most = 0.0_f64;
+    let mut peak = 0.0_f64;
     std::thread::scope(|scope| {
         let reads: Vec<_> = (0..32)
             .map(|_| {
@@ -142,14 +143,14 @@ pub fn memory(flotilla: &Path, effort: Effort, table: &mut Table) {
             })
             .collect();
         while reads.iter().any(|read| !read.is_finished()) {
-            most = most.max(resident());
+            peak = peak.max(resident());
             std::thread::sleep(Duration::from_millis(50));
         }
     });
-    for (case, value, bound) in [("idle", idle, 60.0), ("32 clients read one blob", most, 250.0)] {
+    for (case, value, bound) in [("idle", idle, 60.0), ("32 clients read one blob", peak, 250.0)] {
         let mut row = Row::new(format!("memory of the largest node, {case}"), "MiB");
         row.figure("flotilla", value, 0, String::new());
-        row.limit("flotilla", bound);
+        row.check_at_most("flotilla", bound);
         table.add(row);
     }
 }

@@ -7,18 +7,18 @@ use std::{
 use cluster_tests::Image;
 use serde_json::json;
 
-use super::three;
+use super::start_three_nodes;
 use crate::{
     Effort,
     table::{Row, Table, median},
 };
 
-/// Callers, one call after the other each, spread over the nodes.
+/// The number of concurrent callers, spread over the nodes. Each makes one call at a time.
 const CALLERS: usize = 32;
 
-/// Creations of repositories: one entry of the log holds what came together.
+/// Measures the rate of repository creations. Concurrent calls are batched into one log entry.
 pub fn repositories(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let (_hub, cluster) = three(flotilla, &Image::oci(4, &[1000]));
+    let (_hub, cluster) = start_three_nodes(flotilla, &Image::oci(4, &[1000]));
     let next = AtomicU64::new(0);
     let (mut rates, mut slowest) = (Vec::new(), Vec::new());
     for _ in 0..effort.rounds {

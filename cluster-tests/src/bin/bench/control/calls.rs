@@ -8,28 +8,28 @@ use serde_json::json;
 
 use crate::{
     Effort,
-    access::{MANIFEST, holding},
+    access::{MANIFEST, server_with_cached_manifest},
     load,
     table::{Bound, Table},
-    weigh::{Asked, in_turn},
+    weigh::{Workload, measure_workloads},
 };
 
 const CALL: &str = "signed DescribePullThroughCacheRules";
 const HEAD: &str = "unsigned manifest HEAD";
 
-/// A signed call that reads, beside what a node does most.
+/// Compares a signed read-only API call with a manifest HEAD, the most common request.
 pub fn signed(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let (_hub, flotilla) = holding(flotilla);
+    let (_hub, flotilla) = server_with_cached_manifest(flotilla);
     let root = Aws::root(&flotilla);
     let rules = root.ecr("DescribePullThroughCacheRules", &json!({}));
     let rules = rules["pullThroughCacheRules"].as_array().map_or(0, Vec::len);
     assert!(rules > 0, "the rules that a new server has");
     let head = load::request("HEAD", flotilla.client().address(), MANIFEST, None);
     let all = [(CALL, describe(&root)), (HEAD, head)];
-    let all = all.map(|(name, request)| Asked { name, server: &flotilla, request });
-    let (mut rate, cost) = in_turn("one node", &all, effort);
-    rate.reach(CALL, 5_000.0);
-    rate.hold(CALL, HEAD, Bound::Least(0.5));
+    let all = all.map(|(name, request)| Workload { name, server: &flotilla, request });
+    let (mut rate, cost) = measure_workloads("one node", &all, effort);
+    rate.check_at_least(CALL, 5_000.0);
+    rate.check_relative(CALL, HEAD, Bound::MinRatio(0.5));
     table.add(rate);
     table.add(cost);
     table.note(format!(
@@ -38,7 +38,8 @@ pub fn signed(flotilla: &Path, effort: Effort, table: &mut Table) {
     ));
 }
 
-/// Signed once: good for a quarter of an hour, longer than all rounds take.
+/// Returns a raw signed `DescribePullThroughCacheRules` request. The signature is valid for 15 minutes, which outlasts
+/// all rounds.
 fn describe(root: &Aws) -> String {
     const BODY: &str = "{}";
     let headers = [

@@ -5,45 +5,46 @@ use serde_json::{Value, json};
 
 use crate::{
     Effort,
-    access::{MANIFEST, REPOSITORY, basic, holding},
+    access::{MANIFEST, REPOSITORY, basic, server_with_cached_manifest},
     load,
     table::{Bound, Table},
-    weigh::{Asked, in_turn},
+    weigh::{Workload, measure_workloads},
 };
 
 const ONE: &str = "one statement";
 const MANY: &str = "2,000 statements";
-const NEAR: &str = "2,000, and one about his address";
+const WITH_ADDRESS: &str = "2,000, and one about his address";
 
-/// 100 policies of 20 statements have as many. Nobody may have more than 20 attached: each of those has its share.
+/// The total number of statements, equal to 100 policies of 20. A user can have only 20 attached policies, so the
+/// statements are spread over those.
 const STATEMENTS: usize = 2_000;
 const ATTACHED: usize = 20;
-/// Of the repository's policy, and of the registry's.
-const OTHERS: usize = 20;
+/// The number of statements in the repository policy, and also in the registry policy.
+const RESOURCE_STATEMENTS: usize = 20;
 
 const USER: &str = "bench";
 const IAM: &str = "AWSIdentityManagementV20100508";
 const READ: &str = "ecr:BatchGetImage";
 
-/// HEAD of a held manifest by its tag, by a user whom few and many statements concern. What the registry's policy says
-/// concerns everybody, so each case has a server of its own.
+/// Measures manifest HEAD requests by a user with few or many policy statements. Each case has its own server, because
+/// the registry policy applies to all users.
 pub fn heads(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let servers = [ONE, MANY, NEAR].map(|name| (name, holding(flotilla)));
+    let servers = [ONE, MANY, WITH_ADDRESS].map(|name| (name, server_with_cached_manifest(flotilla)));
     let all: Vec<_> = servers
         .iter()
         .map(|(name, (_hub, server))| {
-            let authorization = user(server, *name != ONE, *name == NEAR);
+            let authorization = create_user(server, *name != ONE, *name == WITH_ADDRESS);
             let client = server.client().with("Authorization", &authorization);
             assert_eq!(client.get(MANIFEST).status, 200, "{name}");
             let request = load::request("HEAD", client.address(), MANIFEST, Some(&authorization));
-            Asked { name, server, request }
+            Workload { name, server, request }
         })
         .collect();
-    let (mut rate, mut cost) = in_turn("manifest HEAD by tag, by a user", &all, effort);
-    rate.hold(MANY, ONE, Bound::Least(0.95));
-    rate.compare(NEAR, ONE);
-    cost.hold(MANY, ONE, Bound::Most(1.05));
-    cost.compare(NEAR, ONE);
+    let (mut rate, mut cost) = measure_workloads("manifest HEAD by tag, by a user", &all, effort);
+    rate.check_relative(MANY, ONE, Bound::MinRatio(0.95));
+    rate.compare(WITH_ADDRESS, ONE);
+    cost.check_relative(MANY, ONE, Bound::MaxRatio(1.05));
+    cost.compare(WITH_ADDRESS, ONE);
     table.add(rate);
     table.add(cost);
     table.note(format!(
@@ -54,8 +55,9 @@ pub fn heads(flotilla: &Path, effort: Effort, table: &mut Table) {
     ));
 }
 
-/// Value of `Authorization` of a user who may do everything, with many statements or without.
-fn user(server: &Flotilla, is_concerned: bool, is_near: bool) -> String {
+/// Creates a user who may do everything, and returns the user's `Authorization` header. `many_statements` adds the
+/// unrelated statements. `checks_address` makes the permission depend on the client's IP address.
+fn create_user(server: &Flotilla, many_statements: bool, checks_address: bool) -> String {
     let root = Aws::root(server);
     let iam = |operation: &str, input: &Value| {
         let done = root.try_call("iam", &format!("{IAM}.{operation}"), input);
@@ -63,23 +65,24 @@ fn user(server: &Flotilla, is_concerned: bool, is_near: bool) -> String {
     };
     iam("CreateUser", &json!({"UserName": USER}));
     let mut policies = vec![Vec::new()];
-    if is_concerned {
-        let each = (STATEMENTS - 2 * OTHERS) / ATTACHED;
-        policies = (0..ATTACHED).map(|policy| (0..each).map(|at| elsewhere(policy * each + at)).collect()).collect();
+    if many_statements {
+        let each = (STATEMENTS - 2 * RESOURCE_STATEMENTS) / ATTACHED;
+        policies =
+            (0..ATTACHED).map(|policy| (0..each).map(|at| unrelated_statement(policy * each + at)).collect()).collect();
         let account =
             |at: usize| json!({"Effect": "Deny", "Principal": {"AWS": format!("{:012}", at + 1)}, "Action": READ});
-        let text = document((0..OTHERS).map(account).collect());
+        let text = document((0..RESOURCE_STATEMENTS).map(account).collect());
         root.ecr("SetRepositoryPolicy", &json!({"repositoryName": REPOSITORY, "policyText": text}));
         let everybody = |at| {
-            let mut statement = elsewhere(at);
+            let mut statement = unrelated_statement(at);
             statement["Principal"] = "*".into();
             statement
         };
-        let text = document((0..OTHERS).map(everybody).collect());
+        let text = document((0..RESOURCE_STATEMENTS).map(everybody).collect());
         root.ecr("PutRegistryPolicy", &json!({"policyText": text}));
     }
     let mut everything = json!({"Effect": "Allow", "Action": "*", "Resource": "*"});
-    if is_near {
+    if checks_address {
         everything["Condition"] = json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}});
     }
     policies.last_mut().expect("one policy at least").push(everything);
@@ -93,8 +96,8 @@ fn user(server: &Flotilla, is_concerned: bool, is_near: bool) -> String {
     basic(&text("AccessKeyId"), &text("SecretAccessKey"))
 }
 
-/// About the same action, and another repository.
-fn elsewhere(at: usize) -> Value {
+/// Returns a statement about the measured action on an unrelated repository.
+fn unrelated_statement(at: usize) -> Value {
     let effect = if at.is_multiple_of(2) { "Deny" } else { "Allow" };
     json!({"Effect": effect, "Action": READ, "Resource": format!("arn:aws:ecr:*:*:repository/t{at}/*")})
 }

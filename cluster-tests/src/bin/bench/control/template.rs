@@ -9,14 +9,14 @@ use crate::{
     table::{Row, Table, median},
 };
 
-/// Of each type.
-const EACH: usize = 125;
+/// The number of resources of each type.
+const RESOURCES_PER_TYPE: usize = 125;
 const TYPES: usize = 4;
 
 const FIRST: &str = "all to create";
 const AGAIN: &str = "nothing to change";
 
-/// `flotilla apply` of templates that the cluster does not know yet, and of the same once more.
+/// Measures `flotilla apply` on a new template, and again on the same template when nothing has changed.
 pub fn apply(flotilla: &Path, effort: Effort, table: &mut Table) {
     let cluster = Builder::new(flotilla, 3).start();
     let folder = TempDir::new().expect("a temporary folder");
@@ -27,27 +27,27 @@ pub fn apply(flotilla: &Path, effort: Effort, table: &mut Table) {
         let file = file.to_str().expect("a path in ASCII");
         let apply = |expected: &str| {
             let begun = Instant::now();
-            let said = cluster.node(0).run(&["apply", "-f", file]);
+            let output = cluster.node(0).run(&["apply", "-f", file]);
             let took = begun.elapsed().as_secs_f64();
-            assert!(said.contains(&format!("{} {expected}", EACH * TYPES)), "{said}");
+            assert!(output.contains(&format!("{} {expected}", RESOURCES_PER_TYPE * TYPES)), "{output}");
             took
         };
         first.push(apply("created"));
         again.push(apply("as they are"));
     }
-    let mut row = Row::new(format!("flotilla apply of {} resources, 3 voters", EACH * TYPES), "s");
+    let mut row = Row::new(format!("flotilla apply of {} resources, 3 voters", RESOURCES_PER_TYPE * TYPES), "s");
     for (name, took) in [(FIRST, &first), (AGAIN, &again)] {
         let worst = took.iter().copied().fold(0.0, f64::max);
         row.figure(name, median(took), 2, format!("worst {worst:.2}"));
     }
-    row.limit(FIRST, 10.0);
+    row.check_at_most(FIRST, 10.0);
     table.add(row);
 }
 
-/// Credentials, rules that use them, what their repositories are like, and repositories of the users' own.
+/// Returns a template with secrets, cache rules that use them, repository creation templates, and plain repositories.
 fn template(round: usize) -> Value {
     let mut resources = Map::new();
-    for at in 0..EACH {
+    for at in 0..RESOURCES_PER_TYPE {
         let name = format!("r{round}-{at}");
         let login = format!("Login{at}");
         let reader = json!({"Effect": "Allow", "Principal": "*", "Action": "ecr:BatchGetImage"});

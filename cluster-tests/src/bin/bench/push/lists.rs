@@ -8,31 +8,32 @@ use cluster_tests::{Client, Cluster, Image, Upstream};
 use crate::{
     Effort,
     access::{REPOSITORY, basic},
-    cluster::{filling, several},
+    cluster::{filling, start_nodes},
     table::{Row, Table, median},
 };
 
-/// The largest page there is.
+/// The maximum page size.
 const PAGE: usize = 1_000;
 
-/// The tags of one repository.
+/// Measures listing the tags of one repository.
 pub fn tags(flotilla: &Path, effort: Effort, table: &mut Table) {
     let count = effort.listed;
-    // One is there.
-    let (_hub, cluster) = filled(flotilla, |folder| filling::tags(folder, "docker-hub", REPOSITORY, "v1", 1..count));
-    walked(&cluster, &format!("/v2/{REPOSITORY}/tags/list"), "tags", effort, table);
+    // Start at 1, because the tag `v1` already exists.
+    let (_hub, cluster) =
+        prefilled_node(flotilla, |folder| filling::tags(folder, "docker-hub", REPOSITORY, "v1", 1..count));
+    measure_listing(&cluster, &format!("/v2/{REPOSITORY}/tags/list"), "tags", effort, table);
 }
 
-/// The catalog.
+/// Measures listing the repository catalog.
 pub fn repositories(flotilla: &Path, effort: Effort, table: &mut Table) {
     let count = effort.listed;
-    let (_hub, cluster) = filled(flotilla, |folder| filling::repositories(folder, 1..count));
-    walked(&cluster, "/v2/_catalog", "repositories", effort, table);
+    let (_hub, cluster) = prefilled_node(flotilla, |folder| filling::repositories(folder, 1..count));
+    measure_listing(&cluster, "/v2/_catalog", "repositories", effort, table);
 }
 
-/// One node with one image, and what `fill` puts into its folder while it is stopped.
-fn filled(flotilla: &Path, fill: impl FnOnce(&Path)) -> (Upstream, Cluster) {
-    let (hub, mut cluster) = several(flotilla, &Image::oci(7, &[1000]), 1);
+/// Starts one node with one image, stops it, lets `fill` modify its data folder, and starts it again.
+fn prefilled_node(flotilla: &Path, fill: impl FnOnce(&Path)) -> (Upstream, Cluster) {
+    let (hub, mut cluster) = start_nodes(flotilla, &Image::oci(7, &[1000]), 1);
     let image = cluster.client(0).get(&format!("/v2/{REPOSITORY}/manifests/v1"));
     assert_eq!(image.status, 200, "{}", image.text());
     assert!(cluster.node_mut(0).terminate().success(), "a clean end");
@@ -41,12 +42,12 @@ fn filled(flotilla: &Path, fill: impl FnOnce(&Path)) -> (Upstream, Cluster) {
     (hub, cluster)
 }
 
-fn walked(cluster: &Cluster, path: &str, member: &str, effort: Effort, table: &mut Table) {
+fn measure_listing(cluster: &Cluster, path: &str, member: &str, effort: Effort, table: &mut Table) {
     let root = cluster.aws(0);
     let client = root.client.clone().with("Authorization", &basic(&root.access_key_id, &root.secret));
     let (mut firsts, mut walks) = (Vec::new(), Vec::new());
     for _ in 0..effort.rounds {
-        let (first, all) = walk(&client, path, member, effort.listed);
+        let (first, all) = list_all_pages(&client, path, member, effort.listed);
         firsts.push(first.as_secs_f64() * 1000.0);
         walks.push(all.as_secs_f64());
     }
@@ -59,8 +60,8 @@ fn walked(cluster: &Cluster, path: &str, member: &str, effort: Effort, table: &m
     table.add(row);
 }
 
-/// Follows the pages to their end: how long the first took, and how long all of them.
-fn walk(client: &Client, path: &str, member: &str, expected: usize) -> (Duration, Duration) {
+/// Requests every page of a listing. Returns the time for the first page and the total time.
+fn list_all_pages(client: &Client, path: &str, member: &str, expected: usize) -> (Duration, Duration) {
     let begun = Instant::now();
     let (mut next, mut first, mut entries) = (Some(format!("{path}?n={PAGE}")), None, 0);
     while let Some(page) = next {
@@ -68,7 +69,7 @@ fn walk(client: &Client, path: &str, member: &str, expected: usize) -> (Duration
         first.get_or_insert_with(|| begun.elapsed());
         assert_eq!(answer.status, 200, "{page}: {}", answer.text());
         entries += answer.json()[member].as_array().map_or(0, Vec::len);
-        // `<PATH>; rel="next"`
+        // The header has the form `<PATH>; rel="next"`.
         let link = answer.header("link").and_then(|link| link.strip_prefix('<')?.split('>').next());
         next = link.map(str::to_owned);
     }

@@ -7,42 +7,47 @@ use cluster_tests::{
 
 use super::REPOSITORY;
 
-/// A slow disk may sync gibibytes of several clients before the first of them is answered.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// The response timeout. It is long because a slow disk may have to sync gibibytes from several clients before the
+/// first response.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Somebody who pushes, and keeps his connection.
-pub struct Sender {
+/// A push client that reuses one connection.
+pub struct Pusher {
     connection: Connection,
-    /// What locations may begin with.
+    /// The server's base URL, which is stripped from absolute `Location` headers.
     origin: String,
     authorization: Option<String>,
 }
 
-impl Sender {
+impl Pusher {
+    /// Connects to the server of `client`.
+    ///
     /// # Errors
-    /// When nobody listens.
+    /// Fails if the connection cannot be opened.
     pub fn new(client: &Client, authorization: Option<String>) -> io::Result<Self> {
-        let connection = client.clone().patient(PATIENCE).connect()?;
+        let connection = client.clone().with_timeout(TIMEOUT).connect()?;
         Ok(Self { connection, origin: format!("http://{}", client.address()), authorization })
     }
 
+    /// Uploads a blob with POST, PATCH and PUT.
+    ///
     /// # Errors
-    /// When it is refused, or the connection breaks.
+    /// Fails if the server refuses a request or the connection breaks.
     pub fn blob(&mut self, blob: &Content) -> io::Result<()> {
         const BYTES: &str = "application/octet-stream";
-        let nothing = Content::held("");
-        let begun = self.ask("POST", &format!("/v2/{REPOSITORY}/blobs/uploads/"), BYTES, &nothing, 202)?;
-        let sent = self.ask("PATCH", &self.location(&begun)?, BYTES, blob, 202)?;
+        let nothing = Content::from_bytes("");
+        let begun = self.request("POST", &format!("/v2/{REPOSITORY}/blobs/uploads/"), BYTES, &nothing, 202)?;
+        let sent = self.request("PATCH", &self.location(&begun)?, BYTES, blob, 202)?;
         let upload = self.location(&sent)?;
         let separator = if upload.contains('?') { '&' } else { '?' };
-        self.ask("PUT", &format!("{upload}{separator}digest={}", blob.digest()), BYTES, &nothing, 201)?;
+        self.request("PUT", &format!("{upload}{separator}digest={}", blob.digest()), BYTES, &nothing, 201)?;
         Ok(())
     }
 
-    /// With all that it names.
+    /// Pushes the image's blobs and then its manifest.
     ///
     /// # Errors
-    /// As [`Sender::blob`].
+    /// See [`Pusher::blob`].
     pub fn image(&mut self, tag: &str, image: &Image) -> io::Result<()> {
         for blob in &image.blobs {
             self.blob(blob)?;
@@ -50,17 +55,24 @@ impl Sender {
         self.manifest(tag, image)
     }
 
-    /// Of an image whose blobs are there.
+    /// Pushes only the manifest. The image's blobs must already be uploaded.
     ///
     /// # Errors
-    /// As [`Sender::blob`].
+    /// See [`Pusher::blob`].
     pub fn manifest(&mut self, tag: &str, image: &Image) -> io::Result<()> {
         let path = format!("/v2/{REPOSITORY}/manifests/{tag}");
-        self.ask("PUT", &path, image.media_type, &image.manifest, 201)?;
+        self.request("PUT", &path, image.media_type, &image.manifest, 201)?;
         Ok(())
     }
 
-    fn ask(&mut self, method: &str, path: &str, media_type: &str, body: &Content, expected: u16) -> io::Result<Head> {
+    fn request(
+        &mut self,
+        method: &str,
+        path: &str,
+        media_type: &str,
+        body: &Content,
+        expected: u16,
+    ) -> io::Result<Head> {
         let mut headers = vec![("Content-Type", media_type)];
         headers.extend(self.authorization.as_deref().map(|value| ("Authorization", value)));
         let head = self.connection.send_content(method, path, &headers, body)?;
@@ -78,7 +90,7 @@ impl Sender {
         Ok(head)
     }
 
-    /// Where the upload goes on: a path here, whether it came as one or as a URL.
+    /// Returns the path at which the upload continues. The `Location` header may be a path or an absolute URL.
     fn location(&self, head: &Head) -> io::Result<String> {
         let location = head.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("location"));
         let (_, location) = location.ok_or_else(|| io::Error::other("an upload without a location"))?;

@@ -9,27 +9,27 @@ use std::{
 use cluster_tests::{Client, aws::Aws, clients::Registry, cluster, process};
 use serde_json::json;
 
-use super::{REPOSITORY, sender::Sender};
+use super::{REPOSITORY, sender::Pusher};
 use crate::{
     Effort,
     access::basic,
-    machine::{cpu_seconds, settle},
+    machine::{cpu_seconds, sync_disks},
     table::Table,
 };
 
-pub const ONE: &str = "flotilla";
+pub const ONE_NODE: &str = "flotilla";
 pub const REGISTRY: &str = "docker-registry";
-pub const THREE: &str = "flotilla, three nodes";
+pub const THREE_NODES: &str = "flotilla, three nodes";
 
-/// What one kind of server took for the same work, round by round.
+/// The results of one kind of server, with one value for each round.
 pub struct Measured {
     pub name: &'static str,
     pub seconds: Vec<f64>,
-    /// Of its processes.
+    /// The CPU time of all the server's processes.
     pub cpu_seconds: Vec<f64>,
 }
 
-/// A registry that holds nothing yet, and goes with all that was sent to it.
+/// A new, empty registry. Dropping it stops its processes and deletes its data.
 struct Server {
     nodes: Vec<Node>,
     _running: Box<dyn Any>,
@@ -37,33 +37,33 @@ struct Server {
 
 struct Node {
     client: Client,
-    /// Value of that header.
+    /// The value of the `Authorization` header.
     authorization: Option<String>,
     pid: u32,
 }
 
-/// `work` by `clients` at once, each with his number, on each kind of server in turn; those that are not installed are left
-/// out.
-pub fn in_turn(
+/// Measures `work` on each server in `names`, in every round. `clients` threads run `work` in parallel, each with its
+/// own index. Servers that are not installed are skipped.
+pub fn measure_servers(
     names: &[&'static str],
     flotilla: &Path,
     effort: Effort,
     clients: usize,
-    work: impl Fn(usize, &mut Sender) -> io::Result<()> + Sync,
+    work: impl Fn(usize, &mut Pusher) -> io::Result<()> + Sync,
 ) -> Vec<Measured> {
     let mut all: Vec<_> =
         names.iter().map(|&name| Measured { name, seconds: Vec::new(), cpu_seconds: Vec::new() }).collect();
     for _ in 0..effort.rounds {
         for Measured { name, seconds, cpu_seconds } in &mut all {
             let Some(server) = Server::start(name, flotilla) else { continue };
-            settle();
+            sync_disks();
             let before = server.cpu_seconds();
-            let took = server.serve(clients, |client, sender| {
+            let took = server.run_clients(clients, |client, sender| {
                 work(client, sender).unwrap_or_else(|error| panic!("{name}: {error}"));
             });
             cpu_seconds.push(server.cpu_seconds() - before);
             seconds.push(took.as_secs_f64());
-            // All rounds take many minutes.
+            // Print progress, because all rounds together take many minutes.
             println!("{name}: {:.1} s", took.as_secs_f64());
         }
     }
@@ -71,8 +71,8 @@ pub fn in_turn(
     all
 }
 
-/// What the servers that are compared have done when they answer.
-pub fn say_what_is_promised(table: &mut Table) {
+/// Adds a note on the durability that each compared server guarantees when it acknowledges a push.
+pub fn note_durability(table: &mut Table) {
     table.note(
         "Pushes: before flotilla says 201 the blob, its piece hashes, their names and the entry of the log are on the disk \
          (fsync); on three nodes, on two of them. docker-registry syncs the bytes of its files and not the folders with their \
@@ -83,7 +83,7 @@ pub fn say_what_is_promised(table: &mut Table) {
 }
 
 impl Server {
-    /// `None` when it is not installed.
+    /// Starts the server called `name`. Returns `None` if it is not installed.
     fn start(name: &str, flotilla: &Path) -> Option<Self> {
         Some(match name {
             REGISTRY => {
@@ -91,7 +91,7 @@ impl Server {
                 let node = Node { client: Client::new(&registry.url()), authorization: None, pid: registry.pid() };
                 Self { nodes: vec![node], _running: Box::new(registry) }
             }
-            THREE => {
+            THREE_NODES => {
                 let cluster = cluster::Builder::new(flotilla, 3).start();
                 let nodes = (0..3).map(|at| Node::of(&cluster.aws(at), cluster.node(at).pid())).collect();
                 Self::with_repository(&cluster.aws(0), nodes, Box::new(cluster))
@@ -109,13 +109,14 @@ impl Server {
         Self { nodes, _running: running }
     }
 
-    /// Spreads the clients over the nodes. From the first start to the last end.
-    fn serve(&self, clients: usize, work: impl Fn(usize, &mut Sender) + Sync) -> Duration {
+    /// Runs `work` on `clients` threads, spread over the nodes. Returns the time until the last one ends.
+    fn run_clients(&self, clients: usize, work: impl Fn(usize, &mut Pusher) + Sync) -> Duration {
         let sender = |client: usize| {
             let Node { client, authorization, .. } = &self.nodes[client % self.nodes.len()];
-            Sender::new(client, authorization.clone()).expect("a server that listens")
+            Pusher::new(client, authorization.clone()).expect("a server that listens")
         };
-        // All of them before the first thread: who waits at the barrier waits for everybody.
+        // Connect all clients before starting any thread. If a connection failed later, the started threads would wait
+        // at the barrier forever.
         let senders: Vec<_> = (0..clients).map(sender).collect();
         let (barrier, work) = (&Barrier::new(clients + 1), &work);
         std::thread::scope(|scope| {
@@ -135,7 +136,7 @@ impl Server {
         })
     }
 
-    /// Of all its nodes.
+    /// Returns the total CPU time of all nodes.
     fn cpu_seconds(&self) -> f64 {
         self.nodes.iter().map(|node| cpu_seconds(node.pid)).sum()
     }

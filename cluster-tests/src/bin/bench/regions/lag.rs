@@ -6,47 +6,48 @@ use std::{
 
 use cluster_tests::Image;
 
-use super::{AT_HOME, linked, push, replicate_all, wait_until_replicated};
+use super::{HOME_NODE, push, replicate_all, start_with_link, wait_until_replicated};
 use crate::{
     Effort,
     table::{Bound, Row, Table, median},
 };
 
-/// Less than in the other cases: four nodes keep all that is pushed.
+/// The link's rate. It is lower than in the other cases to limit disk use, because all four nodes store every pushed
+/// layer.
 const BITS_PER_SECOND: u64 = 50_000_000;
 const LAYER_BYTES: u64 = 8 << 20;
-/// Share of the link that the pushes fill.
+/// The fraction of the link's capacity that the pushes use.
 const LOAD: f64 = 0.5;
-/// One of so many images is told of while it goes on.
-const TOLD: usize = 20;
+/// Progress is printed once per this many images.
+const PRINT_EVERY: usize = 20;
 
 const FIRST: &str = "the first third";
 const LAST: &str = "the last third";
 
-/// How long images take to the far region while others are pushed all the time.
+/// Measures how long images take to reach the far region under a steady stream of pushes.
 pub fn under_load(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let cluster = linked(flotilla, BITS_PER_SECOND);
+    let cluster = start_with_link(flotilla, BITS_PER_SECOND);
     replicate_all(&cluster);
-    let home = cluster.aws(AT_HOME);
+    let home = cluster.aws(HOME_NODE);
     let every = (LAYER_BYTES * 8) as f64 / (BITS_PER_SECOND as f64 * LOAD);
     let count = (effort.steady_seconds as f64 / every) as u32;
-    let (tell, pushed) = mpsc::channel();
+    let (pushed_tx, pushed) = mpsc::channel();
     let lags: Vec<f64> = std::thread::scope(|scope| {
         scope.spawn(move || {
             let begun = Instant::now();
             for number in 0..count {
-                // What was late is made up for.
+                // Keep to a fixed schedule, so that the loop catches up after a slow push.
                 let due = Duration::from_secs_f64(every * f64::from(number));
                 std::thread::sleep(due.saturating_sub(begun.elapsed()));
                 let tag = format!("steady-{number}");
                 push(&home, &tag, &Image::oci(2_000 + u64::from(number), &[LAYER_BYTES]));
-                let _ = tell.send((tag, Instant::now()));
+                let _ = pushed_tx.send((tag, Instant::now()));
             }
         });
         let lag = |(number, (tag, at)): (usize, (String, Instant))| {
             wait_until_replicated(&cluster, &tag);
             let lag = at.elapsed().as_secs_f64();
-            if number.is_multiple_of(TOLD) {
+            if number.is_multiple_of(PRINT_EVERY) {
                 println!("{tag}: {lag:.1} s");
             }
             lag
@@ -60,6 +61,6 @@ pub fn under_load(flotilla: &Path, effort: Effort, table: &mut Table) {
     let worst = lags.iter().copied().fold(0.0, f64::max);
     row.figure(FIRST, median(&lags[..third]), 1, String::new());
     row.figure(LAST, median(&lags[lags.len() - third..]), 1, format!("worst of all {worst:.1}"));
-    row.hold(LAST, FIRST, Bound::MostPlus(1.0));
+    row.check_relative(LAST, FIRST, Bound::MaxExcess(1.0));
     table.add(row);
 }

@@ -6,35 +6,35 @@ use std::{
 use cluster_tests::{Cluster, Image, wait_for, wait_for_some};
 use serde_json::json;
 
-use super::{AT_HOME, BITS_PER_SECOND, FAR, HOME, create_repository, link, replicate_all, sender, two_regions_of};
+use super::{BITS_PER_SECOND, FAR, HOME, HOME_NODE, create_repository, link, replicate_all, sender, two_regions_of};
 use crate::{
     Effort,
     table::{Row, Table},
 };
 
 const NODES: usize = 6;
-/// For each that `bench push` sends.
-const IMAGES: usize = 10;
-/// Of an image. Each has blobs of its own: before a promotion the nodes that are left are asked for all of them.
+/// This case pushes this many times as many images as `bench push`.
+const IMAGE_COUNT_FACTOR: usize = 10;
+/// The layer size. Each image has its own blobs, because a promotion first asks the surviving nodes about every blob.
 const LAYER_BYTES: u64 = 1_000;
 const CALLERS: usize = 32;
-const MOST_SECONDS: f64 = 10.0;
-/// For what ends by itself.
+const MAX_SECONDS: f64 = 10.0;
+/// A generous timeout for steps that should always finish.
 const DEADLINE: Duration = Duration::from_secs(1_200);
 
-/// From the operator's command, when home is lost, to the first change that the far region takes, and until all its nodes serve
-/// again. Nodes stop as they do in production, with time for load balancers.
+/// Kills the home region and runs `dr promote`. Measures the time until the far region accepts a change, and until all
+/// its nodes serve again. Nodes restart with the production drain delay for load balancers.
 pub fn after_a_loss(flotilla: &Path, effort: Effort, table: &mut Table) {
     let mut cluster = two_regions_of(flotilla, NODES).http("").shaped(9).start();
-    let count = effort.images * IMAGES;
+    let count = effort.images * IMAGE_COUNT_FACTOR;
     replicate_all(&cluster);
-    fill(&cluster, count);
+    push_images(&cluster, count);
     link(&cluster, BITS_PER_SECOND);
     wait_until_safe(&cluster);
     let left = cluster.in_region(FAR);
     cluster.in_region(HOME).into_iter().for_each(|node| cluster.kill(node));
     let lost = Instant::now();
-    // For some seconds the others count as away only.
+    // Retry, because the promotion is refused for the first few seconds after the loss.
     let (node, asked) = wait_for_some("one that goes on", DEADLINE, || {
         left.iter().find_map(|node| {
             let asked = Instant::now();
@@ -51,7 +51,7 @@ pub fn after_a_loss(flotilla: &Path, effort: Effort, table: &mut Table) {
     let took = asked.elapsed().as_secs_f64();
     let mut row = Row::new(format!("from `dr promote` to the next change, {count} images"), "s");
     row.figure("flotilla", took, 1, format!("{:.0} after the loss", lost.elapsed().as_secs_f64()));
-    row.limit("flotilla", MOST_SECONDS);
+    row.check_at_most("flotilla", MAX_SECONDS);
     table.add(row);
 
     let (mut pushes, mut refused) = (0, 0);
@@ -70,10 +70,10 @@ pub fn after_a_loss(flotilla: &Path, effort: Effort, table: &mut Table) {
     table.add(row);
 }
 
-/// Pushes so many images, by many callers.
-fn fill(cluster: &Cluster, count: usize) {
+/// Pushes `count` images from `CALLERS` threads.
+fn push_images(cluster: &Cluster, count: usize) {
     create_repository(cluster);
-    let root = cluster.aws(AT_HOME);
+    let root = cluster.aws(HOME_NODE);
     std::thread::scope(|scope| {
         for caller in 0..CALLERS {
             let mut sender = sender(&root);
@@ -89,15 +89,15 @@ fn fill(cluster: &Cluster, count: usize) {
 
 fn wait_until_safe(cluster: &Cluster) {
     wait_for("the far region to have everything", DEADLINE, || {
-        // Each answer keeps all nodes busy for a second or two.
+        // Poll slowly, because each status request keeps all nodes busy for a second or two.
         std::thread::sleep(Duration::from_secs(5));
-        let status = cluster.aws(AT_HOME).flotilla("GetRecoveryStatus", &json!({}));
+        let status = cluster.aws(HOME_NODE).flotilla("GetRecoveryStatus", &json!({}));
         let mut regions = status["regions"].as_array().into_iter().flatten();
         regions.any(|region| region["region"] == FAR && region["safe"] == true)
     });
 }
 
-/// As the operator of the node does it.
+/// Runs `flotilla dr promote` on `node`, and returns whether it succeeded.
 fn promote(cluster: &Cluster, node: usize) -> bool {
     let folder = cluster.node(node).folder().display().to_string();
     let mut command = cluster.node(node).command(&["dr", "promote", "--yes", "--region", FAR, "--data", &folder]);

@@ -7,7 +7,7 @@ use flotilla_registry::access::{Action, Resource};
 use flotilla_service::{self as service, AuditPosition, AuditQuery};
 
 use super::{Call, Failure, Handle};
-use crate::aws::page::{Page, foreign_token};
+use crate::aws::page::{Page, invalid_token};
 
 impl Handle for ListAuditRecords {
     const ACTION: Action = Action("flotilla:ListAuditRecords");
@@ -18,7 +18,7 @@ impl Handle for ListAuditRecords {
 
     async fn handle(call: Call<'_>, input: ListAuditRecordsInput) -> Result<ListAuditRecordsOutput, Failure> {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let after = page.after.as_deref().map(str::parse).transpose().map_err(|_| foreign_token())?;
+        let after = page.after.as_deref().map(str::parse).transpose().map_err(|_| invalid_token())?;
         // Input validation bounds the value, so the conversion cannot overflow.
         let instant = |seconds: f64| Timestamp((seconds * 1000.0) as u64);
         let query = AuditQuery {
@@ -29,27 +29,27 @@ impl Handle for ListAuditRecords {
             until: input.until.map(instant),
             denied: input.denied_only.unwrap_or(false),
             after,
-            limit: page.fetch() as u64,
+            limit: page.fetch_count() as u64,
         };
         let mut found = call.services().audit.list(call.permit, query, input.node.as_deref()).await?;
         let position = |record: &service::AuditRecord| AuditPosition::of(record).to_string();
-        let next_token = page.cut::<Self, _>(call, &mut found.records, position)?;
+        let next_token = page.truncate::<Self, _>(call, &mut found.records, position)?;
         let audit_records = found.records.into_iter().map(shape).collect();
-        Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unheard, next_token })
+        Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unreachable, next_token })
     }
 }
 
 fn shape(record: service::AuditRecord) -> AuditRecord {
-    let known = |text: String| Some(text).filter(|text| !text.is_empty());
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     AuditRecord {
         time: record.time.seconds(),
         node_name: record.node,
         number: record.number,
         outcome: record.outcome.as_str().to_owned(),
-        principal: known(record.principal),
+        principal: non_empty(record.principal),
         access_key_id: record.access_key_id,
-        action: known(record.action),
-        resource: known(record.resource),
+        action: non_empty(record.action),
+        resource: non_empty(record.resource),
         source_ip: record.source_ip.map(|source| source.to_string()),
         request_id: record.request_id,
         count: record.count,

@@ -1,6 +1,6 @@
 //! Reporting cache usage per node, evicting on demand, and setting the cache budget of a rule.
 
-use flotilla_admin::{self as admin, EvictionOrder};
+use flotilla_admin::{self as admin, EvictCacheRequest};
 use flotilla_aws::{
     flotilla::{
         BlobAmount, DescribeCache, DescribeCacheInput, DescribeCacheOutput, EvictCache, EvictCacheInput,
@@ -10,7 +10,7 @@ use flotilla_aws::{
 };
 use flotilla_base::ByteLen;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_storage::{self as storage, Amount, EvictionGoal};
+use flotilla_storage::{self as storage, BlobTotals, EvictionGoal};
 
 use super::super::{Call, Failure, Handle, shapes::prefix};
 
@@ -38,7 +38,7 @@ impl Handle for EvictCache {
         let rule = input.ecr_repository_prefix.map(|text| prefix("ecrRepositoryPrefix", &text)).transpose()?;
         let freed = input.bytes.map(|bytes| EvictionGoal::Freed(ByteLen(bytes)));
         let goal = input.to_percent.map(EvictionGoal::Percent).or(freed);
-        let order = EvictionOrder { goal, rule, is_rehearsal: input.dry_run };
+        let order = EvictCacheRequest { goal, rule, is_dry_run: input.dry_run };
         let evicted = call.admin().cluster.evict(call.permit, &input.node, order).await?;
         Ok(EvictCacheOutput {
             edge_copies: amount_shape(evicted.edge_copies),
@@ -82,7 +82,7 @@ fn node_shape(cache: admin::NodeCache) -> NodeCache {
     }
 }
 
-fn amount_shape(amount: Amount) -> BlobAmount {
+fn amount_shape(amount: BlobTotals) -> BlobAmount {
     BlobAmount { blobs: amount.blobs, bytes: amount.bytes }
 }
 

@@ -9,11 +9,11 @@ use flotilla_aws::{
 };
 use flotilla_base::Secret;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::{EventRuleView, EventRuleWish, HappenedPage, ServiceError};
+use flotilla_service::{EventPage, EventRuleOptions, EventRuleView, ServiceError};
 
 use super::{Call, Failure, Handle};
 
-const PAGE: usize = 100;
+const DEFAULT_PAGE_SIZE: usize = 100;
 
 impl Handle for PutEventRule {
     const ACTION: Action = Action("flotilla:PutEventRule");
@@ -23,7 +23,7 @@ impl Handle for PutEventRule {
     }
 
     async fn handle(call: Call<'_>, input: PutEventRuleInput) -> Result<PutEventRuleOutput, Failure> {
-        let wish = EventRuleWish {
+        let options = EventRuleOptions {
             name: input.rule_name,
             detail_types: input.detail_types,
             repository_prefixes: input.repository_prefixes,
@@ -32,8 +32,8 @@ impl Handle for PutEventRule {
             secret: input.signing_secret.map(|secret| Secret::from(secret.0.clone())),
             enabled: input.enabled.unwrap_or(true),
         };
-        let (rule, made) = call.services().events.put_rule(call.permit, wish).await?;
-        let signing_secret = made.and_then(|secret| Some(Sensitive(secret.expose_str()?.to_owned())));
+        let (rule, generated_secret) = call.services().events.put_rule(call.permit, options).await?;
+        let signing_secret = generated_secret.and_then(|secret| Some(Sensitive(secret.expose_str()?.to_owned())));
         Ok(PutEventRuleOutput { event_rule: shape(rule), signing_secret })
     }
 }
@@ -85,11 +85,12 @@ impl Handle for ListEvents {
     }
 
     async fn handle(call: Call<'_>, input: ListEventsInput) -> Result<ListEventsOutput, Failure> {
-        let limit = input.max_results.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(PAGE);
-        let happened = call.services().events.happened(call.permit, input.from_number, limit)?;
-        let HappenedPage { events, next, missed } = happened;
+        let limit = input.max_results.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(DEFAULT_PAGE_SIZE);
+        let page = call.services().events.list_events(call.permit, input.from_number, limit)?;
+        let EventPage { events, next, missed } = page;
         let numbered = |(number, envelope)| {
-            let event = serde_json::to_value(&envelope).map_err(|_| ServiceError::Unexpected("failed to serialize an event"))?;
+            let event = serde_json::to_value(&envelope)
+                .map_err(|_| ServiceError::Unexpected("failed to serialize an event"))?;
             Ok::<_, ServiceError>(NumberedEvent { number, event })
         };
         let events = events.into_iter().map(numbered).collect::<Result<_, _>>()?;

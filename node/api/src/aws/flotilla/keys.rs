@@ -48,8 +48,8 @@ impl Handle for ListRobots {
     async fn handle(call: Call<'_>, input: ListRobotsInput) -> Result<ListRobotsOutput, Failure> {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
         let principals = &call.services().principals;
-        let mut found = principals.list_robots(call.permit, page.after.as_deref(), page.fetch()).await?;
-        let next_token = page.cut::<Self, _>(call, &mut found, |view| view.robot.name.clone())?;
+        let mut found = principals.list_robots(call.permit, page.after.as_deref(), page.fetch_count()).await?;
+        let next_token = page.truncate::<Self, _>(call, &mut found, |view| view.robot.name.clone())?;
         let robots = found.into_iter();
         let robots = robots.map(|view| robot_shape(view.robot, view.principal.to_string(), view.is_expired)).collect();
         Ok(ListRobotsOutput { robots, next_token })
@@ -77,7 +77,7 @@ impl Handle for CreateAccessKey {
     }
 
     async fn handle(call: Call<'_>, input: CreateAccessKeyInput) -> Result<CreateAccessKeyOutput, Failure> {
-        let account_id = call.door.account_id();
+        let account_id = call.app.account_id();
         let principal = match input.robot_name {
             Some(name) => PrincipalArn::user(&account_id, &name),
             None => PrincipalArn::root(&account_id),
@@ -97,8 +97,8 @@ impl Handle for ListAccessKeys {
     async fn handle(call: Call<'_>, input: ListAccessKeysInput) -> Result<ListAccessKeysOutput, Failure> {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
         let principals = &call.services().principals;
-        let mut found = principals.list_keys(call.permit, page.after.as_deref(), page.fetch()).await?;
-        let next_token = page.cut::<Self, _>(call, &mut found, |(key, _)| key.id.clone())?;
+        let mut found = principals.list_keys(call.permit, page.after.as_deref(), page.fetch_count()).await?;
+        let next_token = page.truncate::<Self, _>(call, &mut found, |(key, _)| key.id.clone())?;
         let access_keys = found.iter().map(|(key, last)| key_shape(call, key, last.as_ref())).collect();
         Ok(ListAccessKeysOutput { access_keys, next_token })
     }
@@ -142,9 +142,11 @@ fn new_key(key: &NewKey) -> NewAccessKey {
 
 fn key_shape(call: Call<'_>, key: &access::AccessKey, last: Option<&KeyUse>) -> AccessKey {
     let name = key.principal.user_name();
-    let own = name.and_then(|name| name.rsplit('/').next());
+    let short_name = name.and_then(|name| name.rsplit('/').next());
     // Robots and users share one namespace, so look up whether this name belongs to a user.
-    let user_name = own.and_then(|own| call.services().principals.known::<User>(own)).map(|user| user.name);
+    let user_name = short_name
+        .and_then(|short_name| call.services().principals.get_local::<User>(short_name))
+        .map(|user| user.name);
     AccessKey {
         access_key_id: key.id.clone(),
         principal_arn: key.principal.to_string(),

@@ -15,7 +15,7 @@ use flotilla_registry::{
 
 use super::super::{
     Call, Failure, Handle,
-    page::{Page, foreign_token, token},
+    page::{Page, invalid_token, token},
     shapes,
 };
 
@@ -32,7 +32,7 @@ impl Handle for DescribeRepositorySettings {
     ) -> Result<DescribeRepositorySettingsOutput, Failure> {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
         let after: Option<Name> =
-            page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| foreign_token())?;
+            page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
         let (found, next) = call.services().repositories.list(call.permit, after.as_ref(), page.limit()).await?;
         let shape = |repository: &Repository| RepositorySettings {
             repository: call.repository_shape(repository),

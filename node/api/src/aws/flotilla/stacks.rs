@@ -22,7 +22,7 @@ impl Handle for GetStack {
     }
 
     async fn handle(call: Call<'_>, input: GetStackInput) -> Result<GetStackOutput, Failure> {
-        let known = call.services().stacks.get(call.permit, &input.stack_name).await?;
+        let stack = call.services().stacks.get(call.permit, &input.stack_name).await?;
         let shape = |resource: document::StackResource| StackResource {
             logical_id: resource.logical_id,
             resource_type: resource.kind,
@@ -31,7 +31,7 @@ impl Handle for GetStack {
             adopted: resource.adopted,
             force: resource.force,
         };
-        Ok(GetStackOutput { version: known.version, resources: known.resources.into_iter().map(shape).collect() })
+        Ok(GetStackOutput { version: stack.version, resources: stack.resources.into_iter().map(shape).collect() })
     }
 }
 

@@ -12,20 +12,20 @@ use flotilla_registry::{Refusal, access::PrincipalArn};
 use super::{Call, Failure, serve, time};
 
 serve!(CreateAccessKey, |call, input| {
-    let principal = holder(call, input.user_name.as_deref()).await?;
+    let principal = key_owner(call, input.user_name.as_deref()).await?;
     let key = call.principals().create_key(call.permit, principal).await?;
     let access_key = AccessKey {
         user_name: user_name(&key.principal),
         access_key_id: key.id,
         status: ACTIVE.to_owned(),
         secret_access_key: Sensitive(key.secret.expose_str().unwrap_or_default().to_owned()),
-        create_date: time(call.door.host.clock.now()),
+        create_date: time(call.app.host.clock.now()),
     };
     CreateAccessKeyOutput { access_key }
 });
 
 serve!(ListAccessKeys, |call, input| {
-    let principal = holder(call, input.user_name.as_deref()).await?;
+    let principal = key_owner(call, input.user_name.as_deref()).await?;
     let keys = call.principals().keys_of(call.permit, &principal).await?;
     let access_key_metadata = keys.into_iter().map(|key| AccessKeyMetadata {
         user_name: user_name(&key.principal),
@@ -37,13 +37,13 @@ serve!(ListAccessKeys, |call, input| {
 });
 
 serve!(UpdateAccessKey, |call, input| {
-    check_holder(call, input.user_name.as_deref(), &input.access_key_id).await?;
+    check_key_owner(call, input.user_name.as_deref(), &input.access_key_id).await?;
     call.principals().set_key_enabled(call.permit, &input.access_key_id, input.status == ACTIVE).await?;
     Done {}
 });
 
 serve!(DeleteAccessKey, |call, input| {
-    check_holder(call, input.user_name.as_deref(), &input.access_key_id).await?;
+    check_key_owner(call, input.user_name.as_deref(), &input.access_key_id).await?;
     call.principals().delete_key(call.permit, &input.access_key_id).await?;
     Done {}
 });
@@ -60,11 +60,11 @@ serve!(GetAccessKeyLastUsed, |call, input| {
 });
 
 /// Returns the principal whose keys the call refers to: the named user or robot, or else the caller.
-async fn holder(call: Call<'_>, name: Option<&str>) -> Result<PrincipalArn, Failure> {
+async fn key_owner(call: Call<'_>, name: Option<&str>) -> Result<PrincipalArn, Failure> {
     if let Some(name) = name {
         return Ok(call.principals().user_principal(call.permit, name).await?);
     }
-    let (own, account_id) = (&call.permit.caller().principal, call.door.account_id());
+    let (own, account_id) = (&call.permit.caller().principal, call.app.account_id());
     if own.is_root(&account_id) || own.user_of(&account_id).is_some() {
         return Ok(own.clone());
     }
@@ -73,8 +73,8 @@ async fn holder(call: Call<'_>, name: Option<&str>) -> Result<PrincipalArn, Fail
 
 /// Checks that key `id` belongs to the named principal (or the caller). Another principal's key is reported as not
 /// found.
-async fn check_holder(call: Call<'_>, name: Option<&str>, id: &str) -> Result<(), Failure> {
-    let principal = holder(call, name).await?;
+async fn check_key_owner(call: Call<'_>, name: Option<&str>, id: &str) -> Result<(), Failure> {
+    let principal = key_owner(call, name).await?;
     let (key, _) = call.principals().last_use(call.permit, id).await?;
     if key.principal == principal {
         return Ok(());

@@ -14,7 +14,7 @@ use flotilla_registry::{
     document::{ManagedPolicy, PolicyVersion, Role, User},
     policy::managed,
 };
-use flotilla_service::Entry;
+use flotilla_service::DocumentEntry;
 
 use super::{Call, Failure, Kind, Page, check_policy, page, serve, tag_map, tag_shapes, time};
 
@@ -37,12 +37,12 @@ serve!(GetPolicy, |call, input| {
 });
 
 serve!(ListPolicies, |call, input| {
-    let (prefix, account_id) = (input.path_prefix.unwrap_or_default(), call.door.account_id());
+    let (prefix, account_id) = (input.path_prefix.unwrap_or_default(), call.app.account_id());
     let mut all = call.principals().all::<ManagedPolicy>(call.permit);
     let only_attached = input.only_attached.unwrap_or_default();
     all.retain(|policy| {
-        let is_wanted = policy.held.path.starts_with(&prefix) && input.scope.as_deref() != Some("AWS");
-        is_wanted && (!only_attached || call.principals().attachments(&policy.held.arn(&account_id)) > 0)
+        let is_wanted = policy.value.path.starts_with(&prefix) && input.scope.as_deref() != Some("AWS");
+        is_wanted && (!only_attached || call.principals().attachments(&policy.value.arn(&account_id)) > 0)
     });
     let window = (input.marker.as_deref(), input.max_items);
     let (found, marker) = page::<Self, _>(call, all, window, |policy| &policy.name)?;
@@ -55,9 +55,9 @@ serve!(ListEntitiesForPolicy, |call, input| {
     if managed::text(arn).is_none() {
         principals.policy(call.permit, arn).await?;
     }
-    let roles = principals.all::<Role>(call.permit).into_iter().map(|role| role.held);
+    let roles = principals.all::<Role>(call.permit).into_iter().map(|role| role.value);
     let roles = roles.filter(|role| role.policies.attached.contains(arn));
-    let users = principals.all::<User>(call.permit).into_iter().map(|user| user.held);
+    let users = principals.all::<User>(call.permit).into_iter().map(|user| user.value);
     let users = users.filter(|user| user.policies.attached.contains(arn));
     // No policy is ever used as a permissions boundary.
     let is_boundary = input.policy_usage_filter.as_deref() == Some("PermissionsBoundary");
@@ -70,8 +70,8 @@ serve!(ListEntitiesForPolicy, |call, input| {
         .filter(|entity| page.after.as_deref().is_none_or(|after| entity.sort_key().as_str() > after))
         .collect();
     found.sort_by_cached_key(Entity::sort_key);
-    found.truncate(page.fetch());
-    let marker = page.cut::<Self, _>(call, &mut found, Entity::sort_key)?;
+    found.truncate(page.fetch_count());
+    let marker = page.truncate::<Self, _>(call, &mut found, Entity::sort_key)?;
     let (roles, users): (Vec<_>, Vec<_>) = found.into_iter().partition(|entity| entity.kind == "Role");
     PolicyEntities {
         policy_groups: Vec::new(),
@@ -118,7 +118,7 @@ serve!(GetPolicyVersion, |call, input| {
 });
 
 serve!(ListPolicyVersions, |call, input| {
-    let policy = call.principals().policy(call.permit, &input.policy_arn).await?.held;
+    let policy = call.principals().policy(call.permit, &input.policy_arn).await?.value;
     // List the newest version first, as AWS does.
     let versions = policy.versions.iter().rev().map(|version| version_shape(&policy, version));
     let versions = versions.map(|version| iam::PolicyVersion { document: None, ..version }).collect();
@@ -138,19 +138,19 @@ serve!(DeletePolicyVersion, |call, input| {
 });
 
 serve!(TagPolicy, |call, input| {
-    let name = call.principals().policy(call.permit, &input.policy_arn).await?.held.name;
+    let name = call.principals().policy(call.permit, &input.policy_arn).await?.value.name;
     call.principals().tag::<ManagedPolicy>(call.permit, &name, &tag_map(input.tags), &[]).await?;
     Done {}
 });
 
 serve!(UntagPolicy, |call, input| {
-    let name = call.principals().policy(call.permit, &input.policy_arn).await?.held.name;
+    let name = call.principals().policy(call.permit, &input.policy_arn).await?.value.name;
     call.principals().tag::<ManagedPolicy>(call.permit, &name, &BTreeMap::new(), &input.tag_keys).await?;
     Done {}
 });
 
 serve!(ListPolicyTags, |call, input| {
-    let policy = call.principals().policy(call.permit, &input.policy_arn).await?.held;
+    let policy = call.principals().policy(call.permit, &input.policy_arn).await?.value;
     Tags { tags: tag_shapes(&policy.tags), is_truncated: false }
 });
 
@@ -162,9 +162,9 @@ fn number(version_id: &str) -> Result<u32, Failure> {
     Ok(version_number(version_id).ok_or_else(|| InvalidParameter::new("VersionId", "is not a valid version id"))?)
 }
 
-fn shape(call: Call<'_>, entry: Entry<ManagedPolicy>) -> iam::Policy {
-    let Entry { held: policy, created_at, changed_at, .. } = entry;
-    let arn = policy.arn(&call.door.account_id());
+fn shape(call: Call<'_>, entry: DocumentEntry<ManagedPolicy>) -> iam::Policy {
+    let DocumentEntry { value: policy, created_at, changed_at, .. } = entry;
+    let arn = policy.arn(&call.app.account_id());
     iam::Policy {
         attachment_count: u32::try_from(call.principals().attachments(&arn)).unwrap_or(u32::MAX),
         arn,

@@ -8,12 +8,12 @@ use flotilla_aws::{
     query::PolicyText,
 };
 use flotilla_registry::document::Role;
-use flotilla_service::{Entry, RoleUpdate};
+use flotilla_service::{DocumentEntry, RoleUpdate};
 
 use super::{Kind, check_policy, page, serve, tag_map, tag_shapes, time};
 
 /// Default maximum session duration of a role, the same as in AWS.
-const SESSION_SECONDS: i64 = 3600;
+const DEFAULT_MAX_SESSION_SECONDS: i64 = 3600;
 
 serve!(CreateRole, |call, input| {
     check_policy(&input.assume_role_policy_document, Kind::Trust)?;
@@ -21,27 +21,27 @@ serve!(CreateRole, |call, input| {
         name: input.role_name,
         path: input.path.unwrap_or_else(|| "/".to_owned()),
         description: input.description.filter(|text| !text.is_empty()),
-        max_session: seconds(input.max_session_duration.unwrap_or(SESSION_SECONDS)),
+        max_session: seconds(input.max_session_duration.unwrap_or(DEFAULT_MAX_SESSION_SECONDS)),
         trust: input.assume_role_policy_document,
         tags: tag_map(input.tags),
         ..Role::default()
     };
     let entry = call.principals().create_role(call.permit, role).await?;
-    RoleOutput { role: shape(entry, &call.door.account_id()) }
+    RoleOutput { role: shape(entry, &call.app.account_id()) }
 });
 
 serve!(GetRole, |call, input| {
     let entry = call.principals().find(call.permit, &input.role_name).await?;
-    RoleOutput { role: shape(entry, &call.door.account_id()) }
+    RoleOutput { role: shape(entry, &call.app.account_id()) }
 });
 
 serve!(ListRoles, |call, input| {
     let prefix = input.path_prefix.unwrap_or_default();
     let mut all = call.principals().all::<Role>(call.permit);
-    all.retain(|role| role.held.path.starts_with(&prefix));
+    all.retain(|role| role.value.path.starts_with(&prefix));
     let window = (input.marker.as_deref(), input.max_items);
     let (found, marker) = page::<Self, _>(call, all, window, |role| &role.name)?;
-    let account_id = call.door.account_id();
+    let account_id = call.app.account_id();
     let roles = found.into_iter().map(|role| iam::Role { tags: Vec::new(), ..shape(role, &account_id) }).collect();
     ListRolesOutput { roles, is_truncated: marker.is_some(), marker }
 });
@@ -59,7 +59,7 @@ serve!(UpdateRole, |call, input| {
 serve!(UpdateRoleDescription, |call, input| {
     let update = RoleUpdate { description: input.description, ..RoleUpdate::default() };
     let entry = call.principals().update_role(call.permit, &input.role_name, update).await?;
-    RoleOutput { role: shape(entry, &call.door.account_id()) }
+    RoleOutput { role: shape(entry, &call.app.account_id()) }
 });
 
 serve!(UpdateAssumeRolePolicy, |call, input| {
@@ -84,8 +84,8 @@ fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds.unsigned_abs())
 }
 
-fn shape(entry: Entry<Role>, account_id: &str) -> iam::Role {
-    let Entry { held: role, created_at, .. } = entry;
+fn shape(entry: DocumentEntry<Role>, account_id: &str) -> iam::Role {
+    let DocumentEntry { value: role, created_at, .. } = entry;
     iam::Role {
         arn: role.arn(account_id),
         path: role.path,

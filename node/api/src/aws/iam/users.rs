@@ -7,7 +7,7 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_registry::document::User;
-use flotilla_service::Entry;
+use flotilla_service::DocumentEntry;
 
 use super::{AwsError, Call, Failure, page, serve, tag_map, tag_shapes, time};
 
@@ -19,31 +19,31 @@ serve!(CreateUser, |call, input| {
         ..User::default()
     };
     let entry = call.principals().create_user(call.permit, user).await?;
-    UserOutput { user: shape(entry, &call.door.account_id()) }
+    UserOutput { user: shape(entry, &call.app.account_id()) }
 });
 
 serve!(GetUser, |call, input| {
-    let name = input.user_name.map_or_else(|| own_name(call), Ok)?;
+    let name = input.user_name.map_or_else(|| caller_user_name(call), Ok)?;
     let entry = call.principals().find(call.permit, &name).await?;
-    UserOutput { user: shape(entry, &call.door.account_id()) }
+    UserOutput { user: shape(entry, &call.app.account_id()) }
 });
 
 serve!(ListUsers, |call, input| {
     let prefix = input.path_prefix.unwrap_or_default();
     let mut all = call.principals().all::<User>(call.permit);
-    all.retain(|user| user.held.path.starts_with(&prefix));
+    all.retain(|user| user.value.path.starts_with(&prefix));
     let window = (input.marker.as_deref(), input.max_items);
     let (found, marker) = page::<Self, _>(call, all, window, |user| &user.name)?;
-    let account_id = call.door.account_id();
+    let account_id = call.app.account_id();
     let users = found.into_iter().map(|user| iam::User { tags: Vec::new(), ..shape(user, &account_id) }).collect();
     ListUsersOutput { users, is_truncated: marker.is_some(), marker }
 });
 
 // A user's name and path cannot change. Both are part of the ARN by which keys, policies and logs refer to the user.
 serve!(UpdateUser, |call, input| {
-    let user = call.principals().find::<User>(call.permit, &input.user_name).await?.held;
-    let stays = |new: Option<&String>, held: &String| new.is_none_or(|new| new == held);
-    if !stays(input.new_path.as_ref(), &user.path) || !stays(input.new_user_name.as_ref(), &user.name) {
+    let user = call.principals().find::<User>(call.permit, &input.user_name).await?.value;
+    let is_unchanged = |new: Option<&String>, held: &String| new.is_none_or(|new| new == held);
+    if !is_unchanged(input.new_path.as_ref(), &user.path) || !is_unchanged(input.new_user_name.as_ref(), &user.name) {
         let text = "A user's name and path cannot be changed here: create another user";
         return Err(AwsError::new(ErrorCode("UnmodifiableEntityException"), text).into());
     }
@@ -64,15 +64,15 @@ serve!(ListGroupsForUser, |call, input| {
 ///
 /// # Errors
 /// Fails if the caller is not an IAM user.
-fn own_name(call: Call<'_>) -> Result<String, Failure> {
+fn caller_user_name(call: Call<'_>) -> Result<String, Failure> {
     let caller = &call.permit.caller().principal;
-    let own = caller.user_of(&call.door.account_id()).and_then(|name| name.rsplit('/').next());
-    let nobody = || InvalidParameter::new("UserName", "is required if the caller is not a user");
-    Ok(own.ok_or_else(nobody)?.to_owned())
+    let own = caller.user_of(&call.app.account_id()).and_then(|name| name.rsplit('/').next());
+    let not_a_user = || InvalidParameter::new("UserName", "is required if the caller is not a user");
+    Ok(own.ok_or_else(not_a_user)?.to_owned())
 }
 
-fn shape(entry: Entry<User>, account_id: &str) -> iam::User {
-    let Entry { held: user, created_at, .. } = entry;
+fn shape(entry: DocumentEntry<User>, account_id: &str) -> iam::User {
+    let DocumentEntry { value: user, created_at, .. } = entry;
     iam::User {
         arn: user.arn(account_id),
         path: user.path,

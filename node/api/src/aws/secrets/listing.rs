@@ -22,10 +22,10 @@ impl Handle for ListSecrets {
     async fn handle(call: Call<'_>, input: ListSecretsInput) -> Result<ListSecretsOutput, Failure> {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
         let (filters, deleted) = (input.filters.unwrap_or_default(), input.include_planned_deletion == Some(true));
-        let meets = |secret: &Secret| {
-            (deleted || !secret.is_deleted()) && filters.iter().all(|filter| meets_filter(filter, secret))
+        let is_match = |secret: &Secret| {
+            (deleted || !secret.is_deleted()) && filters.iter().all(|filter| matches_filter(filter, secret))
         };
-        let mut secrets = call.services().secrets.list(call.permit, meets)?;
+        let mut secrets = call.services().secrets.list(call.permit, is_match)?;
         let descending = input.sort_order.as_deref() == Some("desc");
         if descending {
             secrets.reverse();
@@ -33,7 +33,7 @@ impl Handle for ListSecrets {
         if let Some(after) = &page.after {
             secrets.retain(|secret| if descending { secret.name < *after } else { secret.name > *after });
         }
-        let next_token = page.cut::<Self, _>(call, &mut secrets, |secret| secret.name.clone())?;
+        let next_token = page.truncate::<Self, _>(call, &mut secrets, |secret| secret.name.clone())?;
         let entry = |secret| entry(call, secret);
         Ok(ListSecretsOutput { secret_list: secrets.into_iter().map(entry).collect(), next_token })
     }
@@ -54,16 +54,16 @@ fn entry(call: Call<'_>, secret: Secret) -> SecretListEntry {
     }
 }
 
-fn meets_filter(filter: &Filter, secret: &Secret) -> bool {
+fn matches_filter(filter: &Filter, secret: &Secret) -> bool {
     filter.values.iter().any(|value| match value.strip_prefix('!') {
-        Some(value) => !meets_value(&filter.key, value, secret),
-        None => meets_value(&filter.key, value, secret),
+        Some(value) => !matches_value(&filter.key, value, secret),
+        None => matches_value(&filter.key, value, secret),
     })
 }
 
 /// Returns whether the secret matches one filter value, by prefix. Names and tags are case-sensitive; `description` and
 /// `all` are not.
-fn meets_value(key: &str, value: &str, secret: &Secret) -> bool {
+fn matches_value(key: &str, value: &str, secret: &Secret) -> bool {
     let mut keys = secret.tags.keys();
     let mut values = secret.tags.values();
     let words = |text: &str| {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_go_by_beginnings_and_may_be_turned_around() {
+    fn filters_match_prefixes_and_can_be_negated() {
         let secret = Secret {
             name: "ecr-pullthroughcache/team/hub".into(),
             suffix: "AbCd12".into(),
@@ -125,7 +125,7 @@ mod tests {
             ("owning-service", &["x"], false),
         ] {
             let values = values.iter().map(|value| (*value).to_owned()).collect();
-            assert_eq!(meets_filter(&Filter { key: key.into(), values }, &secret), met, "{key}");
+            assert_eq!(matches_filter(&Filter { key: key.into(), values }, &secret), met, "{key}");
         }
     }
 }

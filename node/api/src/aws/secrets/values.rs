@@ -14,7 +14,7 @@ use flotilla_registry::{
     access::{Action, Resource},
     secret::SecretValue,
 };
-use flotilla_service::OpenedSecret;
+use flotilla_service::DecryptedSecret;
 
 use super::{
     super::{Call, Failure, Handle, page::Page},
@@ -68,7 +68,7 @@ impl Handle for GetSecretValue {
         let secrets = &call.services().secrets;
         let (version, stage) = (input.version_id.as_deref(), input.version_stage.as_deref());
         let opened = secrets.value(call.permit, &input.secret_id, version, stage).await?;
-        let OpenedSecret { secret, version, value } = opened;
+        let DecryptedSecret { secret, version, value } = opened;
         let (secret_string, secret_binary) = match &value {
             SecretValue::Text(text) => (text.expose_str().map(|text| Sensitive(text.to_owned())), None),
             SecretValue::Binary(bytes) => (None, Some(Sensitive(BASE64_STANDARD.encode(bytes.expose())))),
@@ -107,7 +107,7 @@ impl Handle for ListSecretVersionIds {
             .collect();
         versions.sort_by(|a, b| a.version_id.cmp(&b.version_id));
         versions.retain(|version| page.after.as_ref().is_none_or(|after| version.version_id > *after));
-        let next_token = page.cut::<Self, _>(call, &mut versions, |version| version.version_id.clone())?;
+        let next_token = page.truncate::<Self, _>(call, &mut versions, |version| version.version_id.clone())?;
         Ok(ListSecretVersionIdsOutput { versions, next_token, arn, name: secret.name })
     }
 }

@@ -7,7 +7,7 @@ fn digest_text() -> String {
 }
 
 #[test]
-fn paths_name_endpoints() {
+fn read_paths_parse_to_their_endpoints() {
     let digest = digest_text();
     let name: Name = "a/manifests/blobs".parse().unwrap();
     let read = |path: &str| Endpoint::parse(&Method::GET, path).unwrap();
@@ -29,17 +29,17 @@ fn paths_name_endpoints() {
 }
 
 #[test]
-fn writes_are_known_as_such() {
+fn write_requests_parse_to_write_endpoints_with_their_action() {
     let (text, name): (_, Name) = (digest_text(), "a/b".parse().unwrap());
     let (digest, tag): (Digest, Reference) = (text.parse().unwrap(), "latest".parse().unwrap());
     let upload = |step| Endpoint::Upload { name: name.clone(), upload: "some-id".into(), step };
     for (method, path, endpoint, action) in [
         (Method::POST, "blobs/uploads/", Endpoint::BeginUpload { name: name.clone() }, "ecr:InitiateLayerUpload"),
         (Method::POST, "blobs/uploads", Endpoint::BeginUpload { name: name.clone() }, "ecr:InitiateLayerUpload"),
-        (Method::GET, "blobs/uploads/some-id", upload(Step::Look), "ecr:UploadLayerPart"),
-        (Method::PATCH, "blobs/uploads/some-id", upload(Step::Append), "ecr:UploadLayerPart"),
-        (Method::PUT, "blobs/uploads/some-id", upload(Step::Finish), "ecr:CompleteLayerUpload"),
-        (Method::DELETE, "blobs/uploads/some-id", upload(Step::Cancel), "ecr:UploadLayerPart"),
+        (Method::GET, "blobs/uploads/some-id", upload(UploadStep::Status), "ecr:UploadLayerPart"),
+        (Method::PATCH, "blobs/uploads/some-id", upload(UploadStep::Append), "ecr:UploadLayerPart"),
+        (Method::PUT, "blobs/uploads/some-id", upload(UploadStep::Finish), "ecr:CompleteLayerUpload"),
+        (Method::DELETE, "blobs/uploads/some-id", upload(UploadStep::Cancel), "ecr:UploadLayerPart"),
         (
             Method::PUT,
             "manifests/latest",
@@ -61,14 +61,14 @@ fn writes_are_known_as_such() {
     ] {
         let parsed = Endpoint::parse(&method, &format!("/v2/a/b/{path}")).unwrap();
         assert_eq!(parsed, endpoint, "{method} {path}");
-        assert!(parsed.is_write() && parsed.wanted() == Wanted::Push(&name), "{method} {path}");
+        assert!(parsed.is_write() && parsed.required_scope() == RequiredScope::Push(&name), "{method} {path}");
         assert_eq!(parsed.actions(true).first(), Some(&Action(action)), "{method} {path}");
     }
     assert_eq!(Endpoint::parse(&Method::PUT, "/v2/a/b/blobs/uploads/").unwrap_err().status(), 405);
 }
 
 #[test]
-fn malformed_requests_are_told_apart() {
+fn malformed_requests_get_400_404_or_405() {
     let digest = digest_text();
     let status = |method: &Method, path: &str| Endpoint::parse(method, path).unwrap_err().status().as_u16();
     for (path, expected) in [
@@ -96,7 +96,7 @@ fn malformed_requests_are_told_apart() {
 }
 
 #[test]
-fn everything_that_shows_content_asks_for_a_permission() {
+fn every_read_endpoint_requires_a_permission() {
     let name: Name = "a".parse().unwrap();
     let digest: Digest = digest_text().parse().unwrap();
     let reference = Reference::Digest(digest);
@@ -126,10 +126,10 @@ proptest! {
         tag in "[a-zA-Z0-9_][a-z0-9._-]{0,8}",
     ) {
         let path = format!("/v2/{name}/manifests/{tag}");
-        // `…/blobs/uploads/manifests` is the one name that a reader of the spec must give up.
-        let taken = name.ends_with("blobs/uploads");
+        // A repository name ending in `blobs/uploads` is ambiguous with the upload endpoint, so it need not round-trip.
+        let is_ambiguous = name.ends_with("blobs/uploads");
         let endpoint = Endpoint::parse(&Method::GET, &path).unwrap();
         let expected = Endpoint::Manifest { name: name.parse().unwrap(), reference: tag.parse().unwrap() };
-        prop_assert!(taken || endpoint == expected, "{endpoint:?}");
+        prop_assert!(is_ambiguous || endpoint == expected, "{endpoint:?}");
     }
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use flotilla_base::causes;
 use flotilla_oci::ErrorCode;
-use flotilla_registry::{Refusal, mapping::Unmapped};
-use flotilla_service::{Apart, Limit, PushError, ServiceError};
+use flotilla_registry::{Refusal, mapping::MappingError};
+use flotilla_service::{DisasterRecoveryError, Limit, PushError, ServiceError};
 use flotilla_transfer::TransferError;
 use flotilla_upstream::{BlockReason, UpstreamError};
 use http::{StatusCode, header};
 
-use super::{OciError, received};
+use super::{OciError, received_range};
 
 /// ECR's message for any image that is not found.
 const NO_IMAGE: &str = "Requested image not found";
@@ -25,7 +25,7 @@ impl OciError {
                     .reason("denied")
                     .action(action.0)
             }
-            E::Withheld { absence, action } => Self::from_service(absence, account_id)
+            E::ImportDenied { absence, action } => Self::from_service(absence, account_id)
                 .reason("not-imported")
                 .hint(
                     "the image is not stored here yet, and you may not import it: attach a policy that allows the \
@@ -61,7 +61,7 @@ impl OciError {
             }
             E::Limited { what, retry_after } => limited(*what, *retry_after),
             E::Unavailable { retry_after } => unavailable("no-leader", *retry_after),
-            E::Apart(apart) => from_apart(*apart),
+            E::Apart(apart) => from_dr_unavailable(*apart),
             E::Upstream(error) => from_upstream(error),
             E::Origin(_) => bad_gateway("origin").hint("see the cache rule of this repository and its credential"),
             E::Transfer(error) => from_transfer(error),
@@ -71,7 +71,7 @@ impl OciError {
             | E::NoNode(_)
             | E::NotNow(_)
             | E::SecretRequest(_)
-            | E::Unseal(_)
+            | E::Decrypt(_)
             | E::State(_)
             | E::Authority(_)
             | E::Keyring(_)
@@ -170,22 +170,23 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
 
 /// Converts a name mapping failure. The message does not name the rules involved, which not every client may see; the
 /// log and `flotilla rule check` do.
-fn from_unmapped(unmapped: &Unmapped) -> OciError {
+fn from_unmapped(unmapped: &MappingError) -> OciError {
     let unknown = |text: String| OciError::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text);
     let why = |reason, error: OciError| {
         error.reason(reason).hint("flotilla rule check NAME --ns HOST shows the conflicting rules")
     };
     match unmapped {
-        Unmapped::NoRule { .. } => unknown(unmapped.to_string())
+        MappingError::NoRule { .. } => unknown(unmapped.to_string())
             .reason("mirror-no-rule")
             .hint("flotilla rule set PREFIX --mirror makes a cache rule mirror its upstream host"),
-        Unmapped::Ambiguous { host, name, .. } => {
+        MappingError::Ambiguous { host, name, .. } => {
             why("mirror-ambiguous", unknown(format!("more than one cache rule mirrors '{name}' of '{host}'")))
         }
-        Unmapped::Shadowed { host, name, .. } => {
-            why("mirror-shadowed", unknown(format!("the repository name for '{name}' of '{host}' belongs to another cache rule")))
-        }
-        Unmapped::CreatedHere { host, name, .. } => why(
+        MappingError::Shadowed { host, name, .. } => why(
+            "mirror-shadowed",
+            unknown(format!("the repository name for '{name}' of '{host}' belongs to another cache rule")),
+        ),
+        MappingError::CreatedHere { host, name, .. } => why(
             "mirror-created-here",
             unknown(format!("'{name}' of '{host}' has the name of a repository that was created here")),
         ),
@@ -202,13 +203,13 @@ fn from_push(error: &PushError) -> OciError {
             let text = format!("the upload continues at byte {}", at.0);
             OciError::new(StatusCode::RANGE_NOT_SATISFIABLE, ErrorCode::BlobUploadInvalid, text)
                 .reason("upload-order")
-                .with(header::RANGE, received(*at))
+                .with(header::RANGE, received_range(*at))
         }
         PushError::Mismatch => {
             let text = "the bytes that arrived do not have this digest";
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::DigestInvalid, text).reason("upload-digest")
         }
-        PushError::Cut => {
+        PushError::BodyTruncated => {
             let text = "the body ended early, or came too slowly";
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::SizeInvalid, text).reason("upload-cut")
         }
@@ -219,7 +220,7 @@ fn from_push(error: &PushError) -> OciError {
             let text = "an image still uses this blob: delete the image first";
             OciError::new(StatusCode::CONFLICT, ErrorCode::Denied, text).reason("blob-in-use")
         }
-        PushError::RuleTakesNone(_) => {
+        PushError::RuleForbidsPush(_) => {
             let text = "a cache rule covers this name and does not allow pushes";
             OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text)
                 .reason("rule-no-push")
@@ -234,7 +235,7 @@ fn from_push(error: &PushError) -> OciError {
         PushError::OneCopy => unavailable("one-copy", Duration::from_secs(5))
             .hint("a push is acknowledged when two nodes hold it, and no other node can take a copy now"),
         PushError::Busy => unavailable("upload-busy", Duration::from_secs(1)),
-        PushError::Away => unavailable("upload-away", Duration::from_secs(5)).hint(
+        PushError::OwnerDown => unavailable("upload-away", Duration::from_secs(5)).hint(
             "the node where the upload began does not answer; the upload can continue if it returns within two minutes",
         ),
         PushError::SmallPart
@@ -247,14 +248,14 @@ fn from_push(error: &PushError) -> OciError {
 
 /// Converts a failure to reach the disaster recovery regions. The cause is also in the message, because `docker push`
 /// shows nothing else.
-fn from_apart(apart: Apart) -> OciError {
+fn from_dr_unavailable(apart: DisasterRecoveryError) -> OciError {
     let error = OciError::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Unavailable, apart.to_string())
         .retry_after(Duration::from_secs(5));
     match apart {
-        Apart::Unheard => error
+        DisasterRecoveryError::Unheard => error
             .reason("dr-fence")
             .hint("the cluster is set to accept no changes without them: flotilla dr configure --fence"),
-        Apart::Behind => error
+        DisasterRecoveryError::Behind => error
             .reason("dr-sync")
             .hint("the cluster is set to wait until they have a copy: flotilla dr configure --sync"),
     }
@@ -262,7 +263,7 @@ fn from_apart(apart: Apart) -> OciError {
 
 fn from_transfer(error: &TransferError) -> OciError {
     match error {
-        TransferError::Nowhere(_) => no_blob(),
+        TransferError::NotFound(_) => no_blob(),
         // An upstream that sent wrong bytes is not asked for that blob again for a minute.
         TransferError::Mismatch(_) => bad_gateway("mismatch").retry_after(Duration::from_secs(60)),
         TransferError::Origin(_) => bad_gateway("origin"),
@@ -270,8 +271,10 @@ fn from_transfer(error: &TransferError) -> OciError {
             let text = "no reachable node has this blob";
             OciError::new(StatusCode::BAD_GATEWAY, ErrorCode::Unavailable, text)
                 .reason("lost")
-                .hint("flotilla status shows unreachable nodes; a blob that came through a cache rule can \
-                     only be fetched again through that rule")
+                .hint(
+                    "flotilla status shows unreachable nodes; a blob that came through a cache rule can \
+                     only be fetched again through that rule",
+                )
                 .retry_after(Duration::from_secs(5))
         }
         TransferError::Storage(_) => internal(),
@@ -293,16 +296,16 @@ fn from_transfer(error: &TransferError) -> OciError {
 }
 
 fn from_upstream(error: &UpstreamError) -> OciError {
-    let mut told = of_upstream(error);
-    told.0.upstream_status = error.status();
-    told
+    let mut mapped = map_upstream_error(error);
+    mapped.0.upstream_status = error.status();
+    mapped
 }
 
-fn of_upstream(error: &UpstreamError) -> OciError {
+fn map_upstream_error(error: &UpstreamError) -> OciError {
     use UpstreamError as E;
     match error {
         E::NotFound { .. } => no_manifest(),
-        E::Unauthorized { .. } | E::Denied { .. } => upstream_denies(),
+        E::Unauthorized { .. } | E::Denied { .. } => upstream_denied(),
         E::Throttled { retry_after, .. } => {
             let text = "the upstream registry limits our rate";
             OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, text)
@@ -311,7 +314,8 @@ fn of_upstream(error: &UpstreamError) -> OciError {
                 .retry_after(retry_after.unwrap_or(Duration::from_secs(60)))
         }
         E::Reserved { retry_after, .. } => {
-            let text = "the upstream registry's rate limit is nearly used up; the rest is reserved for signed-in callers";
+            let text =
+                "the upstream registry's rate limit is nearly used up; the rest is reserved for signed-in callers";
             OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, text)
                 .reason("upstream-reserved")
                 .hint("sign in, or give the cache rule a credential")
@@ -371,7 +375,7 @@ fn no_blob() -> OciError {
 
 /// Returns the error for a denial by the upstream. Docker Hub also denies requests for images that do not exist, so the
 /// message names both causes.
-fn upstream_denies() -> OciError {
+fn upstream_denied() -> OciError {
     let text = "the upstream registry denies this: it does not exist there, or the cache rule needs a credential";
     OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text).reason("upstream-denied")
 }
@@ -429,10 +433,10 @@ mod tests {
                 "TOOMANYREQUESTS",
             ),
             (ServiceError::Limited { what: Limit::Misses, retry_after: Duration::ZERO }, 429, "TOOMANYREQUESTS"),
-            (ServiceError::Apart(Apart::Unheard), 503, "UNAVAILABLE"),
+            (ServiceError::Apart(DisasterRecoveryError::Unheard), 503, "UNAVAILABLE"),
             (ServiceError::Push(PushError::UnknownUpload), 404, "BLOB_UPLOAD_UNKNOWN"),
-            (ServiceError::Push(PushError::Away), 503, "UNAVAILABLE"),
-            (ServiceError::Push(PushError::Cut), 400, "SIZE_INVALID"),
+            (ServiceError::Push(PushError::OwnerDown), 503, "UNAVAILABLE"),
+            (ServiceError::Push(PushError::BodyTruncated), 400, "SIZE_INVALID"),
             (ServiceError::Push(PushError::Full), 507, "UNAVAILABLE"),
             (ServiceError::Transfer(TransferError::Stopping), 503, "UNAVAILABLE"),
             (ServiceError::Transfer(TransferError::Lost(Digest::Sha256([0; 32]))), 502, "UNAVAILABLE"),
@@ -447,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_inside_is_logged_and_not_told() {
+    fn internal_causes_are_logged_but_not_sent_to_the_client() {
         let error = OciError::from_service(&ServiceError::Unexpected("internals"), "000000000000");
         assert!(!error.0.message.contains("internals"));
         assert!(error.0.cause.unwrap().contains("internals"));

@@ -6,31 +6,31 @@ use super::{Scope, TemplateError};
 
 impl Scope<'_> {
     /// Returns whether a resource or an output with this condition is created.
-    pub(in crate::apply) fn is_made(&self, condition: Option<&str>) -> Result<bool, TemplateError> {
+    pub(in crate::apply) fn is_enabled(&self, condition: Option<&str>) -> Result<bool, TemplateError> {
         condition.map_or(Ok(true), |name| self.condition(name))
     }
 
     /// Evaluates a named condition and caches the result. Without the cache, conditions that each name another one
     /// twice would take exponential time.
     pub(super) fn condition(&self, name: &str) -> Result<bool, TemplateError> {
-        if let Some(holds) = self.work.conditions.borrow().get(name) {
+        if let Some(holds) = self.state.conditions.borrow().get(name) {
             return Ok(*holds);
         }
         let condition = self.template.conditions.get(name).ok_or_else(|| TemplateError::Condition(name.to_owned()))?;
-        if !self.work.open_conditions.borrow_mut().insert(name.to_owned()) {
-            return Err(TemplateError::ConditionCircle(name.to_owned()));
+        if !self.state.open_conditions.borrow_mut().insert(name.to_owned()) {
+            return Err(TemplateError::ConditionCycle(name.to_owned()));
         }
         let holds = self.holds(condition);
-        self.work.open_conditions.borrow_mut().remove(name);
+        self.state.open_conditions.borrow_mut().remove(name);
         let holds = holds?;
-        self.work.conditions.borrow_mut().insert(name.to_owned(), holds);
+        self.state.conditions.borrow_mut().insert(name.to_owned(), holds);
         Ok(holds)
     }
 
     /// Fails if a condition is being evaluated. Conditions decide which resources exist, so they cannot depend on
     /// resources.
     pub(super) fn refuse_in_condition(&self, what: &str) -> Result<(), TemplateError> {
-        match self.work.open_conditions.borrow().is_empty() {
+        match self.state.open_conditions.borrow().is_empty() {
             true => Ok(()),
             false => Err(TemplateError::Function(format!("{what} in a condition"))),
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Map, Value};
 
-use super::{Evaluated, MARK, NODE_BYTES, Scope, TemplateError, is_known, scalar_text};
+use super::{Evaluated, NODE_BYTES, PLACEHOLDER, Scope, TemplateError, is_known, scalar_text};
 
 fn takes(function: &'static str, takes: &'static str) -> TemplateError {
     TemplateError::Arguments { function, takes }
@@ -44,7 +44,7 @@ impl Scope<'_> {
             }
             ("Fn::Base64", _) => {
                 let text = self.text(argument, "Fn::Base64")?;
-                if text.contains(MARK) { text.into() } else { BASE64_STANDARD.encode(text).into() }
+                if text.contains(PLACEHOLDER) { text.into() } else { BASE64_STANDARD.encode(text).into() }
             }
             ("Fn::Length", _) => {
                 self.require_extensions(name)?;
@@ -89,7 +89,7 @@ impl Scope<'_> {
         if attribute == "Ref" {
             return Err(TemplateError::Attribute { resource: resource.into(), attribute: attribute.into() });
         }
-        self.of_resource(resource, attribute)
+        self.resource_attribute(resource, attribute)
     }
 
     fn sub(&self, template: &Value, variables: &Map<String, Value>) -> Result<String, TemplateError> {
@@ -124,11 +124,11 @@ impl Scope<'_> {
 
     fn split(&self, delimiter: &Value, text: &Value) -> Result<Value, TemplateError> {
         let (delimiter, text) = (self.text(delimiter, "Fn::Split")?, self.text(text, "Fn::Split")?);
-        if delimiter.is_empty() || delimiter.contains(MARK) {
+        if delimiter.is_empty() || delimiter.contains(PLACEHOLDER) {
             return Err(takes("Fn::Split", "a delimiter that is known and not empty"));
         }
         // The text contains a placeholder, so the number of pieces is not known yet.
-        if text.contains(MARK) {
+        if text.contains(PLACEHOLDER) {
             return Ok(text.into());
         }
         self.charge(text.matches(&delimiter).count().saturating_mul(NODE_BYTES))?;
@@ -150,7 +150,7 @@ impl Scope<'_> {
     fn find_in_map(&self, keys: [&Value; 3], default: Option<&Value>) -> Evaluated {
         let [map, first, second] = keys.map(|key| self.text(key, "Fn::FindInMap"));
         let place = [map?, first?, second?];
-        if place.iter().any(|key| key.contains(MARK)) {
+        if place.iter().any(|key| key.contains(PLACEHOLDER)) {
             return Err(takes("Fn::FindInMap", "keys that do not depend on a resource that does not exist yet"));
         }
         let found = place.iter().try_fold(&self.template.mappings, |at, key| at.get(key));

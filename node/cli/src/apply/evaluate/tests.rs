@@ -29,32 +29,33 @@ Outputs:
 fn with_scope<T>(ask: impl FnOnce(&Scope<'_>) -> T) -> T {
     let template = Template::parse(TEMPLATE).unwrap();
     let known = |known: &[(&str, &str)]| known.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-    let repository = Answers {
+    let repository = ResourceAttributes {
         known: known(&[("Ref", "team/app"), ("Arn", "arn:r"), ("RepositoryUri", "host/team/app")]),
-        all: &["Ref", "Arn", "RepositoryUri"],
+        names: &["Ref", "Arn", "RepositoryUri"],
     };
-    let world = World { account: "012345678901".into(), region: "eu-west-1".into(), parameters: BTreeMap::new() };
+    let context =
+        DeployContext { account: "012345678901".into(), region: "eu-west-1".into(), parameters: BTreeMap::new() };
     ask(&Scope {
-        world: &world,
+        context: &context,
         stack: "cache",
         template: &template,
         resources: [
             ("Repository".to_owned(), repository),
-            ("Secret".to_owned(), Answers { known: Attributes::new(), all: &["Ref"] }),
+            ("Secret".to_owned(), ResourceAttributes { known: Attributes::new(), names: &["Ref"] }),
         ]
         .into(),
         imports: &[("other:x".to_owned(), json!("imported"))].into(),
-        work: Work::default(),
+        state: EvaluationState::default(),
     })
 }
 
 fn evaluate(yaml: &str) -> Evaluated {
-    let expression = super::super::short_form::expand(&crate::yaml::parse(yaml).unwrap()[0]).unwrap();
+    let expression = super::super::short_form::expand(&crate::files::yaml::parse(yaml).unwrap()[0]).unwrap();
     with_scope(|scope| scope.value(&expression))
 }
 
 #[test]
-fn functions_come_to_values() {
+fn intrinsic_functions_are_evaluated() {
     for (yaml, value) in [
         ("!Ref Team", json!("infra")),
         ("!Ref Hosts", json!(["quay.io", "ghcr.io"])),
@@ -92,7 +93,7 @@ fn functions_come_to_values() {
 }
 
 #[test]
-fn what_is_yet_to_be_made_is_marked_through_all_functions() {
+fn unknown_values_propagate_through_functions() {
     for yaml in [
         "!Ref Secret",
         "!Sub 'a ${Secret} b'",
@@ -106,12 +107,12 @@ fn what_is_yet_to_be_made_is_marked_through_all_functions() {
         assert!(!is_known(&evaluate(yaml).unwrap().unwrap()), "{yaml}");
     }
     let text = evaluate("!Sub 'a ${Secret} b'").unwrap().unwrap();
-    assert_eq!(without_marks(text.as_str().unwrap()), "a (known after apply) b");
+    assert_eq!(describe_placeholders(text.as_str().unwrap()), "a (known after apply) b");
 }
 
 #[test]
-fn mistakes_are_named() {
-    for (yaml, says) in [
+fn invalid_expressions_get_specific_errors() {
+    for (yaml, expected) in [
         ("!Ref Nothing", "'Nothing' is no parameter and no resource"),
         ("!Ref Gone", "'Gone' is not made"),
         ("!GetAtt Repository.Colour", "has no attribute Colour"),
@@ -134,12 +135,12 @@ fn mistakes_are_named() {
         ("'{{resolve:ssm:/a}}'", "dynamic references"),
     ] {
         let error = evaluate(yaml).unwrap_err().to_string();
-        assert!(error.contains(says), "{yaml}: {error}");
+        assert!(error.contains(expected), "{yaml}: {error}");
     }
 }
 
 #[test]
-fn outputs_are_told_and_exported() {
+fn outputs_and_exports_are_evaluated() {
     with_scope(|scope| {
         assert_eq!(scope.outputs().unwrap(), [("Uri".to_owned(), "host/team/app".to_owned())].into());
         assert_eq!(scope.exports().unwrap(), [("cache:uri".to_owned(), json!("host/team/app"))].into());
@@ -147,7 +148,7 @@ fn outputs_are_told_and_exported() {
 }
 
 #[test]
-fn references_are_found_wherever_they_are() {
+fn nested_references_are_found() {
     let value = json!({"a": [{"Fn::Sub": ["${B.Arn}/${C}", {"C": {"Ref": "D"}}]}, {"Fn::GetAtt": "E.Arn"}],
         "f": {"Fn::GetAtt": ["G", "Arn"]}});
     let mut found = BTreeSet::new();

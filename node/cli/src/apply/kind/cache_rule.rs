@@ -13,9 +13,9 @@ use super::{
     super::property::{Change, Default as Otherwise, Shape, property},
     *,
 };
-use crate::rule::describe;
+use crate::registry::rule::describe;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::PullThroughCacheRule",
     properties: &[
         property("EcrRepositoryPrefix", Shape::Text, Change::Replaces),
@@ -28,23 +28,23 @@ pub(super) static KIND: Kind = Kind {
     ],
     identity: Identity::Named("EcrRepositoryPrefix"),
     attributes: &["Ref"],
-    api: &CacheRules,
+    handler: &CacheRules,
 };
 
 struct CacheRules;
 
-impl Api for CacheRules {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for CacheRules {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = DescribePullThroughCacheRulesInput { max_results: Some(1000), ..Default::default() };
             let rules = session.call_all::<DescribePullThroughCacheRules>(input).await?.pull_through_cache_rules;
-            let held = |rule| {
+            let to_live = |rule| {
                 let properties = properties(&rule);
                 let id = text(&properties, "EcrRepositoryPrefix").unwrap_or_default();
                 let id = id.trim_end_matches('/').to_owned();
-                (id.clone(), Held { properties, attributes: only_ref(&id) })
+                (id.clone(), LiveResource { properties, attributes: only_ref(&id) })
             };
-            Ok(rules.into_iter().map(held).collect())
+            Ok(rules.into_iter().map(to_live).collect())
         })
     }
 

@@ -13,16 +13,16 @@ use super::{
     *,
 };
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::RepositoryCreationTemplate",
     properties: &[
         property("Prefix", Shape::Text, Change::Replaces),
         property("AppliedFor", Shape::Set(&Shape::Text), Change::InPlace),
         property("Description", Shape::Text, Change::InPlace),
-        property("ImageTagMutability", Shape::Text, Change::InPlace).or(Otherwise::Means("\"MUTABLE\"")),
+        property("ImageTagMutability", Shape::Text, Change::InPlace).or(Otherwise::Json("\"MUTABLE\"")),
         property("ImageTagMutabilityExclusionFilters", FILTERS, Change::InPlace),
         property("EncryptionConfiguration", ENCRYPTION, Change::InPlace)
-            .or(Otherwise::Means("{\"EncryptionType\": \"AES256\"}")),
+            .or(Otherwise::Json("{\"EncryptionType\": \"AES256\"}")),
         property("ResourceTags", TAGS, Change::InPlace),
         property("RepositoryPolicy", Shape::Document, Change::InPlace),
         property("LifecyclePolicy", Shape::Document, Change::InPlace),
@@ -30,17 +30,17 @@ pub(super) static KIND: Kind = Kind {
     ],
     identity: Identity::Named("Prefix"),
     attributes: &["Ref"],
-    api: &Templates,
+    handler: &Templates,
 };
 
 struct Templates;
 
-impl Api for Templates {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for Templates {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = DescribeRepositoryCreationTemplatesInput { max_results: Some(1000), ..Default::default() };
             let templates = session.call_all::<DescribeRepositoryCreationTemplates>(input).await?;
-            Ok(templates.repository_creation_templates.iter().map(held).collect())
+            Ok(templates.repository_creation_templates.iter().map(to_live_resource).collect())
         })
     }
 
@@ -101,10 +101,10 @@ fn input(id: &str, wanted: &Properties) -> CreateRepositoryCreationTemplateInput
     }
 }
 
-fn held(template: &RepositoryCreationTemplate) -> (String, Held) {
+fn to_live_resource(template: &RepositoryCreationTemplate) -> (String, LiveResource) {
     let mut properties = properties(template);
     let filters = template.image_tag_mutability_exclusion_filters.as_deref();
     properties.insert("ImageTagMutabilityExclusionFilters".into(), filters_property(filters));
     let id = template.prefix.trim_end_matches('/');
-    (id.to_owned(), Held { properties, attributes: only_ref(id) })
+    (id.to_owned(), LiveResource { properties, attributes: only_ref(id) })
 }

@@ -11,12 +11,12 @@ use super::{
 };
 use crate::session::paged;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::PullTimeUpdateExclusion",
     properties: &[property("PrincipalArn", Shape::Text, Change::Replaces)],
     identity: Identity::Named("PrincipalArn"),
     attributes: &["Ref"],
-    api: &Exclusions,
+    handler: &Exclusions,
 };
 
 paged!(ListPullTimeUpdateExclusions, pull_time_update_exclusions);
@@ -24,16 +24,16 @@ paged!(ListPullTimeUpdateExclusions, pull_time_update_exclusions);
 /// Handler for pull time update exclusions. An exclusion consists only of a principal's ARN.
 struct Exclusions;
 
-impl Api for Exclusions {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for Exclusions {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = ListPullTimeUpdateExclusionsInput { max_results: Some(1000), next_token: None };
             let arns = session.call_all::<ListPullTimeUpdateExclusions>(input).await?.pull_time_update_exclusions;
-            let held = |arn: String| {
+            let to_live = |arn: String| {
                 let attributes = only_ref(&arn);
-                (arn, Held { properties: Properties::new(), attributes })
+                (arn, LiveResource { properties: Properties::new(), attributes })
             };
-            Ok(arns.into_iter().map(held).collect())
+            Ok(arns.into_iter().map(to_live).collect())
         })
     }
 

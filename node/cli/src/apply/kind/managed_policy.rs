@@ -15,19 +15,19 @@ use super::{
 };
 use crate::session::Paged;
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::IAM::ManagedPolicy",
     properties: &[
         property("ManagedPolicyName", Shape::Text, Change::Replaces).or(Otherwise::Anything),
-        property("Path", Shape::Text, Change::Never).or(Otherwise::Means("\"/\"")),
+        property("Path", Shape::Text, Change::Never).or(Otherwise::Json("\"/\"")),
         property("Description", Shape::Text, Change::Never),
         property("PolicyDocument", Shape::Document, Change::InPlace),
-        property("Users", NAMES, Change::Unseen),
-        property("Roles", NAMES, Change::Unseen),
+        property("Users", NAMES, Change::NotCompared),
+        property("Roles", NAMES, Change::NotCompared),
     ],
     identity: Identity::Generated("ManagedPolicyName", ""),
     attributes: &["Ref", "PolicyArn"],
-    api: &ManagedPolicies,
+    handler: &ManagedPolicies,
 };
 
 /// Maximum number of versions of one managed policy.
@@ -50,40 +50,49 @@ impl Paged for ListPolicies {
 
 struct ManagedPolicies;
 
-impl Api for ManagedPolicies {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for ManagedPolicies {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = ListPoliciesInput { max_items: Some(1000), ..Default::default() };
             let policies = session.call_all::<ListPolicies>(input).await?.policies;
-            Ok(policies.into_iter().map(|policy| (policy.policy_name.clone(), held(&policy))).collect())
+            Ok(policies.into_iter().map(|policy| (policy.policy_name.clone(), live(&policy))).collect())
         })
     }
 
-    fn complete<'a>(&'a self, session: &'a Session, _: &'a Properties, held: &'a mut Held) -> Pending<'a, ()> {
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        _: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
         Box::pin(async move {
-            let version_id = text(&held.properties, "DefaultVersionId").unwrap_or_default();
-            let input = PolicyVersionInput { policy_arn: arn_of(held), version_id };
+            let version_id = text(&live.properties, "DefaultVersionId").unwrap_or_default();
+            let input = PolicyVersionInput { policy_arn: arn_of(live), version_id };
             let version = session.call::<GetPolicyVersion>(&input).await?.policy_version;
             let text = version.document.map(|document| document.0);
-            held.properties.insert("PolicyDocument".into(), text.into());
+            live.properties.insert("PolicyDocument".into(), text.into());
             Ok(())
         })
     }
 
-    fn foretell(&self, world: &World, itself: &Thing) -> Attributes {
-        attributes(&arn(world, "policy", itself))
+    fn predict_attributes(&self, context: &DeployContext, resource: &DesiredResource) -> Attributes {
+        attributes(&arn(context, "policy", resource))
     }
 
     /// Returns the policy and one attachment for each user and role that it names.
-    fn things(&self, world: &World, mut itself: Thing) -> Result<Vec<Thing>, TemplateError> {
-        let arn = arn(world, "policy", &itself);
-        let holders = policy::holders(&itself.wanted)?;
-        itself.wanted.retain(|property, _| !["Users", "Roles"].contains(&property.as_str()));
+    fn expand(
+        &self,
+        context: &DeployContext,
+        mut resource: DesiredResource,
+    ) -> Result<Vec<DesiredResource>, TemplateError> {
+        let arn = arn(context, "policy", &resource);
+        let holders = policy::holders(&resource.wanted)?;
+        resource.wanted.retain(|property, _| !["Users", "Roles"].contains(&property.as_str()));
         let attached = holders.iter().map(|(kind, holder)| policy::attached(*kind, holder, &arn));
-        Ok([itself].into_iter().chain(attached).collect())
+        Ok([resource].into_iter().chain(attached).collect())
     }
 
-    fn parts(&self) -> Option<&'static Kind> {
+    fn child_kind(&self) -> Option<&'static ResourceKind> {
         Some(&policy::KIND)
     }
 
@@ -98,7 +107,7 @@ impl Api for ManagedPolicies {
     /// Creates a new default version, after deleting the oldest version if the policy is at its limit.
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()> {
         Box::pin(async move {
-            let policy_arn = arn_of(change.held);
+            let policy_arn = arn_of(change.live);
             let old = old_versions(session, &policy_arn).await?;
             if let (Some(oldest), true) = (old.first(), old.len() + 1 >= VERSIONS_MAX) {
                 delete_version(session, &policy_arn, oldest).await?;
@@ -116,8 +125,8 @@ impl Api for ManagedPolicies {
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {
             // The ARN may contain a path, so it cannot be derived from the name and has to be looked up.
-            let Some(held) = self.list(session).await?.remove(id) else { return Ok(()) };
-            let policy_arn = arn_of(&held);
+            let Some(live) = self.list(session).await?.remove(id) else { return Ok(()) };
+            let policy_arn = arn_of(&live);
             for version in old_versions(session, &policy_arn).await? {
                 delete_version(session, &policy_arn, &version).await?;
             }
@@ -137,20 +146,20 @@ fn input(id: &str, wanted: &Properties) -> CreatePolicyInput {
     }
 }
 
-fn held(policy: &iam::Policy) -> Held {
+fn live(policy: &iam::Policy) -> LiveResource {
     let properties = [
         ("Path".to_owned(), json!(policy.path)),
         ("Description".to_owned(), json!(policy.description)),
         ("DefaultVersionId".to_owned(), json!(policy.default_version_id)),
     ];
-    Held { properties: properties.into_iter().collect(), attributes: attributes(&policy.arn) }
+    LiveResource { properties: properties.into_iter().collect(), attributes: attributes(&policy.arn) }
 }
 
 fn attributes(arn: &str) -> Attributes {
     ["Ref", "PolicyArn"].map(|name| (name.to_owned(), arn.to_owned())).into()
 }
 
-fn arn_of(policy: &Held) -> String {
+fn arn_of(policy: &LiveResource) -> String {
     policy.attributes.get("PolicyArn").cloned().unwrap_or_default()
 }
 

@@ -22,15 +22,15 @@ const DEFAULT_LEN: u64 = 32;
 const MAX_LEN: u64 = 4096;
 /// Maximum attempts to draw a password with every required character type. Even for four characters and four types,
 /// about one attempt in ten succeeds.
-const TRIES: usize = 1000;
+const MAX_ATTEMPTS: usize = 1000;
 
 /// Generates the value of the secret: the password, or `SecretStringTemplate` with the password inserted.
 ///
 /// # Errors
 /// Fails if no password can satisfy the options.
-pub(super) fn generate(wish: &Properties) -> Result<String, CliError> {
-    let password = password(wish)?;
-    let text = |name: &str| wish.get(name).and_then(Value::as_str);
+pub(super) fn generate(options: &Properties) -> Result<String, CliError> {
+    let password = password(options)?;
+    let text = |name: &str| options.get(name).and_then(Value::as_str);
     let (Some(template), Some(key)) = (text("SecretStringTemplate"), text("GenerateStringKey")) else {
         return Ok(password);
     };
@@ -41,9 +41,9 @@ pub(super) fn generate(wish: &Properties) -> Result<String, CliError> {
     Ok(Value::Object(members).to_string())
 }
 
-fn password(wish: &Properties) -> Result<String, CliError> {
-    let flag = |name: &str, otherwise: bool| wish.get(name).and_then(Value::as_bool).unwrap_or(otherwise);
-    let excluded = wish.get("ExcludeCharacters").and_then(Value::as_str).unwrap_or_default();
+fn password(options: &Properties) -> Result<String, CliError> {
+    let flag = |name: &str, default: bool| options.get(name).and_then(Value::as_bool).unwrap_or(default);
+    let excluded = options.get("ExcludeCharacters").and_then(Value::as_str).unwrap_or_default();
     let types = [
         ("abcdefghijklmnopqrstuvwxyz", !flag("ExcludeLowercase", false)),
         ("ABCDEFGHIJKLMNOPQRSTUVWXYZ", !flag("ExcludeUppercase", false)),
@@ -55,13 +55,13 @@ fn password(wish: &Properties) -> Result<String, CliError> {
     let types = types.into_iter().filter(|(_, is_in)| *is_in).map(|(letters, _)| of_type(letters));
     let types: Vec<Vec<u8>> = types.filter(|letters: &Vec<u8>| !letters.is_empty()).collect();
     let letters = types.concat();
-    let len = wish.get("PasswordLength").and_then(Value::as_u64).unwrap_or(DEFAULT_LEN);
+    let len = options.get("PasswordLength").and_then(Value::as_u64).unwrap_or(DEFAULT_LEN);
     let requires_each = flag("RequireEachIncludedType", true);
     let has_each = |password: &[u8]| types.iter().all(|letters| password.iter().any(|one| letters.contains(one)));
     if letters.is_empty() || !(1..=MAX_LEN).contains(&len) || (requires_each && len < types.len() as u64) {
         return Err(CliError::Usage("no password can satisfy the options of GenerateSecretString".into()));
     }
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         let password: Vec<u8> = (0..len).map(|_| pick(&letters)).collect::<Result<_, _>>()?;
         if !requires_each || has_each(&password) {
             return Ok(password.into_iter().map(char::from).collect());
@@ -75,7 +75,8 @@ fn pick(letters: &[u8]) -> Result<u8, CliError> {
     let fair = 256 / letters.len() * letters.len();
     loop {
         let mut byte = [0];
-        aws_lc_rs::rand::fill(&mut byte).map_err(|_| CliError::Usage("failed to get random bytes from the operating system".into()))?;
+        aws_lc_rs::rand::fill(&mut byte)
+            .map_err(|_| CliError::Usage("failed to get random bytes from the operating system".into()))?;
         let byte = usize::from(byte[0]);
         if byte < fair {
             return Ok(letters[byte % letters.len()]);
@@ -89,12 +90,12 @@ mod tests {
 
     use super::*;
 
-    fn made(wish: Value) -> Result<String, CliError> {
-        generate(wish.as_object().unwrap())
+    fn made(options: Value) -> Result<String, CliError> {
+        generate(options.as_object().unwrap())
     }
 
     #[test]
-    fn passwords_are_as_they_shall_be() {
+    fn generated_passwords_follow_their_options() {
         let password = made(json!({})).unwrap();
         assert_eq!(password.len(), 32);
         assert_ne!(password, made(json!({})).unwrap());

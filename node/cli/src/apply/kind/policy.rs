@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{
     super::{
-        WIDTH,
+        MAX_CONCURRENT_CALLS,
         evaluate::is_known,
         property::{Change, NAMES, Shape, property},
     },
@@ -19,17 +19,17 @@ use super::{
     *,
 };
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::IAM::Policy",
     properties: &[
-        property("PolicyName", Shape::Text, Change::Unseen),
+        property("PolicyName", Shape::Text, Change::NotCompared),
         property(DOCUMENT, Shape::Document, Change::InPlace),
-        property("Users", NAMES, Change::Unseen),
-        property("Roles", NAMES, Change::Unseen),
+        property("Users", NAMES, Change::NotCompared),
+        property("Roles", NAMES, Change::NotCompared),
     ],
     identity: Identity::Named("PolicyName"),
     attributes: &["Ref"],
-    api: &Policies,
+    handler: &Policies,
 };
 
 const DOCUMENT: &str = "PolicyDocument";
@@ -41,16 +41,16 @@ pub(super) enum HolderKind {
 }
 
 /// A parsed policy id: the user or role that has the policy, and the policy itself.
-struct Place<'a> {
+struct PolicyId<'a> {
     kind: HolderKind,
     holder: &'a str,
     /// The name of an inline policy, or the ARN of an attached one.
     policy: &'a str,
 }
 
-impl<'a> Place<'a> {
+impl<'a> PolicyId<'a> {
     /// Parses an id. Only the first two slashes separate parts, because an ARN may contain further ones.
-    fn of(id: &'a str) -> Self {
+    fn parse(id: &'a str) -> Self {
         let mut parts = id.splitn(3, '/');
         let kind = if parts.next() == Some("role") { HolderKind::Role } else { HolderKind::User };
         Self { kind, holder: parts.next().unwrap_or_default(), policy: parts.next().unwrap_or_default() }
@@ -75,14 +75,14 @@ fn id(kind: HolderKind, holder: &str, policy: &str) -> String {
 }
 
 /// Builds the resource for attaching a managed policy to a user or role.
-pub(super) fn attached(kind: HolderKind, holder: &str, arn: &str) -> Thing {
-    Thing { kind: &KIND, id: id(kind, holder, arn), wanted: Properties::new() }
+pub(super) fn attached(kind: HolderKind, holder: &str, arn: &str) -> DesiredResource {
+    DesiredResource { kind: &KIND, id: id(kind, holder, arn), wanted: Properties::new() }
 }
 
 /// Builds the resource for an inline policy from a map with its `PolicyName` and `PolicyDocument`.
-pub(super) fn inline(kind: HolderKind, holder: &str, given: &Properties) -> Thing {
+pub(super) fn inline(kind: HolderKind, holder: &str, given: &Properties) -> DesiredResource {
     let wanted = given.get(DOCUMENT).map(|document| (DOCUMENT.to_owned(), document.clone())).into_iter().collect();
-    Thing { kind: &KIND, id: id(kind, holder, &text(given, "PolicyName").unwrap_or_default()), wanted }
+    DesiredResource { kind: &KIND, id: id(kind, holder, &text(given, "PolicyName").unwrap_or_default()), wanted }
 }
 
 /// Returns the users and roles in a policy's `Users` and `Roles` properties.
@@ -103,10 +103,10 @@ pub(super) fn holders(wanted: &Properties) -> Result<Vec<(HolderKind, String)>, 
 
 struct Policies;
 
-impl Api for Policies {
+impl ResourceHandler for Policies {
     /// Lists the policies of each user and role separately, because no API call lists them all. The documents are
     /// fetched later, only where needed.
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async move {
             let users = ListUsersInput { max_items: Some(1000), ..Default::default() };
             let users = session.call_all::<ListUsers>(users).await?.users.into_iter();
@@ -115,56 +115,61 @@ impl Api for Policies {
             let users = users.map(|user| (HolderKind::User, user.user_name));
             let holders = users.chain(roles.map(|role| (HolderKind::Role, role.role_name)));
             let ids: Vec<_> = holders.map(|(kind, holder)| ids_of(session, kind, holder)).collect();
-            let ids: Vec<Vec<String>> = stream::iter(ids).buffer_unordered(WIDTH).try_collect().await?;
-            let held = |id: String| {
+            let ids: Vec<Vec<String>> = stream::iter(ids).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
+            let live = |id: String| {
                 let attributes = only_ref(&id);
-                (id, Held { properties: Properties::new(), attributes })
+                (id, LiveResource { properties: Properties::new(), attributes })
             };
-            Ok(ids.into_iter().flatten().map(held).collect())
+            Ok(ids.into_iter().flatten().map(live).collect())
         })
     }
 
-    fn complete<'a>(&'a self, session: &'a Session, _: &'a Properties, held: &'a mut Held) -> Pending<'a, ()> {
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        _: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
         Box::pin(async move {
-            let id = held.attributes.get("Ref").cloned().unwrap_or_default();
-            let place = Place::of(&id);
-            if place.is_attached() {
+            let id = live.attributes.get("Ref").cloned().unwrap_or_default();
+            let policy_id = PolicyId::parse(&id);
+            if policy_id.is_attached() {
                 return Ok(());
             }
-            let text = match place.kind {
-                HolderKind::User => user::read(session, place.holder, place.policy).await?,
-                HolderKind::Role => role::read(session, place.holder, place.policy).await?,
+            let text = match policy_id.kind {
+                HolderKind::User => user::read(session, policy_id.holder, policy_id.policy).await?,
+                HolderKind::Role => role::read(session, policy_id.holder, policy_id.policy).await?,
             };
-            held.properties.insert(DOCUMENT.into(), text.into());
+            live.properties.insert(DOCUMENT.into(), text.into());
             Ok(())
         })
     }
 
     /// Returns one inline policy for each user and role that the resource names.
-    fn things(&self, _: &World, itself: Thing) -> Result<Vec<Thing>, TemplateError> {
-        let holders = holders(&itself.wanted)?;
+    fn expand(&self, _: &DeployContext, resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
+        let holders = holders(&resource.wanted)?;
         if holders.is_empty() {
             return Err(TemplateError::Unsupported(vec!["Users or Roles must name at least one user or role".into()]));
         }
-        Ok(holders.iter().map(|(kind, holder)| inline(*kind, holder, &itself.wanted)).collect())
+        Ok(holders.iter().map(|(kind, holder)| inline(*kind, holder, &resource.wanted)).collect())
     }
 
-    fn parts(&self) -> Option<&'static Kind> {
+    fn child_kind(&self) -> Option<&'static ResourceKind> {
         Some(&KIND)
     }
 
     /// Returns the part of the id that names the user or role, because its policies share one record.
-    fn record<'a>(&self, id: &'a str) -> &'a str {
-        let place = Place::of(id);
-        id.strip_suffix(place.policy).unwrap_or(id)
+    fn record_key<'a>(&self, id: &'a str) -> &'a str {
+        let policy_id = PolicyId::parse(id);
+        id.strip_suffix(policy_id.policy).unwrap_or(id)
     }
 
     fn check(&self, id: &str, wanted: &Properties) -> Checked {
-        let place = Place::of(id);
-        let text = place.text(wanted);
-        match place.kind {
-            HolderKind::User => user::check(place.holder, place.policy, text.as_deref()),
-            HolderKind::Role => role::check(place.holder, place.policy, text.as_deref()),
+        let policy_id = PolicyId::parse(id);
+        let text = policy_id.text(wanted);
+        match policy_id.kind {
+            HolderKind::User => user::check(policy_id.holder, policy_id.policy, text.as_deref()),
+            HolderKind::Role => role::check(policy_id.holder, policy_id.policy, text.as_deref()),
         }
     }
 
@@ -181,21 +186,25 @@ impl Api for Policies {
 
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {
-            let place = Place::of(id);
-            match place.kind {
-                HolderKind::User => user::take(session, place.holder, place.policy, place.is_attached()).await,
-                HolderKind::Role => role::take(session, place.holder, place.policy, place.is_attached()).await,
+            let policy_id = PolicyId::parse(id);
+            match policy_id.kind {
+                HolderKind::User => {
+                    user::take(session, policy_id.holder, policy_id.policy, policy_id.is_attached()).await
+                }
+                HolderKind::Role => {
+                    role::take(session, policy_id.holder, policy_id.policy, policy_id.is_attached()).await
+                }
             }
         })
     }
 }
 
 async fn give(session: &Session, id: &str, wanted: &Properties) -> Result<(), CliError> {
-    let place = Place::of(id);
-    let text = place.text(wanted);
-    match place.kind {
-        HolderKind::User => user::give(session, place.holder, place.policy, text.as_deref()).await,
-        HolderKind::Role => role::give(session, place.holder, place.policy, text.as_deref()).await,
+    let policy_id = PolicyId::parse(id);
+    let text = policy_id.text(wanted);
+    match policy_id.kind {
+        HolderKind::User => user::give(session, policy_id.holder, policy_id.policy, text.as_deref()).await,
+        HolderKind::Role => role::give(session, policy_id.holder, policy_id.policy, text.as_deref()).await,
     }
 }
 

@@ -23,43 +23,43 @@ use super::{
 
 const POLICIES: Shape = Shape::Set(&Shape::Record(&[("PolicyName", Shape::Text), ("PolicyDocument", Shape::Document)]));
 /// Default of a role's `MaxSessionDuration`.
-const SESSION_SECONDS: i64 = 3600;
+const DEFAULT_SESSION_SECONDS: i64 = 3600;
 
-pub(super) static USER: Kind = Kind {
+pub(super) static USER: ResourceKind = ResourceKind {
     name: "AWS::IAM::User",
     properties: &[
         property("UserName", Shape::Text, Change::Replaces).or(Otherwise::Anything),
-        property("Path", Shape::Text, Change::Never).or(Otherwise::Means("\"/\"")),
-        property("Policies", POLICIES, Change::Unseen),
-        property("ManagedPolicyArns", NAMES, Change::Unseen),
+        property("Path", Shape::Text, Change::Never).or(Otherwise::Json("\"/\"")),
+        property("Policies", POLICIES, Change::NotCompared),
+        property("ManagedPolicyArns", NAMES, Change::NotCompared),
         property("Tags", TAGS, Change::InPlace),
     ],
     identity: Identity::Generated("UserName", ""),
     attributes: &["Ref", "Arn"],
-    api: &Users,
+    handler: &Users,
 };
 
-pub(super) static ROLE: Kind = Kind {
+pub(super) static ROLE: ResourceKind = ResourceKind {
     name: "AWS::IAM::Role",
     properties: &[
         property("RoleName", Shape::Text, Change::Replaces).or(Otherwise::Anything),
-        property("Path", Shape::Text, Change::Never).or(Otherwise::Means("\"/\"")),
+        property("Path", Shape::Text, Change::Never).or(Otherwise::Json("\"/\"")),
         property("Description", Shape::Text, Change::InPlace),
-        property("MaxSessionDuration", Shape::Number, Change::InPlace).or(Otherwise::Means("3600")),
+        property("MaxSessionDuration", Shape::Number, Change::InPlace).or(Otherwise::Json("3600")),
         property("AssumeRolePolicyDocument", Shape::Document, Change::InPlace),
-        property("Policies", POLICIES, Change::Unseen),
-        property("ManagedPolicyArns", NAMES, Change::Unseen),
+        property("Policies", POLICIES, Change::NotCompared),
+        property("ManagedPolicyArns", NAMES, Change::NotCompared),
         property("Tags", TAGS, Change::InPlace),
     ],
     identity: Identity::Generated("RoleName", ""),
     attributes: &["Ref", "Arn", "RoleId"],
-    api: &Roles,
+    handler: &Roles,
 };
 
 /// Predicts the ARN that the node will assign, such as `arn:aws:iam::<account>:role/<path and name>`.
-pub(super) fn arn(world: &World, kind: &str, itself: &Thing) -> String {
-    let path = text(&itself.wanted, "Path").unwrap_or_else(|| "/".to_owned());
-    format!("arn:aws:iam::{}:{kind}{path}{}", world.account, itself.id)
+pub(super) fn arn(context: &DeployContext, kind: &str, resource: &DesiredResource) -> String {
+    let path = text(&resource.wanted, "Path").unwrap_or_else(|| "/".to_owned());
+    format!("arn:aws:iam::{}:{kind}{path}{}", context.account, resource.id)
 }
 
 fn attributes(name: &str, arn: &str) -> Attributes {
@@ -67,51 +67,56 @@ fn attributes(name: &str, arn: &str) -> Attributes {
 }
 
 /// Expands a user or role into the principal itself and one resource for each of its policies.
-fn with_policies(kind: HolderKind, mut itself: Thing) -> Result<Vec<Thing>, TemplateError> {
-    if !itself.wanted.get("ManagedPolicyArns").is_none_or(is_known) {
+fn with_policies(kind: HolderKind, mut resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
+    if !resource.wanted.get("ManagedPolicyArns").is_none_or(is_known) {
         return Err(TemplateError::Name("ManagedPolicyArns"));
     }
-    let arns: Vec<String> = verbatim(&itself.wanted, "ManagedPolicyArns").unwrap_or_default();
-    let attached = arns.iter().map(|arn| policy::attached(kind, &itself.id, arn));
-    let inline = itself.wanted.get("Policies").and_then(Value::as_array).into_iter().flatten();
-    let inline = inline.filter_map(Value::as_object).map(|given| policy::inline(kind, &itself.id, given));
-    let policies: Vec<Thing> = attached.chain(inline).collect();
-    itself.wanted.retain(|property, _| !["ManagedPolicyArns", "Policies"].contains(&property.as_str()));
-    Ok([itself].into_iter().chain(policies).collect())
+    let arns: Vec<String> = verbatim(&resource.wanted, "ManagedPolicyArns").unwrap_or_default();
+    let attached = arns.iter().map(|arn| policy::attached(kind, &resource.id, arn));
+    let inline = resource.wanted.get("Policies").and_then(Value::as_array).into_iter().flatten();
+    let inline = inline.filter_map(Value::as_object).map(|given| policy::inline(kind, &resource.id, given));
+    let policies: Vec<DesiredResource> = attached.chain(inline).collect();
+    resource.wanted.retain(|property, _| !["ManagedPolicyArns", "Policies"].contains(&property.as_str()));
+    Ok([resource].into_iter().chain(policies).collect())
 }
 
 struct Users;
 
-impl Api for Users {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for Users {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = ListUsersInput { max_items: Some(1000), ..Default::default() };
-            let held = |user: iam::User| {
+            let live = |user: iam::User| {
                 let properties = [("Path".to_owned(), user.path.into())].into_iter().collect();
                 let attributes = attributes(&user.user_name, &user.arn);
-                (user.user_name, Held { properties, attributes })
+                (user.user_name, LiveResource { properties, attributes })
             };
-            Ok(session.call_all::<ListUsers>(input).await?.users.into_iter().map(held).collect())
+            Ok(session.call_all::<ListUsers>(input).await?.users.into_iter().map(live).collect())
         })
     }
 
-    fn complete<'a>(&'a self, session: &'a Session, _: &'a Properties, held: &'a mut Held) -> Pending<'a, ()> {
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        _: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
         Box::pin(async move {
-            let name = held.attributes.get("Ref").cloned().unwrap_or_default();
-            held.properties.insert("Tags".into(), json!(user::tags(session, &name).await?));
+            let name = live.attributes.get("Ref").cloned().unwrap_or_default();
+            live.properties.insert("Tags".into(), json!(user::tags(session, &name).await?));
             Ok(())
         })
     }
 
-    fn foretell(&self, world: &World, itself: &Thing) -> Attributes {
-        attributes(&itself.id, &arn(world, "user", itself))
+    fn predict_attributes(&self, context: &DeployContext, resource: &DesiredResource) -> Attributes {
+        attributes(&resource.id, &arn(context, "user", resource))
     }
 
-    fn things(&self, _: &World, itself: Thing) -> Result<Vec<Thing>, TemplateError> {
-        with_policies(HolderKind::User, itself)
+    fn expand(&self, _: &DeployContext, resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
+        with_policies(HolderKind::User, resource)
     }
 
-    fn parts(&self) -> Option<&'static Kind> {
+    fn child_kind(&self) -> Option<&'static ResourceKind> {
         Some(&policy::KIND)
     }
 
@@ -151,32 +156,37 @@ fn user_input(id: &str, wanted: &Properties) -> CreateUserInput {
 
 struct Roles;
 
-impl Api for Roles {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for Roles {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = ListRolesInput { max_items: Some(1000), ..Default::default() };
             let roles = session.call_all::<ListRoles>(input).await?.roles;
-            Ok(roles.into_iter().map(|role| (role.role_name.clone(), held_role(role))).collect())
+            Ok(roles.into_iter().map(|role| (role.role_name.clone(), live_role(role))).collect())
         })
     }
 
-    fn complete<'a>(&'a self, session: &'a Session, _: &'a Properties, held: &'a mut Held) -> Pending<'a, ()> {
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        _: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
         Box::pin(async move {
-            let name = held.attributes.get("Ref").cloned().unwrap_or_default();
-            held.properties.insert("Tags".into(), json!(role::tags(session, &name).await?));
+            let name = live.attributes.get("Ref").cloned().unwrap_or_default();
+            live.properties.insert("Tags".into(), json!(role::tags(session, &name).await?));
             Ok(())
         })
     }
 
-    fn foretell(&self, world: &World, itself: &Thing) -> Attributes {
-        attributes(&itself.id, &arn(world, "role", itself))
+    fn predict_attributes(&self, context: &DeployContext, resource: &DesiredResource) -> Attributes {
+        attributes(&resource.id, &arn(context, "role", resource))
     }
 
-    fn things(&self, _: &World, itself: Thing) -> Result<Vec<Thing>, TemplateError> {
-        with_policies(HolderKind::Role, itself)
+    fn expand(&self, _: &DeployContext, resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
+        with_policies(HolderKind::Role, resource)
     }
 
-    fn parts(&self) -> Option<&'static Kind> {
+    fn child_kind(&self) -> Option<&'static ResourceKind> {
         Some(&policy::KIND)
     }
 
@@ -186,7 +196,7 @@ impl Api for Roles {
 
     fn create<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(
-            async move { Ok(held_role(session.call::<CreateRole>(&role_input(id, wanted)).await?.role).attributes) },
+            async move { Ok(live_role(session.call::<CreateRole>(&role_input(id, wanted)).await?.role).attributes) },
         )
     }
 
@@ -202,7 +212,7 @@ impl Api for Roles {
                     role_name: change.id.to_owned(),
                     description: Some(text(change.wanted, "Description").unwrap_or_default()),
                     max_session_duration: Some(
-                        verbatim(change.wanted, "MaxSessionDuration").unwrap_or(SESSION_SECONDS),
+                        verbatim(change.wanted, "MaxSessionDuration").unwrap_or(DEFAULT_SESSION_SECONDS),
                     ),
                 };
                 session.call::<UpdateRole>(&input).await?;
@@ -234,7 +244,7 @@ fn role_input(id: &str, wanted: &Properties) -> CreateRoleInput {
     }
 }
 
-fn held_role(role: iam::Role) -> Held {
+fn live_role(role: iam::Role) -> LiveResource {
     let mut attributes = attributes(&role.role_name, &role.arn);
     attributes.insert("RoleId".into(), role.role_id);
     let properties = [
@@ -243,5 +253,5 @@ fn held_role(role: iam::Role) -> Held {
         ("MaxSessionDuration".to_owned(), json!(role.max_session_duration)),
         ("AssumeRolePolicyDocument".to_owned(), json!(role.assume_role_policy_document.0)),
     ];
-    Held { properties: properties.into_iter().collect(), attributes }
+    LiveResource { properties: properties.into_iter().collect(), attributes }
 }

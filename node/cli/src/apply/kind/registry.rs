@@ -16,39 +16,39 @@ use super::{
     *,
 };
 
-pub(super) static POLICY: Kind = Kind {
+pub(super) static POLICY: ResourceKind = ResourceKind {
     name: "AWS::ECR::RegistryPolicy",
     properties: &[property("PolicyText", Shape::Document, Change::InPlace)],
     identity: Identity::Registry,
     attributes: ATTRIBUTES,
-    api: &Only(Policy),
+    handler: &Singleton(Policy),
 };
 
-pub(super) static REPLICATION: Kind = Kind {
+pub(super) static REPLICATION: ResourceKind = ResourceKind {
     name: "AWS::ECR::ReplicationConfiguration",
     properties: &[property("ReplicationConfiguration", REPLICATION_RULES, Change::InPlace)],
     identity: Identity::Registry,
     attributes: ATTRIBUTES,
-    api: &Only(Replication),
+    handler: &Singleton(Replication),
 };
 
-pub(super) static SCANNING: Kind = Kind {
+pub(super) static SCANNING: ResourceKind = ResourceKind {
     name: "AWS::ECR::RegistryScanningConfiguration",
     properties: &[
-        property("ScanType", Shape::Text, Change::InPlace).or(Otherwise::Means("\"BASIC\"")),
+        property("ScanType", Shape::Text, Change::InPlace).or(Otherwise::Json("\"BASIC\"")),
         property("Rules", SCANNING_RULES, Change::InPlace),
     ],
     identity: Identity::Registry,
     attributes: ATTRIBUTES,
-    api: &Only(Scanning),
+    handler: &Singleton(Scanning),
 };
 
-pub(super) static SIGNING: Kind = Kind {
+pub(super) static SIGNING: ResourceKind = ResourceKind {
     name: "AWS::ECR::SigningConfiguration",
     properties: &[property("Rules", SIGNING_RULES, Change::InPlace)],
     identity: Identity::Registry,
     attributes: ATTRIBUTES,
-    api: &Only(Signing),
+    handler: &Singleton(Signing),
 };
 
 const ATTRIBUTES: &[&str] = &["Ref", "RegistryId"];
@@ -81,23 +81,24 @@ trait Setting: Sync {
     fn clear<'a>(&'a self, session: &'a Session) -> Pending<'a, ()>;
 }
 
-struct Only<T>(T);
+struct Singleton<T>(T);
 
-impl<T: Setting> Api for Only<T> {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl<T: Setting> ResourceHandler for Singleton<T> {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
-            let held = self.0.read(session).await?;
-            let held = held.map(|(id, properties)| (id.clone(), Held { properties, attributes: attributes(&id) }));
-            Ok(held.into_iter().collect())
+            let live = self.0.read(session).await?;
+            let live =
+                live.map(|(id, properties)| (id.clone(), LiveResource { properties, attributes: attributes(&id) }));
+            Ok(live.into_iter().collect())
         })
     }
 
-    fn is_unset(&self, held: &Held) -> bool {
-        self.0.is_unset(&held.properties)
+    fn is_unset(&self, live: &LiveResource) -> bool {
+        self.0.is_unset(&live.properties)
     }
 
-    fn foretell(&self, _: &World, itself: &Thing) -> Attributes {
-        attributes(&itself.id)
+    fn predict_attributes(&self, _: &DeployContext, resource: &DesiredResource) -> Attributes {
+        attributes(&resource.id)
     }
 
     fn check(&self, _: &str, wanted: &Properties) -> Checked {
@@ -180,8 +181,8 @@ impl Setting for Replication {
         })
     }
 
-    fn is_unset(&self, held: &Properties) -> bool {
-        Self::input(held) == Self::input(&Properties::new())
+    fn is_unset(&self, live: &Properties) -> bool {
+        Self::input(live) == Self::input(&Properties::new())
     }
 
     fn check(&self, wanted: &Properties) -> Checked {
@@ -218,8 +219,8 @@ impl Setting for Scanning {
         })
     }
 
-    fn is_unset(&self, held: &Properties) -> bool {
-        Self::input(held) == Self::input(&Properties::new())
+    fn is_unset(&self, live: &Properties) -> bool {
+        Self::input(live) == Self::input(&Properties::new())
     }
 
     fn check(&self, wanted: &Properties) -> Checked {

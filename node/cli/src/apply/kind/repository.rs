@@ -25,36 +25,36 @@ const LIFECYCLE: Shape = Shape::Record(&[("LifecyclePolicyText", Shape::Document
 const FILTER_TYPE: &str = "ImageTagMutabilityExclusionFilterType";
 const FILTER: &str = "ImageTagMutabilityExclusionFilterValue";
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::Repository",
     properties: &[
         property("RepositoryName", Shape::Text, Change::Replaces).or(Otherwise::Anything),
-        property("ImageTagMutability", Shape::Text, Change::InPlace).or(Otherwise::Means("\"MUTABLE\"")),
+        property("ImageTagMutability", Shape::Text, Change::InPlace).or(Otherwise::Json("\"MUTABLE\"")),
         property("ImageTagMutabilityExclusionFilters", FILTERS, Change::InPlace),
         property("ImageScanningConfiguration", Shape::Record(&[("ScanOnPush", Shape::Flag)]), Change::InPlace)
-            .or(Otherwise::Means("{\"ScanOnPush\": false}")),
+            .or(Otherwise::Json("{\"ScanOnPush\": false}")),
         property("EncryptionConfiguration", ENCRYPTION, Change::Never)
-            .or(Otherwise::Means("{\"EncryptionType\": \"AES256\"}")),
+            .or(Otherwise::Json("{\"EncryptionType\": \"AES256\"}")),
         property("RepositoryPolicyText", Shape::Document, Change::InPlace),
         property("LifecyclePolicy", LIFECYCLE, Change::InPlace),
         property("Tags", TAGS, Change::InPlace),
-        property("EmptyOnDelete", Shape::Flag, Change::Unseen),
+        property("EmptyOnDelete", Shape::Flag, Change::NotCompared),
     ],
     identity: Identity::Generated("RepositoryName", ""),
     attributes: &["Ref", "Arn", "RepositoryUri"],
-    api: &Repositories,
+    handler: &Repositories,
 };
 
 paged!(DescribeRepositorySettings, repository_settings);
 
 struct Repositories;
 
-impl Api for Repositories {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for Repositories {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = DescribeRepositorySettingsInput { max_results: Some(1000), next_token: None };
             let all = session.call_all::<DescribeRepositorySettings>(input).await?.repository_settings;
-            Ok(all.iter().map(held).collect())
+            Ok(all.iter().map(live).collect())
         })
     }
 
@@ -131,7 +131,7 @@ fn input(id: &str, wanted: &Properties) -> CreateRepositoryInput {
     }
 }
 
-fn held(settings: &RepositorySettings) -> (String, Held) {
+fn live(settings: &RepositorySettings) -> (String, LiveResource) {
     let repository = &settings.repository;
     let mut properties = properties(repository);
     let filters = repository.image_tag_mutability_exclusion_filters.as_deref();
@@ -141,7 +141,7 @@ fn held(settings: &RepositorySettings) -> (String, Held) {
     let lifecycle = settings.lifecycle_policy.as_ref();
     let lifecycle = lifecycle.map(|text| json!({ "LifecyclePolicyText": text, "RegistryId": repository.registry_id }));
     properties.insert("LifecyclePolicy".into(), lifecycle.into());
-    (repository.repository_name.clone(), Held { properties, attributes: attributes(repository) })
+    (repository.repository_name.clone(), LiveResource { properties, attributes: attributes(repository) })
 }
 
 fn attributes(repository: &flotilla_aws::ecr::Repository) -> Attributes {
@@ -190,10 +190,10 @@ async fn put_lifecycle(session: &Session, id: &str, wanted: &Properties) -> Resu
 }
 
 async fn put_tags(session: &Session, change: Update<'_>) -> Result<(), CliError> {
-    let resource_arn = change.held.attributes.get("Arn").cloned().unwrap_or_default();
-    let (wanted, gone) = tags(&change);
-    if !gone.is_empty() {
-        let input = UntagResourceInput { resource_arn: resource_arn.clone(), tag_keys: Some(gone) };
+    let resource_arn = change.live.attributes.get("Arn").cloned().unwrap_or_default();
+    let (wanted, removed) = tags(&change);
+    if !removed.is_empty() {
+        let input = UntagResourceInput { resource_arn: resource_arn.clone(), tag_keys: Some(removed) };
         session.call::<UntagResource>(&input).await?;
     }
     if !wanted.is_empty() {
@@ -205,10 +205,10 @@ async fn put_tags(session: &Session, change: Update<'_>) -> Result<(), CliError>
 /// Returns the tags to set and the keys of the existing tags to remove.
 pub(super) fn tags(change: &Update<'_>) -> (Vec<Tag>, Vec<String>) {
     let wanted: Vec<Tag> = verbatim(change.wanted, "Tags").unwrap_or_default();
-    let held: Vec<Tag> = verbatim(&change.held.properties, "Tags").unwrap_or_default();
-    let gone = held.into_iter().map(|tag| tag.key).filter(|key| wanted.iter().all(|tag| tag.key != *key));
-    let gone = gone.collect();
-    (wanted, gone)
+    let live: Vec<Tag> = verbatim(&change.live.properties, "Tags").unwrap_or_default();
+    let removed = live.into_iter().map(|tag| tag.key).filter(|key| wanted.iter().all(|tag| tag.key != *key));
+    let removed = removed.collect();
+    (wanted, removed)
 }
 
 /// Converts the mutability exclusion filters, whose members have different names in templates and in the API.

@@ -13,7 +13,7 @@ use super::{
     *,
 };
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ResourceKind = ResourceKind {
     name: "AWS::SecretsManager::Secret",
     properties: &[
         property("Name", Shape::Text, Change::Replaces).or(Otherwise::Anything),
@@ -21,35 +21,40 @@ pub(super) static KIND: Kind = Kind {
         property("KmsKeyId", Shape::Text, Change::InPlace),
         // If the template has no value, the value is managed elsewhere and left unchanged.
         property("SecretString", Shape::Sensitive, Change::InPlace).or(Otherwise::Anything),
-        property("GenerateSecretString", password::SHAPE, Change::Unseen),
+        property("GenerateSecretString", password::SHAPE, Change::NotCompared),
         property("Tags", TAGS, Change::InPlace),
     ],
     identity: Identity::Generated("Name", "ecr-pullthroughcache/"),
     attributes: &["Ref", "Id"],
-    api: &Secrets,
+    handler: &Secrets,
 };
 
 struct Secrets;
 
-impl Api for Secrets {
-    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, Held>> {
+impl ResourceHandler for Secrets {
+    fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
             let input = ListSecretsInput { max_results: Some(100), ..Default::default() };
-            Ok(session.call_all::<ListSecrets>(input).await?.secret_list.iter().map(held).collect())
+            Ok(session.call_all::<ListSecrets>(input).await?.secret_list.iter().map(live).collect())
         })
     }
 
-    fn complete<'a>(&'a self, session: &'a Session, wanted: &'a Properties, held: &'a mut Held) -> Pending<'a, ()> {
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        wanted: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
         Box::pin(async move {
             if !wanted.contains_key("SecretString") {
                 return Ok(());
             }
-            let secret_id = held.attributes.get("Ref").cloned().unwrap_or_default();
+            let secret_id = live.attributes.get("Ref").cloned().unwrap_or_default();
             let input = GetSecretValueInput { secret_id, ..Default::default() };
             match session.call::<GetSecretValue>(&input).await {
                 Ok(value) => {
                     let text = value.secret_string.map(|text| text.0.clone());
-                    held.properties.insert("SecretString".into(), text.into());
+                    live.properties.insert("SecretString".into(), text.into());
                     Ok(())
                 }
                 // The secret was created without a value.
@@ -60,7 +65,7 @@ impl Api for Secrets {
     }
 
     /// Predicts nothing, because a secret's ARN ends with a suffix that the node chooses.
-    fn foretell(&self, _: &World, _: &Thing) -> Attributes {
+    fn predict_attributes(&self, _: &DeployContext, _: &DesiredResource) -> Attributes {
         Attributes::new()
     }
 
@@ -71,8 +76,8 @@ impl Api for Secrets {
     fn create<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             let mut input = input(id, wanted);
-            if let (None, Some(Value::Object(wish))) = (&input.secret_string, wanted.get("GenerateSecretString")) {
-                input.secret_string = Some(Sensitive(password::generate(wish)?));
+            if let (None, Some(Value::Object(options))) = (&input.secret_string, wanted.get("GenerateSecretString")) {
+                input.secret_string = Some(Sensitive(password::generate(options)?));
             }
             Ok(attributes(&session.call::<CreateSecret>(&input).await?.arn))
         })
@@ -92,10 +97,10 @@ impl Api for Secrets {
                 session.call::<UpdateSecret>(&input).await?;
             }
             if change.touches(&["Tags"]) {
-                let (wanted, gone) = tags(&change);
+                let (wanted, removed) = tags(&change);
                 let secret_id = change.id.to_owned();
-                if !gone.is_empty() {
-                    let input = UntagResourceInput { secret_id: secret_id.clone(), tag_keys: Some(gone) };
+                if !removed.is_empty() {
+                    let input = UntagResourceInput { secret_id: secret_id.clone(), tag_keys: Some(removed) };
                     session.call::<UntagResource>(&input).await?;
                 }
                 if !wanted.is_empty() {
@@ -132,8 +137,8 @@ fn input(id: &str, wanted: &Properties) -> CreateSecretInput {
     }
 }
 
-fn held(secret: &SecretListEntry) -> (String, Held) {
-    (secret.name.clone(), Held { properties: properties(secret), attributes: attributes(&secret.arn) })
+fn live(secret: &SecretListEntry) -> (String, LiveResource) {
+    (secret.name.clone(), LiveResource { properties: properties(secret), attributes: attributes(&secret.arn) })
 }
 
 fn attributes(arn: &str) -> Attributes {

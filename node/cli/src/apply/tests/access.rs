@@ -1,4 +1,4 @@
-//! Users, roles and policies, against a node that keeps them as AWS does.
+//! Tests of applying IAM users, roles and policies, with a fake IAM that behaves like AWS's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,29 +8,29 @@ const EXAMPLE: &str = include_str!("../../../../../deploy/examples/cloudformatio
 const ACCOUNT: &str = "arn:aws:iam::123456789012";
 
 #[derive(Default)]
-pub(super) struct Access {
-    /// By `User` or `Role`, and name.
-    holders: BTreeMap<(&'static str, String), Holder>,
-    /// By ARN.
+pub(super) struct FakeIam {
+    /// Users and roles, keyed by kind (`User` or `Role`) and name.
+    identities: BTreeMap<(&'static str, String), Identity>,
+    /// Managed policies, keyed by ARN.
     policies: BTreeMap<String, Versions>,
 }
 
 #[derive(Default)]
-struct Holder {
+struct Identity {
     about: Value,
     inline: BTreeMap<String, String>,
     attached: BTreeSet<String>,
     tags: Vec<Value>,
 }
 
-/// The last one counts.
+/// The versions of a managed policy. The newest one is the default.
 #[derive(Default)]
 struct Versions {
     texts: BTreeMap<u32, String>,
     made: u32,
 }
 
-impl Access {
+impl FakeIam {
     pub(super) fn answer(&mut self, operation: &str, input: &Value) -> Result<Value, &'static str> {
         let Some(noun) = ["User", "Role"].into_iter().find(|noun| operation.contains(noun)) else {
             return self.policy(operation, input);
@@ -40,21 +40,21 @@ impl Access {
         let name = text(&format!("{noun}Name"));
         let key = (noun, name.clone());
         if verb == "Lists" {
-            let all = self.holders.iter().filter(|((kind, _), _)| *kind == noun).map(|(_, holder)| &holder.about);
+            let all = self.identities.iter().filter(|((kind, _), _)| *kind == noun).map(|(_, holder)| &holder.about);
             return Ok(json!({ (format!("{noun}s")): all.collect::<Vec<_>>() }));
         }
         if verb == "Create" {
-            if self.holders.contains_key(&key) {
+            if self.identities.contains_key(&key) {
                 return Err("EntityAlreadyExistsException");
             }
             let mut about = json!({"Path": "/", "MaxSessionDuration": 3600, "RoleId": "AROA1"});
             about.as_object_mut().unwrap().extend(input.as_object().unwrap().clone());
             about["Arn"] = format!("{ACCOUNT}:{}/{name}", noun.to_lowercase()).into();
             let tags = input["Tags"].as_array().cloned().unwrap_or_default();
-            self.holders.insert(key, Holder { about: about.clone(), tags, ..Holder::default() });
+            self.identities.insert(key, Identity { about: about.clone(), tags, ..Identity::default() });
             return Ok(json!({ noun: about }));
         }
-        let holder = self.holders.get_mut(&key).ok_or("NoSuchEntityException")?;
+        let holder = self.identities.get_mut(&key).ok_or("NoSuchEntityException")?;
         let is_bare = holder.inline.is_empty() && holder.attached.is_empty();
         let (policy, arn) = (text("PolicyName"), text("PolicyArn"));
         match verb.as_str() {
@@ -77,7 +77,7 @@ impl Access {
             "Update" => holder.about.as_object_mut().unwrap().extend(input.as_object().unwrap().clone()),
             "UpdateAssumePolicy" => holder.about["AssumeRolePolicyDocument"] = input["PolicyDocument"].clone(),
             "Delete" if !is_bare => return Err("DeleteConflictException"),
-            "Delete" => drop(self.holders.remove(&key)),
+            "Delete" => drop(self.identities.remove(&key)),
             _ => panic!("{operation}"),
         }
         Ok(json!({}))
@@ -98,7 +98,7 @@ impl Access {
             return Ok(json!({"Policy": {"Arn": arn}}));
         }
         let arn = text("PolicyArn");
-        let is_attached = self.holders.values().any(|holder| holder.attached.contains(&arn));
+        let is_attached = self.identities.values().any(|holder| holder.attached.contains(&arn));
         let versions = self.policies.get_mut(&arn).ok_or("NoSuchEntityException")?;
         let number = || text("VersionId")[1..].parse::<u32>().unwrap();
         match operation {
@@ -126,110 +126,111 @@ fn position(changes: &[String], change: &str) -> usize {
 }
 
 #[tokio::test]
-async fn users_roles_and_their_policies_are_made_once() {
-    let world = World::new().await;
-    let plan = world.text(EXAMPLE, "--dry-run").await;
+async fn users_roles_and_their_policies_are_created_once() {
+    let context = World::new().await;
+    let plan = context.apply_ok(EXAMPLE, "--dry-run").await;
     for line in [
         "+ Pull AWS::IAM::ManagedPolicy pull\n",
         "+ Machines AWS::IAM::Policy user/machines/arn:aws:iam::123456789012:policy/pull\n",
         "+ Push AWS::IAM::Policy role/push/push\n",
         "+ MayPush AWS::IAM::Policy user/builder/may-push\n",
-        // Known before the role is there.
+        // The role's ARN is known before the role exists.
         "+ BuildsDoNotCount AWS::ECR::PullTimeUpdateExclusion arn:aws:iam::123456789012:role/push\n",
         "10 to create\n",
     ] {
         assert!(plan.contains(line), "{line} in {plan}");
     }
-    assert_eq!(world.changes(), Vec::<String>::new());
+    assert_eq!(context.changes(), Vec::<String>::new());
 
-    let applied = world.text(EXAMPLE, "").await;
+    let applied = context.apply_ok(EXAMPLE, "").await;
     assert!(
         applied.ends_with("10 created\noutputs:\n    PushRole  arn:aws:iam::123456789012:role/push\n"),
         "{applied}"
     );
-    let changes = world.changes();
+    let changes = context.changes();
     assert!(position(&changes, "CreateRole push") < position(&changes, "PutRolePolicy push push"));
     {
-        let cluster = world.cluster.lock().unwrap();
-        let push = &cluster.access.holders[&("Role", "push".to_owned())];
+        let cluster = context.cluster.lock().unwrap();
+        let push = &cluster.access.identities[&("Role", "push".to_owned())];
         assert!(push.inline["push"].contains("arn:aws:ecr:us-east-1:123456789012:repository/team/app"));
         assert!(push.about["AssumeRolePolicyDocument"].as_str().unwrap().contains(":user/builder"));
     }
-    assert!(world.text(EXAMPLE, "").await.starts_with("stack cache\n10 as they are\n"));
-    assert_eq!(world.changes(), Vec::<String>::new());
+    assert!(context.apply_ok(EXAMPLE, "").await.starts_with("stack cache\n10 as they are\n"));
+    assert_eq!(context.changes(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn a_policy_that_the_template_takes_back_goes_at_once_and_others_stay() {
-    let world = World::new().await;
-    world.text(EXAMPLE, "").await;
+async fn a_policy_removed_from_the_template_is_detached_and_manual_ones_stay() {
+    let context = World::new().await;
+    context.apply_ok(EXAMPLE, "").await;
     let machines = ("User", "machines".to_owned());
     {
-        let mut cluster = world.cluster.lock().unwrap();
-        cluster.access.holders.get_mut(&machines).unwrap().inline.insert("by-hand".into(), "{}".into());
+        let mut cluster = context.cluster.lock().unwrap();
+        cluster.access.identities.get_mut(&machines).unwrap().inline.insert("by-hand".into(), "{}".into());
     }
-    world.changes();
+    context.changes();
     let user = "UserName: machines\n      ManagedPolicyArns: [!Ref Pull]";
     assert!(EXAMPLE.contains(user));
     let without = EXAMPLE.replace(user, "UserName: machines\n      Tags: [{Key: for, Value: pulls}]");
-    let changed = world.text(&without, "").await;
+    let changed = context.apply_ok(&without, "").await;
     assert!(changed.contains("\n1 changed, 1 deleted, 8 as they are\n"), "{changed}");
     assert_eq!(
-        world.changes(),
+        context.changes(),
         ["TagUser machines", "DetachUserPolicy machines arn:aws:iam::123456789012:policy/pull"]
     );
-    assert!(world.text(&without, "").await.starts_with("stack cache\n9 as they are\n"));
+    assert!(context.apply_ok(&without, "").await.starts_with("stack cache\n9 as they are\n"));
 
-    // Nobody goes who still has what the stack did not give him; the rest does, first what is given and then who has it.
-    let error = world.apply("Resources: {}", "--prune").await.unwrap().outcome.unwrap_err().to_string();
+    // A user with a policy from outside the stack cannot be deleted. Everything else is deleted, policies before their
+    // users and roles.
+    let error = context.apply("Resources: {}", "--prune").await.unwrap().outcome.unwrap_err().to_string();
     assert!(error.starts_with("stopped at Machines (AWS::IAM::User machines): DeleteConflict"), "{error}");
-    world.cluster.lock().unwrap().access.holders.get_mut(&machines).unwrap().inline.clear();
-    world.text("Resources: {}", "--prune").await;
-    let cluster = world.cluster.lock().unwrap();
-    assert!(cluster.access.holders.is_empty() && cluster.access.policies.is_empty() && cluster.held.is_empty());
+    context.cluster.lock().unwrap().access.identities.get_mut(&machines).unwrap().inline.clear();
+    context.apply_ok("Resources: {}", "--prune").await;
+    let cluster = context.cluster.lock().unwrap();
+    assert!(cluster.access.identities.is_empty() && cluster.access.policies.is_empty() && cluster.resources.is_empty());
 }
 
 #[tokio::test]
-async fn a_managed_policy_changes_as_often_as_one_likes() {
-    let world = World::new().await;
+async fn old_policy_versions_are_deleted_to_stay_within_the_limit() {
+    let context = World::new().await;
     let template = |action: u32| {
         format!(
             "Resources: {{P: {{Type: AWS::IAM::ManagedPolicy, Properties: {{ManagedPolicyName: p, PolicyDocument: \
              {{Statement: [{{Sid: s{action}}}]}}}}}}}}"
         )
     };
-    world.text(&template(0), "").await;
+    context.apply_ok(&template(0), "").await;
     for action in 1..8 {
-        assert!(world.text(&template(action), "").await.ends_with("1 changed\n"));
+        assert!(context.apply_ok(&template(action), "").await.ends_with("1 changed\n"));
     }
-    assert!(world.text(&template(7), "").await.ends_with("1 as they are\n"));
+    assert!(context.apply_ok(&template(7), "").await.ends_with("1 as they are\n"));
     let arn = format!("{ACCOUNT}:policy/p");
     assert_eq!(
-        world.cluster.lock().unwrap().access.policies[&arn].texts.keys().copied().collect::<Vec<_>>(),
+        context.cluster.lock().unwrap().access.policies[&arn].texts.keys().copied().collect::<Vec<_>>(),
         [4, 5, 6, 7, 8]
     );
 }
 
 #[tokio::test]
 async fn a_role_changes_in_place() {
-    let world = World::new().await;
+    let context = World::new().await;
     let template = |seconds: u32, service: &str| {
         format!(
             "Resources: {{R: {{Type: AWS::IAM::Role, Properties: {{RoleName: r, MaxSessionDuration: {seconds}, \
              AssumeRolePolicyDocument: {{Statement: [{{Principal: {{Service: {service}}}}}]}}}}}}}}"
         )
     };
-    world.text(&template(3600, "a"), "").await;
-    world.changes();
-    assert!(world.text(&template(7200, "b"), "").await.ends_with("1 changed\n"));
-    assert_eq!(world.changes(), ["UpdateAssumeRolePolicy r", "UpdateRole r"]);
-    assert!(world.text(&template(7200, "b"), "--drift --exit-code").await.ends_with("1 as they are\n"));
+    context.apply_ok(&template(3600, "a"), "").await;
+    context.changes();
+    assert!(context.apply_ok(&template(7200, "b"), "").await.ends_with("1 changed\n"));
+    assert_eq!(context.changes(), ["UpdateAssumeRolePolicy r", "UpdateRole r"]);
+    assert!(context.apply_ok(&template(7200, "b"), "--drift --exit-code").await.ends_with("1 as they are\n"));
 }
 
 #[tokio::test]
-async fn what_nothing_here_would_obey_is_refused_by_its_name() {
-    let world = World::new().await;
-    for (resource, says) in [
+async fn unsupported_or_invalid_iam_properties_are_rejected_by_name() {
+    let context = World::new().await;
+    for (resource, expected) in [
         ("AWS::IAM::User, Properties: {Groups: [a]}", "Groups is not supported"),
         ("AWS::IAM::User, Properties: {LoginProfile: {Password: a}}", "LoginProfile is not supported"),
         ("AWS::IAM::Role, Properties: {PermissionsBoundary: a}", "PermissionsBoundary is not supported"),
@@ -238,8 +239,8 @@ async fn what_nothing_here_would_obey_is_refused_by_its_name() {
         ("AWS::IAM::Policy, Properties: {PolicyName: 'a b', Users: [u], PolicyDocument: {}}", "PolicyName"),
         ("AWS::IAM::AccessKey", "AWS::IAM::AccessKey is nothing that is kept here"),
     ] {
-        let error = world.apply(&format!("Resources: {{R: {{Type: {resource}}}}}"), "").await.unwrap_err().chain();
-        assert!(error.contains(says), "{resource}: {error}");
+        let error = context.apply(&format!("Resources: {{R: {{Type: {resource}}}}}"), "").await.unwrap_err().chain();
+        assert!(error.contains(expected), "{resource}: {error}");
     }
-    assert_eq!(world.changes(), Vec::<String>::new());
+    assert_eq!(context.changes(), Vec::<String>::new());
 }

@@ -1,4 +1,4 @@
-//! A cluster as far as templates are concerned: it keeps what it is told.
+//! A fake cluster for template tests, which stores resources as they are sent.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{access, registry};
 use crate::fake_node::Call;
 
-/// Of each family: its noun in the names of operations, the member that names one, and the list.
+/// For each kind of resource: its noun in operation names, the member that identifies it, and the member that lists it.
 const FAMILIES: [(&str, &str, &str); 4] = [
     ("PullThroughCacheRule", "ecrRepositoryPrefix", "pullThroughCacheRules"),
     ("RepositoryCreationTemplate", "prefix", "repositoryCreationTemplates"),
@@ -17,15 +17,15 @@ const FAMILIES: [(&str, &str, &str); 4] = [
 
 #[derive(Default)]
 pub(super) struct Cluster {
-    /// By family and name.
-    pub(super) held: BTreeMap<(&'static str, String), Value>,
+    /// The stored resources, keyed by kind and name.
+    pub(super) resources: BTreeMap<(&'static str, String), Value>,
     pub(super) stacks: BTreeMap<String, (u64, Value)>,
     pub(super) changes: Vec<String>,
     pub(super) registry_policy: Option<Value>,
     pub(super) registry: registry::Registry,
-    pub(super) access: access::Access,
-    /// An operation that fails.
-    pub(super) broken: Option<&'static str>,
+    pub(super) access: access::FakeIam,
+    /// The name of an operation that should fail.
+    pub(super) failing_operation: Option<&'static str>,
 }
 
 impl Cluster {
@@ -35,7 +35,7 @@ impl Cluster {
         let input: Value = serde_json::from_str(&call.body).unwrap();
         let output = if call.target.starts_with("AWSIdentityManagement") {
             let names = ["UserName", "RoleName", "PolicyName", "PolicyArn"].map(|name| input[name].as_str());
-            self.note(operation, &names.into_iter().flatten().collect::<Vec<_>>().join(" "));
+            self.record_change(operation, &names.into_iter().flatten().collect::<Vec<_>>().join(" "));
             self.access.answer(operation, &input)
         } else {
             self.output(operation, &input)
@@ -46,8 +46,8 @@ impl Cluster {
         }
     }
 
-    /// If it is a change.
-    fn note(&mut self, operation: &str, what: &str) {
+    /// Records the call in `changes`, unless the operation only reads.
+    fn record_change(&mut self, operation: &str, what: &str) {
         if !["Get", "List", "Describe"].iter().any(|verb| operation.starts_with(verb)) {
             self.changes.push(format!("{operation} {what}"));
         }
@@ -56,7 +56,7 @@ impl Cluster {
     fn output(&mut self, operation: &str, input: &Value) -> Result<Value, &'static str> {
         let text = |name: &str| input[name].as_str().unwrap_or_default().to_owned();
         if let Some(answer) = self.registry.answer(operation, input) {
-            self.note(operation, &text("principalArn"));
+            self.record_change(operation, &text("principalArn"));
             return answer;
         }
         match operation {
@@ -80,7 +80,7 @@ impl Cluster {
             }
             "GetSecretValue" => {
                 let name = text("SecretId").split_once("secret:").unwrap().1.trim_end_matches("-AbCdEf").to_owned();
-                return Ok(json!({"SecretString": self.held[&("Secret", name)]["SecretString"]}));
+                return Ok(json!({"SecretString": self.resources[&("Secret", name)]["SecretString"]}));
             }
             "GetRegistryPolicy" => {
                 let text = self.registry_policy.as_ref().ok_or("RegistryPolicyNotFoundException")?;
@@ -104,7 +104,7 @@ impl Cluster {
         for (noun, id, list) in FAMILIES {
             let is_list = [format!("Describe{noun}s"), format!("List{noun}s"), "DescribeRepositorySettings".into()];
             if is_list.iter().any(|name| name == operation) && (operation != is_list[2] || noun == "Repository") {
-                let of_family = self.held.iter().filter(|((family, _), _)| *family == noun);
+                let of_family = self.resources.iter().filter(|((family, _), _)| *family == noun);
                 return Ok(json!({ list: of_family.map(|(_, held)| held).collect::<Vec<_>>() }));
             }
             let name = [id, "SecretId"].map(text).into_iter().find(|name| !name.is_empty()).unwrap_or_default();
@@ -115,37 +115,37 @@ impl Cluster {
                 None => continue,
             };
             self.changes.push(format!("{operation} {name}"));
-            if self.broken == Some(operation) {
+            if self.failing_operation == Some(operation) {
                 return Err("ServerException");
             }
             match verb {
-                "Create" if self.held.contains_key(&key) => return Err("AlreadyExistsException"),
+                "Create" if self.resources.contains_key(&key) => return Err("AlreadyExistsException"),
                 "Create" => {
-                    self.held.insert(key, Self::made(noun, &name, input));
+                    self.resources.insert(key, Self::made(noun, &name, input));
                 }
                 "Update" => {
-                    let held = self.held.get_mut(&key).ok_or("NotFoundException")?;
+                    let held = self.resources.get_mut(&key).ok_or("NotFoundException")?;
                     held.as_object_mut().unwrap().extend(input.as_object().unwrap().clone());
                 }
                 "Delete" => {
-                    self.held.remove(&key).ok_or("NotFoundException")?;
+                    self.resources.remove(&key).ok_or("NotFoundException")?;
                     return Ok(json!({}));
                 }
                 _ => continue,
             }
-            let held = &self.held[&(noun, name)];
+            let held = &self.resources[&(noun, name)];
             return Ok(match noun {
                 "Repository" => json!({ "repository": held }),
                 "RepositoryCreationTemplate" => json!({ "repositoryCreationTemplate": held }),
                 _ => held.clone(),
             });
         }
-        // Settings of a repository that exists.
+        // Any other operation changes a setting of an existing repository.
         self.changes.push(format!("{operation} {}", text("repositoryName")));
-        if self.broken == Some(operation) {
+        if self.failing_operation == Some(operation) {
             return Err("ServerException");
         }
-        if let Some(held) = self.held.get_mut(&("Repository", text("repositoryName"))) {
+        if let Some(held) = self.resources.get_mut(&("Repository", text("repositoryName"))) {
             held.as_object_mut().unwrap().extend(input.as_object().unwrap().clone());
             if operation.ends_with("LifecyclePolicy") {
                 held["lifecyclePolicy"] = input["lifecyclePolicyText"].clone();
@@ -154,7 +154,7 @@ impl Cluster {
         Ok(json!({}))
     }
 
-    /// As a node shows it afterwards.
+    /// Returns a newly created resource as a node would describe it.
     fn made(noun: &str, name: &str, input: &Value) -> Value {
         let mut made = match noun {
             "Repository" => json!({

@@ -1,8 +1,8 @@
-//! Templates mean what CloudFormation documents, or are refused before anything changes.
+//! Tests that a template either behaves as CloudFormation documents or is rejected before anything changes.
 
 use super::World;
 
-/// A template whose one secret has `value` as its text.
+/// Builds a template with the extra `sections` and one secret whose text is `value`.
 fn secret(sections: &str, value: &str) -> String {
     format!(
         "{sections}\nResources:\n  S:\n    Type: AWS::SecretsManager::Secret\n    Properties:\n      SecretString: {value}\n"
@@ -10,11 +10,11 @@ fn secret(sections: &str, value: &str) -> String {
 }
 
 async fn assert_refused(cases: &[(&str, &str, &str)]) {
-    let world = World::new().await;
-    for (sections, value, says) in cases {
-        let error = world.apply(&secret(sections, value), "").await.map(|report| report.text).unwrap_err().chain();
-        assert!(error.contains(says), "{sections:.200} {value:.200}: {error}");
-        assert_eq!(world.changes(), [] as [&str; 0]);
+    let context = World::new().await;
+    for (sections, value, expected) in cases {
+        let error = context.apply(&secret(sections, value), "").await.map(|report| report.text).unwrap_err().chain();
+        assert!(error.contains(expected), "{sections:.200} {value:.200}: {error}");
+        assert_eq!(context.changes(), [] as [&str; 0]);
     }
 }
 
@@ -77,7 +77,10 @@ async fn a_small_template_cannot_expand_without_bound() {
     .await;
     // Each condition is evaluated once, not 2^40 times.
     let twice: String = (0..40).map(|n| format!("\n  C{n}: !And [!Condition C{0}, !Condition C{0}]", n + 1)).collect();
-    World::new().await.text(&secret(&format!("Conditions:{twice}\n  C40: true"), "!If [C0, a, b]"), "--dry-run").await;
+    World::new()
+        .await
+        .apply_ok(&secret(&format!("Conditions:{twice}\n  C40: true"), "!If [C0, a, b]"), "--dry-run")
+        .await;
 }
 
 #[tokio::test]
@@ -85,7 +88,7 @@ async fn a_plan_hides_no_echo_values_and_aliases_keep_their_function() {
     let template = "Parameters: {P: {Type: String, NoEcho: true, Default: hunter2}}\nResources:\n  S:\n    \
                     Type: AWS::SecretsManager::Secret\n    Properties:\n      Description: !Sub 'is ${P}'\n      \
                     SecretString: &region !Ref AWS::Region\n      Tags: [{Key: region, Value: *region}]";
-    let plan = World::new().await.text(template, "--dry-run").await;
+    let plan = World::new().await.apply_ok(template, "--dry-run").await;
     assert!(!plan.contains("hunter2") && plan.contains("Description   (sensitive)"), "{plan}");
     assert!(plan.contains(r#""Key":"region""#) && !plan.contains("AWS::Region"), "{plan}");
 }
@@ -94,6 +97,6 @@ async fn a_plan_hides_no_echo_values_and_aliases_keep_their_function() {
 async fn outputs_of_skipped_resources_are_left_out() {
     let outputs = "Outputs: {Queue: {Value: !GetAtt Q.Arn}, Stack: {Value: !Ref AWS::StackName}}";
     let template = secret(outputs, "a\n  Q: {Type: AWS::SQS::Queue}");
-    let text = World::new().await.text(&template, "--ignore-unknown").await;
+    let text = World::new().await.apply_ok(&template, "--ignore-unknown").await;
     assert!(text.contains("Stack") && !text.contains("Queue"), "{text}");
 }

@@ -1,28 +1,28 @@
-//! What holds for the whole registry, and lifecycle policies.
+//! Tests of applying registry-wide settings and lifecycle policies.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// What a node keeps of it, by the nouns of the operations.
+/// The fake node's registry-wide settings, keyed by the noun in their operation names.
 #[derive(Default)]
 pub(super) struct Registry {
-    kept: BTreeMap<&'static str, Value>,
+    settings: BTreeMap<&'static str, Value>,
     exclusions: Vec<String>,
 }
 
 impl Registry {
-    /// `None` for operations of others.
+    /// Handles a registry-wide operation. Returns `None` for any other operation.
     pub(super) fn answer(&mut self, operation: &str, input: &Value) -> Option<Result<Value, &'static str>> {
         const ID: &str = "123456789012";
-        let kept = |noun: &str| self.kept.get(noun).cloned();
+        let kept = |noun: &str| self.settings.get(noun).cloned();
         Some(Ok(match operation {
             "DescribeRegistry" => {
                 let replication = kept("Replication").unwrap_or_else(|| json!({"rules": []}));
                 json!({"registryId": ID, "replicationConfiguration": replication})
             }
             "PutReplicationConfiguration" => {
-                self.kept.insert("Replication", input["replicationConfiguration"].clone());
+                self.settings.insert("Replication", input["replicationConfiguration"].clone());
                 json!({})
             }
             "GetRegistryScanningConfiguration" => {
@@ -30,7 +30,7 @@ impl Registry {
                 json!({"registryId": ID, "scanningConfiguration": scanning})
             }
             "PutRegistryScanningConfiguration" => {
-                self.kept.insert("Scanning", input.clone());
+                self.settings.insert("Scanning", input.clone());
                 json!({})
             }
             "GetSigningConfiguration" => match kept("Signing") {
@@ -38,11 +38,11 @@ impl Registry {
                 None => return Some(Err("SigningConfigurationNotFoundException")),
             },
             "PutSigningConfiguration" => {
-                self.kept.insert("Signing", input["signingConfiguration"].clone());
+                self.settings.insert("Signing", input["signingConfiguration"].clone());
                 json!({})
             }
             "DeleteSigningConfiguration" => {
-                self.kept.remove("Signing").unwrap();
+                self.settings.remove("Signing").unwrap();
                 json!({})
             }
             "ListPullTimeUpdateExclusions" => json!({"pullTimeUpdateExclusions": self.exclusions}),
@@ -82,41 +82,41 @@ Resources:
 ";
 
 #[tokio::test]
-async fn settings_of_the_registry_are_set_and_set_back() {
-    let world = World::new().await;
-    let plan = world.text(SETTINGS, "--dry-run").await;
-    // Two of them are there always.
+async fn registry_settings_are_applied_and_reset_by_pruning() {
+    let context = World::new().await;
+    let plan = context.apply_ok(SETTINGS, "--dry-run").await;
+    // The replication and scanning settings always exist, so they are changed rather than created.
     assert!(plan.ends_with("1 to create, 2 to change\n"), "{plan}");
     assert!(!plan.contains("was there before"), "{plan}");
-    world.text(SETTINGS, "").await;
-    let mut changes = world.changes();
+    context.apply_ok(SETTINGS, "").await;
+    let mut changes = context.changes();
     changes.sort();
     let all = ["PutRegistryScanningConfiguration ", "PutReplicationConfiguration ", "PutSigningConfiguration "];
     assert_eq!(changes, all);
-    assert_eq!(world.text(SETTINGS, "").await, "stack cache\n3 as they are\n");
+    assert_eq!(context.apply_ok(SETTINGS, "").await, "stack cache\n3 as they are\n");
 
     let off = SETTINGS.replace("ScanType: BASIC\n", "ScanType: ENHANCED\n");
-    let changed = world.text(&off, "").await;
+    let changed = context.apply_ok(&off, "").await;
     assert!(changed.ends_with("1 changed, 2 as they are\n"), "{changed}");
-    world.text("Resources: {}", "--prune").await;
-    let cluster = world.cluster.lock().unwrap();
-    assert_eq!(cluster.registry.kept["Replication"], json!({"rules": []}));
-    assert_eq!(cluster.registry.kept["Scanning"], json!({"scanType": "BASIC", "rules": []}));
-    assert!(!cluster.registry.kept.contains_key("Signing"));
+    context.apply_ok("Resources: {}", "--prune").await;
+    let cluster = context.cluster.lock().unwrap();
+    assert_eq!(cluster.registry.settings["Replication"], json!({"rules": []}));
+    assert_eq!(cluster.registry.settings["Scanning"], json!({"scanType": "BASIC", "rules": []}));
+    assert!(!cluster.registry.settings.contains_key("Signing"));
 }
 
 #[tokio::test]
 async fn replication_can_be_switched_off_by_a_template() {
-    let world = World::new().await;
-    world.text(SETTINGS, "").await;
+    let context = World::new().await;
+    context.apply_ok(SETTINGS, "").await;
     let off = "Resources: {R: {Type: AWS::ECR::ReplicationConfiguration, Properties: {ReplicationConfiguration: {Rules: []}}}}";
-    assert!(world.text(off, "").await.contains("~ R AWS::ECR::ReplicationConfiguration 123456789012\n"));
-    assert_eq!(world.cluster.lock().unwrap().registry.kept["Replication"], json!({"rules": []}));
+    assert!(context.apply_ok(off, "").await.contains("~ R AWS::ECR::ReplicationConfiguration 123456789012\n"));
+    assert_eq!(context.cluster.lock().unwrap().registry.settings["Replication"], json!({"rules": []}));
 }
 
 #[tokio::test]
-async fn lifecycle_policies_are_documents_of_their_repositories() {
-    let world = World::new().await;
+async fn a_lifecycle_policy_is_set_changed_and_removed_with_its_repository_property() {
+    let context = World::new().await;
     let template = |policy: &str| {
         format!("Resources: {{App: {{Type: AWS::ECR::Repository, Properties: {{RepositoryName: team/app{policy}}}}}}}")
     };
@@ -125,14 +125,14 @@ async fn lifecycle_policies_are_documents_of_their_repositories() {
         let rules = format!("[{{rulePriority: 1, selection: {selection}, action: {{type: expire}}}}]");
         template(&format!(", LifecyclePolicy: {{LifecyclePolicyText: {{rules: {rules}}}, RegistryId: '123456789012'}}"))
     };
-    world.text(&rule(5), "").await;
-    assert_eq!(world.changes(), ["CreateRepository team/app", "PutLifecyclePolicy team/app"]);
-    assert_eq!(world.text(&rule(5), "").await, "stack cache\n1 as they are\n");
-    assert!(world.text(&rule(6), "").await.ends_with("1 changed\n"));
-    world.text(&template(""), "").await;
-    assert_eq!(world.changes(), ["PutLifecyclePolicy team/app", "DeleteLifecyclePolicy team/app"]);
-    assert_eq!(world.text(&template(""), "").await, "stack cache\n1 as they are\n");
+    context.apply_ok(&rule(5), "").await;
+    assert_eq!(context.changes(), ["CreateRepository team/app", "PutLifecyclePolicy team/app"]);
+    assert_eq!(context.apply_ok(&rule(5), "").await, "stack cache\n1 as they are\n");
+    assert!(context.apply_ok(&rule(6), "").await.ends_with("1 changed\n"));
+    context.apply_ok(&template(""), "").await;
+    assert_eq!(context.changes(), ["PutLifecyclePolicy team/app", "DeleteLifecyclePolicy team/app"]);
+    assert_eq!(context.apply_ok(&template(""), "").await, "stack cache\n1 as they are\n");
 
-    let error = world.apply(&template(", LifecyclePolicy: {LifecyclePolicyText: {}}"), "").await.unwrap_err();
+    let error = context.apply(&template(", LifecyclePolicy: {LifecyclePolicyText: {}}"), "").await.unwrap_err();
     assert!(error.to_string().contains("lifecyclePolicyText"), "{error}");
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use flotilla_base::Secret;
 use toml::{Table, Value};
 
-use crate::{input, transport::Endpoint};
+use crate::{client::transport::Endpoint, files::input};
 
 /// The names of the CRI plugin that has the registry settings: up to containerd 1.7, and from 2.0 on.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header, uri::PathAndQuery};
 use http_body_util::Full;
 
-use super::{Target, Verdict, Verdicts};
+use super::{CheckResults, MirrorCheckStatus, Target};
 use crate::{
+    client::transport::{Transport, TransportError},
     error::CliError,
     image::ACCEPT,
-    transport::{Transport, TransportError},
 };
 
 /// Timeout of the test request. A first pull waits for the upstream, so this is as long as containerd waits.
-const WITHIN: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An image reference, split into registry host, repository, and tag or digest.
 #[derive(Debug, PartialEq, Eq)]
@@ -57,42 +57,42 @@ impl Image {
     }
 }
 
-pub(super) async fn attempt(target: &Target, image: &Image, verdicts: &mut Verdicts) {
+pub(super) async fn attempt(target: &Target, image: &Image, results: &mut CheckResults) {
     let at = &target.endpoint;
     match resolve(target, image).await {
-        Ok(Answer { reply, method }) => {
+        Ok(ManifestResponse { reply, method }) => {
             let id = text_of(reply.headers(), "x-request-id").unwrap_or("none");
             let status = reply.status();
             if status == StatusCode::OK && method == Method::HEAD {
                 let digest = text_of(reply.headers(), "docker-content-digest").unwrap_or("no digest");
                 let text = format!("{at}: {}/{} is served, {digest} (request {id})", image.host, image.name);
-                verdicts.say(Verdict::Ok, text);
+                results.record(MirrorCheckStatus::Ok, text);
             } else {
                 let why = message(reply.body()).unwrap_or_else(|| "no reason given".into());
                 let text = format!("{at}: {}/{}: {status}: {why} (request {id})", image.host, image.name);
-                verdicts.say(Verdict::Failed, text);
+                results.record(MirrorCheckStatus::Failed, text);
             }
         }
-        Err(why) => verdicts.say(Verdict::Failed, why),
+        Err(why) => results.record(MirrorCheckStatus::Failed, why),
     }
 }
 
-struct Answer {
+struct ManifestResponse {
     reply: Response<Bytes>,
     method: Method,
 }
 
 /// Requests the image's manifest. If the node demands a token and no login is configured, fetches an anonymous token
 /// first.
-async fn resolve(target: &Target, image: &Image) -> Result<Answer, String> {
+async fn resolve(target: &Target, image: &Image) -> Result<ManifestResponse, String> {
     let transport = Transport::new(target.endpoint.clone(), target.ca_file.as_ref()).map_err(|error| chain(&error))?;
     let mut authorization = target.authorization.as_ref().and_then(|value| value.expose_str().map(str::to_owned));
-    let first = ask(&transport, Method::HEAD, image, authorization.as_deref()).await?;
-    let told = text_of(first.headers(), "www-authenticate").filter(|_| first.status() == StatusCode::UNAUTHORIZED);
-    let mut reply = match told.filter(|_| authorization.is_none()).and_then(realm) {
+    let first = request_manifest(&transport, Method::HEAD, image, authorization.as_deref()).await?;
+    let challenge = text_of(first.headers(), "www-authenticate").filter(|_| first.status() == StatusCode::UNAUTHORIZED);
+    let mut reply = match challenge.filter(|_| authorization.is_none()).and_then(realm) {
         Some(realm) => {
             authorization = Some(format!("Bearer {}", token(&transport, realm).await?));
-            ask(&transport, Method::HEAD, image, authorization.as_deref()).await?
+            request_manifest(&transport, Method::HEAD, image, authorization.as_deref()).await?
         }
         None => first,
     };
@@ -100,14 +100,14 @@ async fn resolve(target: &Target, image: &Image) -> Result<Answer, String> {
         return Err(format!("{}: the server is not a registry", target.endpoint));
     }
     if reply.status() == StatusCode::OK {
-        return Ok(Answer { reply, method: Method::HEAD });
+        return Ok(ManifestResponse { reply, method: Method::HEAD });
     }
     // A HEAD response has no body, so repeat the request as GET to obtain the error message.
-    reply = ask(&transport, Method::GET, image, authorization.as_deref()).await?;
-    Ok(Answer { reply, method: Method::GET })
+    reply = request_manifest(&transport, Method::GET, image, authorization.as_deref()).await?;
+    Ok(ManifestResponse { reply, method: Method::GET })
 }
 
-async fn ask(
+async fn request_manifest(
     transport: &Transport,
     method: Method,
     image: &Image,
@@ -123,7 +123,7 @@ async fn ask(
     }
     let unsendable = |_| format!("{}: the authorization cannot be sent", transport.endpoint());
     let request = request.body(Full::default()).map_err(unsendable)?;
-    transport.exchange(request, WITHIN).await.map_err(|error| chain(&error))
+    transport.exchange(request, REQUEST_TIMEOUT).await.map_err(|error| chain(&error))
 }
 
 /// Extracts the path of the token endpoint from a Bearer challenge. The host is ignored, so that only the same node is
@@ -137,7 +137,7 @@ fn realm(challenge: &str) -> Option<PathAndQuery> {
 async fn token(transport: &Transport, realm: PathAndQuery) -> Result<String, String> {
     let request = Request::builder().uri(transport.endpoint().with_target(realm)).body(Full::default());
     let request = request.map_err(|error| error.to_string())?;
-    let reply = transport.exchange(request, WITHIN).await.map_err(|error| chain(&error))?;
+    let reply = transport.exchange(request, REQUEST_TIMEOUT).await.map_err(|error| chain(&error))?;
     let body: Option<serde_json::Value> = serde_json::from_slice(reply.body()).ok();
     let token = body.as_ref().and_then(|body| body["token"].as_str());
     token.map(str::to_owned).ok_or_else(|| format!("{}: no token for anonymous pulls", transport.endpoint()))
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_named_as_docker_reads_them() {
+    fn image_names_are_parsed_as_docker_does() {
         let image = |host: &str, name: &str, reference: &str| Image {
             host: host.into(),
             name: name.into(),
@@ -189,8 +189,8 @@ mod tests {
 
     #[test]
     fn only_the_path_of_a_realm_is_taken() {
-        let told = "Bearer realm=\"http://elsewhere.example/v2/token\",service=\"x\"";
-        assert_eq!(realm(told).unwrap(), "/v2/token");
+        let challenge = "Bearer realm=\"http://elsewhere.example/v2/token\",service=\"x\"";
+        assert_eq!(realm(challenge).unwrap(), "/v2/token");
         assert_eq!(realm("Basic realm=\"x\""), None);
     }
 }

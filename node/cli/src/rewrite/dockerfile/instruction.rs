@@ -99,8 +99,9 @@ impl Instruction {
         let next = self.pieces.partition_point(|(start, _)| *start <= word.start);
         let (piece_start, line) = self.pieces[next - 1];
         let start = line.offset + word.start - piece_start;
-        let is_whole = self.pieces.get(next).is_none_or(|(next_start, _)| word.start + word.text.len() <= *next_start);
-        (line.number, is_whole.then(|| start..start + word.text.len()))
+        let is_on_one_line =
+            self.pieces.get(next).is_none_or(|(next_start, _)| word.start + word.text.len() <= *next_start);
+        (line.number, is_on_one_line.then(|| start..start + word.text.len()))
     }
 
     fn split(&mut self, escape: char) -> Result<(), SyntaxError> {

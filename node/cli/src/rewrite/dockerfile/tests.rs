@@ -10,7 +10,7 @@ fn rewrite(text: &str, direction: Direction) -> Edited {
 
 #[test]
 fn only_images_that_a_build_pulls_are_rewritten() {
-    // `§` marks each place where the prefix of the cache must appear.
+    // A section sign marks each place where the cache's prefix must be inserted.
     for marked in [
         "FROM §golang:1.22 AS Build\nFROM build AS b\nFROM scratch\nCOPY --from=BUILD /a /a\nCOPY --from=0 /a /a\n",
         "  from\t--platform=$BUILDPLATFORM   \"§nginx\" as nginx\r\nfrom nginx\r\n",
@@ -50,13 +50,13 @@ fn a_reversed_name_does_not_become_the_name_of_a_stage() {
 
 #[test]
 fn a_file_that_cannot_be_understood_is_reported() {
-    for (text, says) in [
+    for (text, expected) in [
         ("FROM a\nRUN <<EOF\nFROM b\n", "line 2: the here-document has no end"),
         ("{% if x %}\nFROM a\n", "line 1: unknown instruction"),
         ("FROM --platform=linux/arm64\n", "FROM names no image"),
         ("FROM ngi\\\nnx\n", "several lines"),
     ] {
         let error = edit(text.as_bytes(), Some(Format::Dockerfile), &rules(), Direction::Forward).unwrap_err();
-        assert!(error.to_string().contains(says), "{text}: {error}");
+        assert!(error.to_string().contains(expected), "{text}: {error}");
     }
 }

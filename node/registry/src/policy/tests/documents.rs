@@ -1,9 +1,9 @@
-//! The documents that people come with, as they are.
+//! Tests typical policy documents that users bring from AWS, without any changes.
 
-use super::world::{Texts, letter};
+use super::fixtures::{PolicyTexts, decision_letter};
 
-/// Alone it restricts nobody.
-const DEVOPS_MAY: &str = r#"{
+/// Allows the devops role to create and delete repositories. On its own, this statement restricts no other principal.
+const ALLOW_DEVOPS: &str = r#"{
   "Sid": "DevopsMay",
   "Effect": "Allow",
   "Principal": {"AWS": "arn:aws:iam::$A:role/devops-role"},
@@ -11,8 +11,8 @@ const DEVOPS_MAY: &str = r#"{
   "Resource": "arn:aws:ecr:us-east-1:$A:repository/*"
 }"#;
 
-/// This does.
-const NOBODY_ELSE: &str = r#"{
+/// Denies creating and deleting repositories to every principal except the devops role.
+const DENY_OTHERS: &str = r#"{
   "Sid": "NobodyElse",
   "Effect": "Deny",
   "Principal": "*",
@@ -21,11 +21,11 @@ const NOBODY_ELSE: &str = r#"{
   "Condition": {"ArnNotEquals": {"aws:PrincipalArn": "arn:aws:iam::$A:role/devops-role"}}
 }"#;
 
-fn hold(texts: Texts<'_>, rows: &[(&str, &str, char)]) {
-    let held = texts.read();
-    for (who, action, expected) in rows {
-        let found = held.judge(who, action, "team/app", "").verdict;
-        assert_eq!(letter(&found), *expected, "{who} {action}: {found:?}");
+fn assert_decisions(texts: PolicyTexts<'_>, rows: &[(&str, &str, char)]) {
+    let policies = texts.parse();
+    for (caller, action, expected) in rows {
+        let found = policies.evaluate(caller, action, "team/app", "").decision;
+        assert_eq!(decision_letter(&found), *expected, "{caller} {action}: {found:?}");
     }
 }
 
@@ -33,14 +33,17 @@ fn hold(texts: Texts<'_>, rows: &[(&str, &str, char)]) {
 fn only_devops_creates_and_deletes_repositories() {
     let admin = r#"{"Effect":"Allow","Action":"*","Resource":"*"}"#;
     let (create, delete, pull) = ("ecr:CreateRepository", "ecr:DeleteRepository", "ecr:BatchGetImage");
-    hold(
-        Texts { registry: DEVOPS_MAY, ..Texts::default() },
+    assert_decisions(
+        PolicyTexts { registry: ALLOW_DEVOPS, ..PolicyTexts::default() },
         &[("devops-role/alice", create, 'A'), ("devops-role/alice", pull, '-'), ("ci", create, '-')],
     );
-    hold(Texts { registry: DEVOPS_MAY, identity: admin, ..Texts::default() }, &[("ci", create, 'A')]);
-    let both = format!("{DEVOPS_MAY},{NOBODY_ELSE}");
-    hold(
-        Texts { registry: &both, identity: admin, ..Texts::default() },
+    assert_decisions(
+        PolicyTexts { registry: ALLOW_DEVOPS, identity: admin, ..PolicyTexts::default() },
+        &[("ci", create, 'A')],
+    );
+    let both = format!("{ALLOW_DEVOPS},{DENY_OTHERS}");
+    assert_decisions(
+        PolicyTexts { registry: &both, identity: admin, ..PolicyTexts::default() },
         &[
             ("devops-role/alice", create, 'A'),
             ("devops-role/alice", delete, 'A'),
@@ -61,8 +64,8 @@ fn a_repository_is_closed_to_everybody_but_ci() {
         r#"{"Sid":"OnlyCi","Effect":"Deny","Principal":"*","Action":"ecr:*","Condition":{"StringNotEquals":{"aws:PrincipalArn":["arn:aws:iam::$A:user/ci","arn:aws:iam::$A:root"]}}}"#,
         r#"{"Version":"2008-10-17","Statement":[{"Sid":"OnlyCi","Effect":"Deny","Principal":{"AWS":"*"},"Action":["ecr:*"],"Condition":{"ArnNotLike":{"aws:PrincipalArn":["arn:aws:iam::$A:user/c?","arn:aws:iam::$A:root"]}}}]}"#,
     ] {
-        hold(
-            Texts { identity: everything, repository: closed, ..Texts::default() },
+        assert_decisions(
+            PolicyTexts { identity: everything, repository: closed, ..PolicyTexts::default() },
             &[
                 ("ci", "ecr:BatchGetImage", 'A'),
                 ("ci", "ecr:PutImage", 'A'),
@@ -76,14 +79,14 @@ fn a_repository_is_closed_to_everybody_but_ci() {
 }
 
 #[test]
-fn a_node_pulls_and_does_nothing_else() {
+fn a_pull_only_policy_allows_pulls_and_nothing_else() {
     let node = r#"{
         "Effect": "Allow",
         "Action": ["ecr:GetAuthorizationToken", "ecr:BatchCheckLayerAvailability", "ecr:GetDownloadUrlForLayer", "ecr:BatchGetImage"],
         "Resource": "*"
     }"#;
-    hold(
-        Texts { identity: node, ..Texts::default() },
+    assert_decisions(
+        PolicyTexts { identity: node, ..PolicyTexts::default() },
         &[
             ("node/i-1", "ecr:GetAuthorizationToken", 'A'),
             ("node/i-1", "ecr:BatchCheckLayerAvailability", 'A'),

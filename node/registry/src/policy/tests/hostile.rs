@@ -1,4 +1,4 @@
-//! Texts that are no policies.
+//! Tests that invalid or malicious policy texts are refused.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use crate::policy::{InvalidPolicy, Kind, MAX_BYTES, Policies, Policy, managed};
 const GOOD: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":"ecr:*","Resource":"*"}]}"#;
 
 #[test]
-fn what_iam_does_not_take_is_refused() {
+fn policies_that_iam_rejects_are_refused() {
     Policy::parse(GOOD, Kind::Identity).unwrap();
     for (from, to) in [
         ("2012-10-17", "2012-10-18"),
@@ -56,7 +56,7 @@ fn what_iam_does_not_take_is_refused() {
 }
 
 #[test]
-fn each_kind_of_policy_says_what_it_must() {
+fn each_policy_kind_has_its_own_required_and_forbidden_elements() {
     let with = |more: &str| format!(r#"{{"Statement":{{"Effect":"Deny","Action":"ecr:*"{more}}}}}"#);
     let (principal, resource) = (r#","Principal":"*""#, r#","Resource":"*""#);
     for (more, identity, trust, repository, registry) in [
@@ -77,7 +77,7 @@ fn each_kind_of_policy_says_what_it_must() {
     }
     let foreign = with(principal).replace("ecr:*", "s3:*");
     assert!(Policy::parse(&foreign, Kind::Repository).is_err() && Policy::parse(&foreign, Kind::Trust).is_ok());
-    for nobody in [
+    for invalid in [
         r#""x""#,
         r#"{}"#,
         r#"{"AWS":"arn:aws:iam::123456789012:user/*"}"#,
@@ -85,13 +85,13 @@ fn each_kind_of_policy_says_what_it_must() {
         r#"{"X":"*"}"#,
         r#"["*"]"#,
     ] {
-        let text = with(&format!(r#","Principal":{nobody}"#));
-        assert!(Policy::parse(&text, Kind::Repository).is_err(), "{nobody}");
+        let text = with(&format!(r#","Principal":{invalid}"#));
+        assert!(Policy::parse(&text, Kind::Repository).is_err(), "{invalid}");
     }
 }
 
 #[test]
-fn bombs_are_refused_before_they_are_read() {
+fn oversized_and_deeply_nested_texts_are_refused() {
     let long = format!("{GOOD}{}", " ".repeat(MAX_BYTES));
     assert!(matches!(Policy::parse(&long, Kind::Identity), Err(InvalidPolicy::TooLong)));
     let deep = "{\"Statement\":".repeat(700);
@@ -99,7 +99,7 @@ fn bombs_are_refused_before_they_are_read() {
 }
 
 #[test]
-fn aws_own_policies_are_policies() {
+fn all_aws_managed_policies_parse() {
     for (name, text) in managed::ALL {
         Policy::parse(text, Kind::Identity).unwrap();
         assert_eq!(managed::text(&format!("arn:aws:iam::aws:policy/{name}")), Some(text));
@@ -108,7 +108,7 @@ fn aws_own_policies_are_policies() {
 }
 
 #[test]
-fn a_policy_names_only_the_actions_that_it_names() {
+fn a_policy_can_be_checked_against_a_list_of_allowed_actions() {
     let policy = |actions: &str| {
         let text = format!(r#"{{"Statement":{{"Effect":"Allow","Principal":"*","Resource":"*",{actions}}}}}"#);
         Policy::parse(&text, Kind::Registry).unwrap()
@@ -121,7 +121,7 @@ fn a_policy_names_only_the_actions_that_it_names() {
         (r#""Action":["ecr:ReplicateImage","ecr:PutImage"]"#, false),
         (r#""NotAction":"ecr:ReplicateImage""#, false),
     ] {
-        assert_eq!(policy(actions).names_only(&known), only, "{actions}");
+        assert_eq!(policy(actions).uses_only_actions(&known), only, "{actions}");
     }
 }
 
@@ -132,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_policies_are_read_or_refused(at in 0..GOOD.len(), with in "[\\[\\]{}\",:*$a1]{0,3}", cut in 0usize..4) {
+    fn mutated_policies_never_panic(at in 0..GOOD.len(), with in "[\\[\\]{}\",:*$a1]{0,3}", cut in 0usize..4) {
         let end = (at + cut).min(GOOD.len());
         let text = format!("{}{with}{}", &GOOD[..at], &GOOD[end..]);
         for kind in [Kind::Identity, Kind::Trust, Kind::Repository, Kind::Registry] {

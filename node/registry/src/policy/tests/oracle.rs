@@ -1,20 +1,21 @@
-//! The engine against its definition: slow, without an index, read from the JSON at each question.
+//! Compares the policy engine with a slow reference implementation, which reads the JSON directly for each request.
 
 use proptest::{prelude::*, sample::select};
 use serde_json::{Value, json};
 
-use super::world::{ACCOUNT, Texts, letter};
+use super::fixtures::{ACCOUNT, PolicyTexts, decision_letter};
 
-/// What is not known is tried both ways: a Deny counts if it holds in either, an Allow only if it holds in both.
-fn effect(statement: &Value, who: &str, action: &str, on: &str, tag: Option<&str>) -> bool {
+/// Returns whether the statement applies to the request. An unknown condition is tried as both true and false: a Deny
+/// applies if either result matches, an Allow only if both do.
+fn applies(statement: &Value, caller: &str, action: &str, on: &str, tag: Option<&str>) -> bool {
     let denies = statement["Effect"] == "Deny";
     let under = |unknown: bool| {
-        principal(statement, who, denies)
+        principal(statement, caller, denies)
             && element(statement, "Action", |pattern| glob(&pattern.to_lowercase(), &action.to_lowercase()))
             && element(statement, "Resource", |pattern| {
                 glob(pattern, &format!("arn:aws:ecr:any:{ACCOUNT}:repository/{on}"))
             })
-            && conditions(statement, who, tag, unknown)
+            && conditions(statement, caller, tag, unknown)
     };
     if denies { under(true) || under(false) } else { under(true) && under(false) }
 }
@@ -34,36 +35,40 @@ fn element(statement: &Value, name: &str, is: impl Fn(&str) -> bool) -> bool {
     }
 }
 
-fn arn(who: &str) -> String {
-    if who == "root" { format!("arn:aws:iam::{ACCOUNT}:root") } else { format!("arn:aws:iam::{ACCOUNT}:user/{who}") }
+fn arn(caller: &str) -> String {
+    if caller == "root" {
+        format!("arn:aws:iam::{ACCOUNT}:root")
+    } else {
+        format!("arn:aws:iam::{ACCOUNT}:user/{caller}")
+    }
 }
 
-fn principal(statement: &Value, who: &str, denies: bool) -> bool {
-    let is_nobody = who == "anonymous";
+fn principal(statement: &Value, caller: &str, denies: bool) -> bool {
+    let is_anonymous = caller == "anonymous";
     if let Some(named) = statement.get("Principal") {
         return list(&named["AWS"]).into_iter().any(|named| match named {
-            "*" => denies || !is_nobody,
-            ACCOUNT => !is_nobody,
-            named => named == arn(who),
+            "*" => denies || !is_anonymous,
+            ACCOUNT => !is_anonymous,
+            named => named == arn(caller),
         });
     }
     let spared = statement.get("NotPrincipal").map(|named| {
         list(&named["AWS"]).into_iter().any(|named| match named {
             "*" => true,
-            ACCOUNT => who == "root",
-            named => named == arn(who),
+            ACCOUNT => caller == "root",
+            named => named == arn(caller),
         })
     });
-    spared.is_none_or(|spared| !spared && (denies || !is_nobody))
+    spared.is_none_or(|spared| !spared && (denies || !is_anonymous))
 }
 
-fn conditions(statement: &Value, who: &str, tag: Option<&str>, unknown: bool) -> bool {
+fn conditions(statement: &Value, caller: &str, tag: Option<&str>, unknown: bool) -> bool {
     let Some(operators) = statement.get("Condition").and_then(Value::as_object) else { return true };
     operators.iter().all(|(operator, keys)| {
         keys.as_object().unwrap().iter().all(|(key, values)| {
             let value = match key.as_str() {
                 "aws:ResourceTag/t" => tag.map(str::to_owned),
-                "aws:username" => (who != "root" && who != "anonymous").then(|| who.to_owned()),
+                "aws:username" => (caller != "root" && caller != "anonymous").then(|| caller.to_owned()),
                 _ => return unknown,
             };
             let values = list(values);
@@ -87,7 +92,7 @@ fn glob(pattern: &str, text: &str) -> bool {
     }
 }
 
-/// `name` or its negation with one to three of `values`.
+/// Generates the element `name` or `Not<name>`, with one or two of `values`.
 fn one_of(name: &'static str, values: &'static [&'static str]) -> impl Strategy<Value = (String, Value)> {
     let some = proptest::collection::vec(select(values), 1..3);
     (any::<bool>(), some)
@@ -111,10 +116,10 @@ fn statement(resource_based: bool) -> impl Strategy<Value = Value> {
         &["*", "arn:aws:ecr:*:*:repository/a", "arn:aws:ecr:any:123456789012:repository/a*", "arn:aws:ecr:*b"],
     );
     let principals = one_of("Principal", &["*", ACCOUNT, "arn:aws:iam::123456789012:user/a"]);
-    let effect = select(&["Allow", "Deny"][..]);
-    (effect, actions, resources, principals, proptest::option::of(condition())).prop_map(
-        move |(effect, actions, resources, principals, condition)| {
-            let mut statement = json!({"Effect": effect, (actions.0): actions.1, (resources.0): resources.1});
+    let effect_name = select(&["Allow", "Deny"][..]);
+    (effect_name, actions, resources, principals, proptest::option::of(condition())).prop_map(
+        move |(effect_name, actions, resources, principals, condition)| {
+            let mut statement = json!({"Effect": effect_name, (actions.0): actions.1, (resources.0): resources.1});
             if resource_based {
                 statement[principals.0] = json!({"AWS": principals.1});
             }
@@ -136,9 +141,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn decisions_are_those_of_the_definition(
+    fn decisions_match_the_reference_implementation(
         documents in documents(),
-        who in select(&["a", "b", "root", "anonymous"][..]),
+        caller in select(&["a", "b", "root", "anonymous"][..]),
         action in select(&["ecr:PutImage", "ecr:ListImages"][..]),
         on in select(&["a", "ab", "b"][..]),
         tag in proptest::option::of(select(&["a", "b"][..])),
@@ -148,12 +153,12 @@ proptest! {
             statements => json!({"Version": "2012-10-17", "Statement": statements}).to_string(),
         });
         let [identity, session, registry, repository] = texts.each_ref().map(String::as_str);
-        let held = Texts { identity, session, registry, repository }.read();
-        let words = tag.map(|tag| format!("tag.t={tag}")).unwrap_or_default();
-        let found = letter(&held.judge(who, action, on, &words).verdict);
+        let policies = PolicyTexts { identity, session, registry, repository }.parse();
+        let context = tag.map(|tag| format!("tag.t={tag}")).unwrap_or_default();
+        let found = decision_letter(&policies.evaluate(caller, action, on, &context).decision);
 
         let has = |statements: &Vec<Value>, wanted: &str| {
-            statements.iter().any(|one| one["Effect"] == wanted && effect(one, who, action, on, tag))
+            statements.iter().any(|one| one["Effect"] == wanted && applies(one, caller, action, on, tag))
         };
         let [identity, session, registry, repository] = &documents;
         let expected = if documents.iter().any(|statements| has(statements, "Deny")) {

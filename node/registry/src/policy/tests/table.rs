@@ -1,41 +1,42 @@
-//! The language by example: each row is a request and what a policy makes of it. `A` allowed, `D` denied, `-` nothing
-//! said, `S` not within the session's policy.
+//! Table-driven tests of the policy language. Each row holds a request and the expected decision: `A` allowed, `D`
+//! denied, `-` no statement matches, `S` outside the session policy.
 
-use super::world::{Texts, letter};
+use super::fixtures::{PolicyTexts, decision_letter};
 
-/// Who, action, repository, what else is known; then the answer.
+/// The caller, the action, the repository, the request context, and the expected decision.
 type Row = (&'static str, &'static str, &'static str, &'static str, char);
 
 const PULL: &str = "ecr:BatchGetImage";
 
-fn hold(texts: Texts<'_>, rows: &[Row]) -> usize {
-    let held = texts.read();
-    for (who, action, on, words, expected) in rows {
-        let found = held.judge(who, action, on, words).verdict;
+fn assert_decisions(texts: PolicyTexts<'_>, rows: &[Row]) -> usize {
+    let policies = texts.parse();
+    for (caller, action, on, context, expected) in rows {
+        let found = policies.evaluate(caller, action, on, context).decision;
         let text = [texts.identity, texts.session, texts.registry, texts.repository].concat();
-        assert_eq!(letter(&found), *expected, "{who} {action} {on} [{words}] under {text}: {found:?}");
+        assert_eq!(decision_letter(&found), *expected, "{caller} {action} {on} [{context}] under {text}: {found:?}");
     }
     rows.len()
 }
 
-fn identity(text: &str) -> Texts<'_> {
-    Texts { identity: text, ..Texts::default() }
+fn identity(text: &str) -> PolicyTexts<'_> {
+    PolicyTexts { identity: text, ..PolicyTexts::default() }
 }
 
-fn repository(text: &str) -> Texts<'_> {
-    Texts { repository: text, ..Texts::default() }
+fn repository(text: &str) -> PolicyTexts<'_> {
+    PolicyTexts { repository: text, ..PolicyTexts::default() }
 }
 
-/// A policy whose one Allow has this condition; rows are words and answer.
+/// Checks a policy whose only statement is an Allow with this condition. Each row holds a request context and the
+/// expected decision.
 fn condition(condition: &str, rows: &[(&'static str, char)]) -> usize {
     let allow = format!(r#"{{"Effect":"Allow","Action":"*","Resource":"*","Condition":{{{condition}}}}}"#);
-    let rows: Vec<Row> = rows.iter().map(|(words, answer)| ("ci", PULL, "a/b", *words, *answer)).collect();
-    hold(identity(&allow), &rows)
+    let rows: Vec<Row> = rows.iter().map(|(context, answer)| ("ci", PULL, "a/b", *context, *answer)).collect();
+    assert_decisions(identity(&allow), &rows)
 }
 
 #[test]
 fn actions_and_resources() {
-    let mut rows = hold(
+    let mut rows = assert_decisions(
         identity(r#"{"Effect":"Allow","Action":["ecr:BatchGetImage","ecr:List*"],"Resource":"*"}"#),
         &[
             ("ci", "ecr:BatchGetImage", "a/b", "", 'A'),
@@ -48,11 +49,11 @@ fn actions_and_resources() {
             ("ci", "flotilla:ListNodes", "*", "", '-'),
         ],
     );
-    rows += hold(
+    rows += assert_decisions(
         identity(r#"{"Effect":"Allow","Action":"ecr:?ut*","Resource":"*"}"#),
         &[("ci", "ecr:PutImage", "a", "", 'A'), ("ci", "ecr:ut", "a", "", '-')],
     );
-    rows += hold(
+    rows += assert_decisions(
         identity(r#"{"Effect":"Allow","NotAction":["ecr:Delete*","iam:*"],"Resource":"*"}"#),
         &[
             ("ci", "ecr:DeleteRepository", "a", "", '-'),
@@ -61,12 +62,12 @@ fn actions_and_resources() {
             ("ci", "flotilla:GetStatus", "*", "", 'A'),
         ],
     );
-    rows += hold(
+    rows += assert_decisions(
         identity(r#"{"Effect":"Allow","Action":"*","Resource":"*"}"#),
         &[("ci", "flotilla:RemoveNode", "*", "", 'A'), ("ci", "ecr:PutImage", "a", "", 'A')],
     );
     let arns = r#"{"Effect":"Allow","Action":"ecr:*","Resource":["arn:aws:ecr:us-east-1:$A:repository/team-a/*","arn:aws:ecr:*:$A:repository/x?"]}"#;
-    rows += hold(
+    rows += assert_decisions(
         identity(arns),
         &[
             ("ci", PULL, "team-a/app", "", 'A'),
@@ -79,7 +80,7 @@ fn actions_and_resources() {
             ("ci", "ecr:GetAuthorizationToken", "*", "", '-'),
         ],
     );
-    // In the place of the region everything is a label; a wildcard may reach over colons.
+    // The region part of an ARN is ignored, and a wildcard may match across colons.
     for (arn, app, other) in [
         ("arn:aws:ecr:eu-west-1:$A:repository/app", 'A', '-'),
         ("arn:aws:ecr:us-*-1:$A:repository/app", 'A', '-'),
@@ -95,9 +96,9 @@ fn actions_and_resources() {
         ("arn:aws:ecr:us-east-1:$A", '-', '-'),
     ] {
         let allow = format!(r#"{{"Effect":"Allow","Action":"*","Resource":"{arn}"}}"#);
-        rows += hold(identity(&allow), &[("ci", PULL, "app", "", app), ("ci", PULL, "other", "", other)]);
+        rows += assert_decisions(identity(&allow), &[("ci", PULL, "app", "", app), ("ci", PULL, "other", "", other)]);
     }
-    rows += hold(
+    rows += assert_decisions(
         identity(r#"{"Effect":"Allow","Action":"*","NotResource":"arn:aws:ecr:*:*:repository/prod/*"}"#),
         &[
             ("ci", PULL, "prod/app", "", '-'),
@@ -112,7 +113,8 @@ fn actions_and_resources() {
 fn principals() {
     let mut rows = 0;
     for (named, answers) in [
-        // root, the user ci, the user x, a session of the role dev, a user of another account, nobody
+        // One decision for each of: root, user `ci`, user `x`, a session of role `dev`, a user of another account, and
+        // an anonymous caller.
         (r#""*""#, "AAAAA-"),
         (r#"{"AWS":"*"}"#, "AAAAA-"),
         (r#"{"AWS":"$A"}"#, "AAAA--"),
@@ -125,25 +127,26 @@ fn principals() {
         (r#"{"Service":"ecs.amazonaws.com"}"#, "------"),
         (r#"{"CanonicalUser":"0123"}"#, "------"),
     ] {
-        let who = ["root", "ci", "x", "dev/alice", "000000000000:ci", "anonymous"];
+        let caller = ["root", "ci", "x", "dev/alice", "000000000000:ci", "anonymous"];
         for (effect, member) in [("Allow", "Principal"), ("Deny", "Principal")] {
             let text = format!(r#"{{"Effect":"{effect}","{member}":{named},"Action":"ecr:*"}}"#);
-            for (who, answer) in who.iter().zip(answers.chars()) {
+            for (caller, answer) in caller.iter().zip(answers.chars()) {
                 let everybody = named.contains("\"*\"");
                 let answer = match (effect, answer) {
                     ("Allow", answer) => answer,
-                    // Who shuts out everybody means those, too, who did not sign in.
+                    // A Deny for `*` also applies to anonymous callers.
                     (_, _) if everybody => 'D',
                     (_, '-') => '-',
                     _ => 'D',
                 };
-                rows += hold(repository(&text), &[(who, PULL, "a", "", answer)]);
+                rows += assert_decisions(repository(&text), &[(caller, PULL, "a", "", answer)]);
             }
         }
     }
-    // The one form in which a Deny spares somebody: all that he is must be named, or less.
+    // A Deny with `NotPrincipal` spares only the listed principals. Naming the account's root does not spare its other
+    // users.
     let text = r#"{"Effect":"Deny","NotPrincipal":{"AWS":["arn:aws:iam::$A:root","arn:aws:iam::$A:user/ci","arn:aws:iam::$A:role/dev"]},"Action":"*"}"#;
-    rows += hold(
+    rows += assert_decisions(
         repository(text),
         &[
             ("root", PULL, "a", "", '-'),
@@ -156,7 +159,7 @@ fn principals() {
         ],
     );
     let text = r#"{"Effect":"Allow","NotPrincipal":{"AWS":"arn:aws:iam::$A:user/x"},"Action":"*"}"#;
-    rows += hold(
+    rows += assert_decisions(
         repository(text),
         &[("x", PULL, "a", "", '-'), ("ci", PULL, "a", "", 'A'), ("anonymous", PULL, "a", "", '-')],
     );
@@ -275,7 +278,7 @@ fn conditions() {
     ] {
         rows += condition(&format!(r#""{operator}":{{"aws:PrincipalArn":"{value}"}}"#), &[("", answer)]);
     }
-    // Every operator and every key must hold.
+    // A statement applies only if every operator and every key of its condition matches.
     rows += condition(
         r#""Bool":{"aws:SecureTransport":"true"},"StringEquals":{"aws:PrincipalTag/a":"1","aws:PrincipalTag/b":"2"}"#,
         &[
@@ -290,7 +293,7 @@ fn conditions() {
 #[test]
 fn variables() {
     let own = r#"{"Effect":"Allow","Action":"*","Resource":"arn:aws:ecr:*:*:repository/home/${aws:username}/*"}"#;
-    let mut rows = hold(
+    let mut rows = assert_decisions(
         identity(own),
         &[
             ("ci", PULL, "home/ci/app", "", 'A'),
@@ -301,13 +304,13 @@ fn variables() {
     );
     let team =
         r#"{"Effect":"Allow","Action":"*","Resource":"arn:aws:ecr:*:*:repository/${aws:PrincipalTag/team, 'none'}/*"}"#;
-    rows += hold(
+    rows += assert_decisions(
         identity(team),
         &[
             ("ci", PULL, "red/app", "principal.team=red", 'A'),
             ("ci", PULL, "none/app", "", 'A'),
             ("ci", PULL, "red/app", "", '-'),
-            // What a variable brings is no wildcard.
+            // A `*` in the value of a variable is literal, not a wildcard.
             ("ci", PULL, "red/app", "principal.team=*", '-'),
             ("ci", PULL, "*/app", "principal.team=*", 'A'),
         ],
@@ -317,17 +320,20 @@ fn variables() {
         &[("tag.owner=ci", 'A'), ("tag.owner=x", '-')],
     );
     rows += condition(r#""StringLike":{"aws:ResourceTag/x":"a${*}b*"}"#, &[("tag.x=a*bc", 'A'), ("tag.x=axbc", '-')]);
-    // Without a value it is not known what this is not.
+    // If a variable in `NotResource` has no value, the Allow does not apply.
     let other = r#"{"Effect":"Allow","Action":"*","NotResource":"arn:aws:ecr:*:*:repository/home/${aws:username}/*"}"#;
-    rows += hold(identity(other), &[("ci", PULL, "home/x/app", "", 'A'), ("dev/alice", PULL, "home/x/app", "", '-')]);
-    // Documents of the older version know no variables.
+    rows += assert_decisions(
+        identity(other),
+        &[("ci", PULL, "home/x/app", "", 'A'), ("dev/alice", PULL, "home/x/app", "", '-')],
+    );
+    // Policies of version 2008-10-17 do not support variables.
     let older = r#"{"Version":"2008-10-17","Statement":{"Effect":"Allow","Action":"*","Resource":"arn:aws:ecr:*:*:repository/${aws:username}"}}"#;
-    rows += hold(identity(older), &[("ci", PULL, "ci", "", '-'), ("ci", PULL, "${aws:username}", "", 'A')]);
+    rows += assert_decisions(identity(older), &[("ci", PULL, "ci", "", '-'), ("ci", PULL, "${aws:username}", "", 'A')]);
     assert!(rows >= 15, "{rows}");
 }
 
 #[test]
-fn what_is_not_understood_opens_nothing_and_closes_what_it_may_close() {
+fn an_unknown_condition_disables_an_allow_but_not_a_deny() {
     let mut rows = 0;
     for unknown in [
         r#""BinaryEquals":{"aws:username":"ci"}"#,
@@ -342,16 +348,16 @@ fn what_is_not_understood_opens_nothing_and_closes_what_it_may_close() {
         let statement = |effect: &str, more: &str| {
             format!(r#"{{"Effect":"{effect}","Action":"*","Resource":"*","Condition":{{{more}{unknown}}}}}"#)
         };
-        rows += hold(identity(&statement("Allow", "")), &[("ci", PULL, "a", "", '-')]);
-        rows += hold(identity(&statement("Deny", "")), &[("ci", PULL, "a", "", 'D')]);
-        // Beside something that does not hold it makes no difference.
+        rows += assert_decisions(identity(&statement("Allow", "")), &[("ci", PULL, "a", "", '-')]);
+        rows += assert_decisions(identity(&statement("Deny", "")), &[("ci", PULL, "a", "", 'D')]);
+        // An unknown condition makes no difference if another condition of the statement is false.
         let off = r#""Bool":{"aws:SecureTransport":"true"},"#;
-        rows += hold(
+        rows += assert_decisions(
             identity(&statement("Deny", off)),
             &[("ci", PULL, "a", "secure=false", '-'), ("ci", PULL, "a", "secure=true", 'D')],
         );
     }
-    // A key that the request brings is known.
+    // A key that the request supplies counts as known.
     rows += condition(
         r#""StringEquals":{"sts:ExternalId":"7"}"#,
         &[("sts:ExternalId=7", 'A'), ("sts:ExternalId=8", '-'), ("", '-')],
@@ -384,32 +390,35 @@ fn one_allow_suffices_and_one_deny_wins() {
         (allow, r#"{"Effect":"Allow","Action":"ecr:ListImages","Resource":"*"}"#, "", "", 'S'),
         ("", r#"{"Effect":"Allow","Action":"ecr:ListImages","Resource":"*"}"#, "", allow_all, 'S'),
     ] {
-        let texts = Texts { identity, session, registry, repository };
-        rows += hold(texts, &one.map(|(who, action, on, words)| (who, action, on, words, answer)));
+        let texts = PolicyTexts { identity, session, registry, repository };
+        rows +=
+            assert_decisions(texts, &one.map(|(caller, action, on, context)| (caller, action, on, context, answer)));
     }
-    // The order of statements says nothing.
-    rows +=
-        hold(identity(&format!("{allow},{deny}")), &[("ci", PULL, "a", "", 'D'), ("ci", "iam:GetUser", "*", "", '-')]);
-    rows += hold(identity(&format!("{deny},{allow}")), &[("ci", PULL, "a", "", 'D')]);
+    // The order of the statements does not matter.
+    rows += assert_decisions(
+        identity(&format!("{allow},{deny}")),
+        &[("ci", PULL, "a", "", 'D'), ("ci", "iam:GetUser", "*", "", '-')],
+    );
+    rows += assert_decisions(identity(&format!("{deny},{allow}")), &[("ci", PULL, "a", "", 'D')]);
     assert!(rows >= 18, "{rows}");
 }
 
 #[test]
-fn only_what_cannot_change_by_itself_is_steady() {
-    for (statement, steady) in [
+fn a_decision_is_cacheable_unless_it_depends_on_time_or_source_address() {
+    for (statement, cacheable) in [
         (r#""Resource":"*""#, true),
         (r#""Resource":"arn:aws:ecr:*:*:repository/${aws:username}""#, true),
         (r#""Resource":"*","Condition":{"StringEquals":{"aws:ResourceTag/a":"1"}}"#, true),
         (r#""Resource":"*","Condition":{"IpAddress":{"aws:SourceIp":"10.0.0.0/8"}}"#, false),
         (r#""Resource":"*","Condition":{"DateLessThan":{"aws:CurrentTime":"2030-01-01"}}"#, false),
         (r#""Resource":"*","Condition":{"StringEquals":{"aws:username":"${aws:EpochTime}"}}"#, false),
-        // Of another repository.
+        // This condition is on another repository, so it does not affect the request.
         (r#""Resource":"arn:aws:ecr:*:*:repository/b","Condition":{"IpAddress":{"aws:SourceIp":"10.0.0.0/8"}}"#, true),
     ] {
         for effect in ["Allow", "Deny"] {
             let text = format!(r#"{{"Effect":"{effect}","Action":"*",{statement}}}"#);
-            let judged = identity(&text).read().judge("ci", PULL, "a", "");
-            assert_eq!(judged.is_steady, steady, "{text}");
+            let evaluation = identity(&text).parse().evaluate("ci", PULL, "a", "");
+            assert_eq!(evaluation.is_cacheable, cacheable, "{text}");
         }
     }
 }

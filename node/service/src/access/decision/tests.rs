@@ -2,18 +2,18 @@ use flotilla_registry::access::Action;
 
 use super::*;
 
-/// Where no policy says anything.
-fn decide(who: &Who<'_>, action: Action, cause: Cause, on: &Resource) -> Result<(), Denial> {
-    let asked = Asked { action: action.0, cause, on, imports_by_rule: false };
-    super::decide(who, &Verdict::Silent, &asked).map(|_| ())
+/// Decides a request that no policy statement matches.
+fn decide(requester: &Requester<'_>, action: Action, cause: Cause, on: &Resource) -> Result<(), Denial> {
+    let asked = AccessRequest { action: action.0, cause, on, imports_by_rule: false };
+    super::decide(requester, &PolicyDecision::NoMatch, &asked).map(|_| ())
 }
 
 fn repository(name: &str) -> Resource {
     Resource::Repository(name.parse().unwrap())
 }
 
-/// Every action that a door asks for, and some that none does yet.
-const REST: [&str; 14] = [
+/// A sample of actions that are neither reads nor imports.
+const OTHER_ACTIONS: [&str; 14] = [
     "ecr:DeleteRepository",
     "ecr:BatchDeleteImage",
     "ecr:PutImage",
@@ -31,19 +31,19 @@ const REST: [&str; 14] = [
 ];
 
 #[test]
-fn root_may_everything_and_the_unknown_nothing() {
-    for action in READS.into_iter().chain(IMPORTS).chain(REST) {
+fn root_is_allowed_everything_and_unknown_principals_nothing() {
+    for action in READS.into_iter().chain(IMPORTS).chain(OTHER_ACTIONS) {
         for on in [Resource::Registry, Resource::Cluster, Resource::Secret("s".into()), repository("a/b")] {
-            assert_eq!(decide(&Who::Root, Action(action), Cause::Call, &on), Ok(()));
-            assert_eq!(decide(&Who::Unknown, Action(action), Cause::Pull, &on), Err(Denial::Principal));
+            assert_eq!(decide(&Requester::Root, Action(action), Cause::Call, &on), Ok(()));
+            assert_eq!(decide(&Requester::Unknown, Action(action), Cause::Pull, &on), Err(Denial::Principal));
         }
     }
 }
 
 #[test]
-fn a_robot_pulls_what_is_its_own_and_does_nothing_else() {
+fn a_robot_may_only_pull_from_its_own_repositories() {
     let globs = [Glob("hub/team-*".into()), Glob("own/app".into())];
-    let robot = Who::Robot { repositories: &globs, expired: false };
+    let robot = Requester::Robot { repositories: &globs, expired: false };
     let may = |action, cause, on: &Resource| decide(&robot, Action(action), cause, on);
     let (own, foreign) = (repository("hub/team-a/x"), repository("hub/other"));
     for action in READS {
@@ -56,26 +56,26 @@ fn a_robot_pulls_what_is_its_own_and_does_nothing_else() {
         assert_eq!(may(action, Cause::Pull, &foreign), Err(Denial::Repository), "{action}");
         assert_eq!(may(action, Cause::Pull, &Resource::Registry), Err(Denial::Action), "{action}");
     }
-    for action in REST {
+    for action in OTHER_ACTIONS {
         for on in [&own, &Resource::Registry, &Resource::Cluster] {
             assert_eq!(may(action, Cause::Pull, on), Err(Denial::Action), "{action}");
         }
     }
-    for action in OF_REGISTRY.into_iter().chain(FREE) {
+    for action in ROBOT_REGISTRY_ACTIONS.into_iter().chain(ALWAYS_ALLOWED) {
         assert_eq!(may(action, Cause::Call, &Resource::Registry), Ok(()), "{action}");
     }
     assert_eq!(may("ecr:ListImages", Cause::Call, &repository("own/app")), Ok(()));
     assert_eq!(may("ecr:ListImages", Cause::Call, &repository("own/app2")), Err(Denial::Repository));
-    let all = Who::Robot { repositories: &[], expired: false };
+    let all = Requester::Robot { repositories: &[], expired: false };
     assert_eq!(decide(&all, Action("ecr:ListImages"), Cause::Call, &foreign), Ok(()));
-    let expired = Who::Robot { repositories: &[], expired: true };
-    for action in READS.into_iter().chain(OF_REGISTRY) {
+    let expired = Requester::Robot { repositories: &[], expired: true };
+    for action in READS.into_iter().chain(ROBOT_REGISTRY_ACTIONS) {
         assert_eq!(decide(&expired, Action(action), Cause::Call, &foreign), Err(Denial::Expired), "{action}");
     }
 }
 
 #[test]
-fn anonymous_callers_pull_what_is_open_from_where_they_are_served() {
+fn anonymous_callers_may_only_pull_public_images_from_allowed_networks() {
     let (hub, team) = ("hub".parse().unwrap(), "team".parse().unwrap());
     let rule =
         |prefix, has_credential, anonymous_allowed| Some(RuleFacts { prefix, has_credential, anonymous_allowed });
@@ -84,22 +84,22 @@ fn anonymous_callers_pull_what_is_open_from_where_they_are_served() {
     let none = Anonymous { rules: Some(vec![]), ..open.clone() };
     let plain = AnonymousFacts {
         config: &open,
-        is_near: true,
+        is_source_allowed: true,
         rule: rule(&hub, false, false),
         is_private: false,
         exists: false,
     };
-    for (facts, verdict) in [
+    for (facts, expected) in [
         (plain, Ok(())),
         (AnonymousFacts { rule: None, ..plain }, Ok(())),
-        (AnonymousFacts { is_near: false, ..plain }, Err(Denial::NotServed)),
+        (AnonymousFacts { is_source_allowed: false, ..plain }, Err(Denial::AnonymousDisabled)),
         (AnonymousFacts { rule: rule(&hub, true, false), ..plain }, Err(Denial::Credential)),
         (AnonymousFacts { rule: rule(&hub, true, true), ..plain }, Ok(())),
         (AnonymousFacts { rule: rule(&hub, true, true), is_private: true, ..plain }, Ok(())),
-        // The rule that sealed it is gone, replaced, or covered by a longer one.
+        // A private repository stays private after its rule is deleted, replaced or overridden by a more specific one.
         (AnonymousFacts { is_private: true, ..plain }, Err(Denial::Private)),
         (AnonymousFacts { rule: None, is_private: true, ..plain }, Err(Denial::Private)),
-        // That anonymous callers may use a rule with a credential says nothing where it has none.
+        // `anonymous_allowed` has no effect on a rule without a credential.
         (AnonymousFacts { rule: rule(&hub, false, true), is_private: true, ..plain }, Err(Denial::Private)),
         (AnonymousFacts { config: &some, ..plain }, Ok(())),
         (AnonymousFacts { config: &some, rule: rule(&team, false, false), ..plain }, Err(Denial::Rule)),
@@ -108,16 +108,16 @@ fn anonymous_callers_pull_what_is_open_from_where_they_are_served() {
         (AnonymousFacts { config: &none, ..plain }, Err(Denial::Rule)),
     ] {
         for action in READS {
-            let decided = decide(&Who::Anonymous(facts), Action(action), Cause::Call, &repository("hub/a"));
-            assert_eq!(decided, verdict, "{action} {facts:?}");
+            let decided = decide(&Requester::Anonymous(facts), Action(action), Cause::Call, &repository("hub/a"));
+            assert_eq!(decided, expected, "{action} {facts:?}");
         }
         for action in IMPORTS {
-            let decided = decide(&Who::Anonymous(facts), Action(action), Cause::Pull, &repository("hub/a"));
-            assert_eq!(decided, verdict, "{action} {facts:?}");
+            let decided = decide(&Requester::Anonymous(facts), Action(action), Cause::Pull, &repository("hub/a"));
+            assert_eq!(decided, expected, "{action} {facts:?}");
         }
     }
-    let may = |action, cause, on: &Resource| decide(&Who::Anonymous(plain), Action(action), cause, on);
-    for action in REST.into_iter().chain(["ecr:GetAuthorizationToken", "sts:GetCallerIdentity"]) {
+    let may = |action, cause, on: &Resource| decide(&Requester::Anonymous(plain), Action(action), cause, on);
+    for action in OTHER_ACTIONS.into_iter().chain(["ecr:GetAuthorizationToken", "sts:GetCallerIdentity"]) {
         for on in [&repository("hub/a"), &Resource::Registry, &Resource::Cluster] {
             assert_eq!(may(action, Cause::Pull, on), Err(Denial::Action), "{action}");
         }
@@ -127,54 +127,70 @@ fn anonymous_callers_pull_what_is_open_from_where_they_are_served() {
 }
 
 #[test]
-fn who_may_not_create_repositories_pulls_those_that_are_there() {
+fn without_create_repositories_anonymous_callers_pull_only_existing_ones() {
     let config = Anonymous { pull: true, create_repositories: false, ..Anonymous::default() };
     let hub = "hub".parse().unwrap();
     let rule = Some(RuleFacts { prefix: &hub, has_credential: false, anonymous_allowed: false });
-    for (exists, verdict) in [(true, Ok(())), (false, Err(Denial::Create))] {
-        let facts = AnonymousFacts { config: &config, is_near: true, rule, is_private: false, exists };
-        let decided = decide(&Who::Anonymous(facts), Action(CREATE), Cause::Pull, &repository("hub/a"));
-        assert_eq!(decided, verdict);
+    for (exists, expected) in [(true, Ok(())), (false, Err(Denial::Create))] {
+        let facts = AnonymousFacts { config: &config, is_source_allowed: true, rule, is_private: false, exists };
+        let decided = decide(&Requester::Anonymous(facts), Action(CREATE), Cause::Pull, &repository("hub/a"));
+        assert_eq!(decided, expected);
         let import = Action("ecr:BatchImportUpstreamImage");
-        assert_eq!(decide(&Who::Anonymous(facts), import, Cause::Pull, &repository("hub/a")), Ok(()));
+        assert_eq!(decide(&Requester::Anonymous(facts), import, Cause::Pull, &repository("hub/a")), Ok(()));
     }
 }
 
 #[test]
-fn an_explicit_deny_counts_for_everybody() {
-    let ruling = Ruling { policy: "registry policy".into(), statement: "#1".into() };
-    let (denied, on) = (Verdict::Denied(ruling.clone()), repository("hub/a"));
+fn an_explicit_deny_applies_to_every_kind_of_caller() {
+    let ruling = DecidingStatement { policy: "registry policy".into(), statement: "#1".into() };
+    let (denied, on) = (PolicyDecision::Denied(ruling.clone()), repository("hub/a"));
     let open = Anonymous { pull: true, ..Anonymous::default() };
-    let facts = AnonymousFacts { config: &open, is_near: true, rule: None, is_private: false, exists: true };
-    let robot = Who::Robot { repositories: &[], expired: false };
-    let asked = |action| Asked { action, cause: Cause::Pull, on: &on, imports_by_rule: true };
-    for who in [Who::Root, Who::Member, robot, Who::Anonymous(facts)] {
+    let facts = AnonymousFacts { config: &open, is_source_allowed: true, rule: None, is_private: false, exists: true };
+    let robot = Requester::Robot { repositories: &[], expired: false };
+    let asked = |action| AccessRequest { action, cause: Cause::Pull, on: &on, imports_by_rule: true };
+    for requester in [Requester::Root, Requester::Iam, robot, Requester::Anonymous(facts)] {
         for action in READS.into_iter().chain(IMPORTS) {
-            let decided = super::decide(&who, &denied, &asked(action));
-            assert_eq!(decided, Err(Denial::Statement(ruling.clone())), "{who:?} {action}");
+            let decided = super::decide(&requester, &denied, &asked(action));
+            assert_eq!(decided, Err(Denial::Statement(ruling.clone())), "{requester:?} {action}");
         }
     }
-    for who in [Who::Root, Who::Member, robot] {
-        assert_eq!(super::decide(&who, &denied, &asked(FREE[0])), Ok(Ground::Free), "{who:?}");
+    for requester in [Requester::Root, Requester::Iam, robot] {
+        assert_eq!(
+            super::decide(&requester, &denied, &asked(ALWAYS_ALLOWED[0])),
+            Ok(AllowReason::AlwaysAllowed),
+            "{requester:?}"
+        );
     }
 }
 
 #[test]
-fn members_may_what_their_policies_allow_and_import_where_the_rule_is_enough() {
-    let ruling = Ruling { policy: "policy".into(), statement: "#1".into() };
-    let (allowed, on) = (Verdict::Allowed(ruling.clone()), repository("hub/a"));
-    let decide = |said, action, cause, imports_by_rule| {
-        super::decide(&Who::Member, said, &Asked { action, cause, on: &on, imports_by_rule })
+fn iam_identities_need_a_policy_except_for_imports_allowed_by_rule() {
+    let ruling = DecidingStatement { policy: "policy".into(), statement: "#1".into() };
+    let (allowed, on) = (PolicyDecision::Allowed(ruling.clone()), repository("hub/a"));
+    let decide = |decision, action, cause, imports_by_rule| {
+        super::decide(&Requester::Iam, decision, &AccessRequest { action, cause, on: &on, imports_by_rule })
     };
-    for action in READS.into_iter().chain(IMPORTS).chain(REST) {
-        assert_eq!(decide(&allowed, action, Cause::Call, false), Ok(Ground::Statement(&ruling)), "{action}");
-        assert_eq!(decide(&Verdict::Silent, action, Cause::Call, true), Err(Denial::Silence), "{action}");
-        assert_eq!(decide(&Verdict::OutsideSession, action, Cause::Call, true), Err(Denial::Session), "{action}");
+    for action in READS.into_iter().chain(IMPORTS).chain(OTHER_ACTIONS) {
+        assert_eq!(decide(&allowed, action, Cause::Call, false), Ok(AllowReason::Statement(&ruling)), "{action}");
+        assert_eq!(
+            decide(&PolicyDecision::NoMatch, action, Cause::Call, true),
+            Err(Denial::NoPolicyAllows),
+            "{action}"
+        );
+        assert_eq!(
+            decide(&PolicyDecision::OutsideSession, action, Cause::Call, true),
+            Err(Denial::Session),
+            "{action}"
+        );
     }
     for action in IMPORTS {
-        assert_eq!(decide(&Verdict::Silent, action, Cause::Pull, false), Err(Denial::Silence), "{action}");
-        for said in [&Verdict::Silent, &Verdict::OutsideSession] {
-            assert_eq!(decide(said, action, Cause::Pull, true), Ok(Ground::Rule), "{action}");
+        assert_eq!(
+            decide(&PolicyDecision::NoMatch, action, Cause::Pull, false),
+            Err(Denial::NoPolicyAllows),
+            "{action}"
+        );
+        for decision in [&PolicyDecision::NoMatch, &PolicyDecision::OutsideSession] {
+            assert_eq!(decide(decision, action, Cause::Pull, true), Ok(AllowReason::Rule), "{action}");
         }
     }
 }

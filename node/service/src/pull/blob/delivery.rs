@@ -12,12 +12,12 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::{Origin, Target};
 use flotilla_runtime::{Backoff, BoxFuture, ByteStream, Flight, Lead, StreamError, Trail};
-use flotilla_transfer::{Blob, HeldBy, LeaseGuard, LeaseKey, TransferError, Wanted};
-use flotilla_upstream::Class;
+use flotilla_transfer::{Blob, BlobRequest, HeldBy, LeaseGuard, LeaseKey, TransferError};
+use flotilla_upstream::Priority;
 use futures_util::{TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{BlobProver, Verdict};
+use super::{BlobProver, ProofResult};
 use crate::{Caller, pull::failure::Failure};
 
 /// Longest wait for the lease's holder to start a fill that can be followed.
@@ -40,14 +40,14 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Marks the lease as done, so that its next holder knows to catch up and look for the link.
     pub(super) fn linked(&self) {
-        self.lease.iter().for_each(|lease| lease.done());
+        self.lease.iter().for_each(|lease| lease.mark_done());
     }
 }
 
 /// How a wait for the right to download ended.
-enum Wait {
+enum WaitOutcome {
     /// No download is needed any more: the repository has a link or a proof, or the host is trusted for this blob.
-    Settled,
+    NotNeeded,
     /// The blob can be read from `source`, which is the origin of a running fill or else the repository's own origin.
     /// If `delivery` is `None`, the request may only follow the running fill.
     Ready {
@@ -64,16 +64,16 @@ impl BlobProver {
         self: &Arc<Self>,
         target: &Target,
         origin: &Origin,
-        wanted: &Wanted,
-    ) -> Result<Option<(Verdict, Option<Blob>)>, Failure> {
+        wanted: &BlobRequest,
+    ) -> Result<Option<(ProofResult, Option<Blob>)>, Failure> {
         let (source, delivery) = match self.wait_to_deliver(target, origin, wanted, WAIT_FOR_FILL, true).await? {
-            Wait::Settled => return Ok(None),
-            Wait::Ready { source, delivery } => (source, delivery),
-            Wait::TimedOut => return Ok(Some((Verdict::MustDeliver, None))),
+            WaitOutcome::NotNeeded => return Ok(None),
+            WaitOutcome::Ready { source, delivery } => (source, delivery),
+            WaitOutcome::TimedOut => return Ok(Some((ProofResult::MustDeliver, None))),
         };
         Ok(Some(match self.open_fill(target, origin, wanted, &source, delivery).await? {
-            Some(blob @ Blob::Local(_)) => (Verdict::Delivers(source), Some(blob)),
-            passing => (Verdict::MustDeliver, passing),
+            Some(blob @ Blob::Local(_)) => (ProofResult::Delivering(source), Some(blob)),
+            passthrough => (ProofResult::MustDeliver, passthrough),
         }))
     }
 
@@ -84,11 +84,11 @@ impl BlobProver {
         caller: &Caller,
         target: &Target,
         origin: &Origin,
-        wanted: &Wanted,
+        wanted: &BlobRequest,
     ) -> Result<Option<Blob>, Failure> {
         let mut opening =
             Box::pin(self.clone().deliver(caller.clone(), target.clone(), origin.clone(), wanted.clone()));
-        if wanted.class == Class::Background {
+        if wanted.class == Priority::Background {
             return opening.await;
         }
         let len = async {
@@ -99,17 +99,17 @@ impl BlobProver {
             opened = &mut opening => return opened,
             len = len => len?,
         };
-        let body = self.late_body(opening, caller.clone(), target.clone(), wanted.clone(), len);
-        Ok(Some(Blob::Through { len, body }))
+        let body = self.deferred_body(opening, caller.clone(), target.clone(), wanted.clone(), len);
+        Ok(Some(Blob::PassThrough { len, body }))
     }
 
     /// Returns a response body that sends nothing until `opening` completes, and then streams the blob.
-    fn late_body(
+    fn deferred_body(
         self: &Arc<Self>,
         opening: BoxFuture<'static, Result<Option<Blob>, Failure>>,
         caller: Caller,
         target: Target,
-        wanted: Wanted,
+        wanted: BlobRequest,
         len: ByteLen,
     ) -> ByteStream {
         let (prover, repository, digest) = (self.clone(), target.repository.clone(), wanted.digest);
@@ -125,7 +125,8 @@ impl BlobProver {
             Ok(stream::poll_fn(move |cx| body.poll_chunk(cx)))
         });
         let opened = stream::once(Trail::current().scope(open));
-        let opened = opened.map_err(move |failure| StreamError(Box::new(failure.of_blob(&repository, &digest))));
+        let opened =
+            opened.map_err(move |failure| StreamError(Box::new(failure.into_blob_error(&repository, &digest))));
         ByteStream::new(opened.try_flatten())
     }
 
@@ -136,19 +137,19 @@ impl BlobProver {
         caller: Caller,
         target: Target,
         origin: Origin,
-        wanted: Wanted,
+        wanted: BlobRequest,
     ) -> Result<Option<Blob>, Failure> {
         let mut can_follow = true;
         let delivery = loop {
             match self.wait_to_deliver(&target, &origin, &wanted, WAIT_FOR_LINK, can_follow).await? {
-                Wait::Settled => return Ok(None),
+                WaitOutcome::NotNeeded => return Ok(None),
                 // A prefetch is tried again later, so it never has to download a second copy.
-                Wait::TimedOut if wanted.class == Class::Background => return Err(Failure::Busy),
-                Wait::TimedOut => break None,
-                Wait::Ready { source, delivery } => {
+                WaitOutcome::TimedOut if wanted.class == Priority::Background => return Err(Failure::Busy),
+                WaitOutcome::TimedOut => break None,
+                WaitOutcome::Ready { source, delivery } => {
                     if let Some(blob) = self.open_fill(&target, &origin, &wanted, &source, delivery.clone()).await? {
                         if delivery.is_some() {
-                            self.owe(&self.context.limits.payer(&caller), &blob);
+                            self.charge_bytes(&self.context.limits.payer(&caller), &blob);
                         }
                         return Ok(Some(blob));
                     }
@@ -159,9 +160,12 @@ impl BlobProver {
                 }
             }
         };
-        let blob =
-            self.context.transfer.through(&wanted, &self.delivered(&target, &origin, &wanted.digest, delivery)).await?;
-        self.owe(&self.context.limits.payer(&caller), &blob);
+        let blob = self
+            .context
+            .transfer
+            .stream_from_origin(&wanted, &self.link_on_delivery(&target, &origin, &wanted.digest, delivery))
+            .await?;
+        self.charge_bytes(&self.context.limits.payer(&caller), &blob);
         Ok(Some(blob))
     }
 
@@ -171,24 +175,24 @@ impl BlobProver {
         self: &Arc<Self>,
         target: &Target,
         origin: &Origin,
-        wanted: &Wanted,
+        wanted: &BlobRequest,
         source: &Origin,
         delivery: Option<Arc<Delivery>>,
     ) -> Result<Option<Blob>, Failure> {
-        let (digest, proven) = (wanted.digest, self.proven(origin)?);
-        let standing = self.proof_turns.join(&(target.repository.clone(), digest), wanted.class);
+        let (digest, proven) = (wanted.digest, self.current_proof(origin)?);
+        let priority = self.proof_priorities.join(&(target.repository.clone(), digest), wanted.class);
         if source != origin {
-            self.context.transfer.prove(&digest, origin, standing.turn()).await?;
+            self.context.transfer.prove(&digest, origin, priority.for_upstream()).await?;
         }
-        let done = self.delivered(target, origin, &digest, delivery.clone());
-        let from_source = Wanted { origin: Some(source.clone()), ..wanted.clone() };
-        let opened = match self.open_as_proof(&from_source, &standing, &done).await {
+        let done = self.link_on_delivery(target, origin, &digest, delivery.clone());
+        let from_source = BlobRequest { origin: Some(source.clone()), ..wanted.clone() };
+        let opened = match self.open_as_proof(&from_source, &priority, &done).await {
             // A failure of another repository's origin does not apply to this repository.
             Err(_) if source != origin => None,
             opened => opened?,
         };
         if let Some(Blob::Local(reader)) = &opened {
-            self.spawn_link(target, proven, digest, reader.len(), reader.sealing(), delivery);
+            self.spawn_link(target, proven, digest, reader.len(), reader.completion(), delivery);
         }
         Ok(opened)
     }
@@ -198,11 +202,11 @@ impl BlobProver {
         &self,
         target: &Target,
         origin: &Origin,
-        wanted: &Wanted,
-        patience: Duration,
+        wanted: &BlobRequest,
+        max_wait: Duration,
         can_follow: bool,
-    ) -> Result<Wait, Failure> {
-        let (host, deadline) = (self.context.origins.resolve(origin)?.host, Instant::now() + patience);
+    ) -> Result<WaitOutcome, Failure> {
+        let (host, deadline) = (self.context.origins.resolve(origin)?.host, Instant::now() + max_wait);
         let (digest, mut pause) = (&wanted.digest, POLL.first);
         loop {
             let claim = self.claim_delivery(&host, digest).await;
@@ -210,7 +214,7 @@ impl BlobProver {
                 || self.is_proven(target, origin, digest)
                 || self.context.transfer.is_trusted(origin, digest)
             {
-                return Ok(Wait::Settled);
+                return Ok(WaitOutcome::NotNeeded);
             }
             match claim {
                 Ok(delivery) => {
@@ -218,17 +222,17 @@ impl BlobProver {
                     // left.
                     let source =
                         self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
-                    return Ok(Wait::Ready { source, delivery: Some(Arc::new(delivery)) });
+                    return Ok(WaitOutcome::Ready { source, delivery: Some(Arc::new(delivery)) });
                 }
                 Err(holder) if can_follow => {
                     if let Some(source) = self.context.transfer.fill_origin(digest, origin, holder).await {
-                        return Ok(Wait::Ready { source, delivery: None });
+                        return Ok(WaitOutcome::Ready { source, delivery: None });
                     }
                 }
                 Err(_) => {}
             }
             if Instant::now() >= deadline {
-                return Ok(Wait::TimedOut);
+                return Ok(WaitOutcome::TimedOut);
             }
             sleep(pause).await;
             pause = POLL.next(pause);

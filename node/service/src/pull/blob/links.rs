@@ -11,30 +11,30 @@ use flotilla_registry::{
 };
 use flotilla_runtime::Flight;
 use flotilla_state::{LinkBlob, Op, View};
-use flotilla_transfer::{Delivered, Sealing};
+use flotilla_transfer::{FillCompletion, OnDelivered};
 use flotilla_upstream::UpstreamError;
 use tokio::time::timeout;
 
-use super::{BlobProver, PROVEN, Proven, delivery::Delivery};
+use super::{BlobProver, PROOF_TTL, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
 /// How long to wait for a link that another node may be about to record. This allows for a leader election.
-const LINKED_WITHIN: Duration = Duration::from_secs(2);
+const LINK_WAIT: Duration = Duration::from_secs(2);
 
 /// A guard that counts a link as pending, so that shutdown waits for it.
-struct Pending(Arc<BlobProver>);
+struct PendingLink(Arc<BlobProver>);
 
-impl Pending {
+impl PendingLink {
     fn of(prover: Arc<BlobProver>) -> Self {
-        prover.linking.send_modify(|linking| *linking += 1);
+        prover.pending_links.send_modify(|linking| *linking += 1);
         prover.context.metrics.unrecorded.inc();
         Self(prover)
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingLink {
     fn drop(&mut self) {
-        self.0.linking.send_modify(|linking| *linking = linking.saturating_sub(1));
+        self.0.pending_links.send_modify(|linking| *linking = linking.saturating_sub(1));
         self.0.context.metrics.unrecorded.dec();
     }
 }
@@ -54,21 +54,21 @@ impl BlobProver {
         if !tables.may_be_unproven(repository, digest)? {
             return Ok(Some(link.size));
         }
-        let named = tables.named_blobs(repository)?;
-        named.iter().for_each(|blob| self.named_links.put((repository.clone(), *blob), (), PROVEN));
+        let named = tables.referenced_blobs(repository)?;
+        named.iter().for_each(|blob| self.named_links.put((repository.clone(), *blob), (), PROOF_TTL));
         Ok(named.contains(digest).then_some(link.size))
     }
 
     /// Returns a callback that records the link once the blob has passed through completely. The matching bytes are the
     /// proof.
-    pub(super) fn delivered(
+    pub(super) fn link_on_delivery(
         self: &Arc<Self>,
         target: &Target,
         origin: &Origin,
         digest: &Digest,
         delivery: Option<Arc<Delivery>>,
-    ) -> Delivered {
-        let (prover, target, proven, digest) = (self.clone(), target.clone(), self.proven(origin).ok(), *digest);
+    ) -> OnDelivered {
+        let (prover, target, proven, digest) = (self.clone(), target.clone(), self.current_proof(origin).ok(), *digest);
         Arc::new(move |len| {
             if let Some(proven) = &proven {
                 prover.spawn_link(&target, proven.clone(), digest, len, None, delivery.clone());
@@ -85,7 +85,7 @@ impl BlobProver {
         proven: Proven,
         digest: Digest,
         size: ByteLen,
-        sealing: Option<Sealing>,
+        sealing: Option<FillCompletion>,
         delivery: Option<Arc<Delivery>>,
     ) {
         // Read the incarnation now, so that the link is refused if the repository is deleted and recreated in the
@@ -101,7 +101,7 @@ impl BlobProver {
             copies: Vec::new(),
         };
         let Flight::Lead(lead) = self.links.claim((target.repository.clone(), digest)) else { return };
-        let pending = Pending::of(self.clone());
+        let pending = PendingLink::of(self.clone());
         self.context.host.tasks.spawn("link", async move {
             let prover = &pending.0;
             if let Some(sealing) = sealing
@@ -111,11 +111,11 @@ impl BlobProver {
             }
             // The proof is void if the rule or its credential has changed, because the new one might not have access to
             // the blob.
-            if !prover.proven(&proven.origin).is_ok_and(|now| now == proven) {
+            if !prover.current_proof(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
             // The bytes have matched, so the blob is proven even if the upstream is untrusted.
-            prover.proven.put((link.repository.clone(), digest), proven, PROVEN);
+            prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
             prover.record_link(link).await;
             delivery.iter().for_each(|delivery| delivery.linked());
@@ -123,7 +123,7 @@ impl BlobProver {
     }
 
     /// Waits for a pending link's digest check to finish. Returns `false` if no link is pending.
-    pub(super) async fn link_made(&self, target: &Target, digest: &Digest) -> bool {
+    pub(super) async fn wait_for_pending_link(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
         // No value is ever published; the channel just closes when the check ends.
         while linking.changed().await.is_ok() {}
@@ -142,25 +142,25 @@ impl BlobProver {
         digest: &Digest,
         failure: &Failure,
     ) -> Result<bool, Failure> {
-        let says_nothing = matches!(
+        let is_inconclusive = matches!(
             failure,
             Failure::Upstream(
                 UpstreamError::Unavailable { .. } | UpstreamError::CircuitOpen { .. } | UpstreamError::Throttled { .. }
             )
         );
-        if !says_nothing && !matches!(failure, Failure::Absent) {
+        if !is_inconclusive && !matches!(failure, Failure::Absent) {
             return Ok(false);
         }
         let barrier = self.context.barrier().await;
         if self.link(&target.repository, digest)?.is_some() {
             return Ok(true);
         }
-        if !says_nothing {
+        if !is_inconclusive {
             return barrier.map(|()| false);
         }
         let mut view = self.context.view.clone();
         let is_linked = |_: &View| self.link(&target.repository, digest).is_ok_and(|link| link.is_some());
-        Ok(timeout(LINKED_WITHIN, view.wait_until(is_linked)).await.is_ok_and(|view| view.is_some()))
+        Ok(timeout(LINK_WAIT, view.wait_until(is_linked)).await.is_ok_and(|view| view.is_some()))
     }
 
     async fn record_link(self: &Arc<Self>, link: LinkBlob) {
@@ -186,7 +186,7 @@ impl BlobProver {
                 prover.link_refused(&link.repository, &link.digest, refusal);
             }
         };
-        self.provisional.keep_link(link, Arc::new(on_refused))
+        self.provisional.keep_provisional_link(link, Arc::new(on_refused))
     }
 
     /// Handles a link that the state machine refused. This only costs one HEAD request, because the next pull proves
@@ -194,7 +194,7 @@ impl BlobProver {
     fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
         // The repository was recreated, so the proof for the old one no longer counts.
         if *refusal == Refusal::Moved {
-            self.proven.remove(&(repository.clone(), *digest));
+            self.current_proof.remove(&(repository.clone(), *digest));
         }
         tracing::info!(%repository, %digest, %refusal, "a blob link was refused");
         self.context.metrics.links_failed.inc();

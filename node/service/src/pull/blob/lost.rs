@@ -9,14 +9,14 @@ use flotilla_state::ClusterNode;
 use tokio::time::{Instant, sleep};
 
 use super::BlobProver;
-use crate::rules::content::allows_push;
+use crate::settings::rules::content::allows_push;
 
 /// How long after a promotion the other nodes of the promoted region are expected to return. They restart and join
 /// under new ids, which takes about ten seconds.
 const REJOIN_WITHIN: Duration = Duration::from_secs(60);
 /// Maximum time that a pull waits for those nodes. containerd gives up after 30 s without response headers.
 const MAX_WAIT: Duration = Duration::from_secs(25);
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl BlobProver {
     /// Returns whether the blob is durable and certainly has no copy left. Clients are then told that the repository
@@ -24,12 +24,12 @@ impl BlobProver {
     /// repository that accepts no pushes, because its upstream can send the blob again.
     pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
         let view = self.context.view.load();
-        let is_promised = view.tables().blob(digest)?.is_some_and(|record| record.is_promised());
-        if !is_promised || !target.origin.as_ref().map_or(Ok(true), |origin| allows_push(&view, &origin.rule))? {
+        let is_durable = view.tables().blob(digest)?.is_some_and(|record| record.is_durable());
+        if !is_durable || !target.origin.as_ref().map_or(Ok(true), |origin| allows_push(&view, &origin.rule))? {
             return Ok(false);
         }
         drop(view);
-        Ok(Box::pin(self.context.transfer.is_nowhere(digest)).await && !self.expects_nodes_back()?)
+        Ok(Box::pin(self.context.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
     }
 
     /// Shortly after a promotion, waits for a node that has the blob to rejoin. Returns whether one did.
@@ -37,9 +37,9 @@ impl BlobProver {
         let deadline = Instant::now() + MAX_WAIT;
         let mut is_expected = self.expects_nodes_back()?;
         while is_expected && Instant::now() < deadline {
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             is_expected = self.expects_nodes_back()?;
-            let surveyed = self.context.transfer.survey_everybody(&[*digest]).await;
+            let surveyed = self.context.transfer.survey_all_nodes(&[*digest]).await;
             if surveyed.iter().any(|found| !found.holders.is_empty())
                 || self.context.transfer.holds(digest).await.unwrap_or(false)
             {

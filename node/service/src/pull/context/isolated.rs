@@ -7,9 +7,9 @@ use super::PullContext;
 use crate::{IsolatedPulls, ServiceError};
 
 /// The retry delay suggested to clients of an isolated node. The isolation may last seconds or hours.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// How often to check for isolation. A node counts as isolated after 10 s without a leader.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl PullContext {
     /// Returns whether this node has been without a leader for so long that its state may be stale.
@@ -19,9 +19,9 @@ impl PullContext {
 
     pub(in crate::pull) fn check_isolated(&self) -> Result<(), ServiceError> {
         match self.config.isolated_pulls {
-            IsolatedPulls::Refuse if self.is_isolated() => Err(ServiceError::Unavailable { retry_after: RETRY }),
-            IsolatedPulls::Refuse if !self.is_current.load(Ordering::Relaxed) => {
-                Err(ServiceError::Unavailable { retry_after: LOOK })
+            IsolatedPulls::Refuse if self.is_isolated() => Err(ServiceError::Unavailable { retry_after: RETRY_AFTER }),
+            IsolatedPulls::Refuse if !self.is_caught_up.load(Ordering::Relaxed) => {
+                Err(ServiceError::Unavailable { retry_after: CHECK_INTERVAL })
             }
             _ => Ok(()),
         }
@@ -29,15 +29,15 @@ impl PullContext {
 
     /// Maintains `is_caught_up` until the node stops. After a start or a period of isolation, the flag is set only once
     /// a read barrier has succeeded.
-    pub(in crate::pull) async fn keep_current(&self) {
+    pub(in crate::pull) async fn track_catch_up(&self) {
         let drain = self.host.tasks.drain();
         while !drain.is_begun() {
-            let was_current = self.is_current.load(Ordering::Relaxed);
-            let is_current = !self.is_isolated() && (was_current || self.proposer.barrier().await.is_ok());
-            self.is_current.store(is_current, Ordering::Relaxed);
+            let was_caught_up = self.is_caught_up.load(Ordering::Relaxed);
+            let is_caught_up = !self.is_isolated() && (was_caught_up || self.proposer.barrier().await.is_ok());
+            self.is_caught_up.store(is_caught_up, Ordering::Relaxed);
             tokio::select! {
                 () = drain.begun() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }

@@ -18,17 +18,17 @@ use flotilla_upstream::{Upstream, UpstreamError};
 use serde::{Deserialize, de::IgnoredAny};
 use tokio::{sync::watch, time::timeout};
 
-use super::{List, ListFetcher, ListKey, Terms};
+use super::{List, ListFetcher, ListKey, ListOptions};
 use crate::{
     Caller, Permit, ServiceError,
-    pull::{Freshness, failure::Failure, import::Image},
+    pull::{Freshness, failure::Failure, import::VerifiedManifest},
 };
 
 /// The index of a subject without referrers (distribution spec 1.1, "Listing Referrers").
 const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
 
 /// How long a list that is only in memory stays fresh. Also the minimum time between two writes of an unchanged list.
-const BRIEFLY: Duration = Duration::from_secs(30);
+const SHORT_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum time that a client waits for a list to be written to or read from the replicated state.
 const STATE_WAIT: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ impl ListFetcher {
         let Some(origin) = &target.origin else {
             return match (self.fallback_referrers(target, subject)?, &target.filtered_by) {
                 (None, Some(rule)) if !self.context.view.load().is_offline(rule) => {
-                    Err(self.context.kept_away(target, rule))
+                    Err(self.context.upstream_excluded_error(target, rule))
                 }
                 (index, _) => answer(index.unwrap_or(Bytes::from_static(EMPTY)), Freshness::Hit),
             };
@@ -80,8 +80,8 @@ impl ListFetcher {
         let has_fallback = self.fallback_referrers(target, subject)?.is_some();
         let page_wait = has_fallback.then_some(Duration::from_secs(self.context.config.revalidate_wait_seconds));
         let key = ListKey::Referrers(target.repository.clone(), *subject);
-        let terms = Terms { is_revalidation: is_stored, page_wait };
-        let failure = match self.fetch_list(permit.caller(), target, &key, terms).await {
+        let options = ListOptions { is_revalidation: is_stored, page_wait };
+        let failure = match self.fetch_list(permit.caller(), target, &key, options).await {
             Ok(list) => return answer(list.bytes, Freshness::Miss),
             Err(failure) => failure,
         };
@@ -91,7 +91,7 @@ impl ListFetcher {
         }
         match self.fallback_referrers(target, subject)? {
             Some(index) => answer(index, Freshness::Stale),
-            None => Err(failure.of_blob(&target.repository, subject)),
+            None => Err(failure.into_blob_error(&target.repository, subject)),
         }
     }
 
@@ -105,7 +105,7 @@ impl ListFetcher {
         if matches!(self.context.view.load().tables().referrer_list(&target.repository, subject), Ok(Some(_))) {
             let key = ListKey::Referrers(target.repository.clone(), *subject);
             self.lists.forget(&key);
-            let _ = self.fetch_list(caller, target, &key, Terms { is_revalidation: true, page_wait: None }).await;
+            let _ = self.fetch_list(caller, target, &key, ListOptions { is_revalidation: true, page_wait: None }).await;
         }
     }
 
@@ -117,7 +117,7 @@ impl ListFetcher {
         } else if is_stored {
             period
         } else {
-            period.min(BRIEFLY)
+            period.min(SHORT_TTL)
         }
     }
 
@@ -139,14 +139,14 @@ impl ListFetcher {
             return Ok(Some(list.bytes));
         }
         if let Some(alias) = alias
-            && let Some(index) = crate::referrers::index_of_cached(&tables, alias, subject)?
+            && let Some(index) = crate::content::referrers::index_of_cached(&tables, alias, subject)?
         {
             return Ok(Some(index));
         }
         let tag = tag_of(subject).map(|tag| tables.tag(repository, &tag)).transpose()?.flatten();
         let is_pushed = tables.image(repository, subject)?.is_some_and(|image| image.provenance == Provenance::Pushed);
-        let held_suffice = tag.is_some() || is_pushed || !tables.referrers(repository, subject, None, 1)?.is_empty();
-        Ok(held_suffice.then_some(Bytes::from_static(EMPTY)))
+        let stored_suffice = tag.is_some() || is_pushed || !tables.referrers(repository, subject, None, 1)?.is_empty();
+        Ok(stored_suffice.then_some(Bytes::from_static(EMPTY)))
     }
 
     /// Stores the list that is in memory, if the replicated state lacks it. An admission check lists the referrers of an
@@ -194,7 +194,7 @@ impl ListFetcher {
         };
         let differs = (stored.digest, stored.rule_version) != (list.digest, list.rule_version);
         // An unchanged list is written once per validation period, to keep it fresh on the other nodes.
-        let is_due = list.listed_at.since(stored.listed_at) >= self.validation_period(origin).max(BRIEFLY);
+        let is_due = list.listed_at.since(stored.listed_at) >= self.validation_period(origin).max(SHORT_TTL);
         Ok(stored.listed_at <= list.listed_at && (differs || is_due))
     }
 
@@ -218,8 +218,10 @@ impl ListFetcher {
         } else if len <= PART_LIMIT {
             Some(bytes)
         } else {
-            let staged =
-                self.importer.stage(&Image { digest, media_type: MediaType(MediaType::OCI_INDEX.into()), bytes }).await;
+            let staged = self
+                .importer
+                .stage(&VerifiedManifest { digest, media_type: MediaType(MediaType::OCI_INDEX.into()), bytes })
+                .await;
             staged.ok_or(ServiceError::Unavailable { retry_after: STATE_WAIT })?;
             None
         };

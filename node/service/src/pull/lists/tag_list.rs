@@ -16,17 +16,17 @@ use flotilla_registry::{
 use flotilla_state::{Tables, TagRecord};
 use flotilla_upstream::{Upstream, UpstreamError};
 
-use super::{List, ListFetcher, ListKey, Terms};
+use super::{List, ListFetcher, ListKey, ListOptions};
 use crate::{
     Caller, Permit, ServiceError,
+    content::repositories,
     pull::{Freshness, context::shares, failure::Failure},
-    repositories,
 };
 
 /// How long a tag list is fresh, unless the rule's validation period is shorter.
-const FRESH: Duration = Duration::from_secs(10);
+const LIST_TTL: Duration = Duration::from_secs(10);
 /// Extra freshness for requests of later pages, so that a paginating client can finish with the list it started with.
-const PAGING: Duration = Duration::from_secs(50);
+const PAGING_GRACE: Duration = Duration::from_secs(50);
 
 /// One page of a tag list, in lexical order.
 #[derive(Clone, Debug)]
@@ -68,11 +68,11 @@ impl ListFetcher {
         }
         let view = self.context.view.load();
         let tables = view.tables();
-        let mut tags = held_tags(&tables, repository, after, limit, |tag, record| {
+        let mut tags = stored_tags(&tables, repository, after, limit, |tag, record| {
             Ok(!self.manifests.is_hidden(target, repository, tag, record))
         })?;
         if let Some(alias) = alias {
-            tags.extend(held_tags(&tables, alias, after, limit, |tag, record| {
+            tags.extend(stored_tags(&tables, alias, after, limit, |tag, record| {
                 let is_own = tables.tag(repository, tag)?.is_some();
                 let is_hidden = self.manifests.is_hidden(target, alias, tag, record);
                 Ok(!is_own && !is_hidden && shares(&tables, repository, alias, &record.digest)?)
@@ -89,7 +89,7 @@ impl ListFetcher {
         is_later_page: bool,
     ) -> Result<(List, Freshness), Failure> {
         let key = ListKey::Tags(target.repository.clone());
-        let fresh_for = self.validation_period(origin).min(FRESH) + PAGING * u32::from(is_later_page);
+        let fresh_for = self.validation_period(origin).min(LIST_TTL) + PAGING_GRACE * u32::from(is_later_page);
         let cached =
             self.lists.get(&key, self.context.rule_version(target)).filter(|_| !self.context.is_circuit_open(origin));
         if let Some(list) = cached.filter(|list| self.is_within(list.listed_at, fresh_for)) {
@@ -101,8 +101,8 @@ impl ListFetcher {
         }
         // Wait twice as long as for a revalidation: a page of tags takes longer than a HEAD request.
         let page_wait = Duration::from_secs(self.context.config.revalidate_wait_seconds).saturating_mul(2);
-        let terms = Terms { is_revalidation: holds_tags, page_wait: holds_tags.then_some(page_wait) };
-        Ok((self.fetch_list(caller, target, &key, terms).await?, Freshness::Miss))
+        let options = ListOptions { is_revalidation: holds_tags, page_wait: holds_tags.then_some(page_wait) };
+        Ok((self.fetch_list(caller, target, &key, options).await?, Freshness::Miss))
     }
 
     /// Merges the stored tags into the upstream's list. This adds tags that were pushed here, and tags that are still
@@ -117,7 +117,7 @@ impl ListFetcher {
     ) -> Result<Vec<Tag>, StoreError> {
         let (view, hides_missing) = (self.context.view.load(), self.manifests.hides_missing(origin));
         let tables = view.tables();
-        let mut tags = held_tags(&tables, repository, after, limit, |_, record| {
+        let mut tags = stored_tags(&tables, repository, after, limit, |_, record| {
             let image = tables.image(repository, &record.digest)?;
             Ok(!hides_missing || image.is_some_and(|image| image.provenance == Provenance::Pushed))
         })?;
@@ -128,8 +128,8 @@ impl ListFetcher {
             if taken == limit {
                 break;
             }
-            let held = tables.tag(repository, &tag)?;
-            if held.map(|record| is_archived(&tables, repository, &record)).transpose()? != Some(true) {
+            let stored = tables.tag(repository, &tag)?;
+            if stored.map(|record| is_archived(&tables, repository, &record)).transpose()? != Some(true) {
                 tags.insert(tag);
                 taken += 1;
             }
@@ -145,7 +145,7 @@ pub(super) async fn fetch(upstream: &Upstream, name: &Name, on_page: impl Fn()) 
 }
 
 /// Reads the first `limit` tags after `after` that are not archived and that `include` accepts.
-fn held_tags(
+fn stored_tags(
     tables: &Tables<'_>,
     repository: &Name,
     after: Option<&Tag>,

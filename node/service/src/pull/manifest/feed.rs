@@ -4,18 +4,18 @@ use std::{sync::OnceLock, time::Duration};
 
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::cache_rule::Target;
-use flotilla_runtime::{Recent, Trail};
+use flotilla_runtime::{Trail, TtlCache};
 use tokio::sync::mpsc;
 
 use crate::{
     Caller,
-    pull::{Freshness, REMEMBERED, ServedManifest},
+    pull::{CACHE_CAPACITY, Freshness, ServedManifest},
 };
 
 /// Maximum number of events queued for the prefetcher. If the queue is full, its periodic sweep finds the import later.
 const MAX_EVENTS: usize = 1_024;
 /// Minimum time between two reports of pulls of the same image.
-const REPORT_EVERY: Duration = Duration::from_secs(3600);
+const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(crate) struct PullEvent {
     pub kind: PullEventKind,
@@ -33,18 +33,18 @@ pub(crate) enum PullEventKind {
     PulledByDigest,
 }
 
-pub(super) struct Feed {
+pub(super) struct PrefetchFeed {
     sender: OnceLock<mpsc::Sender<PullEvent>>,
-    reported: Recent<(Name, Digest), ()>,
+    reported: TtlCache<(Name, Digest), ()>,
 }
 
-impl Default for Feed {
+impl Default for PrefetchFeed {
     fn default() -> Self {
-        Self { sender: OnceLock::new(), reported: Recent::new(REMEMBERED) }
+        Self { sender: OnceLock::new(), reported: TtlCache::new(CACHE_CAPACITY) }
     }
 }
 
-impl Feed {
+impl PrefetchFeed {
     pub(super) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
         let (sender, receiver) = mpsc::channel(MAX_EVENTS);
         let _ = self.sender.set(sender);
@@ -63,7 +63,7 @@ impl Feed {
         }
         let key = (target.repository.clone(), *digest);
         if self.reported.get(&key).is_none() && self.send(PullEventKind::PulledByDigest, caller, target, digest) {
-            self.reported.put(key, (), REPORT_EVERY);
+            self.reported.put(key, (), REPORT_INTERVAL);
         }
     }
 

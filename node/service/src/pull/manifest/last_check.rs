@@ -9,7 +9,7 @@ use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::ByteStream;
 
-use super::{ManifestResolver, validate::Checked};
+use super::{ManifestResolver, validate::CheckResult};
 use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
 
 /// Peer request for the version of a tag that the upstream last confirmed, and when. The handler never waits, because
@@ -33,7 +33,7 @@ impl Serve<LastCheck> for ManifestResolver {
         (repository, tag): (Name, Tag),
         _: ByteStream,
     ) -> Result<Answer<Option<(u64, Timestamp)>>, Fault> {
-        Ok(Answer::head(self.confirmed_here(&self.context.view.load(), &repository, &tag)))
+        Ok(Answer::head(self.last_confirmation(&self.context.view.load(), &repository, &tag)))
     }
 }
 
@@ -45,21 +45,21 @@ impl ManifestResolver {
         node: NodeId,
         target: &Target,
         tag: &Tag,
-        asked_at: Timestamp,
-    ) -> Option<Checked> {
+        requested_at: Timestamp,
+    ) -> Option<CheckResult> {
         let (repository, origin) = (&target.repository, target.origin.as_ref()?);
         if self.health.load().is_suspect(node) {
             return None;
         }
         let (version, at) = self.peers.call::<LastCheck>(node, &(repository.clone(), tag.clone())).await.ok()?.head?;
         let view = self.context.view.load();
-        let held = view.tables().tag(repository, tag).ok()??;
+        let stored = view.tables().tag(repository, tag).ok()??;
         let is_past = at <= self.context.host.clock.now().plus(CLOCK_SKEW);
-        let is_fresh = is_past && asked_at < at.plus(self.context.ttl(&view, origin, repository, tag));
-        if held.version != version || !is_fresh {
+        let is_fresh = is_past && requested_at < at.plus(self.context.ttl(&view, origin, repository, tag));
+        if stored.version != version || !is_fresh {
             return None;
         }
-        self.confirmed_elsewhere(&view, origin, repository, tag, version, at);
-        self.as_held(target, held.digest, Freshness::Hit, Validation::Unchanged).ok()
+        self.adopt_confirmation(&view, origin, repository, tag, version, at);
+        self.cached_result(target, stored.digest, Freshness::Hit, Validation::Unchanged).ok()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotilla_runtime::Flight;
 use flotilla_transfer::LeaseKey;
 
-use super::{ManifestResolver, validate::Checked};
+use super::{ManifestResolver, validate::CheckResult};
 use crate::pull::{ServedManifest, failure::Failure, import::Importer, provisional::Provisional};
 
 impl ManifestResolver {
@@ -17,7 +17,7 @@ impl ManifestResolver {
         &self.provisional
     }
 
-    pub(in crate::pull) fn claim_tag(&self, key: LeaseKey) -> Flight<LeaseKey, Result<Checked, Failure>> {
+    pub(in crate::pull) fn claim_tag(&self, key: LeaseKey) -> Flight<LeaseKey, Result<CheckResult, Failure>> {
         self.tags.claim(key)
     }
 

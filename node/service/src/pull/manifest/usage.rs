@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
-use flotilla_state::{COMMAND_LIMIT, Op, Use};
+use flotilla_state::{COMMAND_LIMIT, Op, UsageReport};
 
 use crate::{batch::Batch, proposer::Proposer};
 
 /// How often this node writes the collected records.
-pub(super) const ROUND: Duration = Duration::from_secs(60);
+pub(super) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of pulls, and of revalidations, per flush. Further ones are not recorded.
-const ROUND_MOST: usize = 4_096;
+const MAX_RECORDS_PER_FLUSH: usize = 4_096;
 
 /// Maximum size of the entries in one command, leaving room for the command's header.
 const COMMAND_BYTES: usize = (COMMAND_LIMIT.0 as usize) / 8 * 7;
@@ -25,8 +25,8 @@ const ENTRY_BYTES: usize = 96;
 #[derive(Default)]
 pub(super) struct Usage {
     /// For each tag, the version that the upstream confirmed, and when.
-    validated: Batch<(Name, Tag), (u64, Timestamp), ROUND_MOST>,
-    pulled: Batch<(Name, Digest), Timestamp, ROUND_MOST>,
+    validated: Batch<(Name, Tag), (u64, Timestamp), MAX_RECORDS_PER_FLUSH>,
+    pulled: Batch<(Name, Digest), Timestamp, MAX_RECORDS_PER_FLUSH>,
 }
 
 impl Usage {
@@ -51,10 +51,10 @@ impl Usage {
 }
 
 /// Splits the records into as few commands as the size limit allows.
-fn take_batches(usage: &Usage) -> Vec<Use> {
+fn take_batches(usage: &Usage) -> Vec<UsageReport> {
     let mut batches = Vec::new();
-    let (mut batch, mut bytes) = (Use::default(), 0);
-    let mut room = |batch: &mut Use, len: usize| {
+    let (mut batch, mut bytes) = (UsageReport::default(), 0);
+    let mut reserve = |batch: &mut UsageReport, len: usize| {
         if bytes + len > COMMAND_BYTES {
             batches.push(std::mem::take(batch));
             bytes = 0;
@@ -62,14 +62,14 @@ fn take_batches(usage: &Usage) -> Vec<Use> {
         bytes += len;
     };
     for ((name, tag), (version, at)) in usage.validated.take() {
-        room(&mut batch, ENTRY_BYTES + name.as_str().len() + tag.as_str().len());
+        reserve(&mut batch, ENTRY_BYTES + name.as_str().len() + tag.as_str().len());
         batch.validated.push((name, tag, version, at));
     }
     for ((name, digest), at) in usage.pulled.take() {
-        room(&mut batch, ENTRY_BYTES + name.as_str().len());
+        reserve(&mut batch, ENTRY_BYTES + name.as_str().len());
         batch.pulled.push((name, digest, at));
     }
-    if batch != Use::default() {
+    if batch != UsageReport::default() {
         batches.push(batch);
     }
     batches
@@ -84,10 +84,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_round_is_bounded_and_each_of_its_commands_fits_into_an_entry() {
+    fn pending_usage_is_bounded_and_each_command_fits_into_a_log_entry() {
         let usage = Usage::default();
         let name: Name = vec!["a".repeat(63); 4].join("/").parse().unwrap();
-        for n in 0..u32::try_from(ROUND_MOST).unwrap() + 100 {
+        for n in 0..u32::try_from(MAX_RECORDS_PER_FLUSH).unwrap() + 100 {
             let tag: Tag = format!("{:a<120}{n}", "t").parse().unwrap();
             usage.validated(&name, &tag, u64::MAX, Timestamp(u64::MAX));
             let digest = Digest::from_hash(flotilla_oci::Algorithm::Sha512, &n.to_be_bytes().repeat(16)).unwrap();
@@ -95,8 +95,11 @@ mod tests {
         }
         let batches = take_batches(&usage);
         assert!(batches.len() > 1);
-        let count = |of: fn(&Use) -> usize| batches.iter().map(of).sum::<usize>();
-        assert_eq!((count(|uses| uses.validated.len()), count(|uses| uses.pulled.len())), (ROUND_MOST, ROUND_MOST));
+        let count = |of: fn(&UsageReport) -> usize| batches.iter().map(of).sum::<usize>();
+        assert_eq!(
+            (count(|uses| uses.validated.len()), count(|uses| uses.pulled.len())),
+            (MAX_RECORDS_PER_FLUSH, MAX_RECORDS_PER_FLUSH)
+        );
         for uses in batches {
             let command = Command {
                 id: OpId::default(),

@@ -11,69 +11,69 @@ use flotilla_registry::{
     document::{CacheRuleContent, OnUpstreamMissing},
     image::Provenance,
 };
-use flotilla_runtime::{Backoff, Recent, Trail};
+use flotilla_runtime::{Backoff, Trail, TtlCache};
 use flotilla_state::{TagRecord, View};
-use flotilla_upstream::{Class, Turn};
+use flotilla_upstream::{Priority, SharedPriority};
 
 use super::ManifestResolver;
 use crate::pull::{
     Freshness, ServedManifest, Validation,
     context::CLOCK_SKEW,
     failure::Failure,
-    import::{Import, Importer, Read},
+    import::{ImportBasis, ImportOutcome, Importer},
 };
 
 /// The initial backoff after a failed check. It doubles with each further failure, up to `MAX_BACKOFF`. A tag with a
 /// shorter TTL starts with its TTL instead, but with at least `MIN_BACKOFF`.
-const RECHECK: Duration = Duration::from_secs(60);
-const RECHECK_LEAST: Duration = Duration::from_secs(5);
-const RECHECK_MOST: Duration = Duration::from_secs(600);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
+const MIN_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 /// How long to wait before rechecking a cached tag that the upstream no longer has.
-const RECHECK_GONE: Duration = Duration::from_secs(600);
+const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
 /// How long a finished check is still given to nodes that were told that this node holds the lease. A lease lingers no
 /// longer than this, and their request would have joined the check had it come slightly earlier.
-const HANDED_ON: Duration = Duration::from_secs(3);
+const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.
-const TAGS_MOST: usize = 65_536;
+const MAX_TRACKED_TAGS: usize = 65_536;
 
 /// The result of checking a tag against its upstream, shared with all waiting requests.
 #[derive(Clone, Debug)]
-pub(in crate::pull) struct Checked {
+pub(in crate::pull) struct CheckResult {
     pub served: ServedManifest,
     pub validation: Validation,
     pub previous: Option<Digest>,
 }
 
 /// This node's in-memory status of tag checks, which supplements the replicated state.
-pub(super) struct Checks {
+pub(super) struct TagChecks {
     /// The version that the upstream confirmed, and when. This makes a tag fresh on this node before the confirmation
     /// reaches the replicated state.
-    confirmed: Recent<(Name, Tag), (u64, Timestamp)>,
+    confirmed: TtlCache<(Name, Tag), (u64, Timestamp)>,
     /// Tags in backoff. A tag is not checked again until its entry expires.
-    early: Recent<(Name, Tag), ()>,
+    backing_off: TtlCache<(Name, Tag), ()>,
     /// The length of each tag's last backoff. The entry outlives the backoff, so that the next one can be longer.
-    waits: Recent<(Name, Tag), Duration>,
+    last_backoff: TtlCache<(Name, Tag), Duration>,
     /// Tag versions that the upstream no longer has. An entry lasts until the next check.
-    gone: Recent<(Name, Tag), u64>,
+    gone: TtlCache<(Name, Tag), u64>,
 }
 
-impl Default for Checks {
+impl Default for TagChecks {
     fn default() -> Self {
         Self {
-            confirmed: Recent::new(TAGS_MOST),
-            early: Recent::new(TAGS_MOST),
-            waits: Recent::new(TAGS_MOST),
-            gone: Recent::new(TAGS_MOST),
+            confirmed: TtlCache::new(MAX_TRACKED_TAGS),
+            backing_off: TtlCache::new(MAX_TRACKED_TAGS),
+            last_backoff: TtlCache::new(MAX_TRACKED_TAGS),
+            gone: TtlCache::new(MAX_TRACKED_TAGS),
         }
     }
 }
 
-impl Checks {
-    pub(super) fn is_early(&self, repository: &Name, tag: &Tag) -> bool {
-        self.early.get(&(repository.clone(), tag.clone())).is_some()
+impl TagChecks {
+    pub(super) fn is_backing_off(&self, repository: &Name, tag: &Tag) -> bool {
+        self.backing_off.get(&(repository.clone(), tag.clone())).is_some()
     }
 
     pub(super) fn is_gone(&self, repository: &Name, tag: &Tag, version: u64) -> bool {
@@ -87,18 +87,18 @@ impl Checks {
 
     fn confirm(&self, repository: &Name, tag: &Tag, version: u64, at: Timestamp, ttl: Duration) {
         let key = (repository.clone(), tag.clone());
-        self.waits.remove(&key);
-        self.early.remove(&key);
+        self.last_backoff.remove(&key);
+        self.backing_off.remove(&key);
         self.gone.remove(&key);
-        self.confirmed.put(key, (version, at), ttl.max(HANDED_ON));
+        self.confirmed.put(key, (version, at), ttl.max(RESULT_REUSE_WINDOW));
     }
 
-    fn wait(&self, repository: &Name, tag: &Tag, ttl: Duration, at_least: Duration) {
+    fn back_off(&self, repository: &Name, tag: &Tag, ttl: Duration, at_least: Duration) {
         let key = (repository.clone(), tag.clone());
-        let backoff = Backoff { first: RECHECK.min(ttl.max(RECHECK_LEAST)), max: RECHECK_MOST };
-        let wait = self.waits.get(&key).map_or(backoff.first, |wait| backoff.next(wait)).max(at_least);
-        self.early.put(key.clone(), (), wait);
-        self.waits.put(key, wait, wait.saturating_mul(2));
+        let backoff = Backoff { first: INITIAL_BACKOFF.min(ttl.max(MIN_BACKOFF)), max: MAX_BACKOFF };
+        let wait = self.last_backoff.get(&key).map_or(backoff.first, |wait| backoff.next(wait)).max(at_least);
+        self.backing_off.put(key.clone(), (), wait);
+        self.last_backoff.put(key, wait, wait.saturating_mul(2));
     }
 }
 
@@ -147,27 +147,27 @@ impl ManifestResolver {
         target: &Target,
         tag: &Tag,
         forced: bool,
-        turn: &Turn,
-    ) -> Result<Checked, Failure> {
+        turn: &SharedPriority,
+    ) -> Result<CheckResult, Failure> {
         // Continue even without a quorum. A cached image is then served regardless of the upstream's answer, and an
         // uncached one passes through.
         let barrier = self.context.barrier().await;
-        let mut again = true;
+        let mut may_retry = true;
         loop {
-            let read = match self.importer.read(target, Some(tag)) {
-                Ok(read) => Read { in_touch: barrier.is_ok(), ..read },
-                Err(failure) => return self.despite(target, tag, failure),
+            let read = match self.importer.read_import_basis(target, Some(tag)) {
+                Ok(read) => ImportBasis { has_quorum: barrier.is_ok(), ..read },
+                Err(failure) => return self.fall_back_to_cached(target, tag, failure),
             };
             let checked = match &read.tag {
-                Some(held) => {
+                Some(stored) => {
                     let view = self.context.view.load();
                     // Another request may have checked the tag while this one was acquiring the lease.
-                    let is_fresh = || self.is_fresh(&view, &read.origin, &target.repository, tag, held);
-                    if is_pushed(&view, &target.repository, &held.digest) || !forced && is_fresh() {
-                        return self.as_held(target, held.digest, Freshness::Hit, Validation::Unchanged);
+                    let is_fresh = || self.is_fresh(&view, &read.origin, &target.repository, tag, stored);
+                    if is_pushed(&view, &target.repository, &stored.digest) || !forced && is_fresh() {
+                        return self.cached_result(target, stored.digest, Freshness::Hit, Validation::Unchanged);
                     }
                     drop(view);
-                    self.revalidate(target, tag, &read, held).await
+                    self.revalidate(target, tag, &read, stored).await
                 }
                 None => self.first_pull(target, tag, &read, turn).await,
             };
@@ -175,16 +175,16 @@ impl ManifestResolver {
                 self.note_failure(&target.repository, &read, &Reference::Tag(tag.clone()), failure);
             }
             match checked {
-                Err(Failure::Refused(Refusal::Moved)) if again => {
-                    again = false;
+                Err(Failure::Refused(Refusal::Moved)) if may_retry => {
+                    may_retry = false;
                     // Ignore a failed barrier: if the next read is stale too, the import is refused again.
                     let _ = self.context.barrier().await;
                 }
-                Err(Failure::Refused(Refusal::Moved)) => return self.despite(target, tag, Failure::Busy),
+                Err(Failure::Refused(Refusal::Moved)) => return self.fall_back_to_cached(target, tag, Failure::Busy),
                 Err(Failure::Absent) if read.tag.is_none() => {
-                    return Err(self.absence(target, Reference::Tag(tag.clone()), barrier));
+                    return Err(self.confirm_absence(target, Reference::Tag(tag.clone()), barrier));
                 }
-                Err(failure) => return self.despite(target, tag, failure),
+                Err(failure) => return self.fall_back_to_cached(target, tag, failure),
                 checked => return checked,
             }
         }
@@ -192,61 +192,63 @@ impl ManifestResolver {
 
     /// Serves the cached image after a failed check, and starts the backoff (invariant 4). Returns the failure if the
     /// tag is not cached.
-    fn despite(&self, target: &Target, tag: &Tag, failure: Failure) -> Result<Checked, Failure> {
+    fn fall_back_to_cached(&self, target: &Target, tag: &Tag, failure: Failure) -> Result<CheckResult, Failure> {
         let view = self.context.view.load();
-        let Some(held) = view.tables().tag(&target.repository, tag)? else { return Err(failure) };
-        let ttl =
-            target.origin.as_ref().map_or(RECHECK, |origin| self.context.ttl(&view, origin, &target.repository, tag));
+        let Some(stored) = view.tables().tag(&target.repository, tag)? else { return Err(failure) };
+        let ttl = target
+            .origin
+            .as_ref()
+            .map_or(INITIAL_BACKOFF, |origin| self.context.ttl(&view, origin, &target.repository, tag));
         let validation = match &failure {
             Failure::Absent => {
-                self.checks.wait(&target.repository, tag, ttl, RECHECK_GONE);
+                self.checks.back_off(&target.repository, tag, ttl, DELETED_TAG_BACKOFF);
                 let key = (target.repository.clone(), tag.clone());
-                self.checks.gone.put(key, held.version, RECHECK_GONE.max(RECHECK_MOST));
+                self.checks.gone.put(key, stored.version, DELETED_TAG_BACKOFF.max(MAX_BACKOFF));
                 Validation::MissingUpstream
             }
             // Do not back off after a loop error. Otherwise a client could keep a tag from being revalidated by
             // claiming to come through many caches.
-            circle if circle.is_circle() && !Trail::current().hops().is_empty() => {
-                Validation::UpstreamFailed(circle.explain())
+            loop_error if loop_error.is_loop() && !Trail::current().hops().is_empty() => {
+                Validation::UpstreamFailed(loop_error.explain())
             }
             other => {
-                self.checks.wait(&target.repository, tag, ttl, retry_after(other));
+                self.checks.back_off(&target.repository, tag, ttl, retry_after(other));
                 Validation::UpstreamFailed(other.explain())
             }
         };
         drop(view);
         tracing::debug!(repository = %target.repository, %tag, ?failure, "serving a cached image without revalidation");
-        let mut checked = self.as_held(target, held.digest, Freshness::Stale, validation)?;
+        let mut checked = self.cached_result(target, stored.digest, Freshness::Stale, validation)?;
         checked.served.upstream_status = failure.upstream_status();
         Ok(checked)
     }
 
     /// Returns the result from another node, or falls back to the cached image if that result is a failure.
-    pub(super) fn or_despite(
+    pub(super) fn or_cached(
         &self,
         target: &Target,
         tag: &Tag,
-        outcome: Result<Checked, Failure>,
-    ) -> Result<Checked, Failure> {
-        outcome.or_else(|failure| self.despite(target, tag, failure))
+        outcome: Result<CheckResult, Failure>,
+    ) -> Result<CheckResult, Failure> {
+        outcome.or_else(|failure| self.fall_back_to_cached(target, tag, failure))
     }
 
     /// Returns whether the upstream confirmed the tag recently enough for the result to be given to a node that was
     /// waiting for this one.
     pub(super) fn is_just_checked(&self, view: &View, repository: &Name, tag: &Tag) -> bool {
-        let confirmed = self.confirmed_here(view, repository, tag);
-        confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < HANDED_ON)
+        let confirmed = self.last_confirmation(view, repository, tag);
+        confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < RESULT_REUSE_WINDOW)
     }
 
     /// Returns the tag's version and the time of its last confirmation known to this node.
-    pub(super) fn confirmed_here(&self, view: &View, repository: &Name, tag: &Tag) -> Option<(u64, Timestamp)> {
-        let held = view.tables().tag(repository, tag).ok().flatten()?;
-        let confirmed = self.checks.confirmed(repository, tag, held.version);
-        Some((held.version, confirmed.unwrap_or_default().max(held.validated_at)))
+    pub(super) fn last_confirmation(&self, view: &View, repository: &Name, tag: &Tag) -> Option<(u64, Timestamp)> {
+        let stored = view.tables().tag(repository, tag).ok().flatten()?;
+        let confirmed = self.checks.confirmed(repository, tag, stored.version);
+        Some((stored.version, confirmed.unwrap_or_default().max(stored.validated_at)))
     }
 
     /// Marks a tag as fresh on this node, based on another node's check.
-    pub(super) fn confirmed_elsewhere(
+    pub(super) fn adopt_confirmation(
         &self,
         view: &View,
         origin: &Origin,
@@ -259,62 +261,69 @@ impl ManifestResolver {
         self.checks.confirm(repository, tag, version, at.min(self.context.host.clock.now()), ttl);
     }
 
-    pub(super) fn as_held(
+    pub(super) fn cached_result(
         &self,
         target: &Target,
         digest: Digest,
         freshness: Freshness,
         validation: Validation,
-    ) -> Result<Checked, Failure> {
+    ) -> Result<CheckResult, Failure> {
         let view = self.context.view.load();
-        let served = self.held(&view, &target.repository, &digest, freshness)?;
-        Ok(Checked { served, validation, previous: Some(digest) })
+        let served = self.stored_manifest(&view, &target.repository, &digest, freshness)?;
+        Ok(CheckResult { served, validation, previous: Some(digest) })
     }
 
     pub(in crate::pull) async fn first_pull(
         &self,
         target: &Target,
         tag: &Tag,
-        read: &Read,
-        turn: &Turn,
-    ) -> Result<Checked, Failure> {
+        read: &ImportBasis,
+        turn: &SharedPriority,
+    ) -> Result<CheckResult, Failure> {
         let reference = Reference::Tag(tag.clone());
-        let upstream = read.resolved.upstream.on_behalf_of(turn.clone());
-        let image = Importer::judge(read, upstream.manifest(&read.resolved.name, &reference).await?)?;
+        let upstream = read.resolved.upstream.with_priority(turn.clone());
+        let image = Importer::verify_manifest(read, upstream.manifest(&read.resolved.name, &reference).await?)?;
         let freshness = match self.importer.import(target, read, Some(tag), &image).await? {
-            Import::Done => Freshness::Miss,
-            Import::NotKept => {
-                self.provisional.keep_image(target, Some(tag), read, &image);
+            ImportOutcome::Done => Freshness::Miss,
+            ImportOutcome::NotRecorded => {
+                self.provisional.keep_provisional_image(target, Some(tag), read, &image);
                 Freshness::Passthrough
             }
             // This cannot happen for a tag that did not exist. The fetched manifest is valid either way.
-            Import::Frozen => Freshness::Passthrough,
+            ImportOutcome::Frozen => Freshness::Passthrough,
         };
-        Ok(Checked { served: self.fetched(image, freshness), validation: Validation::Moved, previous: None })
+        Ok(CheckResult { served: self.serve_fetched(image, freshness), validation: Validation::Moved, previous: None })
     }
 
-    async fn revalidate(&self, target: &Target, tag: &Tag, read: &Read, held: &TagRecord) -> Result<Checked, Failure> {
+    async fn revalidate(
+        &self,
+        target: &Target,
+        tag: &Tag,
+        read: &ImportBasis,
+        stored: &TagRecord,
+    ) -> Result<CheckResult, Failure> {
         // Use revalidation priority for every caller: other clients share this cached tag.
-        let upstream = read.resolved.upstream.on_behalf_of(Class::Revalidation);
+        let upstream = read.resolved.upstream.with_priority(Priority::Revalidation);
         let name = &read.resolved.name;
-        let named = match upstream.head(name, &Reference::Tag(tag.clone())).await {
+        let upstream_digest = match upstream.head(name, &Reference::Tag(tag.clone())).await {
             Ok(head) => head.digest,
             // Fall back to GET if only HEAD seems to fail. HEAD is just an optimization, because GET counts against
             // rate limits.
             Err(error) if error.may_be_specific_to_head() => None,
             Err(error) => return Err(error.into()),
         };
-        if named == Some(held.digest) {
-            self.confirm(target, tag, read, held);
-            return self.as_held(target, held.digest, Freshness::Miss, Validation::Unchanged);
+        if upstream_digest == Some(stored.digest) {
+            self.confirm(target, tag, read, stored);
+            return self.cached_result(target, stored.digest, Freshness::Miss, Validation::Unchanged);
         }
-        let frozen = read.repository.as_ref().is_some_and(|repository| repository.settings.mutability.freezes(tag));
-        if frozen && named.is_some() {
-            self.confirm(target, tag, read, held);
-            return self.as_held(target, held.digest, Freshness::Miss, Validation::Frozen);
+        let frozen =
+            read.repository.as_ref().is_some_and(|repository| repository.settings.mutability.is_immutable(tag));
+        if frozen && upstream_digest.is_some() {
+            self.confirm(target, tag, read, stored);
+            return self.cached_result(target, stored.digest, Freshness::Miss, Validation::Frozen);
         }
         // Fetch by digest, so that the image that HEAD reported is imported even if the tag has moved again.
-        let by_digest = match named {
+        let by_digest = match upstream_digest {
             Some(digest) => Some(upstream.manifest(name, &Reference::Digest(digest)).await),
             None => None,
         };
@@ -324,34 +333,34 @@ impl ManifestResolver {
             // HEAD returned no digest, or the upstream does not serve that digest, so fetch by tag.
             _ => upstream.manifest(name, &Reference::Tag(tag.clone())).await?,
         };
-        let image = Importer::judge(read, fetched)?;
-        if image.digest == held.digest {
-            self.confirm(target, tag, read, held);
-            return self.as_held(target, held.digest, Freshness::Miss, Validation::Unchanged);
+        let image = Importer::verify_manifest(read, fetched)?;
+        if image.digest == stored.digest {
+            self.confirm(target, tag, read, stored);
+            return self.cached_result(target, stored.digest, Freshness::Miss, Validation::Unchanged);
         }
         match self.importer.import(target, read, Some(tag), &image).await? {
-            Import::Done => {
-                let served = self.fetched(image, Freshness::Miss);
-                Ok(Checked { served, validation: Validation::Moved, previous: Some(held.digest) })
+            ImportOutcome::Done => {
+                let served = self.serve_fetched(image, Freshness::Miss);
+                Ok(CheckResult { served, validation: Validation::Moved, previous: Some(stored.digest) })
             }
-            Import::Frozen => self.as_held(target, held.digest, Freshness::Miss, Validation::Frozen),
-            Import::NotKept => Err(Failure::Unavailable(RECHECK)),
+            ImportOutcome::Frozen => self.cached_result(target, stored.digest, Freshness::Miss, Validation::Frozen),
+            ImportOutcome::NotRecorded => Err(Failure::Unavailable(INITIAL_BACKOFF)),
         }
     }
 
     /// Marks a tag as fresh: immediately on this node, and on the other nodes after the next usage flush.
-    fn confirm(&self, target: &Target, tag: &Tag, read: &Read, held: &TagRecord) {
+    fn confirm(&self, target: &Target, tag: &Tag, read: &ImportBasis, stored: &TagRecord) {
         let (view, now) = (self.context.view.load(), self.context.host.clock.now());
         let ttl = self.context.ttl(&view, &read.origin, &target.repository, tag);
-        self.checks.confirm(&target.repository, tag, held.version, now, ttl);
-        self.usage.validated(&target.repository, tag, held.version, now);
+        self.checks.confirm(&target.repository, tag, stored.version, now, ttl);
+        self.usage.validated(&target.repository, tag, stored.version, now);
     }
 }
 
 fn retry_after(failure: &Failure) -> Duration {
-    let told = match failure {
+    let requested = match failure {
         Failure::Upstream(error) => error.retry_after().unwrap_or_default(),
         _ => Duration::ZERO,
     };
-    told.min(RECHECK_MOST)
+    requested.min(MAX_BACKOFF)
 }

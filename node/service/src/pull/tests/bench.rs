@@ -1,4 +1,5 @@
-//! A node's use cases over a real group of one, a real store and [`Upstream`].
+//! The fixture for pull tests: the pull service on a single-member Raft group, a real blob store and a mock
+//! [`Upstream`].
 
 use std::{
     collections::BTreeMap,
@@ -15,14 +16,14 @@ use flotilla_consensus::{Consensus, ConsensusConfig};
 use flotilla_oci::{Algorithm, Digest, MediaType, Reference, Tag};
 use flotilla_peer::{Health, Peer, PeerError, PeerNetwork, Peers, Request, Response, Router};
 use flotilla_registry::{
-    NodeRecord, NodeState, Prefix, Sealed,
+    Encrypted, NodeRecord, NodeState, Prefix,
     access::{AccessKey, Action, PrincipalArn},
     cache_rule::{CacheRule, CacheRuleOptions, Target},
 };
 use flotilla_runtime::{BoxFuture, Clock, Host, MemoryDisk, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Founding, Op, Outcome};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, Watermarks};
-use flotilla_transfer::{Blob, Origins, Refetch, Transfer};
+use flotilla_transfer::{Blob, EvictionPolicy, Origins, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
@@ -32,23 +33,23 @@ use crate::{
     proposer::Proposer,
 };
 
-/// A host that is believed without its bytes, and the rule for it.
+/// A trusted upstream host: a HEAD response proves that it has a blob. The rules `dh` and `dh2` use it.
 pub(super) const TRUSTED: &str = "registry-1.docker.io";
-/// One that is not.
+/// An untrusted upstream host, which must send a blob's bytes to prove that it has it. The rule `ex` uses it.
 pub(super) const UNTRUSTED: &str = "registry.example";
 
 pub(super) const TTL: Duration = Duration::from_secs(600);
 
-/// For what would wait for ever otherwise, on a machine that does something else at the moment.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout for waits that could otherwise hang. It is long enough for a busy machine.
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const NODE: NodeId = NodeId(7);
 
-/// Every other node is this one: what it asks comes back to itself, once it answers at all.
+/// A peer network that routes every request back to this node. Until a router is set, all peers are unreachable.
 #[derive(Default)]
-struct Itself(OnceLock<Router>);
+struct LoopbackNetwork(OnceLock<Router>);
 
-impl PeerNetwork for Itself {
+impl PeerNetwork for LoopbackNetwork {
     fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
         Box::pin(async move {
             let router = self.0.get().ok_or_else(|| PeerError::unreachable(to, "there is no other node"))?;
@@ -59,29 +60,30 @@ impl PeerNetwork for Itself {
     fn serve(&self, _: Arc<Router>) {}
 }
 
-/// What the node has to do with.
-pub(super) struct Limits {
+/// The resource limits of the test node.
+pub(super) struct BenchLimits {
     pub store: ByteLen,
-    /// Requests at once, per upstream.
+    /// The maximum number of concurrent requests per upstream.
     pub concurrency: usize,
     pub callers: LimitsConfig,
 }
 
-impl Default for Limits {
+impl Default for BenchLimits {
     fn default() -> Self {
         Self { store: ByteLen::gib(1), concurrency: 32, callers: LimitsConfig::default() }
     }
 }
 
+/// The test bench: a node's pull service with its mock upstream and a simulated clock.
 pub(super) struct Bench {
     pub pull: Arc<Pull>,
     pub upstream: Upstream,
     pub consensus: Arc<Consensus>,
     pub blobs: BlobStore,
-    pub refetch: Arc<Refetch>,
+    pub refetch: Arc<EvictionPolicy>,
     clock: Arc<AtomicU64>,
     caller: Caller,
-    others: Arc<Itself>,
+    others: Arc<LoopbackNetwork>,
     registry: Registry,
     _dir: tempfile::TempDir,
 }
@@ -91,7 +93,7 @@ pub(super) fn digest_of(bytes: &[u8]) -> Digest {
     Digest::from_hash(Algorithm::Sha256, hash.as_ref()).unwrap()
 }
 
-/// A manifest that no other `seed` has, naming `blobs`.
+/// Builds a manifest whose layers are `blobs`. Each `seed` gives a different digest.
 pub(super) fn manifest(seed: &str, blobs: &[Digest]) -> Bytes {
     let descriptor = |digest: &Digest| serde_json::json!({"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": digest.to_string(), "size": 5});
     let config = digest_of(b"{}");
@@ -105,33 +107,33 @@ pub(super) fn manifest(seed: &str, blobs: &[Digest]) -> Bytes {
     Bytes::from(serde_json::to_vec(&json).unwrap())
 }
 
-/// Nothing is given up, or forgotten, because the machine is slow.
-pub(super) fn patient() -> PullConfig {
+/// Returns a configuration whose timeouts are long enough not to expire on a slow machine.
+pub(super) fn long_timeouts() -> PullConfig {
     PullConfig {
-        revalidate_wait_seconds: PATIENCE.as_secs(),
-        negative_seconds: PATIENCE.as_secs(),
+        revalidate_wait_seconds: TEST_TIMEOUT.as_secs(),
+        negative_seconds: TEST_TIMEOUT.as_secs(),
         ..PullConfig::default()
     }
 }
 
 impl Bench {
     pub(super) async fn new() -> Self {
-        Self::with(patient()).await
+        Self::with(long_timeouts()).await
     }
 
     pub(super) async fn with(config: PullConfig) -> Self {
-        Self::within(config, Limits::default()).await
+        Self::with_limits(config, BenchLimits::default()).await
     }
 
-    pub(super) async fn within(config: PullConfig, limits: Limits) -> Self {
+    pub(super) async fn with_limits(config: PullConfig, limits: BenchLimits) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let upstream = Upstream::start().await;
         let clock = Arc::new(AtomicU64::new(1_800_000_000_000));
-        // A busy machine takes seconds to sync its disk, and a proposal has five.
+        // Use an in-memory disk: a busy machine can take seconds to sync, and a proposal times out after five.
         let disk = Arc::new(MemoryDisk::default());
         let host = Host { clock: Clock::Simulated(clock.clone()), disk, ..Host::system() };
         let mut registry = Registry::default();
-        let parts = flotilla_consensus::Parts::alone(
+        let parts = flotilla_consensus::ConsensusParts::alone(
             NODE,
             host.clone(),
             dir.path().join("consensus"),
@@ -142,7 +144,7 @@ impl Bench {
         for (prefix, upstream_host) in [("dh", TRUSTED), ("ex", UNTRUSTED), ("dh2", TRUSTED)] {
             consensus.propose(&PrincipalArn::system(), None, rule(prefix, upstream_host)).await.unwrap();
         }
-        let refetch = Arc::new(Refetch::new(consensus.view()));
+        let refetch = Arc::new(EvictionPolicy::new(consensus.view()));
         let blobs = BlobConfig {
             dir: dir.path().join("blobs"),
             max_bytes: limits.store,
@@ -156,9 +158,9 @@ impl Bench {
             hosts: hosts(upstream.port),
             concurrency: limits.concurrency,
             hop_header_id: "cluster".into(),
-            connect_timeout: PATIENCE,
-            head_timeout: PATIENCE,
-            progress_timeout: PATIENCE,
+            connect_timeout: TEST_TIMEOUT,
+            head_timeout: TEST_TIMEOUT,
+            progress_timeout: TEST_TIMEOUT,
             ..UpstreamConfig::default()
         };
         let upstreams = Upstreams::new(host.clone(), upstreams, &mut registry).unwrap();
@@ -166,7 +168,7 @@ impl Bench {
         let keyring = Arc::new(Keyring::open_or_create(&host, &dir.path().join("keys")).unwrap());
         let origins = Arc::new(Origins::new(view.clone(), upstreams.clone(), keyring.clone()));
         let transfer =
-            flotilla_transfer::Parts::alone(NODE, host.clone(), blobs.clone(), origins.clone(), view.clone());
+            flotilla_transfer::TransferParts::alone(NODE, host.clone(), blobs.clone(), origins.clone(), view.clone());
         let transfer = Transfer::new(transfer, &mut registry);
         let node = NodeIdentity {
             node: NODE,
@@ -175,7 +177,7 @@ impl Bench {
             region: "eu-central-1".into(),
             version: "0",
         };
-        let others = Arc::new(Itself::default());
+        let others = Arc::new(LoopbackNetwork::default());
         let parts = Parts {
             node,
             host,
@@ -196,24 +198,24 @@ impl Bench {
             Proposer::new(&parts),
             &mut registry,
         );
-        let caller = Caller::within(PrincipalArn::root("123456789012"), RequestId(1));
+        let caller = Caller::internal(PrincipalArn::root("123456789012"), RequestId(1));
         Self { pull, upstream, consensus, blobs, refetch, clock, caller, others, registry, _dir: dir }
     }
 
-    /// From now on every other node is asked by asking this one.
-    pub(super) fn answer_for_others(&self) {
+    /// Makes this node answer the requests that it sends to other nodes.
+    pub(super) fn answer_peer_requests(&self) {
         let router = self.pull.mount(Router::new(self.consensus.view()));
         assert!(self.others.0.set(router).is_ok(), "once");
     }
 
-    /// Whether the metrics have this line.
-    pub(super) fn metric(&self, line: &str) -> bool {
+    /// Returns whether the metrics output contains `line`.
+    pub(super) fn has_metric(&self, line: &str) -> bool {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
         text.lines().any(|found| found == line)
     }
 
-    /// A caller without credentials, from there.
+    /// Returns an anonymous caller with the given source address.
     pub(super) fn anonymous(&self, address: &str) -> Caller {
         let source_ip = Some(address.parse().unwrap());
         Caller { principal: PrincipalArn::anonymous(), source_ip, ..self.caller.clone() }
@@ -294,18 +296,18 @@ impl Bench {
         view.tables().link(&name.parse().unwrap(), digest).unwrap().is_some()
     }
 
-    /// Waits until a blob is sealed, and for its link; both follow its last byte.
-    pub(super) async fn linked(&self, name: &str, digest: &Digest) {
+    /// Waits until the blob is linked to the repository and marked complete. Both happen after its last byte is served.
+    pub(super) async fn wait_for_link(&self, name: &str, digest: &Digest) {
         let name = name.parse().unwrap();
         let mut view = self.consensus.view();
         let waited = view.wait_until(|view| view.tables().link(&name, digest).unwrap().is_some());
-        tokio::time::timeout(PATIENCE, waited).await.unwrap().unwrap();
-        self.pull.context.transfer.sealed(digest).await;
+        tokio::time::timeout(TEST_TIMEOUT, waited).await.unwrap().unwrap();
+        self.pull.context.transfer.wait_for_fill(digest).await;
     }
 }
 
-/// All bytes; `None` when they were cut.
-pub(super) async fn drained(served: ServedBlob) -> Option<Bytes> {
+/// Reads the blob to its end. Returns `None` if the stream fails.
+pub(super) async fn read_all(served: ServedBlob) -> Option<Bytes> {
     let mut bytes = BytesMut::new();
     match served.blob {
         Blob::Local(mut reader) => {
@@ -313,7 +315,7 @@ pub(super) async fn drained(served: ServedBlob) -> Option<Bytes> {
                 bytes.extend_from_slice(&chunk.ok()?);
             }
         }
-        Blob::Through { mut body, .. } => {
+        Blob::PassThrough { mut body, .. } => {
             while let Some(chunk) = body.chunk().await {
                 bytes.extend_from_slice(&chunk.ok()?);
             }
@@ -365,7 +367,7 @@ fn founding(now: Timestamp) -> Founding {
         root_key: AccessKey {
             id: "AKIA0000000000000000".into(),
             principal: PrincipalArn::root(&account_id),
-            secret: Sealed { key_id: 1, bytes: vec![1; 32] },
+            secret: Encrypted { key_id: 1, bytes: vec![1; 32] },
             generation: 1,
             enabled: true,
             created_at: now,

@@ -1,4 +1,4 @@
-//! Blocked images do not come in, and not by a tag that moves to them.
+//! Tests that blocked images are neither served nor imported, even if a tag moves to them.
 
 use flotilla_oci::{Name, Reference};
 use flotilla_registry::{
@@ -27,7 +27,7 @@ fn is_blocked<T>(result: Result<T, ServiceError>) -> bool {
 }
 
 #[tokio::test]
-async fn nobody_asks_for_what_is_blocked_and_a_tag_does_not_move_to_it() {
+async fn a_blocked_image_is_not_fetched_and_a_tag_does_not_move_to_it() {
     let bench = Bench::new().await;
     let good = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("good", &[]));
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().digest, good);
@@ -36,23 +36,23 @@ async fn nobody_asks_for_what_is_blocked_and_a_tag_does_not_move_to_it() {
     bench.advance(EXPIRED);
     let held = bench.manifest("dh/nginx", "1").await.unwrap();
     assert_eq!((held.digest, held.freshness), (good, Freshness::Stale), "the image of before is served");
-    bench.upstream.asked();
+    bench.upstream.take_requests();
     for name in ["dh/nginx", "dh/library/nginx", "dh2/nginx"] {
         assert!(is_blocked(bench.manifest(name, &bad.to_string()).await), "{name}");
     }
-    assert!(bench.upstream.asked().is_empty());
+    assert!(bench.upstream.take_requests().is_empty());
     assert!(is_blocked(bench.manifest("dh2/nginx", "1").await), "its first pull by a tag");
     unblock(&bench, by_digest).await;
     assert_eq!(bench.manifest("dh/nginx", &bad.to_string()).await.unwrap().digest, bad);
 
-    let whole = block(&bench, "dh/nginx", None).await;
+    let repository_block = block(&bench, "dh/nginx", None).await;
     assert!(is_blocked(bench.manifest("dh/nginx", &good.to_string()).await));
-    unblock(&bench, whole).await;
+    unblock(&bench, repository_block).await;
     assert!(bench.manifest("dh/nginx", &good.to_string()).await.is_ok());
 }
 
 #[tokio::test]
-async fn the_images_of_a_blocked_list_go_with_it_unless_others_name_them() {
+async fn children_of_a_blocked_index_are_blocked_unless_referenced_elsewhere() {
     let bench = Bench::new().await;
     let images: Vec<Digest> = ["a", "b", "c"]
         .map(|seed| bench.upstream.put_manifest(TRUSTED, "library/nginx", seed, &manifest(seed, &[])))
@@ -77,7 +77,7 @@ async fn the_images_of_a_blocked_list_go_with_it_unless_others_name_them() {
 }
 
 #[tokio::test]
-async fn a_blob_is_refused_when_only_blocked_images_name_it() {
+async fn a_blob_is_refused_when_only_blocked_images_reference_it() {
     let bench = Bench::new().await;
     let (shared, own) = (Bytes::from_static(b"shared layer"), Bytes::from_static(b"own layer"));
     let digests = [digest_of(&shared), digest_of(&own)];
@@ -90,16 +90,16 @@ async fn a_blob_is_refused_when_only_blocked_images_name_it() {
         bench.manifest("dh/nginx", tag).await.unwrap();
     }
     for digest in &digests {
-        drained(bench.blob("dh/nginx", digest).await.unwrap()).await.unwrap();
-        bench.linked("dh/nginx", digest).await;
+        read_all(bench.blob("dh/nginx", digest).await.unwrap()).await.unwrap();
+        bench.wait_for_link("dh/nginx", digest).await;
     }
     let id = block(&bench, "dh/nginx", Some("bad")).await;
     assert!(is_blocked(bench.manifest("dh/nginx", "bad").await));
     assert!(is_blocked(bench.blob("dh/nginx", &digests[1]).await));
     assert!(is_blocked(bench.blob_len("dh/nginx", &digests[1]).await));
     assert!(is_blocked(bench.blob("dh2/nginx", &digests[1]).await), "by any name");
-    assert_eq!(drained(bench.blob("dh/nginx", &digests[0]).await.unwrap()).await.unwrap(), shared);
+    assert_eq!(read_all(bench.blob("dh/nginx", &digests[0]).await.unwrap()).await.unwrap(), shared);
     assert!(bench.manifest("dh/nginx", "good").await.is_ok());
     unblock(&bench, id).await;
-    assert_eq!(drained(bench.blob("dh/nginx", &digests[1]).await.unwrap()).await.unwrap(), own);
+    assert_eq!(read_all(bench.blob("dh/nginx", &digests[1]).await.unwrap()).await.unwrap(), own);
 }

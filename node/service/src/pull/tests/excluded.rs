@@ -1,4 +1,4 @@
-//! Pulls that are no use of an image, and images that nobody pulls.
+//! Tests of pulls that do not update an image's last pull time, and of archived images.
 
 use flotilla_registry::document::PullTimeExclusion;
 use flotilla_state::Op;
@@ -9,7 +9,7 @@ use super::{
 };
 
 #[tokio::test]
-async fn pulls_of_an_excluded_principal_leave_no_trace() {
+async fn pulls_by_an_excluded_principal_do_not_update_the_pull_time() {
     let bench = Bench::new().await;
     let digest = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     let scanner = bench.user("scanner");
@@ -27,7 +27,7 @@ async fn pulls_of_an_excluded_principal_leave_no_trace() {
 }
 
 #[tokio::test]
-async fn an_archived_image_is_gone_for_pulls_whatever_upstream_has() {
+async fn an_archived_image_is_not_found_even_if_the_upstream_has_it() {
     let bench = Bench::new().await;
     let digest = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     bench.manifest("dh/nginx", "1").await.unwrap();

@@ -1,14 +1,14 @@
-//! Upstream trouble is told, and tells nobody's patience out.
+//! Tests that upstream failures are reported as events without flooding the event log.
 
-use flotilla_registry::event::Happening;
+use flotilla_registry::event::EventKind;
 
 use super::bench::{Bench, TRUSTED, manifest};
 
-fn told(bench: &Bench) -> Vec<(String, Option<String>)> {
+fn pull_events(bench: &Bench) -> Vec<(String, Option<String>)> {
     let view = bench.consensus.view().load();
     let events = view.tables().events(0, 1000).unwrap();
     let pulls = events.into_iter().filter_map(|(_, event)| match event.what {
-        Happening::PullThrough { repository, failure, .. } => {
+        EventKind::PullThrough { repository, failure, .. } => {
             Some((repository.to_string(), failure.map(|failure| failure.code)))
         }
         _ => None,
@@ -17,7 +17,7 @@ fn told(bench: &Bench) -> Vec<(String, Option<String>)> {
 }
 
 #[tokio::test]
-async fn an_image_that_failed_is_told_once_in_a_round_and_a_storm_is_cut_short() {
+async fn failure_events_are_deduplicated_and_capped_per_flush() {
     let bench = Bench::new().await;
     bench.upstream.put_manifest(TRUSTED, "library/good", "1", &manifest("a", &[]));
     bench.manifest("dh/good", "1").await.unwrap();
@@ -27,11 +27,11 @@ async fn an_image_that_failed_is_told_once_in_a_round_and_a_storm_is_cut_short()
     }
     bench.pull.manifests.flush().await;
     let denied = Some("UpstreamAccessDenied".to_owned());
-    assert_eq!(told(&bench), [("dh/good".to_owned(), None), ("dh/bad".to_owned(), denied)]);
+    assert_eq!(pull_events(&bench), [("dh/good".to_owned(), None), ("dh/bad".to_owned(), denied)]);
     for n in 0..50 {
         assert!(bench.manifest(&format!("dh/bad{n}"), "1").await.is_err());
     }
     bench.pull.manifests.flush().await;
     bench.pull.manifests.flush().await;
-    assert_eq!(told(&bench).len(), 2 + 16);
+    assert_eq!(pull_events(&bench).len(), 2 + 16);
 }

@@ -1,4 +1,4 @@
-//! For manifests, the body of a GET decides where headers or a HEAD mislead.
+//! Tests that a manifest's body takes precedence over misleading headers or HEAD responses.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use flotilla_oci::MediaType;
 use flotilla_upstream::UpstreamError;
 
 use super::{
-    super::{failure::Failure, manifest::ToldFailure},
+    super::{failure::Failure, manifest::WireFailure},
     EXPIRED,
     bench::{Bench, TRUSTED, digest_of, manifest},
 };
@@ -57,15 +57,15 @@ async fn schema_1_is_refused_by_name_and_fetched_once() {
 }
 
 #[test]
-fn another_node_learns_the_real_wait_and_the_cause() {
+fn upstream_errors_keep_their_cause_and_retry_delay_between_nodes() {
     let (host, retry_after) = (std::sync::Arc::<str>::from(TRUSTED), Duration::from_secs(40));
     for error in [
         UpstreamError::CircuitOpen { host: host.clone(), retry_after },
         UpstreamError::Reserved { host: host.clone(), retry_after },
         UpstreamError::Schema1 { host },
     ] {
-        let told = Failure::from(ToldFailure::from(Failure::Upstream(error.clone())));
-        let Failure::Upstream(told) = told else { panic!("{told:?}") };
-        assert_eq!((told.to_string(), told.retry_after()), (error.to_string(), error.retry_after()));
+        let decoded = Failure::from(WireFailure::from(Failure::Upstream(error.clone())));
+        let Failure::Upstream(decoded) = decoded else { panic!("{decoded:?}") };
+        assert_eq!((decoded.to_string(), decoded.retry_after()), (error.to_string(), error.retry_after()));
     }
 }

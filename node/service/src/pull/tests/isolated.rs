@@ -1,14 +1,14 @@
-//! A node that hears no leader.
+//! Tests of a node that has no contact with a leader.
 
 use std::time::Duration;
 
-use super::bench::{Bench, TRUSTED, digest_of, manifest, patient};
+use super::bench::{Bench, TRUSTED, digest_of, long_timeouts, manifest};
 use crate::{IsolatedPulls, PullConfig, ServiceError};
 
 #[tokio::test]
-async fn what_an_isolated_node_holds_is_served_unless_it_is_to_refuse() {
+async fn an_isolated_node_serves_cached_images_unless_configured_to_refuse() {
     for isolated_pulls in [IsolatedPulls::Serve, IsolatedPulls::Refuse] {
-        let bench = Bench::with(PullConfig { isolated_pulls, ..patient() }).await;
+        let bench = Bench::with(PullConfig { isolated_pulls, ..long_timeouts() }).await;
         let bytes = manifest("a", &[]);
         bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &bytes);
         let first = bench.manifest("dh/nginx", "1").await;

@@ -1,4 +1,4 @@
-//! Tag lists and referrers of cached repositories, with a healthy upstream and in an outage.
+//! Tests of tag lists and referrers of cached repositories, with a healthy upstream and in an outage.
 
 use flotilla_registry::{
     Settings,
@@ -45,16 +45,22 @@ async fn referrers(bench: &Bench, subject: &Digest) -> Result<(usize, Freshness)
     Ok((index["manifests"].as_array().unwrap().len(), listed.freshness))
 }
 
-/// Waits until the list is stored, and leaves the node with what another node or a restarted one would know.
+/// Waits until the list is in the replicated state, then drops the in-memory copy. The node then knows only what
+/// another or a restarted node would.
 async fn keep_only_stored(bench: &Bench, subject: &Digest) {
     let (name, mut view) = (APP.parse().unwrap(), bench.consensus.view());
     let stored = view.wait_until(|view| view.tables().referrer_list(&name, subject).unwrap().is_some());
-    tokio::time::timeout(PATIENCE, stored).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, stored).await.unwrap().unwrap();
     bench.pull.lists.forget(&ListKey::Referrers(name, *subject));
 }
 
 fn list_requests(bench: &Bench) -> usize {
-    bench.upstream.asked().iter().filter(|line| line.contains("/tags/list") || line.contains("/referrers/")).count()
+    bench
+        .upstream
+        .take_requests()
+        .iter()
+        .filter(|line| line.contains("/tags/list") || line.contains("/referrers/"))
+        .count()
 }
 
 #[tokio::test]
@@ -63,7 +69,7 @@ async fn the_upstreams_tags_are_listed_in_pages_from_one_fetch() {
     assert!(is_absent(&tags(&bench).await));
     bench.advance(EXPIRED);
     put_tags(&bench, &["3", "1", "4"]);
-    bench.upstream.asked();
+    bench.upstream.take_requests();
     let (first, second) = tokio::join!(tags(&bench), tags(&bench));
     assert_eq!([first.unwrap(), second.unwrap()], ["1 3 4"; 2]);
     assert!(!bench.is_repository(APP), "listing creates no repository");
@@ -79,7 +85,7 @@ async fn the_upstreams_tags_are_listed_in_pages_from_one_fetch() {
     assert_eq!(tags(&bench).await.unwrap(), "1 2 5");
     let content = CacheRuleContent {
         on_upstream_missing: OnUpstreamMissing::Hide,
-        ..CacheRuleContent::plain("dh".parse().unwrap())
+        ..CacheRuleContent::defaults("dh".parse().unwrap())
     };
     bench
         .propose(Op::PutDocument { expect_revision: 0, document: Box::new(Document::CacheRuleContent(content)) })
@@ -88,7 +94,7 @@ async fn the_upstreams_tags_are_listed_in_pages_from_one_fetch() {
 }
 
 #[tokio::test]
-async fn only_held_tags_are_listed_when_the_upstream_fails() {
+async fn only_cached_tags_are_listed_when_the_upstream_fails() {
     let bench = Bench::new().await;
     put_tags(&bench, &["1", "2"]);
     import(&bench, "1", &manifest("a", &[])).await;
@@ -103,14 +109,15 @@ async fn only_held_tags_are_listed_when_the_upstream_fails() {
 }
 
 #[tokio::test]
-async fn a_silent_upstream_is_not_waited_for_when_something_is_held() {
-    let bench = Bench::with(PullConfig { revalidate_wait_seconds: 0, ..patient() }).await;
+async fn cached_lists_are_served_without_waiting_for_a_hanging_upstream() {
+    let bench = Bench::with(PullConfig { revalidate_wait_seconds: 0, ..long_timeouts() }).await;
     let subject = import(&bench, "1", &manifest("a", &[])).await;
     put_referrers(&bench, &subject, 1);
     referrers(&bench, &subject).await.unwrap();
     bench.upstream.set_open(false);
     bench.advance(EXPIRED);
-    let answers = tokio::time::timeout(PATIENCE / 2, async { (tags(&bench).await, referrers(&bench, &subject).await) });
+    let answers =
+        tokio::time::timeout(TEST_TIMEOUT / 2, async { (tags(&bench).await, referrers(&bench, &subject).await) });
     let (tags, referrers) = answers.await.unwrap();
     assert_eq!((tags.unwrap().as_str(), referrers.unwrap()), ("1", (1, Freshness::Stale)));
 }
@@ -124,7 +131,7 @@ async fn the_upstream_is_not_asked_without_permission_or_for_a_filtered_or_offli
     referrers(&bench, &subject).await.unwrap();
     keep_only_stored(&bench, &subject).await;
     bench.advance(EXPIRED);
-    bench.upstream.asked();
+    bench.upstream.take_requests();
 
     let withheld = bench.target(APP).without_import(Action("ecr:BatchImportUpstreamImage"));
     assert_eq!(tag_page(&bench, &withheld, None, 9).await.unwrap(), "1");
@@ -144,7 +151,7 @@ async fn a_list_counts_against_the_callers_limits() {
     let defaults = LimitsConfig::default();
     let anonymous = CallerLimits { misses_per_minute: Rate::PerMinute(1), ..defaults.anonymous.clone() };
     let callers = LimitsConfig { anonymous, ..defaults };
-    let bench = Bench::within(patient(), Limits { callers, ..Limits::default() }).await;
+    let bench = Bench::with_limits(long_timeouts(), BenchLimits { callers, ..BenchLimits::default() }).await;
     put_tags(&bench, &["1"]);
     let caller = bench.anonymous("192.0.2.1");
     let permit = Permit { caller: &caller, action: Action("ecr:ListImages") };
@@ -174,13 +181,13 @@ async fn referrers_of_any_length_are_served_from_the_replicated_state_in_an_outa
 }
 
 #[tokio::test]
-async fn a_first_signature_is_found_soon_and_a_further_one_after_the_validation_period_or_a_refresh() {
+async fn an_empty_referrer_list_expires_early_and_others_after_the_ttl_or_a_refresh() {
     let bench = Bench::new().await;
     let subject = import(&bench, "1", &manifest("a", &[])).await;
     assert_eq!(referrers(&bench, &subject).await.unwrap().0, 0);
     keep_only_stored(&bench, &subject).await;
-    let past_an_absence = PATIENCE + Duration::from_secs(1);
-    for (upstream, wait, expected) in [(1, past_an_absence, 1), (2, past_an_absence, 1), (2, EXPIRED, 2)] {
+    let past_negative_ttl = TEST_TIMEOUT + Duration::from_secs(1);
+    for (upstream, wait, expected) in [(1, past_negative_ttl, 1), (2, past_negative_ttl, 1), (2, EXPIRED, 2)] {
         put_referrers(&bench, &subject, upstream);
         bench.advance(wait);
         assert_eq!(referrers(&bench, &subject).await.unwrap().0, expected);
@@ -204,7 +211,7 @@ async fn referrers_that_were_listed_before_the_first_pull_are_stored_with_it() {
 }
 
 #[tokio::test]
-async fn a_subject_that_was_never_listed_is_answered_in_an_outage_only_if_a_referrer_is_held() {
+async fn in_an_outage_an_unlisted_subject_is_answered_only_if_a_referrer_is_cached() {
     let bench = Bench::new().await;
     let signed = import(&bench, "1", &manifest("a", &[])).await;
     let unknown = import(&bench, "2", &manifest("b", &[])).await;

@@ -1,4 +1,4 @@
-//! What is held while an upstream is not asked, or does not have it any more.
+//! Tests of serving cached content when a rule is offline or the upstream has deleted the tag.
 
 use flotilla_registry::{
     Settings,
@@ -8,8 +8,8 @@ use flotilla_storage::Evictable;
 
 use super::*;
 
-async fn say(bench: &Bench, change: impl FnOnce(&mut CacheRuleContent)) {
-    let mut content = CacheRuleContent::plain("dh".parse().unwrap());
+async fn set_rule_content(bench: &Bench, change: impl FnOnce(&mut CacheRuleContent)) {
+    let mut content = CacheRuleContent::defaults("dh".parse().unwrap());
     let held = bench.consensus.view().load().tables().document(&DocumentId::of::<CacheRuleContent>("dh")).unwrap();
     change(&mut content);
     let document = Box::new(Document::CacheRuleContent(content));
@@ -17,7 +17,7 @@ async fn say(bench: &Bench, change: impl FnOnce(&mut CacheRuleContent)) {
 }
 
 #[tokio::test]
-async fn a_rule_that_is_offline_serves_what_is_held_and_asks_nobody() {
+async fn an_offline_rule_serves_cached_content_without_upstream_requests() {
     let bench = Bench::new().await;
     let bytes = Bytes::from(vec![9; 1_000]);
     let layer = digest_of(&bytes);
@@ -25,20 +25,20 @@ async fn a_rule_that_is_offline_serves_what_is_held_and_asks_nobody() {
     let image = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[layer]));
     bench.upstream.put_manifest(TRUSTED, "library/nginx", "2", &manifest("b", &[layer]));
     bench.manifest("dh/nginx", "1").await.unwrap();
-    drained(bench.blob("dh/nginx", &layer).await.unwrap()).await.unwrap();
-    bench.linked("dh/nginx", &layer).await;
+    read_all(bench.blob("dh/nginx", &layer).await.unwrap()).await.unwrap();
+    bench.wait_for_link("dh/nginx", &layer).await;
     let everywhere = |value: &str| Op::PutAccountSetting { name: Settings::OFFLINE.into(), value: value.into() };
     for by_rule in [true, false] {
         assert_eq!(bench.refetch.evictable(&[layer]), [true]);
         match by_rule {
-            true => say(&bench, |content| content.offline = true).await,
+            true => set_rule_content(&bench, |content| content.offline = true).await,
             false => drop(bench.propose(everywhere("ENABLED")).await),
         }
         bench.advance(EXPIRED);
-        bench.upstream.asked();
+        bench.upstream.take_requests();
         let held = bench.manifest("dh/nginx", "1").await.unwrap();
         assert_eq!((held.digest, held.freshness), (image, Freshness::Hit));
-        assert_eq!(drained(bench.blob("dh/nginx", &layer).await.unwrap()).await.unwrap(), bytes);
+        assert_eq!(read_all(bench.blob("dh/nginx", &layer).await.unwrap()).await.unwrap(), bytes);
         let unknown = digest_of(b"unknown");
         for missing in [
             bench.manifest("dh/nginx", "2").await.err(),
@@ -47,9 +47,9 @@ async fn a_rule_that_is_offline_serves_what_is_held_and_asks_nobody() {
         ] {
             assert!(matches!(missing, Some(ServiceError::Offline { .. })), "{missing:?}");
         }
-        assert_eq!(bench.upstream.asked(), Vec::<String>::new());
+        assert_eq!(bench.upstream.take_requests(), Vec::<String>::new());
         assert_eq!(bench.refetch.evictable(&[layer, unknown]), [false, true], "it could not be fetched again");
-        say(&bench, |_| {}).await;
+        set_rule_content(&bench, |_| {}).await;
         bench.propose(everywhere("DISABLED")).await;
     }
     assert!(bench.manifest("dh/nginx", "2").await.is_ok());
@@ -63,17 +63,17 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     bench.upstream.answer_all_with(Some(404));
     bench.advance(EXPIRED);
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Stale);
-    say(&bench, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
-    bench.upstream.asked();
+    set_rule_content(&bench, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
+    bench.upstream.take_requests();
     assert!(is_absent(&bench.manifest("dh/nginx", "1").await));
-    assert!(bench.upstream.asked().is_empty(), "it was just asked");
+    assert!(bench.upstream.take_requests().is_empty(), "it was just asked");
     assert_eq!(bench.manifest("dh/nginx", &image.to_string()).await.unwrap().digest, image, "only the tag is gone");
-    say(&bench, |_| {}).await;
+    set_rule_content(&bench, |_| {}).await;
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().digest, image);
 
     let other = Bench::new().await;
     other.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
-    say(&other, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
+    set_rule_content(&other, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
     other.manifest("dh/nginx", "1").await.unwrap();
     other.upstream.answer_all_with(Some(404));
     other.advance(EXPIRED);

@@ -1,5 +1,5 @@
-//! Work that several callers share, where one of them is not what the others are: he claims to come through other
-//! caches, or the rule is another one since he began.
+//! Tests of fetches shared by callers that differ: one caller forges a loop through other caches, or the rule is
+//! replaced between two callers.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use flotilla_oci::Reference;
 use flotilla_runtime::Trail;
 use flotilla_state::Op;
 use flotilla_transfer::LeaseKey;
-use flotilla_upstream::Class;
+use flotilla_upstream::Priority;
 use tokio::time::timeout;
 
 use super::{
     EXPIRED,
-    bench::{self, Bench, PATIENCE, TRUSTED, UNTRUSTED, digest_of, drained, manifest},
+    bench::{self, Bench, TEST_TIMEOUT, TRUSTED, UNTRUSTED, digest_of, manifest, read_all},
     is_absent,
     upstream::FORGED_HOP,
 };
@@ -26,30 +26,30 @@ fn forged() -> Trail {
     Trail::new(vec![FORGED_HOP.to_owned()])
 }
 
-/// While a lease's release is under way, two nodes can each be told that the other one holds it.
+/// While a lease is being released, two nodes can each be told that the other one holds it.
 #[tokio::test]
 async fn two_nodes_that_ask_each_other_do_not_wait_for_each_other() {
     let bench = Bench::new().await;
-    bench.answer_for_others();
+    bench.answer_peer_requests();
     let target = bench.target("dh/nginx");
     for reference in ["1".to_owned(), digest_of(b"x").to_string()] {
         let reference: Reference = reference.parse().unwrap();
         let (repository, other) = (target.repository.clone(), NodeId(8));
-        // Whoever asks does so for callers of its own, who wait for it.
+        // A node that asks the lease holder already has a fetch in flight, which its own callers wait for.
         let _flights = match &reference {
             Reference::Tag(tag) => (Some(bench.pull.manifests.claim_tag(LeaseKey::Tag(repository, tag.clone()))), None),
             Reference::Digest(digest) => {
                 (None, Some(bench.pull.manifests.claim_digest(LeaseKey::Manifest(repository, *digest))))
             }
         };
-        let answer = bench.pull.manifests.ask(other, &target, &reference, Class::Authenticated);
-        let answer = timeout(PATIENCE, answer).await.expect("an answer");
+        let answer = bench.pull.manifests.query_holder(other, &target, &reference, Priority::Authenticated);
+        let answer = timeout(TEST_TIMEOUT, answer).await.expect("an answer");
         assert!(answer.is_none(), "it has to claim the lease again: {answer:?}");
     }
 }
 
 #[tokio::test]
-async fn a_forged_circle_freezes_no_tag() {
+async fn a_forged_loop_does_not_delay_revalidation_for_others() {
     let bench = Bench::new().await;
     bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("old", &[]));
     bench.manifest("dh/nginx", "1").await.unwrap();
@@ -63,7 +63,7 @@ async fn a_forged_circle_freezes_no_tag() {
 }
 
 #[tokio::test]
-async fn a_forged_circle_fails_nobody_who_waits_for_the_same() {
+async fn a_forged_loop_does_not_fail_other_callers_of_a_shared_fetch() {
     let bench = Bench::new().await;
     for (host, prefix) in [(TRUSTED, "dh"), (UNTRUSTED, "ex")] {
         let layer = Bytes::from(host);
@@ -102,18 +102,18 @@ async fn a_forged_circle_fails_nobody_who_waits_for_the_same() {
         for one in pulls {
             assert_eq!(one.await.unwrap().bytes, app);
         }
-        assert_eq!(drained(pull.await.unwrap()).await.unwrap(), layer);
+        assert_eq!(read_all(pull.await.unwrap()).await.unwrap(), layer);
     }
 }
 
-/// Puts a rule to another upstream in the place of `dh`.
+/// Replaces the rule `dh` with one for a different upstream.
 async fn replace_rule(bench: &Bench) {
     bench.propose(Op::DeleteCacheRule { prefix: "dh".parse().unwrap() }).await;
     bench.propose(bench::rule("dh", UNTRUSTED)).await;
 }
 
 #[tokio::test]
-async fn a_length_is_told_under_the_rule_that_told_it() {
+async fn a_cached_blob_length_is_not_used_after_the_rule_is_replaced() {
     let bench = Bench::new().await;
     let layer = Bytes::from_static(b"of the first upstream alone");
     bench.upstream.put_blob(TRUSTED, "some/app", digest_of(&layer), &layer);
@@ -123,19 +123,19 @@ async fn a_length_is_told_under_the_rule_that_told_it() {
 }
 
 #[tokio::test]
-async fn a_proof_counts_for_nobody_who_asks_under_another_rule() {
+async fn a_proof_is_not_valid_for_callers_under_a_replaced_rule() {
     let bench = Bench::new().await;
     let layer = Bytes::from_static(b"held for another repository");
     let digest = digest_of(&layer);
     bench.upstream.put_blob(TRUSTED, "other/app", digest, &layer);
-    drained(bench.blob("dh2/other/app", &digest).await.unwrap()).await.unwrap();
-    bench.linked("dh2/other/app", &digest).await;
-    // Its own upstream has it, too, and takes its time to say so.
+    read_all(bench.blob("dh2/other/app", &digest).await.unwrap()).await.unwrap();
+    bench.wait_for_link("dh2/other/app", &digest).await;
+    // The repository's own upstream has the blob too, but delays its response.
     bench.upstream.put_blob(TRUSTED, "some/app", digest, &layer);
     bench.upstream.hold_back(Some("/some/app/blobs/"));
     let mut first = Box::pin(bench.blob("dh/some/app", &digest));
     assert!(timeout(SHORT, &mut first).await.is_err());
-    bench.upstream.is_asked(&format!("HEAD /{TRUSTED}/v2/some/app/blobs/")).await;
+    bench.upstream.wait_for_request(&format!("HEAD /{TRUSTED}/v2/some/app/blobs/")).await;
     replace_rule(&bench).await;
     let mut second = Box::pin(bench.blob("dh/some/app", &digest));
     assert!(timeout(SHORT, &mut second).await.is_err(), "it joins the proof");

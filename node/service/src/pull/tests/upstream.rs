@@ -1,5 +1,5 @@
-//! A registry that answers what a test has put into it, and notes what it was asked. One server plays several hosts,
-//! by the first part of the path.
+//! A mock upstream registry that serves the content a test has put into it and records the requests. One server acts as
+//! several hosts, selected by the first path segment.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,7 @@ use tokio::{
 
 use super::bench::digest_of;
 
-/// Answered as a circle, as by an upstream that is a cache of this name.
+/// A hop id that the mock treats as its own: requests that carry it get 508 (Loop Detected).
 pub(super) const FORGED_HOP: &str = "forged";
 
 #[derive(Clone)]
@@ -24,23 +24,23 @@ pub(super) struct Upstream {
     pub port: u16,
     state: Arc<Mutex<State>>,
     open: watch::Sender<bool>,
-    /// Requests whose path has this part are not answered.
+    /// Requests whose path contains this text are not answered until it is cleared.
     held_back: watch::Sender<Option<&'static str>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// By path: content type, digest, bytes.
+    /// The content type, digest and bytes for each path.
     content: HashMap<String, (String, Digest, Bytes)>,
-    /// Answered to everything.
+    /// If set, the status of every response.
     status: Option<u16>,
-    /// What is left of how much of its rate limit, as it tells with each answer.
+    /// The remaining and total rate limit quota, reported in every response.
     quota: Option<(u64, u64)>,
-    /// Answers to HEAD do not tell the length.
+    /// Whether HEAD responses omit `Content-Length`.
     hides_len: bool,
-    /// Answered to every HEAD, from its status code to the end of its headers.
+    /// If set, the response to every HEAD request, from the status code to the last header.
     head_answer: Option<String>,
-    asked: Vec<String>,
+    requests: Vec<String>,
 }
 
 impl Upstream {
@@ -63,7 +63,7 @@ impl Upstream {
         self.state.lock().unwrap()
     }
 
-    /// Under its tag and its digest.
+    /// Adds a manifest under its tag and its digest.
     pub(super) fn put_manifest(&self, host: &str, name: &str, tag: &str, bytes: &Bytes) -> Digest {
         self.put_manifest_as(MediaType::OCI_MANIFEST, host, name, tag, bytes)
     }
@@ -78,7 +78,7 @@ impl Upstream {
         digest
     }
 
-    /// Under a digest that may be another one's.
+    /// Adds a blob under `digest`, which need not match `bytes`.
     pub(super) fn put_blob(&self, host: &str, name: &str, digest: Digest, bytes: &Bytes) {
         let path = format!("/{host}/v2/{name}/blobs/{digest}");
         self.state().content.insert(path, ("application/octet-stream".to_owned(), digest, bytes.clone()));
@@ -99,7 +99,7 @@ impl Upstream {
         self.state().status = status;
     }
 
-    pub(super) fn tell_quota(&self, remaining: u64, limit: u64) {
+    pub(super) fn set_quota(&self, remaining: u64, limit: u64) {
         self.state().quota = Some((remaining, limit));
     }
 
@@ -111,40 +111,40 @@ impl Upstream {
         self.state().hides_len = true;
     }
 
-    /// Requests are taken and not answered until it is opened again.
+    /// Pauses or resumes the mock. While it is not open, requests are recorded but not answered.
     pub(super) fn set_open(&self, open: bool) {
         self.open.send_replace(open);
     }
 
-    /// As [`Upstream::set_open`], for paths with this part; `None` lets them go.
+    /// Like [`Upstream::set_open`], but pauses only requests whose path contains `part`. `None` resumes them.
     pub(super) fn hold_back(&self, part: Option<&'static str>) {
         self.held_back.send_replace(part);
     }
 
-    /// Method and path of every request since the last call, without the host.
-    pub(super) fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut self.state().asked)
+    /// Returns the method and path of every recorded request, and clears the record.
+    pub(super) fn take_requests(&self) -> Vec<String> {
+        std::mem::take(&mut self.state().requests)
     }
 
-    /// Requests since the last [`Upstream::asked`] whose path has this part.
-    pub(super) fn seen(&self, part: &str) -> usize {
-        self.state().asked.iter().filter(|asked| asked.contains(part)).count()
+    /// Counts the recorded requests whose path contains `part`.
+    pub(super) fn count_matching(&self, part: &str) -> usize {
+        self.state().requests.iter().filter(|asked| asked.contains(part)).count()
     }
 
-    /// Waits until so many are seen.
-    pub(super) async fn is_seen(&self, part: &str, times: usize) {
-        while self.seen(part) < times {
+    /// Waits until `times` recorded requests contain `part`.
+    pub(super) async fn wait_for_matching(&self, part: &str, times: usize) {
+        while self.count_matching(part) < times {
             tokio::task::yield_now().await;
         }
     }
 
     pub(super) fn count(&self, method: &str) -> usize {
-        self.asked().iter().filter(|asked| asked.starts_with(method)).count()
+        self.take_requests().iter().filter(|asked| asked.starts_with(method)).count()
     }
 
-    /// Waits for a request that begins so.
-    pub(super) async fn is_asked(&self, begins: &str) {
-        while !self.state().asked.iter().any(|asked| asked.starts_with(begins)) {
+    /// Waits for a request whose method and path start with `prefix`.
+    pub(super) async fn wait_for_request(&self, prefix: &str) {
+        while !self.state().requests.iter().any(|asked| asked.starts_with(prefix)) {
             tokio::task::yield_now().await;
         }
     }
@@ -165,7 +165,7 @@ impl Upstream {
             }
             let mut words = head[0].split(' ');
             let (method, path) = (words.next().unwrap().to_owned(), words.next().unwrap().to_owned());
-            self.state().asked.push(format!("{method} {path}"));
+            self.state().requests.push(format!("{method} {path}"));
             let _ = self.open.subscribe().wait_for(|open| *open).await;
             let is_free = |part: &Option<&str>| part.is_none_or(|part| !path.contains(part));
             let _ = self.held_back.subscribe().wait_for(is_free).await;
@@ -174,12 +174,12 @@ impl Upstream {
                 let from = value.trim().strip_prefix("bytes=")?.strip_suffix('-')?;
                 name.eq_ignore_ascii_case("range").then(|| from.parse::<usize>().unwrap())
             });
-            let is_circle = head.iter().any(|line| line.starts_with("flotilla-hop:") && line.contains(FORGED_HOP));
-            let (mut head, body) = self.answer(&path, range, is_circle);
+            let is_loop = head.iter().any(|line| line.starts_with("flotilla-hop:") && line.contains(FORGED_HOP));
+            let (mut head, body) = self.answer(&path, range, is_loop);
             if let Some((remaining, limit)) = self.state().quota {
-                let told =
+                let quota_headers =
                     format!("\r\nratelimit-limit: {limit};w=21600\r\nratelimit-remaining: {remaining};w=21600\r\n\r\n");
-                head = head.replace("\r\n\r\n", &told);
+                head = head.replace("\r\n\r\n", &quota_headers);
             }
             if method == "HEAD" && self.state().hides_len {
                 head = head.replace("content-length", "x-length");
@@ -196,14 +196,14 @@ impl Upstream {
         }
     }
 
-    fn answer(&self, path: &str, range: Option<usize>, is_circle: bool) -> (String, Bytes) {
+    fn answer(&self, path: &str, range: Option<usize>, is_loop: bool) -> (String, Bytes) {
         let state = self.state();
         let status = |status: u16| {
             let wait = if status == 429 { "retry-after: 30\r\n" } else { "" };
             (format!("HTTP/1.1 {status} X\r\n{wait}content-length: 0\r\n\r\n"), Bytes::new())
         };
         match (state.status, state.content.get(path)) {
-            _ if is_circle => status(508),
+            _ if is_loop => status(508),
             (Some(code), _) => status(code),
             (None, None) => status(404),
             (None, Some((media_type, digest, bytes))) => {

@@ -1,4 +1,4 @@
-//! One of each operation, in the order of their numbers, and of the larger records.
+//! Sample values: one of each operation, in variant order, and one of each of the larger records.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
@@ -7,11 +7,11 @@ use flotilla_base::{BootId, ByteLen, NodeId, OpId};
 use flotilla_oci::{MediaType, Reference};
 use flotilla_placement::RingNode;
 use flotilla_registry::{
-    Glob, NodeRecord, NodeState, ReplicationFailure, Sealed,
+    Encrypted, Glob, NodeRecord, NodeState, ReplicationFailure,
     access::PrincipalArn,
     cache_rule::Origin,
     document::*,
-    event::{EventRule, Happening, ImageAction},
+    event::{EventKind, EventRule, ImageAction},
     image::{ImageRecord, Provenance},
     repository::{Mutability, RepositorySettings},
 };
@@ -20,10 +20,10 @@ use crate::{
     Backfill, BackfillPage, BackfillStatus, CacheRuleUpdate, Command, CommandBatch, DeletedImage, DueImage,
     IdempotencyKey, ImportImage, Join, JoinRequest, KeyUse, LifecycleRun, ListedImages, Op, PushBlob, PushImage,
     RecordReferrers, ReferrerList, ReplicationOutcome, ReplicationReport, TagUpdate, TemplateSettingsUpdate,
-    TemplateUpdate, Use, WaitingImage, tags_mark, tests::support::*, text_mark,
+    TemplateUpdate, UsageReport, WaitingImage, policy_hash, tags_hash, tests::support::*,
 };
 
-/// Those of cluster versions 1 and 2.
+/// Returns the operations of cluster versions 1 and 2.
 pub(crate) fn first_ops() -> Vec<Op> {
     let repository = || name("a");
     let template_update = TemplateUpdate {
@@ -59,7 +59,7 @@ pub(crate) fn first_ops() -> Vec<Op> {
         Op::ImportImage(Box::new(world.import("a", None, &image(&[1], None)))),
         Op::LinkBlob(world.link("a", blob(1), 1)),
         Op::DeleteImages { repository: repository(), images: vec![] },
-        Op::RecordUse(Use::default()),
+        Op::RecordUse(UsageReport::default()),
         Op::PutCacheRuleOptions {
             prefix: prefix("a"),
             expect_version: 1,
@@ -75,7 +75,7 @@ pub(crate) fn first_ops() -> Vec<Op> {
     ]
 }
 
-/// Those of cluster version 3, as they lie in logs.
+/// Returns the operations of cluster version 3, with the values that nodes of that version wrote.
 pub(crate) fn cluster_ops() -> Vec<Op> {
     let (node_id, spki) = (NodeId(2), [2; 32]);
     let record = || NodeRecord { speaks: 3, ..node(2) };
@@ -102,7 +102,7 @@ pub(crate) fn cluster_ops() -> Vec<Op> {
     ]
 }
 
-/// That of cluster version 4.
+/// Returns the only operation of cluster version 4.
 pub(crate) fn import_new_tag() -> Op {
     Op::ImportNewTag { import: Box::new(import()), expect_deletions: 300 }
 }
@@ -116,8 +116,8 @@ pub(crate) fn key_use() -> KeyUse {
     KeyUse { at: START, service: "ecr".into(), region: "us-east-1".into() }
 }
 
-pub(crate) fn image_pushed() -> Happening {
-    Happening::Image {
+pub(crate) fn image_pushed() -> EventKind {
+    EventKind::Image {
         action: ImageAction::Push,
         repository: name("a"),
         digest: blob(1),
@@ -128,9 +128,9 @@ pub(crate) fn image_pushed() -> Happening {
     }
 }
 
-/// Those of cluster version 5 that put documents, one of each family.
+/// Returns a `PutDocument` operation (cluster version 5) for each document family.
 pub(crate) fn document_ops() -> Vec<Op> {
-    let policies = PolicySet {
+    let policies = IdentityPolicies {
         inline: [("pull".into(), "{}".into())].into(),
         attached: ["arn:aws:iam::000000000000:policy/p".into()].into(),
     };
@@ -184,7 +184,7 @@ pub(crate) fn document_ops() -> Vec<Op> {
             repository_prefixes: vec!["prod".into()],
             severities: vec!["HIGH".into()],
             url: "https://hooks.example/ecr".into(),
-            secret: Some(Sealed { key_id: 1, bytes: vec![1, 2] }),
+            secret: Some(Encrypted { key_id: 1, bytes: vec![1, 2] }),
             enabled: true,
         }
         .into(),
@@ -220,7 +220,7 @@ pub(crate) fn document_ops() -> Vec<Op> {
         SecretPolicy { secret: "ecr-pullthroughcache/a".into(), text: "{}".into() }.into(),
         warming().into(),
         Recovery { lease: Some(Duration::from_secs(30)), is_ending: true, sync: true }.into(),
-        HttpAuthority { certificate: vec![1, 2], key: Sealed { key_id: 1, bytes: vec![3] } }.into(),
+        HttpAuthority { certificate: vec![1, 2], key: Encrypted { key_id: 1, bytes: vec![3] } }.into(),
     ];
     documents.map(|document| Op::PutDocument { expect_revision: 300, document: Box::new(document) }).into()
 }
@@ -228,7 +228,7 @@ pub(crate) fn document_ops() -> Vec<Op> {
 pub(crate) fn warming() -> Warming {
     Warming {
         id: "1f".into(),
-        by: WarmingAsker {
+        by: WarmingRequester {
             principal: PrincipalArn::user("000000000000", "ci"),
             session_policy: Some("{}".into()),
             source_ip: Some(Ipv4Addr::LOCALHOST.into()),
@@ -255,7 +255,7 @@ pub(crate) fn warming() -> Warming {
     }
 }
 
-/// The rest of those of cluster version 5.
+/// Returns the remaining operations of cluster version 5, except those in [`replication_ops`].
 pub(crate) fn push_ops() -> Vec<Op> {
     let (repository, digest) = (|| name("a"), blob(1));
     vec![
@@ -265,8 +265,8 @@ pub(crate) fn push_ops() -> Vec<Op> {
         Op::RunLifecycle(Box::new(LifecycleRun {
             repository: repository(),
             incarnation: 1,
-            policy: text_mark("{}"),
-            images: vec![DueImage { digest, tags: tags_mark(&[tag("v1")]), archive: true }],
+            policy: policy_hash("{}"),
+            images: vec![DueImage { digest, tags: tags_hash(&[tag("v1")]), archive: true }],
         })),
         Op::ArchiveImage { repository: repository(), digest, archived: true },
         Op::CreateRepositoryOnPush { name: repository() },
@@ -310,7 +310,7 @@ pub(crate) fn backfill() -> Backfill {
     }
 }
 
-/// Those about images on their way to other regions.
+/// Returns the operations for replication to other regions, followed by `Promote`.
 pub(crate) fn replication_ops() -> Vec<Op> {
     let image = WaitingImage { wanted_at: START, repository: name("a"), digest: blob(1) };
     let outcome = ReplicationOutcome::Failed(ReplicationFailure::CopyFailed);
@@ -387,7 +387,7 @@ pub(crate) fn entry() -> CommandBatch {
         idempotency: Some(IdempotencyKey { invocation: "i".into(), operation: "o".into(), body: [1; 32] }),
         op,
     };
-    let last = Op::RecordUse(Use { validated: vec![], pulled: vec![(name("hub/a"), blob(1), START)] });
+    let last = Op::RecordUse(UsageReport { validated: vec![], pulled: vec![(name("hub/a"), blob(1), START)] });
     CommandBatch { at: START, commands: vec![command(4, Op::ImportImage(Box::new(import()))), command(5, last)] }
 }
 

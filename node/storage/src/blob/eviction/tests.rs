@@ -1,4 +1,4 @@
-//! Who goes, beside a model that sorts everything.
+//! Compares the selection of eviction candidates with a model that sorts all of them.
 
 use proptest::prelude::*;
 
@@ -14,27 +14,27 @@ fn rank(n: u8) -> Rank {
 }
 
 proptest! {
-    /// In whatever order they are offered, and however often.
+    /// The result must not depend on the order of the offers, or on duplicates among them.
     #[test]
-    fn the_first_in_order_go_and_no_more_than_needed(
+    fn the_lowest_ranked_blobs_are_selected_and_no_more_than_needed(
         offers in prop::collection::vec(any::<u8>(), 0..200),
         need_bytes in 1u64..5_000,
-        most in 1usize..60,
+        limit in 1usize..60,
     ) {
         let len_of = |n: u8| u64::from(n % 60);
-        let mut leavers = Leavers::new(need_bytes, most);
+        let mut candidates = Candidates::new(need_bytes, limit);
         for n in &offers {
-            leavers.offer(rank(*n), len_of(*n));
+            candidates.offer(rank(*n), len_of(*n));
         }
         let mut sorted: Vec<(Rank, u64)> = offers.iter().map(|n| (rank(*n), len_of(*n))).collect();
         sorted.sort_unstable();
         sorted.dedup();
         let mut sum = 0;
-        let needed = sorted.into_iter().take(most).take_while(|(_, len)| {
+        let needed = sorted.into_iter().take(limit).take_while(|(_, len)| {
             let is_needed = sum < need_bytes;
             sum += len;
             is_needed
         });
-        prop_assert_eq!(leavers.ranked.into_iter().collect::<Vec<_>>(), needed.collect::<Vec<_>>());
+        prop_assert_eq!(candidates.ranked.into_iter().collect::<Vec<_>>(), needed.collect::<Vec<_>>());
     }
 }

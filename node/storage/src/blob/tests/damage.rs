@@ -1,4 +1,4 @@
-//! Files that change on the disk while the store runs.
+//! Tests blob files that are damaged on disk while the store is running.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use super::*;
 
 const LEN: usize = 2 * P + 70_001;
 
-fn sealed_path(digest: &Digest) -> PathBuf {
+fn data_path(digest: &Digest) -> PathBuf {
     Path::new(DIR).join("sealed").join(&digest.hex()[..2]).join(format!("sha256-{}", digest.hex()))
 }
 
@@ -19,7 +19,7 @@ async fn warm(disk: &MemoryDisk, bytes: &Bytes) -> BlobStore {
     store
 }
 
-/// Returns what the reader hands out before it fails.
+/// Returns the bytes that the reader yields before it fails.
 async fn read_until_error(mut reader: BlobReader) -> Vec<u8> {
     let mut bytes = Vec::new();
     while let Ok(chunk) = reader.chunk().await.expect("the read fails before its end") {
@@ -29,16 +29,16 @@ async fn read_until_error(mut reader: BlobReader) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn no_flipped_byte_is_handed_out_however_recently_it_was_verified() {
+async fn a_flipped_byte_is_never_returned_even_right_after_verification() {
     let bytes = content(LEN, 1);
     let digest = sha256(&bytes);
     for at in [0, 32_767, 32_768, P - 1, P, 2 * P + 65_536, LEN - 1] {
         for (start, end) in [(0, LEN), (at, at + 1), (at.saturating_sub(40_000), LEN)] {
             let disk = MemoryDisk::default();
             let store = warm(&disk, &bytes).await;
-            disk.corrupt(&sealed_path(&digest), at);
+            disk.corrupt(&data_path(&digest), at);
             let range = ByteRange { start: start as u64, end: end as u64 };
-            let got = read_until_error(sealed(&store, &digest).await.range(range)).await;
+            let got = read_until_error(open_complete(&store, &digest).await.range(range)).await;
             assert!(start + got.len() <= at && got == bytes[start..start + got.len()], "byte {at} in {range:?}");
             assert!(is_absent(&store, &digest).await);
             assert_eq!(store.take_damaged().digests, [digest]);
@@ -50,13 +50,13 @@ async fn no_flipped_byte_is_handed_out_however_recently_it_was_verified() {
 async fn damage_that_keeps_the_checksum_is_found_by_the_hash_after_the_interval() {
     let (disk, bytes) = (MemoryDisk::default(), content(LEN, 8));
     let (store, digest) = (warm(&disk, &bytes).await, sha256(&bytes));
-    // Adding the polynomial of CRC-32 changes no checksum.
+    // XOR with the CRC-32 polynomial changes the data but not its checksum.
     let forged = u64::from_le_bytes(*bytes.first_chunk().unwrap()) ^ 0x1_db71_0641;
-    disk.open(&sealed_path(&digest)).unwrap().write_at(0, &forged.to_le_bytes()).unwrap();
+    disk.open(&data_path(&digest)).unwrap().write_at(0, &forged.to_le_bytes()).unwrap();
     tokio::time::advance(Duration::from_secs(3599)).await;
-    read(sealed(&store, &digest).await).await.expect("only checksums are compared until the interval is over");
+    read(open_complete(&store, &digest).await).await.expect("only checksums are compared until the interval is over");
     tokio::time::advance(Duration::from_secs(1)).await;
-    assert!(matches!(read(sealed(&store, &digest).await).await, Err(StorageError::Quarantined { .. })));
+    assert!(matches!(read(open_complete(&store, &digest).await).await, Err(StorageError::Quarantined { .. })));
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn a_scrub_finds_each_kind_of_damage_and_the_blob_can_be_stored_again() {
         let disk = MemoryDisk::default();
         let store = warm(&disk, &bytes).await;
         assert!(store.scrub(&digest, &throttle).await.unwrap());
-        damage(&disk, &sealed_path(&digest));
+        damage(&disk, &data_path(&digest));
         assert!(!store.scrub(&digest, &throttle).await.unwrap(), "damage {number}");
         assert_eq!((store.take_damaged().digests, store.usage().blobs), (vec![digest], 0), "damage {number}");
         assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes);
@@ -107,21 +107,21 @@ async fn missing_and_truncated_files_are_found_without_a_read() {
     for bytes in &blobs {
         drop(fill(&store, bytes).await.unwrap());
     }
-    let [missing, truncated, whole] = blobs.map(|bytes| sha256(&bytes));
-    disk.remove(&sealed_path(&missing)).unwrap();
-    disk.open(&sealed_path(&truncated)).unwrap().set_len(10).unwrap();
+    let [missing, truncated, intact] = blobs.map(|bytes| sha256(&bytes));
+    disk.remove(&data_path(&missing)).unwrap();
+    disk.open(&data_path(&truncated)).unwrap().set_len(10).unwrap();
     store.check_files().await;
     let found = store.take_damaged().digests;
-    assert!(found.len() == 2 && !found.contains(&whole), "{found:?}");
+    assert!(found.len() == 2 && !found.contains(&intact), "{found:?}");
 }
 
 #[tokio::test]
 async fn an_upload_replaces_a_damaged_copy() {
     let (disk, bytes) = (MemoryDisk::default(), content(LEN, 7));
     let (store, digest) = (warm(&disk, &bytes).await, sha256(&bytes));
-    disk.corrupt(&sealed_path(&digest), P);
+    disk.corrupt(&data_path(&digest), P);
     let mut upload = store.upload(store.start_upload().await.unwrap()).await.unwrap();
     upload.write(bytes.clone()).await.unwrap();
     upload.publish(&digest).await.unwrap();
-    assert_eq!(read(sealed(&open(&disk.crash(None)).await, &digest).await).await.unwrap(), bytes);
+    assert_eq!(read(open_complete(&open(&disk.crash(None)).await, &digest).await).await.unwrap(), bytes);
 }

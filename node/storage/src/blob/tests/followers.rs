@@ -1,4 +1,4 @@
-//! Readers of blobs that grow, and readers that do not take what they asked for.
+//! Tests readers of blobs that are still being written, and readers that stall.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::*;
 
 #[derive(Clone, Debug)]
 struct Follower {
-    /// Joins after this many writes.
+    /// The number of writes after which this follower starts reading.
     joins: usize,
     from: usize,
     upto: usize,
@@ -15,7 +15,7 @@ struct Follower {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Invariant 2: followers of a growing blob, whenever they come and whatever range they want, get its bytes.
+    /// Invariant 2: a follower of a growing blob gets the right bytes, whenever it starts and whichever range it reads.
     #[test]
     fn followers_get_the_right_bytes(
         len in 0usize..3 * P + 1000,
@@ -27,7 +27,7 @@ proptest! {
         runtime.block_on(async move {
             let folder = tempfile::tempdir().unwrap();
             let config = BlobConfig { dir: folder.path().join("blobs"), reserve: ByteLen(0), ..config() };
-            let store = BlobStore::open(Host::system(), config, Arc::new(Everything), &mut Registry::default()).await.unwrap();
+            let store = BlobStore::open(Host::system(), config, Arc::new(AlwaysEvictable), &mut Registry::default()).await.unwrap();
             let bytes = content(len, 9);
             let digest = sha256(&bytes);
             let followers: Vec<_> = followers.into_iter().map(|(joins, a, b)| {
@@ -51,7 +51,7 @@ proptest! {
                 writer.write(bytes.slice(from..from + size)).await.unwrap();
                 writes += 1;
                 if writes == 3 * cut {
-                    // A writer that dies: its readers are cut, its successor goes on.
+                    // Simulate a writer that dies: its readers fail, and a new writer resumes the blob.
                     drop(writer);
                     for (_, body) in bodies.drain(..) {
                         match body.await.unwrap() {
@@ -63,53 +63,53 @@ proptest! {
                     assert!(writer.resume_at() as usize <= from + size);
                 }
             }
-            let sealed = writer.publish().await.unwrap();
+            let completed = writer.publish().await.unwrap();
             for (follower, body) in bodies {
                 let got = body.await.unwrap().unwrap();
                 assert_eq!(got, bytes[follower.from..follower.upto], "{follower:?}");
             }
-            assert_eq!(read(sealed).await.unwrap(), bytes);
+            assert_eq!(read(completed).await.unwrap(), bytes);
         });
     }
 }
 
-/// The length of the next chunk, which is taken at once.
-async fn taken(reader: &mut BlobReader) -> usize {
+/// Reads the next chunk, drops it at once, and returns its length.
+async fn consume_chunk(reader: &mut BlobReader) -> usize {
     reader.chunk().await.unwrap().unwrap().len()
 }
 
 #[tokio::test]
-async fn clients_that_take_nothing_pin_little_and_the_others_go_on() {
+async fn stalled_readers_hold_bounded_memory_and_do_not_block_others() {
     let store = open(&MemoryDisk::default()).await;
     let bytes = content(4 * P, 9);
     drop(fill(&store, &bytes).await.unwrap());
     let digest = sha256(&bytes);
 
-    // What is taken is followed by whole pieces.
-    let mut reader = sealed(&store, &digest).await;
+    // A reader that drops each chunk promptly gets whole pieces.
+    let mut reader = open_complete(&store, &digest).await;
     for _ in 0..4 {
-        assert_eq!(taken(&mut reader).await, P);
+        assert_eq!(consume_chunk(&mut reader).await, P);
     }
-    // What is not taken is followed by little.
-    let mut stalled = sealed(&store, &digest).await;
+    // A reader that still holds its previous chunk gets only a small one.
+    let mut stalled = open_complete(&store, &digest).await;
     let first = stalled.chunk().await.unwrap().unwrap();
     let second = stalled.chunk().await.unwrap().unwrap();
     assert_eq!((first.len(), second.len()), (P, 32 << 10));
     drop((first, second));
-    assert_eq!(taken(&mut stalled).await, P - (32 << 10), "it takes again");
+    assert_eq!(consume_chunk(&mut stalled).await, P - (32 << 10), "it takes again");
     drop(stalled);
 
-    // Each of them holds a chunk; together no more than the budget and one small chunk each.
+    // Each stalled reader holds one chunk. Once the buffer budget is used up, further readers get small chunks.
     let mut held = Vec::new();
     for _ in 0..200 {
-        let mut stalled = sealed(&store, &digest).await;
+        let mut stalled = open_complete(&store, &digest).await;
         let chunk = stalled.chunk().await.unwrap().unwrap();
         held.push((stalled, chunk));
     }
     let sizes: Vec<usize> = held.iter().map(|(_, chunk)| chunk.len()).collect();
     assert_eq!(sizes.iter().filter(|&&len| len == P).count(), 128);
     assert_eq!(sizes.iter().filter(|&&len| len == 32 << 10).count(), 72);
-    assert_eq!(read(sealed(&store, &digest).await).await.unwrap(), bytes, "an honest client goes on");
+    assert_eq!(read(open_complete(&store, &digest).await).await.unwrap(), bytes, "an honest client goes on");
     drop(held);
-    assert_eq!(taken(&mut sealed(&store, &digest).await).await, P, "and the budget is given back");
+    assert_eq!(consume_chunk(&mut open_complete(&store, &digest).await).await, P, "and the budget is given back");
 }

@@ -1,4 +1,4 @@
-//! What clients send: acknowledged bytes are kept, whole blobs only are found.
+//! Tests uploads: acknowledged bytes survive a crash, and only complete blobs become visible.
 
 use super::*;
 use crate::{Upload, UploadError, UploadId, test_disk::TestDisk};
@@ -19,7 +19,7 @@ async fn push(store: &BlobStore, bytes: &Bytes) -> Result<ByteLen, UploadError> 
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_after_a_restart_and_becomes_a_blob() {
+async fn an_upload_resumes_after_a_restart_and_becomes_a_blob() {
     for len in [0, 1, P - 1, P, P + 1, 3 * P + 77] {
         let disk = MemoryDisk::default();
         let (store, bytes) = (open(&disk).await, content(len, 5));
@@ -31,13 +31,13 @@ async fn an_upload_goes_on_after_a_restart_and_becomes_a_blob() {
         let size = send(&store, id, &bytes).await.unwrap().publish(&sha256(&bytes)).await.unwrap();
         assert_eq!(size, ByteLen(len as u64));
         assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
-        assert_eq!(read(sealed(&store, &sha256(&bytes)).await).await.unwrap(), bytes);
+        assert_eq!(read(open_complete(&store, &sha256(&bytes)).await).await.unwrap(), bytes);
         assert_eq!(store.usage().used, ByteLen(len as u64), "the books are settled");
     }
 }
 
 #[tokio::test]
-async fn a_wrong_digest_leaves_nothing_and_a_sha512_is_known_too() {
+async fn a_wrong_digest_leaves_nothing_and_sha512_digests_are_accepted() {
     let disk = MemoryDisk::default();
     let (store, bytes) = (open(&disk).await, content(P + 9, 1));
     let id = store.start_upload().await.unwrap();
@@ -46,17 +46,17 @@ async fn a_wrong_digest_leaves_nothing_and_a_sha512_is_known_too() {
     assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
     let id = store.start_upload().await.unwrap();
     send(&store, id, &bytes).await.unwrap().cancel().await;
-    assert_eq!((files(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
+    assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
 
     let wide = digest::digest(&digest::SHA512, &bytes);
     let wide = Digest::from_hash(Algorithm::Sha512, wide.as_ref()).unwrap();
     let id = store.start_upload().await.unwrap();
     send(&store, id, &bytes).await.unwrap().publish(&wide).await.unwrap();
-    assert_eq!(read(sealed(&open(&disk).await, &wide).await).await.unwrap(), bytes);
+    assert_eq!(read(open_complete(&open(&disk).await, &wide).await).await.unwrap(), bytes);
 }
 
 #[tokio::test]
-async fn many_who_send_one_blob_leave_one_copy() {
+async fn concurrent_uploads_of_one_blob_leave_one_copy() {
     let disk = MemoryDisk::default();
     let (store, bytes) = (open(&disk).await, content(2 * P, 1));
     let mut uploads = Vec::new();
@@ -71,22 +71,22 @@ async fn many_who_send_one_blob_leave_one_copy() {
     }
     assert_eq!(read(reader).await.unwrap(), bytes);
     assert_eq!((store.usage().blobs, store.usage().used), (1, ByteLen(bytes.len() as u64)));
-    assert_eq!(files(&disk, "uploads"), 0);
+    assert_eq!(file_count(&disk, "uploads"), 0);
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_and_leaves_nothing() {
+async fn an_upload_that_does_not_fit_is_refused_and_leaves_nothing() {
     let disk = TestDisk::default();
     let store = open(&disk).await;
     assert!(matches!(push(&store, &content(101 * P, 2)).await, Err(UploadError::Full)));
-    assert_eq!((files(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
+    assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
     disk.set_size(10 << 20);
     assert!(matches!(push(&store, &content(10 * P, 2)).await, Err(UploadError::Full)), "the reserve is left alone");
     push(&store, &content(8 * P, 2)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn cached_blobs_make_way_for_what_is_pushed() {
+async fn an_upload_evicts_cached_blobs_to_make_room() {
     let store = open(&MemoryDisk::default()).await;
     let cached = content(60 * P, 1);
     drop(fill(&store, &cached).await.unwrap());
@@ -94,17 +94,17 @@ async fn cached_blobs_make_way_for_what_is_pushed() {
     tokio::time::advance(Duration::from_secs(600)).await;
     let pushed = content(50 * P, 2);
     push(&store, &pushed).await.unwrap();
-    assert!(matches!(store.find(&sha256(&cached)).await.unwrap(), Found::Absent));
+    assert!(matches!(store.find(&sha256(&cached)).await.unwrap(), BlobLookup::Absent));
     assert_eq!(store.usage().used, ByteLen(pushed.len() as u64));
-    assert_eq!(read(sealed(&store, &sha256(&pushed)).await).await.unwrap(), pushed);
+    assert_eq!(read(open_complete(&store, &sha256(&pushed)).await).await.unwrap(), pushed);
 }
 
 #[tokio::test]
-async fn a_cut_at_every_step_loses_nothing_acknowledged() {
+async fn power_loss_at_any_step_loses_no_acknowledged_bytes() {
     let bytes = content(P + 300_000, 1);
     let digest = sha256(&bytes);
-    let history = async |disk: &MemoryDisk| -> (Option<UploadId>, u64, bool) {
-        let opened = BlobStore::open(host(disk), config(), Arc::new(Everything), &mut Registry::default()).await;
+    let run_upload = async |disk: &MemoryDisk| -> (Option<UploadId>, u64, bool) {
+        let opened = BlobStore::open(host(disk), config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await;
         let Ok(store) = opened else { return (None, 0, false) };
         let Ok(id) = store.start_upload().await else { return (None, 0, false) };
         let mut acknowledged = 0;
@@ -118,15 +118,15 @@ async fn a_cut_at_every_step_loses_nothing_acknowledged() {
         let published = upload.publish(&digest).await.is_ok();
         (Some(id), acknowledged, published)
     };
-    let whole = MemoryDisk::default();
-    assert!(history(&whole).await.2);
-    for step in 1..=whole.steps() {
+    let fault_free = MemoryDisk::default();
+    assert!(run_upload(&fault_free).await.2);
+    for step in 1..=fault_free.steps() {
         let disk = MemoryDisk::default();
         disk.fail(Some(Fault::cut(step)));
-        let (id, acknowledged, published) = history(&disk).await;
+        let (id, acknowledged, published) = run_upload(&disk).await;
         let store = open(&disk.crash(None)).await;
         match store.find(&digest).await.unwrap() {
-            Found::Sealed(reader) => assert_eq!(read(reader).await.unwrap(), bytes, "step {step}"),
+            BlobLookup::Complete(reader) => assert_eq!(read(reader).await.unwrap(), bytes, "step {step}"),
             _ => {
                 assert!(!published, "step {step}: lost");
                 if let Some(id) = id
@@ -143,7 +143,7 @@ async fn a_cut_at_every_step_loses_nothing_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_that_is_left_alone_goes() {
+async fn an_idle_upload_expires() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let id = store.start_upload().await.unwrap();
@@ -152,38 +152,38 @@ async fn an_upload_that_is_left_alone_goes() {
     drop(store.upload(id).await.expect("somebody may still go on"));
     tokio::time::sleep(Duration::from_secs(3_700)).await;
     assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
-    assert_eq!((files(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
+    assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_earlier_process_left_goes_too() {
+async fn an_upload_left_by_an_earlier_process_expires() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
     let id = store.start_upload().await.unwrap();
     drop(send(&store, id, &content(P, 1)).await.unwrap());
     let disk = disk.crash(None);
     let store = open(&disk).await;
-    assert_eq!((files(&disk, "uploads"), store.usage().used), (1, ByteLen(P as u64)));
+    assert_eq!((file_count(&disk, "uploads"), store.usage().used), (1, ByteLen(P as u64)));
     tokio::time::sleep(Duration::from_secs(3_700)).await;
-    assert_eq!((files(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
+    assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
 }
 
 #[tokio::test]
-async fn a_disk_that_fills_up_under_an_upload_ends_that_one_and_loses_nothing() {
+async fn a_full_disk_aborts_the_upload_and_keeps_stored_blobs() {
     let disk = TestDisk::default();
     disk.set_size(40 << 20);
     let store = open(&disk).await;
     let (kept, wanted) = (content(4 * P, 1), content(16 * P, 2));
     push(&store, &kept).await.unwrap();
-    // What is read makes no way.
-    let reader = sealed(&store, &sha256(&kept)).await;
+    // The open reader keeps this blob from being evicted.
+    let reader = open_complete(&store, &sha256(&kept)).await;
     let id = store.start_upload().await.unwrap();
     drop(send(&store, id, &wanted.slice(..4 * P)).await.unwrap());
-    // Somebody else's files come.
+    // Simulate another program filling the disk.
     disk.set_size(9 << 20);
     assert!(matches!(send(&store, id, &wanted).await, Err(UploadError::Full)));
     assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
-    assert_eq!((files(&disk, "uploads"), store.usage().used), (0, ByteLen(kept.len() as u64)));
+    assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(kept.len() as u64)));
     assert_eq!(read(reader).await.unwrap(), kept);
     disk.set_size(40 << 20);
     push(&store, &wanted).await.unwrap();

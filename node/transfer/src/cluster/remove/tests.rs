@@ -25,16 +25,17 @@ fn cached() -> BlobRecord {
 }
 
 #[test]
-fn what_goes_follows_from_the_record_the_ring_and_a_barrier() {
+fn removal_depends_on_the_record_the_ring_and_the_read_barrier() {
     let map = map(&[1, 2, 3, 4, 5, 6]);
     let digest = Digest::Sha256([3; 32]);
     let order = map.candidates("r", blob_key(&digest), 8);
     let (owner, edge) = (order.as_slice()[0], order.as_slice()[5]);
-    let on = |node| Place { map: &map, node, is_joining: false, digest: &digest };
+    let on = |node| BlobPlacement { map: &map, node, is_joining: false, digest: &digest };
     let (old, young) = (false, true);
-    let [unsure, needed, too_young] = [Removal::Unsure, Removal::Needed, Removal::Young].map(Verdict::Stays);
+    let [unsure, needed, too_young] =
+        [Removal::Unconfirmed, Removal::Needed, Removal::TooRecent].map(RemovalDecision::Keep);
 
-    assert_eq!(on(owner).decide(None, old, true), Verdict::Goes, "nobody knows it");
+    assert_eq!(on(owner).decide(None, old, true), RemovalDecision::Delete, "nobody knows it");
     assert_eq!(on(owner).decide(None, young, true), too_young);
     assert_eq!(on(edge).decide(None, old, false), unsure, "our state may be too old to know it");
 
@@ -42,14 +43,14 @@ fn what_goes_follows_from_the_record_the_ring_and_a_barrier() {
         assert_eq!(on(node).decide(Some(&cached()), old, true), needed, "it goes when room is needed");
     }
     assert_eq!(on(owner).decide(Some(&cached()), old, false), unsure);
-    assert_eq!(on(edge).decide(Some(&cached()), old, false), Verdict::Goes, "an edge copy needs nobody");
+    assert_eq!(on(edge).decide(Some(&cached()), old, false), RemovalDecision::Delete, "an edge copy needs nobody");
     let promised = BlobRecord { homes: vec!["r".to_owned()], ..cached() };
     assert_eq!(on(owner).decide(Some(&promised), old, true), needed);
 
     let pushed = BlobRecord { pushed_references: 1, placement: Placement::Placed, ..cached() };
     assert_eq!(on(owner).decide(Some(&pushed), old, true), needed);
     let owners = order.as_slice()[..3].to_vec();
-    assert_eq!(on(edge).decide(Some(&pushed), old, true), Verdict::GoesIfHeld(owners));
+    assert_eq!(on(edge).decide(Some(&pushed), old, true), RemovalDecision::DeleteIfStoredOn(owners));
     assert_eq!(on(edge).decide(Some(&pushed), old, false), unsure);
     let named = BlobRecord { placement: Placement::Copies(vec![edge]), ..pushed };
     assert_eq!(on(edge).decide(Some(&named), old, true), needed);
@@ -57,23 +58,27 @@ fn what_goes_follows_from_the_record_the_ring_and_a_barrier() {
     assert_eq!(on(owner).decide(Some(&unreferenced), old, true), needed, "until its record goes");
     let condemned = BlobRecord { condemned: true, ..unreferenced };
     assert_eq!(on(owner).decide(Some(&condemned), young, true), too_young);
-    assert_eq!(on(owner).decide(Some(&condemned), old, true), Verdict::Goes);
+    assert_eq!(on(owner).decide(Some(&condemned), old, true), RemovalDecision::Delete);
 }
 
 #[test]
-fn a_copy_of_what_another_region_keeps_is_no_surplus() {
+fn a_copy_of_a_blob_homed_in_another_region_is_not_removed_as_surplus() {
     let nodes = (1..=5).map(|id| node(id, "r")).chain((6..=10).map(|id| node(id, "far")));
     let map = ClusterMap::new(vec![(1, nodes.collect())]);
     let digest = Digest::Sha256([3; 32]);
     let last = |region: &str| map.candidates(region, blob_key(&digest), 5).as_slice()[4];
     let (edge, far) = (last("r"), last("far"));
-    let on = |node| Place { map: &map, node, is_joining: false, digest: &digest };
+    let on = |node| BlobPlacement { map: &map, node, is_joining: false, digest: &digest };
     let homes = |homes: &[&str]| homes.iter().map(|home| (*home).to_owned()).collect();
     let pushed = BlobRecord { pushed_references: 1, placement: Placement::Placed, homes: homes(&["r"]), ..cached() };
-    let owners = |region: &str| map.owners(region, blob_key(&digest), PROMISED_COPIES).as_slice().to_vec();
-    assert_eq!(on(far).decide(Some(&pushed), false, true), Verdict::Stays(Removal::Needed), "until room is needed");
-    assert_eq!(on(edge).decide(Some(&pushed), false, true), Verdict::GoesIfHeld(owners("r")));
+    let owners = |region: &str| map.owners(region, blob_key(&digest), DURABLE_COPIES).as_slice().to_vec();
+    assert_eq!(
+        on(far).decide(Some(&pushed), false, true),
+        RemovalDecision::Keep(Removal::Needed),
+        "until room is needed"
+    );
+    assert_eq!(on(edge).decide(Some(&pushed), false, true), RemovalDecision::DeleteIfStoredOn(owners("r")));
     let of_both = BlobRecord { homes: homes(&["far", "r"]), ..pushed };
     let all = [owners("far"), owners("r")].concat();
-    assert_eq!(on(far).decide(Some(&of_both), false, true), Verdict::GoesIfHeld(all));
+    assert_eq!(on(far).decide(Some(&of_both), false, true), RemovalDecision::DeleteIfStoredOn(all));
 }

@@ -9,8 +9,9 @@ use flotilla_base::ByteLen;
 use flotilla_runtime::{ByteStream, Entropy, StreamError};
 
 use crate::cluster::{
-    frames::{self, End, Frame, FrameError, Frames, Head},
-    reason::Reason,
+    failure_reason::FailureReason,
+    frames,
+    frames::{BlobHead, End, Frame, FrameError, FrameReader},
 };
 
 struct Chunks(VecDeque<Bytes>);
@@ -23,27 +24,27 @@ impl futures_core::Stream for Chunks {
     }
 }
 
-fn frames_of(bytes: &Bytes, cuts: &Entropy) -> Frames {
+fn frames_of(bytes: &Bytes, cuts: &Entropy) -> FrameReader {
     let (mut rest, mut chunks) = (bytes.clone(), VecDeque::new());
     while !rest.is_empty() {
         let len = 1 + (cuts.u64() % 40) as usize;
         chunks.push_back(rest.split_to(len.min(rest.len())));
     }
-    Frames::new(ByteStream::new(Chunks(chunks)))
+    FrameReader::new(ByteStream::new(Chunks(chunks)))
 }
 
 #[tokio::test]
-async fn frames_are_read_as_they_were_written_wherever_they_are_cut() {
-    let head = Head { len: ByteLen(7), sealed: true, delivered: vec![0, 3] };
+async fn frames_round_trip_with_any_chunk_boundaries() {
+    let head = BlobHead { len: ByteLen(7), complete: true, confirmed_origins: vec![0, 3] };
     let origin = crate::tests::origin("docker-hub");
-    let end = End::Failed(vec![(origin, Reason::Throttled { retry_after_ms: Some(9) })]);
+    let end = End::Failed(vec![(origin, FailureReason::Throttled { retry_after_ms: Some(9) })]);
     let hashes = [[1; 32], [2; 32]];
     let mut out = VecDeque::from([frames::wait(), frames::pieces(&hashes).unwrap(), frames::head(&head)]);
     frames::data(Bytes::from_static(b"some "), &mut out);
     frames::data(Bytes::new(), &mut out);
     frames::data(Bytes::from_static(b"bytes"), &mut out);
     out.push_back(frames::end(&end));
-    let whole: Bytes = out
+    let encoded: Bytes = out
         .into_iter()
         .fold(BytesMut::new(), |mut all, part| {
             all.extend_from_slice(&part);
@@ -51,10 +52,10 @@ async fn frames_are_read_as_they_were_written_wherever_they_are_cut() {
         })
         .freeze();
     for seed in 0..50u64 {
-        let mut frames = frames_of(&whole, &Entropy::Seeded(std::sync::Arc::new(seed.into())));
+        let mut frames = frames_of(&encoded, &Entropy::Seeded(std::sync::Arc::new(seed.into())));
         assert!(matches!(frames.next().await.unwrap(), Frame::Wait));
         assert!(matches!(frames.next().await.unwrap(), Frame::Pieces(pieces) if pieces == hashes));
-        assert!(matches!(frames.next().await.unwrap(), Frame::Head(found) if found == head));
+        assert!(matches!(frames.next().await.unwrap(), Frame::BlobHead(found) if found == head));
         let mut data = Vec::new();
         loop {
             match frames.next().await.unwrap() {
@@ -64,16 +65,16 @@ async fn frames_are_read_as_they_were_written_wherever_they_are_cut() {
             }
         }
         assert_eq!(data, b"some bytes");
-        assert!(matches!(frames.next().await, Err(FrameError::Cut(None))));
+        assert!(matches!(frames.next().await, Err(FrameError::Truncated(None))));
     }
 }
 
 #[tokio::test]
-async fn what_is_no_frame_is_refused_before_it_takes_memory() {
-    let frames = |bytes: &'static [u8]| Frames::new(ByteStream::from(Bytes::from_static(bytes)));
+async fn invalid_oversized_and_truncated_frames_are_rejected() {
+    let frames = |bytes: &'static [u8]| FrameReader::new(ByteStream::from(Bytes::from_static(bytes)));
     for bytes in [&[9, 0, 0, 0, 0][..], &[0, 1, 0, 0, 0], &[1, 255, 255, 255, 255], &[4, 1, 0, 0, 0, 7]] {
         assert!(matches!(frames(bytes).next().await, Err(FrameError::Unknown(..))), "{bytes:?}");
     }
     assert!(matches!(frames(&[1, 2, 0, 0, 0, 1, 200]).next().await, Err(FrameError::Malformed(_))));
-    assert!(matches!(frames(&[1, 2, 0]).next().await, Err(FrameError::Cut(None))));
+    assert!(matches!(frames(&[1, 2, 0]).next().await, Err(FrameError::Truncated(None))));
 }

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use crate::{
     LeaseKey,
     cluster::{
-        members::{Members, TERM, WARMING},
-        protocol::{ClaimAnswer, ClaimRequest, FillId, ReleaseRequest},
+        lease_table::{LEASE_TTL, LeaseTable, WARM_UP},
+        protocol::{ClaimAnswer, ClaimId, ClaimRequest, ReleaseRequest},
         ring_key,
     },
 };
@@ -26,121 +26,121 @@ fn key() -> LeaseKey {
     LeaseKey::Fill(Digest::Sha256([7; 32]))
 }
 
-fn name(node: u64, counter: u64) -> FillId {
-    FillId { priority: counter, node: NodeId(node), boot: 1, counter }
+fn claim_id(node: u64, counter: u64) -> ClaimId {
+    ClaimId { priority: counter, node: NodeId(node), boot: 1, counter }
 }
 
-fn claim(fill_id: FillId) -> ClaimRequest {
+fn claim(fill_id: ClaimId) -> ClaimRequest {
     ClaimRequest { key: key(), epoch: 1, fill_id, renew: false }
 }
 
-fn renewal(fill_id: FillId) -> ClaimRequest {
+fn renewal(fill_id: ClaimId) -> ClaimRequest {
     ClaimRequest { renew: true, ..claim(fill_id) }
 }
 
-fn release(fill_id: FillId, done: bool) -> ReleaseRequest {
+fn release(fill_id: ClaimId, done: bool) -> ReleaseRequest {
     ReleaseRequest { key: key(), fill_id, done }
 }
 
-/// A member among three, warm.
-fn warm() -> (Members, Instant) {
+/// Returns the lease table of one of three members, and an instant at which its warm-up is over.
+fn warmed_up_table() -> (LeaseTable, Instant) {
     let start = Instant::now();
-    (Members::new(NodeId(1), start, map(1, &[1, 2, 3])), start + WARMING)
+    (LeaseTable::new(NodeId(1), start, map(1, &[1, 2, 3])), start + WARM_UP)
 }
 
 #[tokio::test]
-async fn one_holds_a_key_until_it_runs_out_and_its_name_is_spent_then() {
-    let (mut member, now) = warm();
-    assert_eq!(member.claim(&claim(name(2, 1)), now), OK);
-    let running = ClaimAnswer::Running { fill_id: name(2, 1) };
-    assert_eq!(member.claim(&claim(name(3, 2)), now), running);
+async fn a_lease_is_exclusive_until_it_expires_and_its_id_cannot_be_reused() {
+    let (mut member, now) = warmed_up_table();
+    assert_eq!(member.claim(&claim(claim_id(2, 1)), now), OK);
+    let running = ClaimAnswer::HeldBy { fill_id: claim_id(2, 1) };
+    assert_eq!(member.claim(&claim(claim_id(3, 2)), now), running);
     let later = now + Duration::from_secs(2);
-    assert_eq!(member.claim(&renewal(name(2, 1)), later), OK, "renewed from here on");
-    assert_eq!(member.claim(&claim(name(3, 2)), later + TERM - Duration::from_millis(1)), running);
-    let over = later + TERM;
-    assert_eq!(member.claim(&renewal(name(2, 1)), over), ClaimAnswer::Spent);
-    assert_eq!(member.claim(&claim(name(3, 2)), over), OK);
-    assert_eq!(member.held(over), 1);
+    assert_eq!(member.claim(&renewal(claim_id(2, 1)), later), OK, "renewed from here on");
+    assert_eq!(member.claim(&claim(claim_id(3, 2)), later + LEASE_TTL - Duration::from_millis(1)), running);
+    let over = later + LEASE_TTL;
+    assert_eq!(member.claim(&renewal(claim_id(2, 1)), over), ClaimAnswer::IdExpired);
+    assert_eq!(member.claim(&claim(claim_id(3, 2)), over), OK);
+    assert_eq!(member.active_leases(over), 1);
 }
 
-/// Of three, the other two may have granted the key just before they went.
+/// The other two members may have granted the key just before they left the ring.
 #[tokio::test]
-async fn who_decides_alone_from_now_on_warms_first() {
-    let (mut member, now) = warm();
+async fn a_member_that_becomes_the_only_one_warms_up_first() {
+    let (mut member, now) = warmed_up_table();
     member.observe(&map(2, &[1]), now);
     let claim = |fill_id| ClaimRequest { epoch: 2, ..claim(fill_id) };
-    assert_eq!(member.claim(&claim(name(2, 1)), now), ClaimAnswer::Warming);
-    assert_eq!(member.claim(&ClaimRequest { renew: true, ..claim(name(2, 2)) }, now), OK);
-    assert_eq!(member.claim(&claim(name(2, 3)), now + WARMING + TERM), OK);
+    assert_eq!(member.claim(&claim(claim_id(2, 1)), now), ClaimAnswer::WarmingUp);
+    assert_eq!(member.claim(&ClaimRequest { renew: true, ..claim(claim_id(2, 2)) }, now), OK);
+    assert_eq!(member.claim(&claim(claim_id(2, 3)), now + WARM_UP + LEASE_TTL), OK);
 }
 
-/// What the other two refused does not become a lease because they are asked no more.
+/// A claim that only this member granted must not become a lease just because the other two have left the ring.
 #[tokio::test]
-async fn who_decides_alone_from_now_on_makes_no_lease_of_half_a_round() {
-    let (mut member, now) = warm();
-    assert_eq!(member.claim(&claim(name(2, 1)), now), OK);
+async fn a_member_that_becomes_the_only_one_does_not_complete_a_partial_claim() {
+    let (mut member, now) = warmed_up_table();
+    assert_eq!(member.claim(&claim(claim_id(2, 1)), now), OK);
     member.observe(&map(2, &[1]), now);
-    let again = ClaimRequest { epoch: 2, ..claim(name(2, 1)) };
-    assert_eq!(member.claim(&again, now), ClaimAnswer::Warming);
+    let again = ClaimRequest { epoch: 2, ..claim(claim_id(2, 1)) };
+    assert_eq!(member.claim(&again, now), ClaimAnswer::WarmingUp);
     assert_eq!(member.claim(&ClaimRequest { renew: true, ..again }, now), OK);
 }
 
 #[tokio::test]
-async fn who_was_done_is_known_for_a_minute_and_a_release_that_overtakes_its_claim_counts() {
-    let (mut member, now) = warm();
-    member.release(&release(name(2, 1), false), now);
-    assert_eq!(member.claim(&claim(name(2, 1)), now), ClaimAnswer::Spent);
-    assert_eq!(member.claim(&claim(name(2, 2)), now), OK);
-    member.release(&release(name(2, 1), false), now);
-    assert_eq!(member.held(now), 1, "a late release of an old name ends no new lease");
-    member.release(&release(name(2, 2), true), now);
+async fn the_last_holder_is_remembered_for_a_minute_and_an_early_release_cancels_its_claim() {
+    let (mut member, now) = warmed_up_table();
+    member.release(&release(claim_id(2, 1), false), now);
+    assert_eq!(member.claim(&claim(claim_id(2, 1)), now), ClaimAnswer::IdExpired);
+    assert_eq!(member.claim(&claim(claim_id(2, 2)), now), OK);
+    member.release(&release(claim_id(2, 1), false), now);
+    assert_eq!(member.active_leases(now), 1, "a late release of an old name ends no new lease");
+    member.release(&release(claim_id(2, 2), true), now);
     let soon = now + Duration::from_secs(59);
-    assert_eq!(member.claim(&claim(name(3, 3)), soon), ClaimAnswer::Ok { last_holder: Some(NodeId(2)) });
-    member.release(&release(name(3, 3), false), soon);
+    assert_eq!(member.claim(&claim(claim_id(3, 3)), soon), ClaimAnswer::Ok { last_holder: Some(NodeId(2)) });
+    member.release(&release(claim_id(3, 3), false), soon);
     let late = now + Duration::from_secs(61);
-    assert_eq!(member.claim(&claim(name(3, 4)), late), OK, "another's failure makes it no younger");
+    assert_eq!(member.claim(&claim(claim_id(3, 4)), late), OK, "another's failure makes it no younger");
 }
 
 #[tokio::test]
-async fn after_a_start_it_keeps_what_is_renewed_and_grants_nothing_new() {
+async fn a_restarted_member_accepts_renewals_but_no_new_claims() {
     let start = Instant::now();
-    let mut member = Members::new(NodeId(1), start, map(1, &[1, 2, 3]));
-    assert_eq!(member.claim(&claim(name(3, 2)), start), ClaimAnswer::Warming);
-    assert_eq!(member.claim(&renewal(name(2, 1)), start), OK);
-    assert_eq!(member.claim(&claim(name(3, 2)), start), ClaimAnswer::Running { fill_id: name(2, 1) });
-    let mut alone = Members::new(NodeId(1), start, map(1, &[1]));
-    assert_eq!(alone.claim(&claim(name(1, 1)), start), OK, "what it had granted was its own");
+    let mut member = LeaseTable::new(NodeId(1), start, map(1, &[1, 2, 3]));
+    assert_eq!(member.claim(&claim(claim_id(3, 2)), start), ClaimAnswer::WarmingUp);
+    assert_eq!(member.claim(&renewal(claim_id(2, 1)), start), OK);
+    assert_eq!(member.claim(&claim(claim_id(3, 2)), start), ClaimAnswer::HeldBy { fill_id: claim_id(2, 1) });
+    let mut alone = LeaseTable::new(NodeId(1), start, map(1, &[1]));
+    assert_eq!(alone.claim(&claim(claim_id(1, 1)), start), OK, "what it had granted was its own");
 }
 
 #[tokio::test]
-async fn it_warms_after_it_became_a_member_and_refuses_other_epochs() {
+async fn a_new_member_warms_up_and_refuses_claims_of_other_epochs() {
     let others: Vec<u64> = (2..60).collect();
     let grown: Vec<u64> = (1..60).collect();
     let start = Instant::now();
-    // A key that the first node decides about as soon as it is there.
+    // Find a key for which node 1 is a lease member once it has joined the ring.
     let after = map(2, &grown);
     let key = (0..=255)
         .map(|n| LeaseKey::Fill(Digest::Sha256([n; 32])))
         .find(|key| after.lease_members(ring_key(key), None).contains(NodeId(1)));
     let key = key.unwrap();
     let claim = |epoch, fill_id| ClaimRequest { key: key.clone(), epoch, fill_id, renew: false };
-    let mut member = Members::new(NodeId(1), start, map(1, &others));
+    let mut member = LeaseTable::new(NodeId(1), start, map(1, &others));
     let now = start + Duration::from_secs(100);
-    assert_eq!(member.claim(&claim(1, name(2, 1)), now), ClaimAnswer::NotMember);
-    assert_eq!(member.claim(&claim(2, name(2, 1)), now), ClaimAnswer::Behind);
+    assert_eq!(member.claim(&claim(1, claim_id(2, 1)), now), ClaimAnswer::NotMember);
+    assert_eq!(member.claim(&claim(2, claim_id(2, 1)), now), ClaimAnswer::Behind);
     member.observe(&after, now);
-    assert_eq!(member.claim(&claim(1, name(2, 1)), now), ClaimAnswer::Stale { epoch: 2 });
-    assert_eq!(member.claim(&claim(2, name(2, 1)), now), ClaimAnswer::Warming);
-    assert_eq!(member.claim(&claim(2, name(2, 1)), now + WARMING), OK);
+    assert_eq!(member.claim(&claim(1, claim_id(2, 1)), now), ClaimAnswer::Stale { epoch: 2 });
+    assert_eq!(member.claim(&claim(2, claim_id(2, 1)), now), ClaimAnswer::WarmingUp);
+    assert_eq!(member.claim(&claim(2, claim_id(2, 1)), now + WARM_UP), OK);
 }
 
 #[tokio::test]
-async fn memory_is_given_back_when_leases_are_over() {
-    let (mut member, now) = warm();
+async fn expired_leases_are_removed_from_the_table() {
+    let (mut member, now) = warmed_up_table();
     for n in 0..3_000u64 {
         let mut hash = [0; 32];
         hash[..8].copy_from_slice(&n.to_le_bytes());
-        let request = ClaimRequest { key: LeaseKey::Fill(Digest::Sha256(hash)), ..claim(name(2, n)) };
+        let request = ClaimRequest { key: LeaseKey::Fill(Digest::Sha256(hash)), ..claim(claim_id(2, n)) };
         assert_eq!(member.claim(&request, now + Duration::from_secs(n)), OK);
     }
     assert!(member.keys() < 2_048, "{}", member.keys());

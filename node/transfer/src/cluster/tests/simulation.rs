@@ -1,6 +1,7 @@
-//! The lease alone, over a network that delays, loses and cuts, with members that restart and rings that move
-//! (`protocols.md` §1, F1 and F6). Everything but the storage below it is the real thing; time is paused, chance comes
-//! from the seed.
+//! Seeded simulation of the lease protocol on a network that delays and drops messages, with partitions, restarts and
+//! ring changes.
+//!
+//! The lease code is the real one. Time is paused, and all randomness comes from the seed.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{NodeId, store::Memory};
+use flotilla_base::{NodeId, store::InMemoryStore};
 use flotilla_oci::Digest;
 use flotilla_peer::{Health, Peer, PeerError, PeerNetwork, Peers, Request, Response, Router};
 use flotilla_runtime::{BoxFuture, Entropy, Host, Publisher, Tasks};
@@ -28,7 +29,7 @@ use crate::{
     cluster::{
         Cluster,
         lease::MajorityLease,
-        members::Rules,
+        lease_table::LeaseRules,
         protocol::{Claim, Release},
     },
     metrics::Metrics,
@@ -37,15 +38,15 @@ use crate::{
 const NODES: u64 = 5;
 const SECONDS: u64 = 30;
 const SEEDS: u64 = 200;
-/// A member that restarts, moves or is cut must not lose a lease; nobody may have two.
-const SOUND: Faults = Faults { rules: Rules { warming: true, spent: true } };
+/// The production rules. With them, no restart, ring change or partition may lead to two holders of one lease.
+const ALL_RULES: Faults = Faults { rules: LeaseRules { warm_up: true, unique_ids: true } };
 
 #[derive(Clone, Copy)]
 struct Faults {
-    rules: Rules,
+    rules: LeaseRules,
 }
 
-/// One process: what is under way from an earlier one of the same node does not arrive any more.
+/// One run of a node. After a restart, messages still in flight from the previous run are dropped.
 struct Process {
     node: NodeId,
     router: Arc<Router>,
@@ -53,21 +54,21 @@ struct Process {
 }
 
 #[derive(Default)]
-struct Wires {
+struct SimulatedNetwork {
     processes: BTreeMap<NodeId, Process>,
     cut: Vec<NodeId>,
 }
 
-type Shared = Arc<Mutex<Wires>>;
+type Shared = Arc<Mutex<SimulatedNetwork>>;
 
 struct Port {
     node: NodeId,
-    wires: Shared,
+    network: Shared,
     entropy: Entropy,
     dead: Arc<AtomicBool>,
 }
 
-/// Short mostly, at times longer than a claim is waited for.
+/// Returns a random network delay: usually short, but sometimes longer than the timeout of a claim.
 fn delay(entropy: &Entropy) -> Duration {
     let unit = entropy.unit();
     if unit < 0.05 {
@@ -80,15 +81,15 @@ fn delay(entropy: &Entropy) -> Duration {
 impl PeerNetwork for Port {
     fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
         let (answer, answered) = oneshot::channel();
-        let (wires, entropy, from, dead) = (self.wires.clone(), self.entropy.clone(), self.node, self.dead.clone());
-        // Delivered though the asker may have given up: so it is on a wire.
+        let (network, entropy, from, dead) = (self.network.clone(), self.entropy.clone(), self.node, self.dead.clone());
+        // Deliver the request even if the caller has given up by then, as a real network would.
         tokio::spawn(async move {
             tokio::time::sleep(delay(&entropy)).await;
             let lost = |entropy: &Entropy| entropy.unit() < 0.05;
             let reached = {
-                let wires = wires.lock().unwrap();
-                let cut = wires.cut.contains(&from) || wires.cut.contains(&to);
-                let process = wires.processes.get(&to).filter(|_| !cut && !dead.load(Ordering::SeqCst));
+                let network = network.lock().unwrap();
+                let cut = network.cut.contains(&from) || network.cut.contains(&to);
+                let process = network.processes.get(&to).filter(|_| !cut && !dead.load(Ordering::SeqCst));
                 process.map(|process| (process.router.clone(), process.dead.clone()))
             };
             let Some((router, _)) = reached.filter(|(_, gone)| !gone.load(Ordering::SeqCst) && !lost(&entropy)) else {
@@ -96,7 +97,7 @@ impl PeerNetwork for Port {
             };
             let response = router.dispatch(Peer { node: from }, request).await;
             tokio::time::sleep(delay(&entropy)).await;
-            if !lost(&entropy) && !wires.lock().unwrap().cut.contains(&to) {
+            if !lost(&entropy) && !network.lock().unwrap().cut.contains(&to) {
                 let _ = answer.send(response);
             }
         });
@@ -110,7 +111,7 @@ impl PeerNetwork for Port {
 
     fn serve(&self, router: Arc<Router>) {
         let process = Process { node: self.node, router, dead: self.dead.clone() };
-        if let Some(former) = self.wires.lock().unwrap().processes.insert(process.node, process) {
+        if let Some(former) = self.network.lock().unwrap().processes.insert(process.node, process) {
             former.dead.store(true, Ordering::SeqCst);
         }
     }
@@ -124,7 +125,7 @@ struct Grant {
 }
 
 impl Grant {
-    fn counts(&self) -> bool {
+    fn is_active(&self) -> bool {
         !self.dead.load(Ordering::SeqCst) && self.guard.is_valid()
     }
 }
@@ -136,10 +137,10 @@ struct Outcome {
     left: usize,
 }
 
-struct World {
+struct Simulation {
     faults: Faults,
     entropy: Entropy,
-    wires: Shared,
+    network: Shared,
     views: Vec<Publisher<View>>,
     published: Vec<flotilla_runtime::Published<View>>,
     grants: Arc<Mutex<Vec<Grant>>>,
@@ -149,7 +150,7 @@ struct World {
 }
 
 fn view_of(map: flotilla_placement::ClusterMap) -> View {
-    let mut view = View::load(Arc::new(Memory::default())).unwrap();
+    let mut view = View::load(Arc::new(InMemoryStore::default())).unwrap();
     view.cluster = Arc::new(Nodes { map, ..Nodes::default() });
     view
 }
@@ -158,7 +159,7 @@ fn keys() -> [LeaseKey; 3] {
     [1, 2, 3].map(|n| LeaseKey::Fill(Digest::Sha256([n; 32])))
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, faults: Faults) -> Self {
         let ring = map(1, &(1..=NODES).collect::<Vec<_>>());
         let (views, published) = (0..NODES).map(|_| Publisher::new(view_of(ring.clone()))).unzip();
@@ -166,7 +167,7 @@ impl World {
         let mut world = Self {
             faults,
             entropy,
-            wires: Shared::default(),
+            network: Shared::default(),
             views,
             published,
             grants: Arc::default(),
@@ -180,18 +181,18 @@ impl World {
         world
     }
 
-    /// A process of the node, in place of the one before it.
+    /// Starts the node, replacing its previous process if there is one.
     fn start(&mut self, id: u64) {
         let dead = Arc::new(AtomicBool::new(false));
         let tasks = Tasks::default();
         let host = Host { entropy: self.entropy.clone(), tasks: tasks.clone(), ..Host::system() };
         let view = self.published[id as usize - 1].clone();
         let entropy = self.entropy.clone();
-        let port = Arc::new(Port { node: NodeId(id), wires: self.wires.clone(), entropy, dead: dead.clone() });
+        let port = Arc::new(Port { node: NodeId(id), network: self.network.clone(), entropy, dead: dead.clone() });
         let peers = Peers::new(port, view.clone());
         let (_, health) = Publisher::new(Health::default());
         let cluster = Cluster::new(NodeId(id), host, peers.clone(), health, view.clone());
-        cluster.members().set_rules(self.faults.rules);
+        cluster.lease_table().set_rules(self.faults.rules);
         let served = Arc::new(cluster.clone());
         peers.serve(Arc::new(Router::new(view).mount::<Claim>(&served).mount::<Release>(&served)));
         tasks.spawn("ring", cluster.clone().watch_ring());
@@ -210,12 +211,12 @@ impl World {
             while !drain.is_begun() {
                 tokio::time::sleep(Duration::from_millis(800).mul_f64(entropy.unit())).await;
                 let key = keys()[(entropy.u64() % 3) as usize].clone();
-                // Shorter than the patience after which a node goes on without a lease.
+                // This timeout is shorter than the one after which a node proceeds without a lease.
                 let Ok(Ok(guard)) = timeout(Duration::from_secs(8), lease.claim(&key)).await else { continue };
                 let guard: Arc<dyn LeaseGuard> = guard.into();
                 let by = NodeId(id);
                 let grant = Grant { key, by, guard: guard.clone(), dead: dead.clone() };
-                outcome.lock().unwrap().grants += u64::from(grant.counts());
+                outcome.lock().unwrap().grants += u64::from(grant.is_active());
                 grants.lock().unwrap().push(grant);
                 let until = Instant::now() + Duration::from_secs(5).mul_f64(entropy.unit());
                 while Instant::now() < until && guard.is_valid() && !drain.is_begun() {
@@ -230,7 +231,7 @@ impl World {
         let grants = self.grants.lock().unwrap();
         for key in keys() {
             let holders: Vec<NodeId> =
-                grants.iter().filter(|grant| grant.key == key && grant.counts()).map(|grant| grant.by).collect();
+                grants.iter().filter(|grant| grant.key == key && grant.is_active()).map(|grant| grant.by).collect();
             if holders.len() > 1 {
                 self.outcome.lock().unwrap().overlaps += 1;
             }
@@ -240,31 +241,32 @@ impl World {
     async fn run(mut self) -> Outcome {
         let end = Instant::now() + Duration::from_secs(SECONDS);
         let mut epoch = 1;
-        let mut ringed = Instant::now();
+        let mut last_ring_change = Instant::now();
         while Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(50)).await;
             self.check();
             let unit = self.entropy.unit();
             let node = 1 + self.entropy.u64() % NODES;
             if unit < 0.01 {
-                // Stopped for a while, as by SIGSTOP, or cut off: its time goes on either way.
-                let (wires, pause) = (self.wires.clone(), Duration::from_secs(8).mul_f64(self.entropy.unit()));
-                wires.lock().unwrap().cut.push(NodeId(node));
+                // Disconnect the node for a while. This models both SIGSTOP and a partition, since its clock keeps
+                // running in either case.
+                let (network, pause) = (self.network.clone(), Duration::from_secs(8).mul_f64(self.entropy.unit()));
+                network.lock().unwrap().cut.push(NodeId(node));
                 tokio::spawn(async move {
                     tokio::time::sleep(pause).await;
-                    wires.lock().unwrap().cut.retain(|cut| *cut != NodeId(node));
+                    network.lock().unwrap().cut.retain(|cut| *cut != NodeId(node));
                 });
             } else if unit < 0.02 {
                 self.start(node);
-            } else if unit < 0.05 && ringed.elapsed() >= Duration::from_secs(6) {
-                (epoch, ringed) = (epoch + 1, Instant::now());
+            } else if unit < 0.05 && last_ring_change.elapsed() >= Duration::from_secs(6) {
+                (epoch, last_ring_change) = (epoch + 1, Instant::now());
                 let mut nodes: Vec<u64> = (1..=NODES).collect();
                 for _ in 0..self.entropy.u64() % 3 {
                     nodes.remove((self.entropy.u64() % nodes.len() as u64) as usize);
                 }
                 let view = view_of(map(epoch, &nodes));
                 for publisher in 0..self.views.len() {
-                    // Soon, but not at once.
+                    // Each node learns of the new ring after a short random delay.
                     tokio::time::sleep(Duration::from_millis(50).mul_f64(self.entropy.unit())).await;
                     self.views[publisher].publish(view.clone());
                 }
@@ -276,7 +278,7 @@ impl World {
         self.grants.lock().unwrap().clear();
         tokio::time::sleep(Duration::from_secs(20)).await;
         let now = Instant::now();
-        let left = self.clusters.iter().map(|cluster| cluster.members().held(now)).sum();
+        let left = self.clusters.iter().map(|cluster| cluster.lease_table().active_leases(now)).sum();
         let outcome = std::mem::take(&mut *self.outcome.lock().unwrap());
         Outcome { left, ..outcome }
     }
@@ -284,14 +286,14 @@ impl World {
 
 fn simulate(seed: u64, faults: Faults) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async { World::new(seed, faults).run().await })
+    runtime.block_on(async { Simulation::new(seed, faults).run().await })
 }
 
 #[test]
-fn nobody_has_a_lease_that_another_has() {
+fn two_nodes_never_hold_the_same_lease() {
     let mut grants = 0;
     for seed in 0..SEEDS {
-        let outcome = simulate(seed, SOUND);
+        let outcome = simulate(seed, ALL_RULES);
         assert_eq!(outcome.overlaps, 0, "seed {seed}: two nodes held one lease");
         assert_eq!(outcome.left, 0, "seed {seed}: a table remembers leases that nobody holds");
         grants += outcome.grants;
@@ -299,17 +301,17 @@ fn nobody_has_a_lease_that_another_has() {
     assert!(grants > SEEDS * 10, "{grants} grants: nothing was tried");
 }
 
-/// Whether any of these seeds finds it.
-fn is_found(faults: Faults) -> bool {
+/// Returns whether any seed leads to two holders of one lease.
+fn finds_overlap(faults: Faults) -> bool {
     (0..SEEDS).any(|seed| simulate(seed, faults).overlaps > 0)
 }
 
 #[test]
-fn a_member_that_does_not_warm_is_found() {
-    assert!(is_found(Faults { rules: Rules { warming: false, spent: true } }));
+fn the_simulation_finds_overlaps_if_warm_up_is_disabled() {
+    assert!(finds_overlap(Faults { rules: LeaseRules { warm_up: false, unique_ids: true } }));
 }
 
 #[test]
-fn a_name_that_is_used_again_is_found() {
-    assert!(is_found(Faults { rules: Rules { warming: true, spent: false } }));
+fn the_simulation_finds_overlaps_if_claim_ids_are_reused() {
+    assert!(finds_overlap(Faults { rules: LeaseRules { warm_up: true, unique_ids: false } }));
 }

@@ -1,0 +1,156 @@
+use std::sync::{Arc, atomic::AtomicBool};
+
+use flotilla_admin::Admin;
+use flotilla_registry::{access::PrincipalArn, upstream};
+use flotilla_runtime::{Host, Trail};
+use flotilla_service::{Caller, Services};
+use http::HeaderMap;
+use prometheus_client::registry::Registry;
+
+use crate::{
+    http::{ListenersConfig, RequestContext, observe::Observer, request_body::MemoryBudget},
+    metrics::{ApiMetrics, CertificateLabels},
+};
+
+/// Header that lists the clusters that a request has passed through. Each cluster's upstream client appends its own id.
+const HOP_HEADER: &str = "flotilla-hop";
+/// Maximum number of caches that a request may have passed through. A longer chain is assumed to be a loop of caches
+/// that do not recognise their own id.
+const MAX_HOPS: usize = 8;
+/// Maximum length of a hop id that is forwarded. Flotilla's own ids have 16 characters.
+const MAX_HOP_BYTES: usize = 64;
+/// Total memory for the bodies of AWS calls that are being received. Many times what a fleet's tools need.
+const CALL_BUDGET_BYTES: usize = 32 << 20;
+/// Total memory for login forms that are being received. A separate budget, because any client can send them and they
+/// must not starve AWS calls.
+const FORM_BUDGET_BYTES: usize = 8 << 20;
+
+/// Total memory for pushed manifests that are being received: sixteen of the largest size.
+const MANIFEST_BUDGET_BYTES: usize = 64 << 20;
+
+/// Total memory for AWS calls that carry a layer part or a manifest: a handful of the largest size.
+const PART_BUDGET_BYTES: usize = 128 << 20;
+
+/// Query parameter of `GetDownloadUrlForLayer` URLs. Its token lets any holder read that one blob.
+pub(crate) const LAYER_TOKEN: &str = "flotilla-layer";
+
+/// The state shared by all request handlers.
+pub struct AppState {
+    pub(crate) services: Arc<Services>,
+    pub(crate) admin: Admin,
+    pub(crate) host: Host,
+    /// All of the node's metrics. None are registered after construction.
+    pub(crate) registry: Registry,
+    allow_plaintext: bool,
+    /// Canonical host of the registry that is mirrored when a request names none.
+    pub(crate) mirror_upstream: String,
+    /// Whether the mirror has its own listener.
+    pub(crate) has_mirror_listener: bool,
+    /// Whether metrics and readiness details have their own listener.
+    pub(crate) has_admin_listener: bool,
+    pub(crate) draining: AtomicBool,
+    pub(crate) call_budget: MemoryBudget,
+    pub(crate) form_budget: MemoryBudget,
+    pub(crate) manifest_budget: MemoryBudget,
+    pub(crate) part_budget: MemoryBudget,
+    pub(crate) observer: Arc<Observer>,
+}
+
+impl AppState {
+    /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
+    /// at `/metrics`.
+    pub fn new(
+        services: Arc<Services>,
+        admin: Admin,
+        host: Host,
+        config: ListenersConfig,
+        mut registry: Registry,
+    ) -> Self {
+        let metrics = ApiMetrics::register(&mut registry);
+        let node = admin.cluster.node();
+        let observer = Observer { node: node.name.clone(), region: node.region.clone(), metrics };
+        Self {
+            services,
+            admin,
+            host,
+            registry,
+            allow_plaintext: config.http.allow_plaintext,
+            mirror_upstream: upstream::parse_host(&config.mirror.upstream).unwrap_or(config.mirror.upstream),
+            has_mirror_listener: !config.mirror.listen.is_empty(),
+            has_admin_listener: !config.admin.listen.is_empty(),
+            draining: AtomicBool::new(false),
+            call_budget: MemoryBudget::new(CALL_BUDGET_BYTES),
+            form_budget: MemoryBudget::new(FORM_BUDGET_BYTES),
+            manifest_budget: MemoryBudget::new(MANIFEST_BUDGET_BYTES),
+            part_budget: MemoryBudget::new(PART_BUDGET_BYTES),
+            observer: Arc::new(observer),
+        }
+    }
+
+    /// Returns whether credentials must be rejected because the connection is not private, and counts the rejection.
+    /// Call this before checking them: a password sent in plaintext is exposed even if it is correct.
+    pub(crate) fn refuses_credentials(&self, context: &RequestContext) -> bool {
+        let refused = !context.private && !self.allow_plaintext;
+        if refused {
+            self.observer.metrics.count_refused("plaintext");
+        }
+        refused
+    }
+
+    /// Returns the clusters that a request has passed through. Returns `None` if it is looping: this cluster is among
+    /// them, or there are too many.
+    pub(crate) fn trail(&self, headers: &HeaderMap) -> Option<Trail> {
+        if !headers.contains_key(HOP_HEADER) {
+            return Some(Trail::default());
+        }
+        let own = self.admin.cluster.node().cluster.to_string();
+        let lines = headers.get_all(HOP_HEADER).iter();
+        let hops: Vec<_> =
+            lines.flat_map(|line| line.as_bytes().split(|c| *c == b',')).map(<[u8]>::trim_ascii).collect();
+        if hops.len() > MAX_HOPS || hops.contains(&own.as_bytes()) {
+            self.observer.metrics.count_refused("loop");
+            return None;
+        }
+        // Malformed ids count towards the limit, but are not forwarded to upstreams.
+        let valid_hops = hops.into_iter().filter(|hop| is_valid_hop(hop));
+        Some(Trail::new(valid_hops.map(|hop| String::from_utf8_lossy(hop).into_owned()).collect()))
+    }
+
+    /// Updates the metrics that change independently of requests.
+    pub(crate) fn refresh_metrics(&self) {
+        if let Some(ends_at) = self.admin.cluster.certificate_ends_at() {
+            let ends_unix_seconds = i64::try_from(ends_at.0 / 1000).unwrap_or(i64::MAX);
+            let labels = CertificateLabels { purpose: "peer" };
+            self.observer.metrics.certificate_expiry.get_or_create(&labels).set(ends_unix_seconds);
+        }
+    }
+
+    /// Returns the cluster's 12-digit AWS account id.
+    pub(crate) fn account_id(&self) -> String {
+        self.admin.cluster.account_id()
+    }
+}
+
+fn is_valid_hop(hop: &[u8]) -> bool {
+    (1..=MAX_HOP_BYTES).contains(&hop.len()) && hop.iter().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(c))
+}
+
+impl RequestContext {
+    /// Returns a `Caller` for this request that has only a principal, without key or session details.
+    pub(crate) fn caller(&self, principal: PrincipalArn) -> Caller {
+        Caller { source_ip: Some(self.client), private: self.private, ..Caller::internal(principal, self.request_id) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_hop_ids_are_rejected() {
+        assert!(is_valid_hop(b"00000000000000a1") && is_valid_hop(b"Other_cache-2.example"));
+        for bad in [&b""[..], b"a b", b"a,b", b"a\"", "\u{e9}".as_bytes(), &[b'a'; MAX_HOP_BYTES + 1]] {
+            assert!(!is_valid_hop(bad), "{bad:?}");
+        }
+    }
+}

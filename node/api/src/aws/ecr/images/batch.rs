@@ -1,0 +1,265 @@
+//! Batch operations on images. They report failures per image instead of failing the call.
+
+use flotilla_aws::{
+    ecr::{
+        BatchDeleteImage, BatchDeleteImageInput, BatchDeleteImageOutput, BatchGetImage, BatchGetImageInput,
+        BatchGetImageOutput, Image, ImageFailure, ImageIdentifier, failure,
+    },
+    validate::{InvalidParameter, is_digest},
+};
+use flotilla_oci::Reference;
+use flotilla_registry::{
+    Refusal,
+    access::{Action, Resource},
+    image::ImageId,
+};
+use flotilla_service::{RequestedContent, ServiceError};
+use flotilla_state::ImageDeletion;
+use flotilla_transfer::TransferError;
+use flotilla_upstream::UpstreamError;
+
+use crate::aws::{Call, Failure, Handle, repository, repository_resource, shapes::distinct};
+
+/// The failure code and the message reported for one image.
+type FailureReason = (&'static str, &'static str);
+
+const NOT_FOUND: FailureReason = (failure::IMAGE_NOT_FOUND, failure::REASON_IMAGE_NOT_FOUND);
+const TAG_MISMATCH: FailureReason = (
+    failure::IMAGE_TAG_DOES_NOT_MATCH_DIGEST,
+    "Invalid request parameters: the image tag does not match the image digest",
+);
+const MISSING: FailureReason = (failure::MISSING_DIGEST_AND_TAG, failure::REASON_MISSING_DIGEST_AND_TAG);
+
+/// Maximum total size of the manifests in one reply, which is built in memory. Fits four of the largest manifests, or a
+/// hundred typical ones.
+const MAX_REPLY_BYTES: usize = 16 << 20;
+const REPLY_FULL: FailureReason =
+    (failure::IMAGE_INACCESSIBLE, "The reply is full; ask for this image in another call");
+
+impl Handle for BatchGetImage {
+    const ACTION: Action = Action("ecr:BatchGetImage");
+
+    fn resource(input: &BatchGetImageInput) -> Result<Resource, InvalidParameter> {
+        repository_resource(&input.repository_name)
+    }
+
+    /// Acts as a pull if a cache rule covers the repository, and may import images from the upstream.
+    async fn handle(call: Call<'_>, input: BatchGetImageInput) -> Result<BatchGetImageOutput, Failure> {
+        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+        let name = repository("repositoryName", &input.repository_name)?;
+        let covered = call.services().pull.target(&name);
+        let actions = ["ecr:BatchGetImage", "ecr:BatchImportUpstreamImage", "ecr:CreateRepository"].map(Action);
+        if covered.origin.is_none() && input.image_ids.iter().all(|id| parse(id).is_err()) {
+            // No lookup below would notice that the repository is missing.
+            call.services().repositories.get(call.permit, &name).await?;
+        }
+        let mut output = BatchGetImageOutput::default();
+        let mut left_bytes = MAX_REPLY_BYTES;
+        for requested in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
+            let id = match parse(&requested) {
+                // Once the reply is full, fetch nothing more. Otherwise a small manifest would be served while larger
+                // ones before it were not.
+                Ok(_) if left_bytes == 0 => {
+                    output.failures.push(failed(requested, REPLY_FULL));
+                    continue;
+                }
+                Ok(id) => id,
+                Err(cause) => {
+                    output.failures.push(failed(requested, cause));
+                    continue;
+                }
+            };
+            let reference = match (&id.tag, id.digest) {
+                (None, Some(digest)) => Some(Reference::Digest(digest)),
+                _ => None,
+            };
+            let sought = reference.as_ref().map_or(RequestedContent::Nothing, RequestedContent::Manifest);
+            let allowed = call.services().access.allow_pull(call.permit.caller(), &actions, covered.clone(), sought);
+            let (permit, target) = allowed.await?;
+            let found = match call.services().images.get(permit, &target, &id).await {
+                Ok(found) => found,
+                Err(error) => {
+                    output.failures.push(failed(requested, classify_error(&id, error)?));
+                    continue;
+                }
+            };
+            match left_bytes.checked_sub(found.manifest.len()) {
+                Some(left) => left_bytes = left,
+                None => {
+                    left_bytes = 0;
+                    output.failures.push(failed(requested, REPLY_FULL));
+                    continue;
+                }
+            }
+            let Ok(manifest) = String::from_utf8(found.manifest.to_vec()) else {
+                let reason = "the manifest is not valid UTF-8 and cannot be returned in JSON";
+                output.failures.push(failed(requested, (failure::IMAGE_INACCESSIBLE, reason)));
+                continue;
+            };
+            output.images.push(Image {
+                registry_id: registry_id.clone(),
+                repository_name: input.repository_name.clone(),
+                image_id: ImageIdentifier {
+                    image_digest: Some(found.digest.to_string()),
+                    image_tag: requested.image_tag,
+                },
+                image_manifest: manifest,
+                image_manifest_media_type: Some(found.media_type.0),
+            });
+        }
+        Ok(output)
+    }
+}
+
+impl Handle for BatchDeleteImage {
+    const ACTION: Action = Action("ecr:BatchDeleteImage");
+
+    fn resource(input: &BatchDeleteImageInput) -> Result<Resource, InvalidParameter> {
+        repository_resource(&input.repository_name)
+    }
+
+    async fn handle(call: Call<'_>, input: BatchDeleteImageInput) -> Result<BatchDeleteImageOutput, Failure> {
+        call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+        let name = repository("repositoryName", &input.repository_name)?;
+        let requested: Vec<_> = input.image_ids.into_iter().map(|id| (parse(&id), id)).collect();
+        let valid: Vec<ImageId> = requested.iter().filter_map(|(parsed, _)| parsed.as_ref().ok().cloned()).collect();
+        // An unknown repository fails the call even if none of the ids is valid.
+        call.services().repositories.get(call.permit, &name).await?;
+        let deletions = if valid.is_empty() {
+            Vec::new()
+        } else {
+            call.services().images.delete(call.permit, &name, valid).await?
+        };
+        let mut deletions = deletions.into_iter();
+        let mut output = BatchDeleteImageOutput::default();
+        for (parsed, id) in requested {
+            let cause = match parsed {
+                Err(cause) => cause,
+                Ok(_) => match deletions.next() {
+                    Some(ImageDeletion::Deleted { digest, tags }) => {
+                        let shape = |image_tag| ImageIdentifier { image_digest: Some(digest.to_string()), image_tag };
+                        if tags.is_empty() {
+                            output.image_ids.push(shape(None));
+                        }
+                        output.image_ids.extend(tags.iter().map(|tag| shape(Some(tag.to_string()))));
+                        continue;
+                    }
+                    Some(ImageDeletion::NotFound) => NOT_FOUND,
+                    Some(ImageDeletion::TagDoesNotMatchDigest) => TAG_MISMATCH,
+                    Some(ImageDeletion::ReferencedByList) => {
+                        (failure::IMAGE_REFERENCED_BY_MANIFEST_LIST, "Requested image referenced by manifest list")
+                    }
+                    Some(ImageDeletion::MissingDigestAndTag) => MISSING,
+                    None => return Err(ServiceError::Unexpected("fewer deletions than images").into()),
+                },
+            };
+            output.failures.push(failed(id, cause));
+        }
+        Ok(output)
+    }
+}
+
+fn parse(id: &ImageIdentifier) -> Result<ImageId, FailureReason> {
+    const BAD_DIGEST: FailureReason = (failure::INVALID_IMAGE_DIGEST, failure::REASON_INVALID_IMAGE_DIGEST);
+    const BAD_TAG: FailureReason = (
+        failure::INVALID_IMAGE_TAG,
+        "Invalid request parameters: image tag should satisfy the regex '[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}'",
+    );
+    if id.image_digest.is_none() && id.image_tag.is_none() {
+        return Err(MISSING);
+    }
+    let digest = id.image_digest.as_deref().map(|text| {
+        // A digest that matches ECR's pattern but does not parse cannot belong to any stored manifest.
+        text.parse().map_err(|_| if is_digest(text) { NOT_FOUND } else { BAD_DIGEST })
+    });
+    let tag = id.image_tag.as_deref().map(|text| text.parse().map_err(|_| BAD_TAG));
+    Ok(ImageId { digest: digest.transpose()?, tag: tag.transpose()? })
+}
+
+fn failed(image_id: ImageIdentifier, (code, reason): FailureReason) -> ImageFailure {
+    ImageFailure { image_id, failure_code: code.to_owned(), failure_reason: reason.to_owned() }
+}
+
+/// Converts an error that concerns only this image into a per-image failure. Any other error is returned and fails the
+/// call.
+fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, ServiceError> {
+    const DENIED: FailureReason = (failure::UPSTREAM_ACCESS_DENIED, "The upstream registry denied access to the image");
+    const FILTERED: FailureReason = (
+        failure::UPSTREAM_ACCESS_DENIED,
+        "The filters of the cache rule exclude this image from the upstream registry",
+    );
+    const OFFLINE: FailureReason = (failure::UPSTREAM_UNAVAILABLE, "The cache rule of this image is offline");
+    const BLOCKED: FailureReason =
+        (failure::IMAGE_INACCESSIBLE, "The image is blocked by an operator of this registry");
+    const THROTTLED: FailureReason =
+        (failure::UPSTREAM_TOO_MANY_REQUESTS, "The upstream registry limits the rate of requests");
+    const UNAVAILABLE: FailureReason = (failure::UPSTREAM_UNAVAILABLE, "The upstream registry is not available");
+    const LIMITED: FailureReason =
+        (failure::UPSTREAM_TOO_MANY_REQUESTS, "The limit of requests to upstream registries is reached, retry later");
+    const SCHEMA_1: FailureReason =
+        (failure::IMAGE_INACCESSIBLE, "The upstream image has a Docker schema 1 manifest, which is not supported");
+    let upstream = |error: &UpstreamError| match error {
+        UpstreamError::Schema1 { .. } => SCHEMA_1,
+        UpstreamError::NotFound { .. } => NOT_FOUND,
+        UpstreamError::Unauthorized { .. } | UpstreamError::Denied { .. } => DENIED,
+        UpstreamError::Throttled { .. } | UpstreamError::Reserved { .. } => THROTTLED,
+        _ => UNAVAILABLE,
+    };
+    match &error {
+        ServiceError::ImportDenied { absence, .. } if matches!(**absence, ServiceError::NoManifest { .. }) => {
+            Ok(NOT_FOUND)
+        }
+        ServiceError::NoManifest { .. } => Ok(NOT_FOUND),
+        // The service also returns `NoImage` when the tag points to a different digest.
+        ServiceError::Refused(Refusal::NoImage { .. }) if id.tag.is_some() && id.digest.is_some() => Ok(TAG_MISMATCH),
+        ServiceError::Refused(Refusal::NoImage { .. }) => Ok(NOT_FOUND),
+        ServiceError::Limited { .. } => Ok(LIMITED),
+        ServiceError::Upstream(error) => Ok(upstream(error)),
+        ServiceError::Transfer(TransferError::Upstream(error)) => Ok(upstream(error)),
+        ServiceError::Origin(_) => Ok(UNAVAILABLE),
+        ServiceError::Filtered { .. } => Ok(FILTERED),
+        ServiceError::Offline { .. } => Ok(OFFLINE),
+        ServiceError::Blocked { .. } => Ok(BLOCKED),
+        _ => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use flotilla_service::Limit;
+
+    use super::*;
+
+    #[test]
+    fn each_malformed_image_id_maps_to_its_failure_code() {
+        let valid = format!("sha256:{}", "ab".repeat(32));
+        for (digest, tag, code) in [
+            (Some(valid.as_str()), Some("v1"), ""),
+            (Some(&valid), None, ""),
+            (None, Some("v1"), ""),
+            (None, None, "MissingDigestAndTag"),
+            (Some("junk"), None, "InvalidImageDigest"),
+            (Some("sha256:aa"), None, "ImageNotFound"),
+            (None, Some(".bad"), "InvalidImageTag"),
+        ] {
+            let id = ImageIdentifier { image_digest: digest.map(str::to_owned), image_tag: tag.map(str::to_owned) };
+            assert_eq!(parse(&id).err().map_or("", |(code, _)| code), code, "{id:?}");
+        }
+    }
+
+    #[test]
+    fn upstream_errors_fail_one_image_and_a_missing_repository_fails_the_call() {
+        let id = ImageId { digest: None, tag: Some("v1".parse().unwrap()) };
+        let host: std::sync::Arc<str> = "quay.io".into();
+        let throttled = ServiceError::Upstream(UpstreamError::Throttled { host: host.clone(), retry_after: None });
+        assert_eq!(classify_error(&id, throttled).unwrap().0, "UpstreamTooManyRequests");
+        let limited = ServiceError::Limited { what: Limit::Misses, retry_after: Duration::ZERO };
+        assert_eq!(classify_error(&id, limited).unwrap().0, "UpstreamTooManyRequests");
+        let denied = ServiceError::Upstream(UpstreamError::Denied { host });
+        assert_eq!(classify_error(&id, denied).unwrap().0, "UpstreamAccessDenied");
+        let repository = Refusal::NoRepository("a".parse().unwrap());
+        assert!(classify_error(&id, repository.into()).is_err());
+    }
+}

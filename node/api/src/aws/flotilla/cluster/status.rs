@@ -1,0 +1,124 @@
+//! The status summary of this node and of the cluster.
+
+use flotilla_admin::{CopyProgress, NodeRole, NodeView, UpstreamHealth};
+use flotilla_aws::{
+    flotilla::{
+        ClusterStatus, ContentSize, Counts, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, RaftStatus,
+        StateHash, StorageStatus, UpstreamContact, UpstreamStatus,
+    },
+    validate::InvalidParameter,
+};
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_registry::access::{Action, Resource};
+use flotilla_service::Largest;
+use flotilla_upstream::Reachability;
+
+use super::{nodes::node_shape, scrub::integrity_shape};
+use crate::aws::{Call, Failure, Handle};
+
+impl Handle for GetStatus {
+    const ACTION: Action = Action("flotilla:GetStatus");
+
+    fn resource(_: &GetStatusInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, input: GetStatusInput) -> Result<GetStatusOutput, Failure> {
+        let cluster = &call.admin().cluster;
+        let status = cluster.status(call.permit)?;
+        let overview = cluster.overview(call.permit).await;
+        let is_this_node = |node: &&NodeView| node.record.id == status.node.node;
+        let role = overview.nodes.iter().find(is_this_node).map(|node| node.role);
+        let state = match (status.raft.is_leader, status.raft.leader, role) {
+            (true, ..) => "Leader",
+            (false, _, Some(NodeRole::Learner | NodeRole::None)) => "Learner",
+            (false, Some(_), _) => "Follower",
+            (false, None, _) => "Candidate",
+        };
+        let upstream = |health: UpstreamHealth| UpstreamStatus {
+            host: health.host,
+            circuit_open: health.circuit_open,
+            last_request: match health.reachability {
+                Reachability::Unknown => UpstreamContact::None,
+                Reachability::Answered => UpstreamContact::Answered,
+                Reachability::Failed => UpstreamContact::Failed,
+            },
+            credential_failure: health.credential_failure,
+            rate_limit_remaining: health.rate_limit_remaining,
+        };
+        let largest = match input.largest {
+            true => call.services().repositories.largest(call.permit).await?,
+            false => Largest::default(),
+        };
+        Ok(GetStatusOutput {
+            version: status.node.version.to_owned(),
+            node_id: status.node.node.to_string(),
+            node_name: status.node.name,
+            cluster_id: status.node.cluster.to_string(),
+            region: status.node.region,
+            endpoint: call.context.origin.to_string(),
+            uptime_seconds: call.app.host.clock.now().since(status.started_at).as_secs(),
+            ready: cluster.ready().is_ok(),
+            raft: RaftStatus {
+                leader: status.raft.leader.map(|leader| leader.to_string()),
+                term: status.raft.term,
+                last_applied: status.raft.applied.unwrap_or_default().0,
+                state_hash: status
+                    .raft
+                    .state_hash
+                    .map(|(index, hash)| StateHash { index: index.0, hash: hex::encode(hash) }),
+                state: state.to_owned(),
+            },
+            storage: StorageStatus {
+                used_bytes: status.storage.used.0,
+                max_bytes: status.storage.max.0,
+                free_bytes: status.storage.free.0,
+                blobs: status.storage.blobs,
+                quarantined: status.storage.quarantined,
+            },
+            counts: Counts {
+                rules: status.counts.rules,
+                templates: status.counts.templates,
+                repositories: status.counts.repositories,
+            },
+            upstreams: status.upstreams.into_iter().map(upstream).collect(),
+            fills_in_flight: status.fills_in_flight,
+            cluster: ClusterStatus {
+                voters: ids(overview.voters),
+                learners: ids(overview.learners),
+                isolated: overview.isolated,
+                cluster_epoch: overview.cluster_epoch,
+                level: overview.level.into(),
+                ring_epoch: overview.ring_epoch,
+                unsettled_epochs: overview.unsettled_epochs,
+                ring_waits_for: overview.ring_waits_for,
+                fills_in_flight: overview.fills_in_flight,
+                under_replicated_blobs: overview.work.map(|work| work.repair.blobs_left),
+                repair: overview.work.map(|work| progress_shape(work.repair)),
+                rebalance: overview.work.map(|work| progress_shape(work.rebalance)),
+            },
+            nodes: overview.nodes.into_iter().map(node_shape).collect(),
+            integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
+            warnings: overview.warnings,
+            largest_repositories: sizes(largest.repositories),
+            largest_rules: sizes(largest.rules),
+        })
+    }
+}
+
+fn progress_shape(moving: CopyProgress) -> MoveProgress {
+    MoveProgress {
+        blobs_left: moving.blobs_left,
+        bytes_left: moving.bytes_left,
+        bytes_moved: moving.bytes_moved,
+        seconds_left: moving.time_left.map(|left| left.as_secs()),
+    }
+}
+
+fn sizes<T: ToString>(largest: Vec<(T, ByteLen)>) -> Vec<ContentSize> {
+    largest.into_iter().map(|(name, size)| ContentSize { name: name.to_string(), bytes: size.0 }).collect()
+}
+
+fn ids(nodes: Vec<NodeId>) -> Vec<String> {
+    nodes.iter().map(NodeId::to_string).collect()
+}

@@ -1,0 +1,50 @@
+//! Reporting and raising the cluster's level, the version of the replicated state's format.
+
+use flotilla_admin::SupportedLevel;
+use flotilla_aws::{
+    flotilla::{
+        FinalizeUpgrade, FinalizeUpgradeInput, FinalizeUpgradeOutput, GetUpgradeStatus, GetUpgradeStatusInput,
+        GetUpgradeStatusOutput, NodeLevel,
+    },
+    validate::InvalidParameter,
+};
+use flotilla_registry::access::{Action, Resource};
+
+use crate::aws::{Call, Failure, Handle};
+
+impl Handle for GetUpgradeStatus {
+    const ACTION: Action = Action("flotilla:GetUpgradeStatus");
+
+    fn resource(_: &GetUpgradeStatusInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, _: GetUpgradeStatusInput) -> Result<GetUpgradeStatusOutput, Failure> {
+        let levels = call.admin().cluster.levels(call.permit);
+        let node = |level: SupportedLevel| NodeLevel {
+            node_id: level.node.to_string(),
+            node_name: level.name,
+            speaks: level.supported.into(),
+            suspect: level.suspect,
+        };
+        Ok(GetUpgradeStatusOutput {
+            level: levels.level.into(),
+            possible: levels.possible.into(),
+            highest: levels.highest.into(),
+            nodes: levels.nodes.into_iter().map(node).collect(),
+        })
+    }
+}
+
+impl Handle for FinalizeUpgrade {
+    const ACTION: Action = Action("flotilla:FinalizeUpgrade");
+
+    fn resource(_: &FinalizeUpgradeInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, _: FinalizeUpgradeInput) -> Result<FinalizeUpgradeOutput, Failure> {
+        let (previous, level) = call.admin().cluster.finalize_upgrade(call.permit).await?;
+        Ok(FinalizeUpgradeOutput { previous: previous.into(), level: level.into() })
+    }
+}

@@ -1,0 +1,81 @@
+//! Blocking images so that no client can pull them.
+
+use flotilla_aws::{
+    flotilla::{
+        BlockImage, BlockImageInput, BlockImageOutput, BlockedImage, ListBlockedImages, ListBlockedImagesInput,
+        ListBlockedImagesOutput, UnblockImage, UnblockImageInput, UnblockImageOutput,
+    },
+    validate::InvalidParameter,
+};
+use flotilla_base::Timestamp;
+use flotilla_oci::{Name, Reference};
+use flotilla_registry::{
+    access::{Action, Resource},
+    document::Block,
+};
+
+use crate::aws::{Call, Failure, Handle, page::Page, repository};
+
+/// Blocking a digest affects all repositories, so the permission is checked on the registry.
+impl Handle for BlockImage {
+    const ACTION: Action = Action("flotilla:BlockImage");
+
+    fn resource(_: &BlockImageInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Registry)
+    }
+
+    async fn handle(call: Call<'_>, input: BlockImageInput) -> Result<BlockImageOutput, Failure> {
+        let (repository, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+        let by = call.permit.caller().principal.clone();
+        let block = Block { what, repository, reason: input.reason, by };
+        let configuration = &call.services().configuration;
+        configuration.put(call.permit, block.clone()).await?;
+        let stored = configuration.find_dated::<Block>(call.permit, &block.what).await?;
+        Ok(BlockImageOutput { blocked_image: shape(stored) })
+    }
+}
+
+impl Handle for UnblockImage {
+    const ACTION: Action = Action("flotilla:UnblockImage");
+
+    fn resource(_: &UnblockImageInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Registry)
+    }
+
+    async fn handle(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
+        let (_, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+        call.services().configuration.delete::<Block>(call.permit, &what).await?;
+        Ok(UnblockImageOutput {})
+    }
+}
+
+impl Handle for ListBlockedImages {
+    const ACTION: Action = Action("flotilla:ListBlockedImages");
+
+    fn resource(_: &ListBlockedImagesInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Registry)
+    }
+
+    async fn handle(call: Call<'_>, input: ListBlockedImagesInput) -> Result<ListBlockedImagesOutput, Failure> {
+        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
+        let configuration = &call.services().configuration;
+        let mut blocks = configuration.list_dated::<Block>(call.permit, page.after.as_deref(), page.fetch_count());
+        let next_token = page.truncate::<Self, _>(call, &mut blocks, |(_, block)| block.what.clone())?;
+        Ok(ListBlockedImagesOutput { blocked_images: blocks.into_iter().map(shape).collect(), next_token })
+    }
+}
+
+/// Returns the repository and the name under which a block of this image is stored.
+fn block_target(repository_name: &str, tag: Option<String>, digest: Option<String>) -> Result<(Name, String), Failure> {
+    let name = repository("repositoryName", repository_name)?;
+    let tag = tag.map(|tag| tag.parse().map(Reference::Tag)).transpose();
+    let tag = tag.map_err(|_| InvalidParameter::new("imageTag", "is not a tag"))?;
+    let digest = digest.map(|digest| digest.parse().map(Reference::Digest)).transpose();
+    let digest = digest.map_err(|_| InvalidParameter::new("imageDigest", "is not a digest"))?;
+    let what = Block::name_of(&name, tag.or(digest).as_ref());
+    Ok((name, what))
+}
+
+fn shape((at, block): (Timestamp, Block)) -> BlockedImage {
+    BlockedImage { image: block.what, reason: block.reason, blocked_by: block.by.0, blocked_at: at.seconds() }
+}

@@ -1,0 +1,29 @@
+//! Checking whether images are fully cached and can be pulled without their upstream.
+
+use flotilla_aws::{
+    flotilla::{CheckImages, CheckImagesInput, CheckImagesOutput},
+    validate::InvalidParameter,
+};
+use flotilla_oci::Digest;
+use flotilla_registry::access::{Action, Resource};
+
+use crate::aws::{Call, Failure, Handle, OpenTo, repository, repository_resource};
+
+impl Handle for CheckImages {
+    const ACTION: Action = Action("flotilla:CheckImages");
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(input: &CheckImagesInput) -> Result<Resource, InvalidParameter> {
+        repository_resource(&input.repository_name)
+    }
+
+    /// The permission to list the repository's images is enough, so that existing policies cover `flotilla image list`.
+    async fn handle(call: Call<'_>, input: CheckImagesInput) -> Result<CheckImagesOutput, Failure> {
+        let name = repository("repositoryName", &input.repository_name)?;
+        let on = Resource::Repository(name.clone());
+        let permit = call.services().access.allow(call.permit.caller(), Action("ecr:DescribeImages"), &on).await?;
+        let digests: Result<Vec<Digest>, _> = input.image_digests.iter().map(|digest| digest.parse()).collect();
+        let digests = digests.map_err(|_| InvalidParameter::new("imageDigests", "must all be digests"))?;
+        Ok(CheckImagesOutput { complete: call.services().prefetch.are_complete(permit, &name, &digests).await? })
+    }
+}

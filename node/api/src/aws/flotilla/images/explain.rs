@@ -1,0 +1,131 @@
+use std::net::{IpAddr, Ipv4Addr};
+
+use flotilla_aws::{
+    flotilla::{
+        BlobState, ExplainImage, ExplainImageInput, ExplainImageOutput, ExplainedBlob, ExplainedStep, PullStep,
+        StepOutcome,
+    },
+    validate::InvalidParameter,
+};
+use flotilla_registry::{
+    access::{Action, PrincipalArn, Resource},
+    mapping::Namespace,
+    upstream,
+};
+use flotilla_service::{Caller, ExplainRequest, Step, StepResult};
+
+use crate::aws::{
+    Call, Failure, Handle,
+    image_name::{ImageName, reference},
+};
+
+impl Handle for ExplainImage {
+    const ACTION: Action = Action("flotilla:ExplainImage");
+
+    fn resource(_: &ExplainImageInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, input: ExplainImageInput) -> Result<ExplainImageOutput, Failure> {
+        let caller = call.permit.caller();
+        let host = input.namespace.as_deref().map(|host| upstream::canonical_host(host).to_owned());
+        let image = ImageName::parse(call, "image", &input.image)?;
+        let namespace = match &host {
+            Some(host) => Namespace::Other(host),
+            None if input.mirror => Namespace::Other(&call.app.mirror_upstream),
+            None => image.namespace(),
+        };
+        let reference = reference(&input.image)?;
+        let puller = Caller {
+            principal: resolve_principal(&call.app.account_id(), input.principal.as_deref(), &caller.principal),
+            access_key: None,
+            session_policy: None,
+            session: None,
+            source_ip: Some(parse_source_ip(input.source_ip.as_deref())?),
+            ..caller.clone()
+        };
+        let name = image.name.clone();
+        let question = ExplainRequest { namespace, name, reference: reference.clone(), puller, live: input.live };
+        let explained = call.services().explain.explain(call.permit, &question).await?;
+        let mut steps = vec![listener_step(&call, namespace, input.mirror)];
+        steps.extend(explained.steps.into_iter().map(step_shape));
+        let failed = steps.iter().find(|step| step.outcome == StepOutcome::Failed).map(|step| step.step);
+        Ok(ExplainImageOutput {
+            repository_name: explained.repository.map(|name| name.to_string()),
+            reference: reference.to_string(),
+            steps,
+            blobs: explained.blobs.into_iter().map(blob_shape).collect(),
+            complete: explained.is_complete,
+            failed_step: failed,
+        })
+    }
+}
+
+fn listener_step(call: &Call<'_>, namespace: Namespace<'_>, mirror: bool) -> ExplainedStep {
+    if mirror && !call.app.has_mirror_listener && !call.context.has_mirror_hosts {
+        let text = "this node has no mirror address or mirror host name".to_owned();
+        let hint = Some("set mirror.listen or mirror.hosts; `flotilla dev` takes --mirror-port".to_owned());
+        return ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Failed, text, hint };
+    }
+    let text = match namespace {
+        Namespace::Other(host) if mirror => {
+            format!(
+                "an address or Host of [mirror], where names refer to {host} and local repositories are not \
+                 visible"
+            )
+        }
+        Namespace::Other(host) => format!("{}, for a client that names {host}", call.context.origin),
+        Namespace::Own => format!("{}, where names refer to local repositories", call.context.origin),
+    };
+    ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Ok, text, hint: None }
+}
+
+pub(in crate::aws) fn parse_source_ip(address: Option<&str>) -> Result<IpAddr, InvalidParameter> {
+    match address {
+        None => Ok(Ipv4Addr::LOCALHOST.into()),
+        Some(address) => address.parse().map_err(|_| InvalidParameter::new("sourceIp", "is not an IP address")),
+    }
+}
+
+pub(in crate::aws) fn resolve_principal(account_id: &str, named: Option<&str>, caller: &PrincipalArn) -> PrincipalArn {
+    match named {
+        None => caller.clone(),
+        Some("root") => PrincipalArn::root(account_id),
+        Some("anonymous") => PrincipalArn::anonymous(),
+        // A role makes requests through a session, so simulate one.
+        Some(role) if role.contains(":role/") || role.starts_with("role/") => {
+            let name = role.rsplit('/').next().unwrap_or_default();
+            PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{name}/simulated"))
+        }
+        Some(arn) if arn.starts_with("arn:") => PrincipalArn(arn.to_owned()),
+        Some(name) => PrincipalArn::user(account_id, name),
+    }
+}
+
+fn step_shape(step: flotilla_service::ExplainedStep) -> ExplainedStep {
+    let name = match step.step {
+        Step::Mapping => PullStep::Mapping,
+        Step::Rule => PullStep::Rule,
+        Step::Template => PullStep::Template,
+        Step::Decision => PullStep::Decision,
+        Step::Tag => PullStep::Tag,
+        Step::Upstream => PullStep::Upstream,
+        Step::Blobs => PullStep::Blobs,
+    };
+    let outcome = match step.finding {
+        StepResult::Ok => StepOutcome::Ok,
+        StepResult::Failed => StepOutcome::Failed,
+        StepResult::Skipped => StepOutcome::Skipped,
+    };
+    ExplainedStep { step: name, outcome, text: step.text, hint: step.hint }
+}
+
+fn blob_shape(blob: flotilla_service::ExplainedBlob) -> ExplainedBlob {
+    let state = match blob.state {
+        flotilla_service::BlobState::Stored => BlobState::Held,
+        flotilla_service::BlobState::Growing => BlobState::Growing,
+        flotilla_service::BlobState::Fetchable => BlobState::Fetchable,
+        flotilla_service::BlobState::Missing => BlobState::Missing,
+    };
+    ExplainedBlob { digest: blob.digest.to_string(), size_bytes: blob.size.0, state }
+}

@@ -1,0 +1,11 @@
+//! Commands that manage identities and credentials: users, roles, policies, access keys, logins and upstream secrets.
+
+pub(crate) mod credential_provider;
+pub(crate) mod env;
+pub(crate) mod holder;
+pub(crate) mod key;
+pub(crate) mod login;
+pub(crate) mod policy;
+pub(crate) mod role;
+pub(crate) mod secret;
+pub(crate) mod user;

@@ -1,0 +1,154 @@
+//! The policy commands that users and roles share. A user or role that has policies is called their holder.
+
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use flotilla_aws::ecr::Tag;
+
+use crate::{error::CliError, files::input};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum HolderPolicyCommand {
+    /// Add an inline policy, or replace the one of the same name
+    Put {
+        /// Name of the user or role
+        name: String,
+        /// Name of the policy
+        policy: String,
+        /// File with the document (JSON), `-` for standard input
+        file: PathBuf,
+    },
+    /// Print an inline policy
+    Show {
+        /// Name of the user or role
+        name: String,
+        /// Name of the policy
+        policy: String,
+    },
+    /// Remove an inline policy
+    Remove {
+        /// Name of the user or role
+        name: String,
+        /// Name of the policy
+        policy: String,
+    },
+    /// Attach a managed policy
+    #[command(after_long_help = "Example:\n  flotilla user policy attach dev \
+        arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryReadOnly\n\n\
+        `aws iam create-policy` creates managed policies of your own.")]
+    Attach {
+        /// Name of the user or role
+        name: String,
+        /// ARN of the policy
+        arn: String,
+    },
+    /// Detach a managed policy
+    Detach {
+        /// Name of the user or role
+        name: String,
+        /// ARN of the policy
+        arn: String,
+    },
+}
+
+/// Defines the functions `run_policy`, `policies` and `strip` for users or for roles, given the names of their API
+/// operations. `run_policy` executes a [`HolderPolicyCommand`].
+macro_rules! policy_commands {
+    ($kind:ident: $put:ident $get:ident $delete:ident $list:ident $attach:ident $detach:ident $attached:ident) => {
+        async fn run_policy(
+            command: $crate::access::holder::HolderPolicyCommand,
+            session: &$crate::session::Session,
+        ) -> Result<$crate::session::Report, $crate::error::CliError> {
+            use flotilla_aws::iam::$kind as of;
+            use $crate::{
+                access::holder::{HolderPolicyCommand as Command, read_document},
+                output::plain,
+            };
+
+            match command {
+                Command::Put { name: owner, policy: policy_name, file } => {
+                    let policy_document = read_document(&file)?;
+                    let input = of::PolicyToPut { owner, policy_name, policy_document };
+                    let done = session.call::<of::$put>(&input).await?;
+                    let (policy, owner) = (plain(&input.policy_name), plain(&input.owner));
+                    Ok(session.report(&done, || format!("{owner} has the policy {policy}\n")))
+                }
+                Command::Show { name: owner, policy: policy_name } => {
+                    let shown = session.call::<of::$get>(&of::PolicyNamed { owner, policy_name }).await?;
+                    Ok(session.report(&shown, || $crate::output::plain_lines(&shown.policy_document.0) + "\n"))
+                }
+                Command::Remove { name: owner, policy: policy_name } => {
+                    let input = of::PolicyNamed { owner, policy_name };
+                    let done = session.call::<of::$delete>(&input).await?;
+                    let (policy, owner) = (plain(&input.policy_name), plain(&input.owner));
+                    Ok(session.report(&done, || format!("removed the policy {policy} from {owner}\n")))
+                }
+                Command::Attach { name: owner, arn: policy_arn } => {
+                    let input = of::PolicyAt { owner, policy_arn };
+                    let done = session.call::<of::$attach>(&input).await?;
+                    let (arn, owner) = (plain(&input.policy_arn), plain(&input.owner));
+                    Ok(session.report(&done, || format!("attached {arn} to {owner}\n")))
+                }
+                Command::Detach { name: owner, arn: policy_arn } => {
+                    let input = of::PolicyAt { owner, policy_arn };
+                    let done = session.call::<of::$detach>(&input).await?;
+                    let (arn, owner) = (plain(&input.policy_arn), plain(&input.owner));
+                    Ok(session.report(&done, || format!("detached {arn} from {owner}\n")))
+                }
+            }
+        }
+
+        /// Returns the names of the holder's inline policies and the ARNs of its attached policies.
+        async fn policies(
+            name: &str,
+            session: &$crate::session::Session,
+        ) -> Result<(Vec<String>, Vec<String>), $crate::error::CliError> {
+            use flotilla_aws::iam::$kind as of;
+
+            let input = of::Listing { owner: name.to_owned(), ..of::Listing::default() };
+            let put = session.call::<of::$list>(&input).await?.policy_names;
+            let attached = session.call::<of::$attached>(&input).await?.attached_policies;
+            Ok((put, attached.into_iter().map(|policy| policy.policy_arn).collect()))
+        }
+
+        /// Deletes all inline policies and detaches all managed ones, which is required before the holder can be
+        /// deleted.
+        async fn strip(name: &str, session: &$crate::session::Session) -> Result<(), $crate::error::CliError> {
+            use flotilla_aws::iam::$kind as of;
+
+            let (put, attached) = policies(name, session).await?;
+            for policy_name in put {
+                session.call::<of::$delete>(&of::PolicyNamed { owner: name.to_owned(), policy_name }).await?;
+            }
+            for policy_arn in attached {
+                session.call::<of::$detach>(&of::PolicyAt { owner: name.to_owned(), policy_arn }).await?;
+            }
+            Ok(())
+        }
+    };
+}
+pub(crate) use policy_commands;
+
+/// Reads a policy document without parsing it. An empty file is an error.
+pub(crate) fn read_document(path: &Path) -> Result<String, CliError> {
+    let text = input::read(path, input::DOCUMENT_LIMIT)?;
+    if text.trim().is_empty() {
+        return Err(CliError::Usage(format!("{} is empty", input::name(path).display())));
+    }
+    Ok(text)
+}
+
+/// Parses a tag written as `KEY=VALUE`.
+pub(crate) fn tag(text: &str) -> Result<Tag, String> {
+    let (key, value) = text.split_once('=').ok_or("write it as KEY=VALUE")?;
+    Ok(Tag { key: key.to_owned(), value: value.to_owned() })
+}
+
+/// Joins the items with spaces for display, or returns `None` if there are none.
+pub(crate) fn listed(items: &[String]) -> Option<String> {
+    (!items.is_empty()).then(|| items.join(" "))
+}
+
+pub(crate) fn tags_text(tags: &[Tag]) -> Option<String> {
+    listed(&tags.iter().map(|tag| format!("{}={}", tag.key, tag.value)).collect::<Vec<_>>())
+}

@@ -1,0 +1,326 @@
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use flotilla_aws::{
+    flotilla::{
+        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, CreateRobot, CreateRobotInput,
+        DeleteAccessKey, DeleteAccessKeyInput, DeleteRobot, DeleteRobotInput, ListAccessKeys, ListAccessKeysInput,
+        ListAccessKeysOutput, ListRobots, ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey, UpdateAccessKeyInput,
+    },
+    iam,
+};
+use flotilla_base::Timestamp;
+use serde::Serialize;
+
+use crate::{
+    cluster::authority,
+    error::CliError,
+    files::private_file::PrivateFile,
+    output::{age, duration, facts, plain, table},
+    session::{Report, Session, paged},
+    time_arg,
+};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum KeyCommand {
+    /// Create a key: for a user, or for a new robot, which may only pull
+    #[command(after_long_help = "Examples:\n  \
+        flotilla key create --user dev\n  \
+        flotilla key create --pull-only --name ci\n  \
+        flotilla key create --pull-only --name edge --repositories 'docker-hub/library/*' --expires 90d\n\n\
+        The secret is shown once. `docker login -u ID -p SECRET` takes the key as it is.")]
+    Create {
+        /// User who gets the key; each can have two
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["pull_only", "name", "repositories", "expires"])]
+        user: Option<String>,
+        /// Create a robot: it may pull, and nothing else
+        #[arg(long, required_unless_present = "user", requires = "name")]
+        pull_only: bool,
+        /// Name of the robot
+        #[arg(long, requires = "pull_only")]
+        name: Option<String>,
+        /// Repositories that it may pull from, where `*` matches any text; default: all
+        #[arg(long, value_name = "GLOB", num_args = 1..)]
+        repositories: Vec<String>,
+        /// When it expires: in 90d, 12h or 30m, or at 2027-01-31T12:00:00Z
+        #[arg(long, value_name = "WHEN")]
+        expires: Option<String>,
+        /// Write the key to a new file that only you can read, in the format of `aws`, instead of printing its secret
+        #[arg(long, value_name = "FILE")]
+        write: Option<PathBuf>,
+    },
+    /// List the keys and their owners
+    List,
+    /// Switch a key off: it and all its tokens are refused from now on
+    Disable {
+        /// Id of the key, as `flotilla key list` shows it
+        id: String,
+    },
+    /// Switch a key on again; its earlier tokens remain invalid
+    Enable {
+        /// Id of the key, as `flotilla key list` shows it
+        id: String,
+    },
+    /// Remove a key for good, or a robot with its keys
+    Remove {
+        /// Id of the key, as `flotilla key list` shows it
+        #[arg(required_unless_present = "robot", conflicts_with = "robot")]
+        id: Option<String>,
+        /// Robot to remove, with all its keys
+        #[arg(long, value_name = "NAME")]
+        robot: Option<String>,
+    },
+    /// Create another key for the same principal, to replace ID; or replace the cluster's own key
+    Rotate {
+        /// Id of the key, as `flotilla key list` shows it
+        #[arg(required_unless_present = "cluster", conflicts_with = "cluster")]
+        id: Option<String>,
+        /// As for `create`
+        #[arg(long, value_name = "FILE", conflicts_with = "cluster")]
+        write: Option<PathBuf>,
+        /// Replace the key that encrypts all secrets in the cluster; users have to sign in again
+        #[arg(long)]
+        cluster: bool,
+    },
+}
+
+paged!(ListAccessKeys, access_keys);
+paged!(ListRobots, robots);
+
+/// The output of `key list --json`: the results of both API calls.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct KeyListing {
+    access_keys: Vec<AccessKey>,
+    robots: Vec<Robot>,
+}
+
+pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report, CliError> {
+    match command {
+        KeyCommand::Create { user: Some(user), write, .. } => {
+            let file = write.as_deref().map(PrivateFile::create).transpose()?;
+            let mut key = match create_user_key(session, user).await {
+                Ok(key) => key,
+                Err(error) => return Err(discard_file(file, error)),
+            };
+            let shown = output_secret(&mut key, file)?;
+            Ok(session.report(&CreateAccessKeyOutput { access_key: key }, || shown))
+        }
+        KeyCommand::Create { user: None, pull_only: _, name, repositories, expires, write } => {
+            let name = name.unwrap_or_default();
+            let expires_at = expires.map(|when| time_arg::parse(&when, session.now)).transpose()?;
+            let file = write.as_deref().map(PrivateFile::create).transpose()?;
+            let input =
+                CreateRobotInput { robot_name: name, repositories, expires_at: expires_at.map(Timestamp::seconds) };
+            let mut made = match session.call::<CreateRobot>(&input).await {
+                Ok(made) => made,
+                Err(error) => return Err(discard_file(file, error)),
+            };
+            let shown = output_secret(&mut made.access_key, file)?;
+            Ok(session.report(&made, || {
+                let robot = &made.robot;
+                let pulls = if robot.repositories.is_empty() { "all".to_owned() } else { robot.repositories.join(" ") };
+                let ends = robot.expires_at.map(|at| format!("in {}", duration((at - session.now.seconds()) as u64)));
+                facts([("robot", Some(robot.robot_name.clone())), ("pulls", Some(pulls)), ("ends", ends)]) + &shown
+            }))
+        }
+        KeyCommand::List => {
+            let ListAccessKeysOutput { access_keys, .. } =
+                session.call_all::<ListAccessKeys>(ListAccessKeysInput::default()).await?;
+            let robots = session.call_all::<ListRobots>(ListRobotsInput::default()).await?.robots;
+            let listed = KeyListing { access_keys, robots };
+            Ok(session.report(&listed, || list(&listed, session.now)))
+        }
+        KeyCommand::Disable { id } => set_enabled(session, id, false).await,
+        KeyCommand::Enable { id } => set_enabled(session, id, true).await,
+        KeyCommand::Remove { id: _, robot: Some(robot_name) } => {
+            let done = session.call::<DeleteRobot>(&DeleteRobotInput { robot_name: robot_name.clone() }).await?;
+            Ok(session.report(&done, || format!("removed robot {} with its keys\n", plain(&robot_name))))
+        }
+        KeyCommand::Remove { id, robot: None } => {
+            let access_key_id = id.unwrap_or_default();
+            let input = DeleteAccessKeyInput { access_key_id: access_key_id.clone() };
+            let done = session.call::<DeleteAccessKey>(&input).await?;
+            Ok(session.report(&done, || format!("removed {}\n", plain(&access_key_id))))
+        }
+        KeyCommand::Rotate { cluster: true, .. } => authority::rotate_key(session).await,
+        KeyCommand::Rotate { id, write, cluster: false } => {
+            let id = id.unwrap_or_default();
+            let keys = session.call_all::<ListAccessKeys>(ListAccessKeysInput::default()).await?.access_keys;
+            let old = keys.into_iter().find(|key| key.access_key_id == id);
+            let old = old.ok_or_else(|| CliError::Usage(format!("there is no key '{id}'; see `flotilla key list`")))?;
+            let file = write.as_deref().map(PrivateFile::create).transpose()?;
+            let made = match old.user_name {
+                Some(user) => {
+                    create_user_key(session, user).await.map(|access_key| CreateAccessKeyOutput { access_key })
+                }
+                None => session.call::<CreateAccessKey>(&CreateAccessKeyInput { robot_name: old.robot_name }).await,
+            };
+            let mut made = match made {
+                Ok(made) => made,
+                Err(error) => return Err(discard_file(file, error)),
+            };
+            let shown = output_secret(&mut made.access_key, file)?;
+            let mut report = session.report(&made, || shown);
+            report.notes.push(format!(
+                "{id} is still valid: once all clients use the new key, run `flotilla key disable {id}`, \
+                 and if nothing breaks, `flotilla key remove {id}`"
+            ));
+            Ok(report)
+        }
+    }
+}
+
+async fn create_user_key(session: &Session, user_name: String) -> Result<NewAccessKey, CliError> {
+    let input = iam::CreateAccessKeyInput { user_name: Some(user_name) };
+    let key = session.call::<iam::CreateAccessKey>(&input).await?.access_key;
+    Ok(NewAccessKey {
+        access_key_id: key.access_key_id.clone(),
+        secret_access_key: key.secret_access_key.0.clone(),
+        principal_arn: String::new(),
+    })
+}
+
+async fn set_enabled(session: &Session, access_key_id: String, enabled: bool) -> Result<Report, CliError> {
+    let input = UpdateAccessKeyInput { access_key_id, enabled: Some(enabled) };
+    let done = session.call::<UpdateAccessKey>(&input).await?;
+    let verb = if enabled { "enabled" } else { "disabled" };
+    Ok(session.report(&done, || format!("{verb} {}\n", plain(&done.access_key.access_key_id))))
+}
+
+fn list(listed: &KeyListing, now: Timestamp) -> String {
+    let robot = |name: &str| listed.robots.iter().find(|robot| robot.robot_name == name);
+    let rows = listed.access_keys.iter().map(|key| {
+        let robot = key.robot_name.as_deref().and_then(robot);
+        let state = match (key.enabled, robot.is_some_and(|robot| robot.expired)) {
+            (false, _) => "disabled",
+            (true, true) => "expired",
+            (true, false) => "enabled",
+        };
+        let ends = robot.and_then(|robot| robot.expires_at).filter(|at| *at > now.seconds());
+        [
+            key.access_key_id.clone(),
+            key.robot_name.as_ref().or(key.user_name.as_ref()).cloned().unwrap_or_else(|| "root".into()),
+            state.to_owned(),
+            match robot {
+                Some(robot) if robot.repositories.is_empty() => "pull all".into(),
+                Some(robot) => format!("pull {}", robot.repositories.join(" ")),
+                None if key.user_name.is_some() => "as its policies say".into(),
+                None => "everything".into(),
+            },
+            ends.map_or_else(|| "-".into(), |at| format!("in {}", duration((at - now.seconds()) as u64))),
+            age(key.created_at, now),
+            key.last_used_at.map_or_else(|| "-".into(), |at| format!("{} ago", age(at, now))),
+        ]
+    });
+    table(["KEY", "WHOSE", "STATE", "MAY", "ENDS", "AGE", "USED"], rows)
+}
+
+/// Removes the empty key file after creating the key has failed, and returns `error`.
+fn discard_file(file: Option<PrivateFile>, error: CliError) -> CliError {
+    if let Some(file) = file {
+        file.discard();
+    }
+    error
+}
+
+/// Outputs the secret of a new key, which is only available once. With a `file`, moves the secret out of `key` into
+/// that file; otherwise includes it in the returned text.
+fn output_secret(key: &mut NewAccessKey, file: Option<PrivateFile>) -> Result<String, CliError> {
+    let Some(file) = file else {
+        return Ok(facts([("key", Some(key.access_key_id.clone())), ("secret", Some(key.secret_access_key.clone()))])
+            + "the secret is not shown again; `docker login` takes key and secret as user name and password\n");
+    };
+    let secret = std::mem::take(&mut key.secret_access_key);
+    let text =
+        format!("[default]\naws_access_key_id = {}\naws_secret_access_key = {secret}\n", plain(&key.access_key_id));
+    let path = file.write(&text)?;
+    Ok(facts([("key", Some(key.access_key_id.clone())), ("file", Some(path.display().to_string()))]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        fake_node::FakeNode,
+        run::tests::{calls, execute_line},
+    };
+
+    const MADE: &str = r#"{"robot": {"robotName": "ci", "repositories": ["hub/*"], "createdAt": 1.0},
+        "accessKey": {"accessKeyId": "AKIA1", "secretAccessKey": "hush", "principalArn": "arn:aws:iam::0:user/ci"}}"#;
+
+    #[tokio::test]
+    async fn a_robot_is_made_and_its_secret_shown_once() {
+        let node = FakeNode::start(&[(200, MADE)]).await;
+        let line = ["key", "create", "--pull-only", "--name", "ci", "--repositories", "hub/*"];
+        let report = execute_line(&node, &line).await.unwrap();
+        assert_eq!(
+            report.text,
+            "robot  ci\npulls  hub/*\nkey     AKIA1\nsecret  hush\nthe secret is not shown again; `docker login` takes \
+             key and secret as user name and password\n"
+        );
+        let body = r#"{"robotName":"ci","repositories":["hub/*"]}"#;
+        assert_eq!(calls(&node), [("CreateRobot".to_owned(), body.to_owned())]);
+        let error = execute_line(&node, &["key", "create", "--name", "ci"]).await.unwrap_err();
+        assert_eq!(error.code(), 2, "it says what the robot may: {error}");
+        assert_eq!(execute_line(&node, &["key", "create", "--user", "a", "--pull-only"]).await.unwrap_err().code(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_key_file_is_private_never_overwritten_and_removed_on_failure() {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("ci.key");
+        let line = ["key", "create", "--pull-only", "--name", "ci", "--write", path.to_str().unwrap()];
+        let node =
+            FakeNode::start(&[(400, r#"{"__type": "EntityAlreadyExistsException", "message": "there"}"#), (200, MADE)])
+                .await;
+        assert!(execute_line(&node, &line).await.is_err());
+        assert!(!path.exists());
+        let report = execute_line(&node, &line).await.unwrap();
+        assert!(!report.text.contains("hush"), "{}", report.text);
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert_eq!(text, "[default]\naws_access_key_id = AKIA1\naws_secret_access_key = hush\n");
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        // An existing key file is never overwritten: the command fails before it calls the node.
+        assert!(matches!(execute_line(&node, &line).await, Err(CliError::WriteFile { .. })));
+        assert_eq!(calls(&node).len(), 2);
+    }
+
+    #[tokio::test]
+    async fn keys_are_listed_with_their_permissions() {
+        let keys = r#"{"accessKeys": [
+            {"accessKeyId": "A", "enabled": true, "createdAt": 9e12},
+            {"accessKeyId": "B", "robotName": "ci", "enabled": true, "createdAt": 9e12},
+            {"accessKeyId": "C", "robotName": "old", "enabled": true, "createdAt": 9e12},
+            {"accessKeyId": "D", "robotName": "ci", "enabled": false, "createdAt": 9e12},
+            {"accessKeyId": "E", "userName": "dev", "enabled": true, "createdAt": 9e12, "lastUsedAt": 9e12}]}"#;
+        let robots = r#"{"robots": [{"robotName": "ci", "repositories": ["hub/*"]},
+            {"robotName": "old", "expired": true, "expiresAt": 1.0}]}"#;
+        let node = FakeNode::start(&[(200, keys), (200, robots)]).await;
+        let report = execute_line(&node, &["key", "list"]).await.unwrap();
+        let text = "KEY  WHOSE  STATE     MAY                  ENDS  AGE  USED\n\
+                    A    root   enabled   everything           -     0s   -\n\
+                    B    ci     enabled   pull hub/*           -     0s   -\n\
+                    C    old    expired   pull all             -     0s   -\n\
+                    D    ci     disabled  pull hub/*           -     0s   -\n\
+                    E    dev    enabled   as its policies say  -     0s   0s ago\n";
+        assert_eq!(report.text, text);
+    }
+
+    #[tokio::test]
+    async fn a_rotation_makes_a_key_of_the_same_principal_and_says_how_to_retire_the_old_one() {
+        let keys = r#"{"accessKeys": [{"accessKeyId": "AKIA0", "robotName": "ci", "enabled": true}]}"#;
+        let made = r#"{"accessKey": {"accessKeyId": "AKIA1", "secretAccessKey": "hush"}}"#;
+        let node = FakeNode::start(&[(200, keys), (200, made), (200, keys)]).await;
+        let report = execute_line(&node, &["key", "rotate", "AKIA0"]).await.unwrap();
+        assert!(
+            report.text.starts_with("key     AKIA1\nsecret  hush\nthe secret is not shown again"),
+            "{}",
+            report.text
+        );
+        assert!(report.notes.iter().any(|note| note.contains("flotilla key disable AKIA0")), "{:?}", report.notes);
+        assert_eq!(calls(&node)[1], ("CreateAccessKey".to_owned(), r#"{"robotName":"ci"}"#.to_owned()));
+        assert_eq!(execute_line(&node, &["key", "rotate", "AKIA9"]).await.unwrap_err().code(), 2);
+    }
+}

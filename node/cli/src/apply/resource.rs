@@ -1,0 +1,83 @@
+//! Evaluates a template resource and determines its physical id in the cluster.
+
+use std::fmt::Write;
+
+use serde_json::Value;
+
+use super::{
+    TemplateError,
+    evaluate::{Scope, is_known},
+    kind::{DesiredResource, Identity, ResourceKind},
+    property::{Properties, read},
+};
+
+/// Evaluates the properties and the physical id of the resource with the logical id `name`.
+///
+/// # Errors
+/// Returns `Unsupported` for properties that the kind does not have, and otherwise fails like [`Scope::value`].
+pub(super) fn evaluate_resource(
+    scope: &Scope<'_>,
+    name: &str,
+    kind: &'static ResourceKind,
+) -> Result<DesiredResource, TemplateError> {
+    let Some(resource) = scope.template.resources.get(name) else {
+        return Err(TemplateError::Unknown(name.to_owned()));
+    };
+    let given = scope.members(&resource.properties)?;
+    let wanted = read(kind.properties, &given).map_err(TemplateError::Unsupported)?;
+    let id = identify(kind, &wanted, scope, name)?;
+    Ok(DesiredResource { kind, id, wanted })
+}
+
+/// Returns the physical id of a resource: the value of its identity property, a generated name, or the registry's id.
+fn identify(
+    kind: &ResourceKind,
+    wanted: &Properties,
+    scope: &Scope<'_>,
+    logical_id: &str,
+) -> Result<String, TemplateError> {
+    let Some(property) = kind.identity.property() else { return Ok(scope.context.account.clone()) };
+    let generated = match kind.identity {
+        Identity::Named(_) | Identity::Registry => None,
+        Identity::Generated(_, prefix) => Some(format!("{prefix}{}", generate_name(scope.stack, logical_id))),
+    };
+    match (wanted.get(property), generated) {
+        (Some(name), _) if !is_known(name) => Err(TemplateError::Name(property)),
+        (Some(Value::String(name)), _) if !name.is_empty() => Ok(name.trim_end_matches('/').to_owned()),
+        (_, Some(generated)) => Ok(generated),
+        _ => Err(TemplateError::Name(property)),
+    }
+}
+
+/// Generates a name that is the same for every apply and different for each resource of each stack.
+fn generate_name(stack: &str, logical_id: &str) -> String {
+    // FNV-1a is used because the hash must never change. It need not resist deliberate collisions.
+    let hash = format!("{stack}/{logical_id}")
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let mut name = String::new();
+    for word in [stack, logical_id] {
+        let letters = word.to_ascii_lowercase();
+        for part in letters.split('-').filter(|part| !part.is_empty()) {
+            let _ = write!(name, "{part}-");
+        }
+    }
+    // The strictest length limit of any kind is 64 characters.
+    name.truncate(name.floor_char_boundary(50));
+    format!("{}-{:08x}", name.trim_end_matches('-'), hash >> 32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_names_are_truncated_at_character_boundaries() {
+        // The two stack names differ in length by one byte, so in one case a two-byte letter straddles the length
+        // limit.
+        for stack in ["a", "ab"] {
+            let name = generate_name(stack, &"é".repeat(40));
+            assert!(name.len() <= 59 && name.starts_with(stack), "{name}");
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! Commands that inspect and operate the cluster: status, nodes, join tokens, certificates, scrubs, upgrades and the
+//! audit log.
+
+pub(crate) mod audit;
+pub(crate) mod authority;
+pub(crate) mod doctor;
+pub(crate) mod node;
+pub(crate) mod scrub;
+pub(crate) mod status;
+pub(crate) mod token;
+pub(crate) mod upgrade;

@@ -1,0 +1,119 @@
+//! Commands for the certificate authorities of the nodes and for the cluster key that encrypts secrets.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use flotilla_aws::flotilla::{
+    ExportHttpAuthority, ExportHttpAuthorityInput, RotateAuthority, RotateAuthorityInput, RotateClusterKey,
+    RotateClusterKeyInput,
+};
+
+use crate::{
+    error::CliError,
+    files::atomic_file,
+    output::facts,
+    session::{Report, Session},
+    settings::Environment,
+};
+
+/// File mode of an exported certificate, which is world-readable.
+const MODE: u32 = 0o644;
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum CaCommand {
+    /// Create a new authority for the nodes; run it again, once all nodes have new certificates, to retire the old one
+    Rotate,
+    /// Print the certificate authority (PEM) that clients have to trust if http.tls is "internal"
+    Export {
+        /// Write it to this file instead, replacing an existing one
+        #[arg(long, short, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+}
+
+pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &Environment) -> Result<Report, CliError> {
+    match command {
+        CaCommand::Rotate => {
+            let done = session.call::<RotateAuthority>(&RotateAuthorityInput {}).await?;
+            let mut report = session.report(&done, || {
+                let waiting = &done.nodes_to_renew;
+                facts([
+                    ("authority", Some(done.fingerprint.clone())),
+                    ("retired", Some(done.retired.to_string())),
+                    ("to renew", (!waiting.is_empty()).then(|| waiting.join(" "))),
+                ])
+            });
+            if !done.nodes_to_renew.is_empty() {
+                report.notes.push(
+                    "nodes renew their certificates automatically; then run `flotilla ca rotate` again to \
+                     retire the old authority"
+                        .into(),
+                );
+            }
+            Ok(report)
+        }
+        CaCommand::Export { output } => {
+            let exported = session.call::<ExportHttpAuthority>(&ExportHttpAuthorityInput {}).await?;
+            let mut report = session.report(&exported, || exported.certificate.clone());
+            if let Some(file) = output {
+                atomic_file::put(&atomic_file::resolve_links(environment.path(file)), &exported.certificate, MODE)?;
+                report.text.clear();
+            }
+            report.notes.push(
+                "docker reads it at /etc/docker/certs.d/HOST:PORT/ca.crt, containerd gets it by `flotilla mirror containerd --ca \
+                 FILE`, curl by `--cacert FILE`"
+                    .into(),
+            );
+            Ok(report)
+        }
+    }
+}
+
+/// Runs `flotilla key rotate --cluster`.
+pub(crate) async fn rotate_key(session: &Session) -> Result<Report, CliError> {
+    let done = session.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await?;
+    let mut report = session.report(&done, || {
+        let without = &done.nodes_without;
+        facts([
+            ("key", Some(done.key_id.to_string())),
+            ("resealed", Some(format!("{} values", done.resealed))),
+            ("without it", (!without.is_empty()).then(|| without.join(" "))),
+        ])
+    });
+    report.notes.push("all user tokens are revoked: users have to sign in again".into());
+    Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{fake_node::FakeNode, run::tests::execute_line};
+
+    #[tokio::test]
+    async fn rotations_list_the_nodes_that_are_behind() {
+        let node = FakeNode::start(&[
+            (200, r#"{"fingerprint": "ab12", "retired": 0, "nodesToRenew": ["n1", "n2"]}"#),
+            (200, r#"{"keyId": 2, "resealed": 9, "nodesWithout": ["n3"]}"#),
+        ])
+        .await;
+        let report = execute_line(&node, &["ca", "rotate"]).await.unwrap();
+        assert_eq!(report.text, "authority  ab12\nretired    0\nto renew   n1 n2\n");
+        assert_eq!(report.notes.len(), 1);
+        let report = execute_line(&node, &["key", "rotate", "--cluster"]).await.unwrap();
+        assert_eq!(report.text, "key         2\nresealed    9 values\nwithout it  n3\n");
+        let error = execute_line(&node, &["key", "rotate", "AKIA1", "--cluster"]).await.unwrap_err();
+        assert_eq!(error.code(), 2);
+    }
+
+    #[tokio::test]
+    async fn ca_export_writes_to_standard_output_or_a_file() {
+        let answer = (200, r#"{"certificate": "-----BEGIN CERTIFICATE-----\n"}"#);
+        let node = FakeNode::start(&[answer, answer]).await;
+        let report = execute_line(&node, &["ca", "export"]).await.unwrap();
+        assert_eq!((report.text.as_str(), report.notes.len()), ("-----BEGIN CERTIFICATE-----\n", 1));
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.pem");
+        let report = execute_line(&node, &["ca", "export", "-o", file.to_str().unwrap()]).await.unwrap();
+        assert_eq!(report.text, "");
+        assert_eq!(std::fs::read_to_string(file).unwrap(), "-----BEGIN CERTIFICATE-----\n");
+    }
+}

@@ -1,0 +1,76 @@
+//! Checks based on the status that a node reports for itself and its cluster.
+
+use flotilla_aws::flotilla::{ClusterNode, GetStatus, GetStatusInput, GetStatusOutput};
+
+use super::{Check, CheckStatus};
+use crate::{error::CliError, output::duration, session::Session};
+
+/// Remaining certificate lifetime, in seconds, below which the check warns. Nodes renew about a month before expiry, so
+/// less than this means that renewal has failed.
+const CERTIFICATE_WARNING_S: f64 = 14.0 * 86_400.0;
+
+/// Clock offset above which the check warns. Above [`MAX_CLOCK_OFFSET_MS`] it fails, because a leader that far off
+/// stops advancing the cluster's time.
+const CLOCK_WARNING_MS: f64 = 1_000.0;
+const MAX_CLOCK_OFFSET_MS: f64 = 5_000.0;
+
+pub(super) async fn examine(session: &Session) -> Vec<Check> {
+    let status = match session.call::<GetStatus>(&GetStatusInput::default()).await {
+        Ok(status) => status,
+        // An unreachable node is not a failure, because a machine may be checked before its node runs.
+        Err(error) if error.code() == 3 => return vec![Check::new("node", CheckStatus::Skipped, error.chain())],
+        Err(error) => return vec![refused(&error)],
+    };
+    let now = session.now.seconds();
+    let mut checks = vec![readiness(&status)];
+    checks.extend(status.nodes.iter().filter_map(|node| certificate(node, now)));
+    checks.extend(status.nodes.iter().filter_map(clock));
+    let warnings = status.warnings.iter();
+    checks.extend(warnings.map(|warning| Check::new("cluster", CheckStatus::Warning, warning.clone())));
+    checks
+}
+
+fn refused(error: &CliError) -> Check {
+    Check::new("node", CheckStatus::Failed, error.chain())
+        .fix("the node's access keys are needed: `eval \"$(flotilla env)\"`")
+}
+
+fn readiness(status: &GetStatusOutput) -> Check {
+    let name = format!("node {}", status.node_name);
+    match status.ready {
+        true => Check::ok(name, "ready"),
+        false => {
+            Check::new(name, CheckStatus::Failed, "not ready").fix("its log says why; so does GET /readyz?verbose")
+        }
+    }
+}
+
+fn certificate(node: &ClusterNode, now_s: f64) -> Option<Check> {
+    let left_s = node.certificate_expires_at? - now_s;
+    let name = format!("certificate of {}", node.node_name);
+    let ends = format!("expires in {}", duration(left_s.max(0.0) as u64));
+    Some(match left_s {
+        left if left <= 0.0 => Check::new(name, CheckStatus::Failed, "has expired").fix(
+            "start the node where it can reach another one: it renews its certificate up to 90 days \
+                 after expiry",
+        ),
+        left if left < CERTIFICATE_WARNING_S => Check::new(name, CheckStatus::Warning, ends)
+            .fix("it should have been renewed: the node's log says why it was not"),
+        _ => Check::ok(name, ends),
+    })
+}
+
+fn clock(node: &ClusterNode) -> Option<Check> {
+    let offset_ms = node.clock_offset_milliseconds?;
+    let name = format!("clock of {}", node.node_name);
+    let found = match offset_ms.abs() {
+        offset if offset < 50.0 => "same as on the node that was asked".to_owned(),
+        _ => format!("{:+.1} s from the node that was asked", offset_ms / 1000.0),
+    };
+    let fix = "synchronize the clocks of all nodes with chrony or systemd-timesyncd";
+    Some(match offset_ms.abs() {
+        offset if offset > MAX_CLOCK_OFFSET_MS => Check::new(name, CheckStatus::Failed, found).fix(fix),
+        offset if offset > CLOCK_WARNING_MS => Check::new(name, CheckStatus::Warning, found).fix(fix),
+        _ => Check::ok(name, found),
+    })
+}

@@ -1,0 +1,12 @@
+//! Commands that manage the registry's content and settings: cache rules, templates, repositories, quotas, replication
+//! and events.
+
+pub(crate) mod cache;
+pub(crate) mod events;
+pub(crate) mod explain;
+pub(crate) mod lifecycle;
+pub(crate) mod quota;
+pub(crate) mod replication;
+pub(crate) mod repository;
+pub(crate) mod rule;
+pub(crate) mod template;

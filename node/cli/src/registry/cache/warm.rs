@@ -1,0 +1,274 @@
+//! `flotilla cache warm`: fetches images into the cache before a rollout pulls them.
+
+use std::{
+    path::PathBuf,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use clap::Args;
+use flotilla_aws::flotilla::{StartWarmingInput, WarmImage, WarmImageInput, WarmImageOutput};
+use flotilla_base::ByteLen;
+use futures_util::{StreamExt, stream};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::jobs;
+use crate::{
+    error::CliError,
+    files::input,
+    output::{
+        progress::{Progress, ProgressUpdate},
+        short_digest, table,
+    },
+    session::{Report, Session},
+    time_arg,
+};
+
+/// Number of images fetched concurrently. Each fetches several blobs at once, so more would only queue for the same
+/// upstream.
+const IMAGES_AT_ONCE: usize = 3;
+/// Maximum size of the `--file` image list. This is more than all images of a large cluster need.
+const LIST_LIMIT: ByteLen = ByteLen::mib(1);
+/// The progress units that one complete image contributes to the bar.
+const UNITS_PER_IMAGE: u64 = 1_000;
+
+#[derive(Args, Clone, Debug)]
+#[command(after_long_help = "Examples:\n  \
+    flotilla cache warm docker-hub/library/nginx:1.27 --platform linux/amd64\n  \
+    flotilla cache warm docker.io/library/nginx:1.27 registry.k8s.io/pause:3.10\n  \
+    flotilla cache warm -f images.txt --all-nodes       # before a rollout\n  \
+    flotilla cache warm -f images.txt --background      # and `flotilla cache jobs` shows how far it is\n\n\
+    Name images by their repository here, or by their own registry if a rule mirrors it. Images \
+    stay until their space is needed. If the command is interrupted, run it again and it continues.")]
+pub struct WarmOptions {
+    /// Images as clients pull them
+    #[arg(value_name = "IMAGE", required_unless_present = "file")]
+    images: Vec<String>,
+    /// Also the images in this file, one per line; # starts a comment, - is standard input
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Only this platform of multi-platform images, such as linux/arm64; may be repeated
+    #[arg(long = "platform", value_name = "PLATFORM")]
+    platforms: Vec<String>,
+    /// Copy them to every node, not only to this one and those that own the blobs
+    #[arg(long)]
+    all_nodes: bool,
+    /// Run as a job in the cluster, which continues even if this command or a node stops
+    #[arg(long, conflicts_with = "patience")]
+    background: bool,
+    /// Give up on an image after this long without progress
+    #[arg(long, value_name = "TIME", default_value = "3m")]
+    patience: String,
+    /// Milliseconds between polls
+    #[arg(long, value_name = "N", default_value_t = 500, hide = true)]
+    every_ms: u64,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct WarmResult {
+    image: String,
+    /// The last progress that the node reported for the image.
+    #[serde(flatten)]
+    output: WarmImageOutput,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct WarmedImages {
+    images: Vec<WarmResult>,
+}
+
+/// A single progress bar for all images.
+struct Bar {
+    progress: Progress,
+    /// For each image, its progress out of [`UNITS_PER_IMAGE`] and the bytes stored so far.
+    images: Vec<(u64, u64)>,
+}
+
+impl Bar {
+    fn show(&mut self, at: usize, output: &WarmImageOutput) {
+        let stored = stored_bytes(output);
+        let all = output.bytes.saturating_mul(output.nodes.len() as u64).max(1);
+        let part = u128::from(stored.min(all)) * u128::from(UNITS_PER_IMAGE - 1) / u128::from(all);
+        let part = if output.done { UNITS_PER_IMAGE } else { u64::try_from(part).unwrap_or(0) };
+        if let Some(image) = self.images.get_mut(at) {
+            *image = (part, stored);
+        }
+        let done = self.images.iter().filter(|(part, _)| *part == UNITS_PER_IMAGE).count();
+        let stored = self.images.iter().fold(0, |sum: u64, (_, stored)| sum.saturating_add(*stored));
+        self.progress.show(&ProgressUpdate {
+            text: format!("{done} of {} images, {}", self.images.len(), ByteLen(stored)),
+            fraction: Some((
+                self.images.iter().map(|(part, _)| part).sum(),
+                UNITS_PER_IMAGE * self.images.len() as u64,
+            )),
+            seconds_left: None,
+        });
+    }
+}
+
+fn stored_bytes(output: &WarmImageOutput) -> u64 {
+    output.nodes.iter().fold(0, |sum, node| sum.saturating_add(node.held_bytes))
+}
+
+pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Report, CliError> {
+    let timeout = Duration::from_secs(time_arg::span(&options.patience)?);
+    let mut images = options.images.clone();
+    if let Some(file) = &options.file {
+        images.extend(listed(&input::read(file, LIST_LIMIT)?));
+    }
+    if images.is_empty() {
+        return Err(CliError::Usage("the list contains no images".into()));
+    }
+    if options.background {
+        let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
+        return jobs::start(&StartWarmingInput { images, platforms, all_nodes }, session).await;
+    }
+    let bar = Mutex::new(Bar { progress: Progress::new(), images: vec![(0, 0); images.len()] });
+    let warmed = stream::iter(images.into_iter().enumerate())
+        .map(|(at, image)| warm(at, image, options, timeout, session, &bar))
+        .buffered(IMAGES_AT_ONCE)
+        .collect::<Vec<_>>()
+        .await;
+    bar.into_inner().unwrap_or_else(PoisonError::into_inner).progress.end();
+    let failures = warmed.iter().filter(|image| image.failure.is_some()).count();
+    let warmed = WarmedImages { images: warmed };
+    let mut report = session.report(&warmed, || text(&warmed.images));
+    if failures > 0 {
+        let all = warmed.images.len();
+        report.outcome = Err(CliError::Outcome(format!("{failures} of {all} images could not be fetched completely")));
+    }
+    Ok(report)
+}
+
+/// Calls `WarmImage` repeatedly until the image is completely stored or makes no progress for `timeout`.
+async fn warm(
+    at: usize,
+    image: String,
+    options: &WarmOptions,
+    timeout: Duration,
+    session: &Session,
+    bar: &Mutex<Bar>,
+) -> WarmResult {
+    let input = WarmImageInput { image, platforms: options.platforms.clone(), all_nodes: options.all_nodes };
+    let (mut last, mut last_progress) = (WarmImageOutput::default(), Instant::now());
+    let failure = loop {
+        let stuck = match session.call::<WarmImage>(&input).await {
+            Ok(output) => {
+                if stored_bytes(&output) > stored_bytes(&last) || output.bytes > last.bytes {
+                    last_progress = Instant::now();
+                }
+                last = output;
+                bar.lock().unwrap_or_else(PoisonError::into_inner).show(at, &last);
+                if last.done {
+                    break None;
+                }
+                why_not_done(&last)
+            }
+            Err(error) if error.is_transient() => error.chain(),
+            Err(error) => break Some(error.chain()),
+        };
+        if last_progress.elapsed() >= timeout {
+            break Some(stuck);
+        }
+        tokio::time::sleep(Duration::from_millis(options.every_ms)).await;
+    };
+    WarmResult { image: input.image, output: last, failure }
+}
+
+fn why_not_done(output: &WarmImageOutput) -> String {
+    let failures =
+        output.nodes.iter().filter_map(|node| Some(format!("{}: {}", node.node_name, node.failure.as_ref()?)));
+    let failures: Vec<String> = failures.collect();
+    match failures.as_slice() {
+        [] if output.held_up => "delayed by the rate limits of your key or by a busy node".to_owned(),
+        [] => "no more data arrived".to_owned(),
+        failures => failures.join("; "),
+    }
+}
+
+fn listed(text: &str) -> impl Iterator<Item = String> {
+    let images = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
+    images.filter(|image| !image.is_empty()).map(str::to_owned)
+}
+
+fn text(images: &[WarmResult]) -> String {
+    table(
+        ["IMAGE", "DIGEST", "SIZE", "NODES", ""],
+        images.iter().map(|image| {
+            let output = &image.output;
+            let holders = output.nodes.iter().filter(|node| node.held_bytes >= output.bytes).count();
+            [
+                image.image.clone(),
+                output.image_digest.as_deref().map_or_else(|| "-".into(), short_digest),
+                ByteLen(output.bytes).to_string(),
+                format!("{holders} of {}", output.nodes.len()),
+                image.failure.clone().unwrap_or_else(|| "held".into()),
+            ]
+        }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        fake_node::FakeNode,
+        run::tests::{calls, execute_line},
+    };
+
+    fn reply(stored: u64, done: bool) -> String {
+        format!(
+            r#"{{"blobs": 2, "bytes": 2048, "done": {done}, "imageDigest": "sha256:0123456789abcdef",
+                "nodes": [{{"nodeName": "n1", "heldBytes": {stored}}}]}}"#
+        )
+    }
+
+    #[tokio::test]
+    async fn warming_polls_until_the_image_is_cached() {
+        let busy = r#"{"__type": "ThrottlingException", "message": "Rate exceeded"}"#;
+        let node = FakeNode::start(&[(200, &reply(0, false)), (400, busy), (200, &reply(2048, true))]).await;
+        let line = ["cache", "warm", "hub/a:1", "--platform", "linux/amd64", "--every-ms", "1"];
+        let report = execute_line(&node, &line).await.unwrap();
+        assert_eq!(
+            report.text,
+            "IMAGE    DIGEST               SIZE   NODES\n\
+             hub/a:1  sha256:0123456789ab  2 KiB  1 of 1  held\n"
+        );
+        assert!(report.outcome.is_ok());
+        let body = r#"{"image":"hub/a:1","platforms":["linux/amd64"],"allNodes":false}"#;
+        assert_eq!(calls(&node), vec![("WarmImage".to_owned(), body.to_owned()); 3]);
+    }
+
+    #[tokio::test]
+    async fn warming_a_list_continues_after_a_failed_image() {
+        let folder = tempfile::tempdir().unwrap();
+        let list = folder.path().join("images");
+        std::fs::write(&list, "# the rollout\nhub/gone:1\n\n  hub/a:1  # the web\n").unwrap();
+        let done = reply(2048, true);
+        let node = FakeNode::answering(move |call| {
+            let gone = r#"{"__type": "ImageNotFoundException", "message": "it is not there"}"#;
+            Some(if call.body.contains("gone") { (400, gone.to_owned()) } else { (200, done.clone()) })
+        })
+        .await;
+        let report = execute_line(&node, &["cache", "warm", "-f", list.to_str().unwrap(), "--json"]).await.unwrap();
+        let shown: serde_json::Value = serde_json::from_str(&report.text).unwrap();
+        assert_eq!((&shown["images"][0]["image"], &shown["images"][1]["done"]), (&"hub/gone:1".into(), &true.into()));
+        assert!(shown["images"][0]["failure"].as_str().unwrap().contains("it is not there"));
+        assert_eq!(report.outcome.unwrap_err().to_string(), "1 of 2 images could not be fetched completely");
+        assert_eq!(execute_line(&node, &["cache", "warm"]).await.unwrap_err().code(), 2);
+    }
+
+    #[test]
+    fn the_reason_for_a_delay_is_reported() {
+        let output: WarmImageOutput = serde_json::from_str(
+            r#"{"heldUp": true, "nodes": [{"nodeName": "n1"}, {"nodeName": "n2", "failure": "it has no room"}]}"#,
+        )
+        .unwrap();
+        assert_eq!(why_not_done(&output), "n2: it has no room");
+        assert!(why_not_done(&WarmImageOutput { held_up: true, ..Default::default() }).contains("limits"));
+    }
+}

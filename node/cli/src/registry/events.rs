@@ -1,0 +1,198 @@
+//! `flotilla events`: shows image events and manages the webhooks that receive them.
+
+mod tail;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use flotilla_aws::{
+    flotilla::{
+        DeleteEventRule, DeleteEventRuleInput, ListEventRules, ListEventRulesInput, ListEventRulesOutput, PutEventRule,
+        PutEventRuleInput, TestEventRule, TestEventRuleInput,
+    },
+    secretsmanager::Sensitive,
+};
+use flotilla_base::Timestamp;
+pub use tail::TailOptions;
+pub(crate) use tail::follow;
+
+use crate::{
+    access::secret::read_file,
+    error::CliError,
+    output::{age, facts, plain, table},
+    session::{Report, Session},
+};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum EventsCommand {
+    /// Show what happened to images: the latest events, or new ones as they happen
+    Tail(TailOptions),
+    /// Webhooks that receive events
+    #[command(subcommand)]
+    Rule(EventRuleCommand),
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum EventRuleCommand {
+    /// Send events to a webhook from now on, or change which ones it receives
+    #[command(after_long_help = "Examples:\n  \
+        flotilla events rule add ops --url https://hooks.example.com/ecr\n  \
+        flotilla events rule add prod --url https://ci.example.com/x --type 'ECR Image Action' --repositories prod/\n\n\
+        Deliveries are signed with a secret that is shown only once; docs/events.md shows how a receiver verifies \
+        them.")]
+    Add(AddEventRule),
+    /// List the webhooks, and how far behind each of them is
+    List,
+    /// Stop sending events to a webhook
+    Remove {
+        /// Name of the rule
+        name: String,
+    },
+    /// Send a test event to a webhook now, and report the result
+    Test {
+        /// Name of the rule
+        name: String,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct AddEventRule {
+    /// Name of the rule
+    name: String,
+    /// Where events are posted to
+    #[arg(long)]
+    url: String,
+    /// Only events of these types, such as 'ECR Image Action'; default: all
+    #[arg(long = "type", value_name = "TYPE", num_args = 1..)]
+    types: Vec<String>,
+    /// Only events of repositories whose names begin like this; default: all
+    #[arg(long, value_name = "PREFIX", num_args = 1..)]
+    repositories: Vec<String>,
+    /// Severities of findings, such as HIGH: only events of scans have them
+    #[arg(long, value_name = "SEVERITY", num_args = 1..)]
+    severities: Vec<String>,
+    /// File with the secret for signatures; without it the node creates one, or keeps the existing one
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Keep the rule, and send nothing until it is added again without this
+    #[arg(long)]
+    disabled: bool,
+}
+
+pub(crate) async fn run(command: EventsCommand, session: &Session) -> Result<Report, CliError> {
+    match command {
+        EventsCommand::Tail(options) => tail::latest(&options, session).await,
+        EventsCommand::Rule(EventRuleCommand::Add(add)) => put(add, session).await,
+        EventsCommand::Rule(EventRuleCommand::List) => {
+            let listed = session.call::<ListEventRules>(&ListEventRulesInput {}).await?;
+            Ok(session.report(&listed, || list(&listed, session.now)))
+        }
+        EventsCommand::Rule(EventRuleCommand::Remove { name }) => {
+            let input = DeleteEventRuleInput { rule_name: name.clone() };
+            let done = session.call::<DeleteEventRule>(&input).await?;
+            Ok(session.report(&done, || format!("removed {}\n", plain(&name))))
+        }
+        EventsCommand::Rule(EventRuleCommand::Test { name }) => {
+            let tested = session.call::<TestEventRule>(&TestEventRuleInput { rule_name: name.clone() }).await?;
+            let mut report = session.report(&tested, || match tested.delivered {
+                true => format!("{} accepted the event\n", plain(&name)),
+                false => String::new(),
+            });
+            if !tested.delivered {
+                let why = plain(tested.failure.as_deref().unwrap_or("no reason given"));
+                report.outcome = Err(CliError::Outcome(format!("{} did not accept the event: {why}", plain(&name))));
+            }
+            Ok(report)
+        }
+    }
+}
+
+async fn put(add: AddEventRule, session: &Session) -> Result<Report, CliError> {
+    let secret = add.secret_file.as_deref().map(read_file).transpose()?;
+    let note = secret.as_deref().and_then(crate::access::secret::note_on_spaces);
+    let input = PutEventRuleInput {
+        rule_name: add.name,
+        url: add.url,
+        detail_types: add.types,
+        repository_prefixes: add.repositories,
+        severities: add.severities,
+        signing_secret: secret.map(Sensitive),
+        enabled: add.disabled.then_some(false),
+    };
+    let put = session.call::<PutEventRule>(&input).await?;
+    let mut report = session.report(&put, || {
+        let secret = put.signing_secret.as_ref().map(|Sensitive(secret)| secret.clone());
+        let has_secret = secret.is_some();
+        let rule = put.event_rule.rule_name.clone();
+        let mut text = facts([("rule", Some(rule)), ("secret", secret)]);
+        if has_secret {
+            text += "the secret is not shown again; the receiver checks signatures with it\n";
+        }
+        text
+    });
+    report.notes.extend(note);
+    Ok(report)
+}
+
+fn list(listed: &ListEventRulesOutput, now: Timestamp) -> String {
+    let some = |list: &[String]| if list.is_empty() { "all".to_owned() } else { list.join(", ") };
+    table(
+        ["RULE", "STATE", "TYPES", "REPOSITORIES", "WAITING", "URL", "AGE"],
+        listed.event_rules.iter().map(|rule| {
+            [
+                rule.rule_name.clone(),
+                if rule.enabled { "enabled" } else { "disabled" }.to_owned(),
+                some(&rule.detail_types),
+                some(&rule.repository_prefixes),
+                rule.waiting.to_string(),
+                rule.url.clone(),
+                age(rule.created_at, now),
+            ]
+        }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        fake_node::FakeNode,
+        run::tests::{calls, execute_line},
+    };
+
+    #[tokio::test]
+    async fn a_webhook_is_added_with_its_filters_and_its_secret_is_shown_once() {
+        let made = r#"{"eventRule": {"ruleName": "ops", "enabled": true}, "signingSecret": "hush"}"#;
+        let node = FakeNode::start(&[(200, made), (200, r#"{"eventRule": {"ruleName": "ops"}}"#)]).await;
+        let add = ["events", "rule", "add", "ops", "--url", "https://h.example"];
+        let filters = ["--type", "ECR Image Action", "--repositories", "a/", "b/"];
+        let report = execute_line(&node, &[&add[..], &filters].concat()).await.unwrap();
+        assert_eq!(
+            report.text,
+            "rule    ops\nsecret  hush\nthe secret is not shown again; the receiver checks signatures with it\n"
+        );
+        let report = execute_line(&node, &add).await.unwrap();
+        assert_eq!(report.text, "rule  ops\n");
+        let body = r#"{"ruleName":"ops","url":"https://h.example","detailTypes":["ECR Image Action"],"repositoryPrefixes":["a/","b/"]}"#;
+        assert_eq!(calls(&node)[0], ("PutEventRule".to_owned(), body.to_owned()));
+        let wrong = execute_line(&node, &[&add[..], &["--type", "pushes"]].concat()).await.unwrap_err();
+        assert!(wrong.code() == 2 && wrong.to_string().contains("ECR Image Action"), "{wrong}");
+    }
+
+    #[tokio::test]
+    async fn webhooks_are_listed_and_tested() {
+        let listed = r#"{"eventRules": [{"ruleName": "ops", "url": "https://h", "enabled": true, "waiting": 3,
+            "repositoryPrefixes": ["a/"], "createdAt": 9e12}]}"#;
+        let failed = r#"{"delivered": false, "failure": "the receiver answered 500"}"#;
+        let node = FakeNode::start(&[(200, listed), (200, r#"{"delivered": true}"#), (200, failed)]).await;
+        let report = execute_line(&node, &["events", "rule", "list"]).await.unwrap();
+        assert_eq!(
+            report.text,
+            "RULE  STATE    TYPES  REPOSITORIES  WAITING  URL        AGE\n\
+             ops   enabled  all    a/            3        https://h  0s\n"
+        );
+        let report = execute_line(&node, &["events", "rule", "test", "ops"]).await.unwrap();
+        assert_eq!((report.text.as_str(), report.outcome.is_ok()), ("ops took the event\n", true));
+        let report = execute_line(&node, &["events", "rule", "test", "ops"]).await.unwrap();
+        assert!(report.outcome.unwrap_err().to_string().ends_with("the receiver answered 500"));
+    }
+}

@@ -1,0 +1,385 @@
+mod options;
+#[cfg(test)]
+mod tests;
+
+use clap::Subcommand;
+use flotilla_aws::{
+    ecr::{
+        CreatePullThroughCacheRule, CreatePullThroughCacheRuleInput, DeletePullThroughCacheRule,
+        DeletePullThroughCacheRuleInput, DescribePullThroughCacheRules, DescribePullThroughCacheRulesInput,
+        GetAccountSetting, GetAccountSettingInput, PutAccountSetting, PutAccountSettingInput, PutAccountSettingOutput,
+        UpdatePullThroughCacheRule, UpdatePullThroughCacheRuleInput, ValidatePullThroughCacheRule,
+        ValidatePullThroughCacheRuleInput, setting,
+    },
+    flotilla::{
+        CheckImageReference, CheckImageReferenceInput, CheckImageReferenceOutput, CreateCacheRule,
+        CreateCacheRuleInput, PutCacheRuleOptions, PutCacheRuleOptionsInput, RefreshImage, RefreshImageInput,
+        RefreshImageOutput, RefreshOutcome,
+    },
+};
+use flotilla_base::Timestamp;
+
+pub use self::options::RuleOptions;
+pub(crate) use self::options::describe;
+use self::options::{RuleListing, RuleView};
+use crate::{
+    access::{policy, secret},
+    error::CliError,
+    output::{age, facts, plain, short_digest, table, yes_no},
+    session::{Report, Session, paged},
+};
+
+/// Well-known rule prefixes and the upstream that each implies.
+const WELL_KNOWN: &[(&str, &str)] = &[
+    ("chainguard", "cgr.dev"),
+    ("docker-hub", "registry-1.docker.io"),
+    ("ecr-public", "public.ecr.aws"),
+    ("gcr", "gcr.io"),
+    ("ghcr", "ghcr.io"),
+    ("gitlab", "registry.gitlab.com"),
+    ("k8s", "registry.k8s.io"),
+    ("lscr", "lscr.io"),
+    ("mcr", "mcr.microsoft.com"),
+    ("nvcr", "nvcr.io"),
+    ("quay", "quay.io"),
+    ("redhat", "registry.access.redhat.com"),
+];
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum RuleCommand {
+    /// Fetch names below a prefix from an upstream registry
+    #[command(after_long_help = "Examples:\n  \
+        flotilla rule add docker-hub                      # a well-known prefix needs no upstream\n  \
+        flotilla rule add hub registry-1.docker.io\n  \
+        flotilla rule add team quay.io --upstream-prefix our-team\n  \
+        flotilla rule add quay --mirror --deny 'secret-org/*'\n  \
+        flotilla rule add private ghcr.io --secret ghcr   # after `flotilla secret put ghcr`\n  \
+        flotilla rule add ROOT registry-1.docker.io       # every name no other rule covers\n\n\
+        Well-known prefixes: chainguard, docker-hub, ecr-public, gcr, ghcr, gitlab, k8s, lscr, mcr, nvcr, quay, redhat.")]
+    Add {
+        /// First part of the names the rule covers, or ROOT
+        prefix: String,
+        /// Host of the upstream registry; may be left out for a well-known prefix
+        upstream: Option<String>,
+        /// Prefix of the names at the upstream, if it differs
+        #[arg(long, value_name = "PREFIX")]
+        upstream_prefix: Option<String>,
+        /// Credential to sign in upstream with, kept with `flotilla secret put`
+        #[arg(long, value_name = "NAME", conflicts_with = "credential_arn")]
+        secret: Option<String>,
+        /// The same, by its ARN
+        #[arg(long, value_name = "ARN")]
+        credential_arn: Option<String>,
+        #[command(flatten)]
+        options: RuleOptions,
+    },
+    /// List the rules
+    List,
+    /// Show one rule with its options
+    Show {
+        /// Prefix of the rule, as `flotilla rule list` shows it
+        prefix: String,
+    },
+    /// Show which rule, upstream name and template a pull of NAME would use
+    #[command(after_long_help = "Examples:\n  \
+        flotilla rule check docker-hub/library/nginx:latest\n  \
+        flotilla rule check nginx --ns docker.io            # as a mirror's client asks for docker.io/nginx")]
+    Check {
+        /// Name as a client pulls it; host, tag and digest may be part of it
+        name: String,
+        /// Registry that a client of the mirror asks for, as containerd sends it
+        #[arg(long, value_name = "HOST")]
+        ns: Option<String>,
+    },
+    /// Remove a rule; images that were cached through it are still served
+    Remove {
+        /// Prefix of the rule, as `flotilla rule list` shows it
+        prefix: String,
+    },
+    /// Ask the upstream now whether stored tags have moved
+    #[command(after_long_help = "Examples:\n  \
+        flotilla rule refresh docker-hub/library/nginx:latest\n  \
+        flotilla rule refresh docker-hub/library/nginx          # all stored tags")]
+    Refresh {
+        /// Repository, or repository and tag
+        #[arg(value_name = "REPOSITORY[:TAG]")]
+        reference: String,
+    },
+    /// Change how a rule works
+    #[command(after_long_help = "Examples:\n  \
+        flotilla rule set docker-hub --revalidate-after 3600\n  \
+        flotilla rule set docker-hub --mirror=false\n  \
+        flotilla rule set quay --allow 'our-org/*' --allow 'prometheus/*'\n  \
+        flotilla rule set quay --no-allow                   # allow everything again")]
+    Set {
+        /// Prefix of the rule, as `flotilla rule list` shows it
+        prefix: String,
+        #[command(flatten)]
+        options: RuleOptions,
+        /// Age at which a stored tag is checked upstream again
+        #[arg(long, value_name = "SECONDS")]
+        revalidate_after: Option<u64>,
+    },
+    /// Take all rules offline or online; without an argument, show the current state
+    #[command(
+        after_long_help = "While rules are offline, only stored images are served, and no upstream is contacted for a \
+            pull. For a single rule: \
+        flotilla rule set PREFIX --offline"
+    )]
+    Offline {
+        /// on: contact no upstream; off: back to normal
+        #[arg(value_parser = ["on", "off"])]
+        state: Option<String>,
+    },
+    /// Set or replace the credential of a rule
+    #[command(after_long_help = "Example:\n  flotilla rule set-secret docker-hub hub")]
+    SetSecret {
+        /// Prefix of the rule, as `flotilla rule list` shows it
+        prefix: String,
+        /// Kept with `flotilla secret put`
+        secret: String,
+    },
+    /// Contact a rule's upstream and sign in there
+    Validate {
+        /// Prefix of the rule, as `flotilla rule list` shows it
+        prefix: String,
+    },
+}
+
+paged!(DescribePullThroughCacheRules, pull_through_cache_rules);
+
+pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Report, CliError> {
+    match command {
+        RuleCommand::Add { prefix, upstream, upstream_prefix, secret, credential_arn, options } => {
+            let credential_arn = match secret {
+                Some(name) => Some(secret::arn(&name, session).await?),
+                None => credential_arn,
+            };
+            let is_unfiltered = credential_arn.is_some() && options.allow.is_empty();
+            let input = CreatePullThroughCacheRuleInput {
+                upstream_registry_url: upstream_of(&prefix, upstream.as_deref())?,
+                ecr_repository_prefix: prefix,
+                upstream_repository_prefix: upstream_prefix,
+                credential_arn,
+                ..Default::default()
+            };
+            let rule = match options.to_set(None) {
+                // Create the rule together with its options. Otherwise it could briefly fetch images that its filters
+                // exclude.
+                Some(options) => {
+                    session.call::<CreateCacheRule>(&CreateCacheRuleInput { rule: input, options }).await?
+                }
+                None => session.call::<CreatePullThroughCacheRule>(&input).await?,
+            };
+            let mut report = session.report(&rule, || {
+                let prefix = plain(rule.ecr_repository_prefix.trim_end_matches('/'));
+                let pull = if prefix == "ROOT" { "NAME".to_owned() } else { format!("{prefix}/NAME") };
+                format!(
+                    "added {prefix}, cached from {}\ntry: docker pull {}/{pull}\n",
+                    plain(&rule.upstream_registry_url),
+                    session.client.endpoint().authority(),
+                )
+            });
+            if is_unfiltered {
+                report.notes.push(unfiltered_warning(&rule.ecr_repository_prefix, &rule.upstream_registry_url));
+            }
+            report.notes.extend(policy::first_pull_hint(session).await);
+            Ok(report)
+        }
+        RuleCommand::List => {
+            let input = DescribePullThroughCacheRulesInput::default();
+            let rules = session.call_all::<DescribePullThroughCacheRules>(input).await?;
+            let rules = RuleListing { rules, options: describe(session, None).await? };
+            Ok(session.report(&rules, || list(&rules, session.now)))
+        }
+        RuleCommand::Show { prefix } => {
+            let input = DescribePullThroughCacheRulesInput {
+                ecr_repository_prefixes: Some(vec![prefix.clone()]),
+                ..Default::default()
+            };
+            let rules = session.call::<DescribePullThroughCacheRules>(&input).await?;
+            let view = RuleView {
+                rule: rules.pull_through_cache_rules.into_iter().next().unwrap_or_default(),
+                options: describe(session, Some(prefix)).await?.into_iter().next().unwrap_or_default(),
+            };
+            Ok(session.report(&view, || view.text(session.now)))
+        }
+        RuleCommand::Check { name, ns } => {
+            let found = session.call::<CheckImageReference>(&CheckImageReferenceInput { name, ns }).await?;
+            Ok(session.report(&found, || explain(&found)))
+        }
+        RuleCommand::Remove { prefix } => {
+            let input = DeletePullThroughCacheRuleInput { ecr_repository_prefix: prefix, registry_id: None };
+            let rule = session.call::<DeletePullThroughCacheRule>(&input).await?;
+            Ok(session.report(&rule, || {
+                format!(
+                    "removed {}; its cached images stay (see `flotilla repository list`)\n",
+                    plain(&rule.ecr_repository_prefix)
+                )
+            }))
+        }
+        RuleCommand::Refresh { reference } => {
+            let input = refresh_input(&reference, session.client.endpoint().authority())?;
+            let refreshed = session.call::<RefreshImage>(&input).await?;
+            let mut report = session.report(&refreshed, || refreshes(&refreshed));
+            let failed = |outcome| matches!(outcome, RefreshOutcome::UpstreamFailed);
+            if refreshed.refreshed.iter().any(|image| failed(image.outcome)) {
+                report.outcome = Err(CliError::Outcome("some tags could not be checked at the upstream".into()));
+            }
+            Ok(report)
+        }
+        RuleCommand::Set { prefix, options, revalidate_after } => {
+            let Some(options) = options.to_set(revalidate_after) else {
+                return Err(CliError::Usage("nothing to set: see `flotilla rule set --help`".into()));
+            };
+            let input = PutCacheRuleOptionsInput { ecr_repository_prefix: prefix, options };
+            let set = session.call::<PutCacheRuleOptions>(&input).await?;
+            Ok(session.report(&set, || options::text(&set)))
+        }
+        RuleCommand::Offline { state } => {
+            let name = setting::PULL_THROUGH_OFFLINE.to_owned();
+            let value = match state.as_deref() {
+                Some(state) => {
+                    let value = if state == "on" { "ENABLED" } else { "DISABLED" }.to_owned();
+                    session.call::<PutAccountSetting>(&PutAccountSettingInput { name, value }).await?.value
+                }
+                None => session.call::<GetAccountSetting>(&GetAccountSettingInput { name }).await?.value,
+            };
+            let text = match value.as_str() {
+                "ENABLED" => "offline: only stored images are served, and no upstream is contacted\n",
+                _ => "online: rules contact their upstreams, except rules that are set offline individually\n",
+            };
+            Ok(session.report(&PutAccountSettingOutput { name: setting::PULL_THROUGH_OFFLINE.into(), value }, || {
+                text.to_owned()
+            }))
+        }
+        RuleCommand::SetSecret { prefix, secret } => {
+            let input = UpdatePullThroughCacheRuleInput {
+                ecr_repository_prefix: prefix,
+                credential_arn: Some(secret::arn(&secret, session).await?),
+                ..Default::default()
+            };
+            let rule = session.call::<UpdatePullThroughCacheRule>(&input).await?;
+            Ok(session.report(&rule, || format!("changed the credential of {}\n", plain(&rule.ecr_repository_prefix))))
+        }
+        RuleCommand::Validate { prefix } => {
+            let input = ValidatePullThroughCacheRuleInput { ecr_repository_prefix: prefix, registry_id: None };
+            let validation = session.call::<ValidatePullThroughCacheRule>(&input).await?;
+            let name = plain(&validation.ecr_repository_prefix);
+            let mut report = session.report(&validation, || {
+                let upstream = plain(&validation.upstream_registry_url);
+                if validation.is_valid { format!("{name} is valid: {upstream} answers\n") } else { String::new() }
+            });
+            if !validation.is_valid {
+                let failure = plain(validation.failure.as_deref().unwrap_or("no reason given"));
+                report.outcome = Err(CliError::Outcome(format!("{name} is not valid: {failure}")));
+            }
+            Ok(report)
+        }
+    }
+}
+
+fn unfiltered_warning(prefix: &str, upstream: &str) -> String {
+    format!(
+        "no filter: every repository of {upstream} that this account may read can be pulled by everybody who may pull \
+         below {prefix}; --allow narrows it"
+    )
+}
+
+/// Returns the upstream host, either as given or implied by a well-known prefix. `https://` is removed because the API
+/// takes hosts. `http://` is kept, since plain HTTP has to be explicit.
+fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
+    if let Some(given) = given {
+        return Ok(given.strip_prefix("https://").unwrap_or(given).trim_end_matches('/').to_owned());
+    }
+    let prefix = prefix.trim_end_matches('/');
+    WELL_KNOWN.iter().find(|(known, _)| *known == prefix).map(|(_, host)| (*host).to_owned()).ok_or_else(|| {
+        let known: Vec<&str> = WELL_KNOWN.iter().map(|(known, _)| *known).collect();
+        CliError::Usage(format!(
+            "'{prefix}' is not a well-known prefix ({}): name its upstream, as in `flotilla rule add {prefix} quay.io`",
+            known.join(", ")
+        ))
+    })
+}
+
+/// Parses `REPOSITORY[:TAG]`, optionally preceded by the node's own address as in `docker pull`.
+fn refresh_input(reference: &str, authority: &str) -> Result<RefreshImageInput, CliError> {
+    if reference.contains('@') {
+        return Err(CliError::Usage("a digest always names the same bytes: refresh a tag or a repository".into()));
+    }
+    let name = reference.strip_prefix(authority).and_then(|rest| rest.strip_prefix('/')).unwrap_or(reference);
+    let (repository_name, image_tag) = match name.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag.to_owned())),
+        _ => (name, None),
+    };
+    Ok(RefreshImageInput { repository_name: repository_name.to_owned(), image_tag })
+}
+
+fn list(rules: &RuleListing, now: Timestamp) -> String {
+    let header = ["PREFIX", "UPSTREAM", "UPSTREAM PREFIX", "CREDENTIAL", "OPTIONS", "AGE"];
+    table(
+        header,
+        rules.rules.pull_through_cache_rules.iter().map(|rule| {
+            [
+                rule.ecr_repository_prefix.clone(),
+                rule.upstream_registry_url.clone(),
+                rule.upstream_repository_prefix.clone().unwrap_or_else(|| "-".into()),
+                secret_name(rule.credential_arn.as_deref()).unwrap_or("-").to_owned(),
+                rules.options_summary(&rule.ecr_repository_prefix),
+                age(rule.created_at, now),
+            ]
+        }),
+    )
+}
+
+/// Extracts the secret's name from its ARN, for display.
+fn secret_name(arn: Option<&str>) -> Option<&str> {
+    arn.and_then(|arn| arn.rsplit(':').next())
+}
+
+fn explain(found: &CheckImageReferenceOutput) -> String {
+    let upstream = match (&found.upstream_host, &found.upstream_name) {
+        (Some(host), Some(name)) => Some(format!("{host}/{name}")),
+        _ => None,
+    };
+    let rule =
+        found.ecr_repository_prefix.clone().unwrap_or_else(|| "none: the name is not fetched from anywhere".into());
+    let mut text = facts([
+        ("repository", Some(found.repository_name.clone())),
+        ("exists", Some(yes_no(found.repository_exists))),
+        ("rule", Some(rule)),
+        ("upstream", upstream),
+        (
+            "filtered",
+            found.filtered.then(|| "yes: it is never fetched, and only served if it is already stored".into()),
+        ),
+        ("template", found.template_prefix.clone()),
+    ]);
+    for note in &found.notes {
+        text.push_str(&format!("note: {}\n", plain(note)));
+    }
+    text
+}
+
+fn refreshes(output: &RefreshImageOutput) -> String {
+    let header = ["TAG", "OUTCOME", "DIGEST", "BEFORE", "MESSAGE"];
+    table(
+        header,
+        output.refreshed.iter().map(|image| {
+            let outcome = match image.outcome {
+                RefreshOutcome::Unchanged => "unchanged",
+                RefreshOutcome::Moved => "moved",
+                RefreshOutcome::Frozen => "frozen",
+                RefreshOutcome::MissingUpstream => "missing upstream",
+                RefreshOutcome::UpstreamFailed => "upstream failed",
+            };
+            [
+                image.image_tag.clone(),
+                outcome.to_owned(),
+                short_digest(&image.image_digest),
+                image.previous_digest.as_deref().map_or_else(|| "-".into(), short_digest),
+                image.message.clone().unwrap_or_default(),
+            ]
+        }),
+    )
+}

@@ -1,0 +1,140 @@
+//! Finds the image references in a YAML document. Kubernetes manifests, including custom resources, and compose files
+//! use `image: NAME`. Helm values may instead split a reference into a map with `registry`, `repository` and `tag`.
+
+use crate::files::yaml::{Content, Node, Scalar};
+
+/// The YAML scalars that make up one image reference.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct ImageFields<'a> {
+    pub(super) line: usize,
+    /// The registry host, if it is in a separate field.
+    pub(super) registry: Option<&'a Scalar>,
+    /// The complete reference, or the part after the host if `registry` is set.
+    pub(super) name: &'a Scalar,
+}
+
+/// Keys whose values are not searched, because text that looks like an image there is not pulled.
+const SKIPPED_KEYS: [&str; 7] = ["metadata", "labels", "annotations", "environment", "status", "data", "stringData"];
+/// Keys that identify a map with a `repository` as an image rather than, say, a Git or chart repository.
+const IMAGE_PART_KEYS: [&str; 5] = ["tag", "registry", "digest", "pullPolicy", "imagePullPolicy"];
+
+pub(super) fn image_fields(document: &Node) -> Vec<ImageFields<'_>> {
+    let mut walk = Walk { is_kubernetes: document.get("apiVersion").is_some(), image_fields: Vec::new() };
+    walk.node(document, "");
+    walk.image_fields
+}
+
+struct Walk<'a> {
+    is_kubernetes: bool,
+    image_fields: Vec<ImageFields<'a>>,
+}
+
+impl<'a> Walk<'a> {
+    fn node(&mut self, node: &'a Node, key: &str) {
+        match &node.content {
+            Content::List(items) => items.iter().for_each(|item| self.node(item, key)),
+            Content::Map(entries) => {
+                if let Some(place) = parts(node, key) {
+                    self.image_fields.push(place);
+                }
+                for (name, value) in entries {
+                    let name = name.text().unwrap_or_default();
+                    self.entry(node, key, name, value);
+                    if !SKIPPED_KEYS.contains(&name) {
+                        self.node(value, name);
+                    }
+                }
+            }
+            Content::Scalar(_) | Content::Alias => {}
+        }
+    }
+
+    fn entry(&mut self, map: &'a Node, key: &str, name: &str, value: &'a Node) {
+        let Content::Scalar(scalar) = &value.content else { return };
+        let is_image = match name {
+            // Custom resources also use `image` for machine images. A bare word counts only next to a `name`, as in a
+            // container.
+            "image" if self.is_kubernetes => scalar.text.contains([':', '/', '@']) || map.get("name").is_some(),
+            // In a compose service with `build`, `image` names the result and is not pulled.
+            "image" => map.get("build").is_none(),
+            // An image volume has its image in `image.reference`.
+            "reference" => key == "image",
+            // Kustomize matches `images` entries against the names in its other files, which are rewritten too.
+            "name" | "newName" => key == "images" && self.is_kubernetes,
+            _ => false,
+        };
+        if is_image {
+            // Charts such as ingress-nginx put the host in a `registry` field next to `image`.
+            let registry = registry(map).filter(|_| name == "image");
+            self.image_fields.push(ImageFields { line: value.line, registry, name: scalar });
+        }
+    }
+}
+
+fn parts<'a>(map: &'a Node, key: &str) -> Option<ImageFields<'a>> {
+    let is_image =
+        key.to_ascii_lowercase().ends_with("image") || IMAGE_PART_KEYS.iter().any(|part| map.get(part).is_some());
+    let name = scalar(map, "repository").filter(|_| is_image)?;
+    Some(ImageFields { line: map.get("repository")?.line, registry: registry(map), name })
+}
+
+/// Returns the map's `registry` field. If it is missing, empty or null, any host is part of the name.
+fn registry(map: &Node) -> Option<&Scalar> {
+    scalar(map, "registry").filter(|registry| !matches!(&*registry.text, "" | "~" | "null"))
+}
+
+fn scalar<'a>(map: &'a Node, name: &str) -> Option<&'a Scalar> {
+    match &map.get(name)?.content {
+        Content::Scalar(scalar) => Some(scalar),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::yaml::parse;
+
+    fn found(yaml: &str) -> Vec<String> {
+        let documents = parse(yaml).unwrap();
+        let places = documents.iter().flat_map(image_fields);
+        let registry = |place: &ImageFields<'_>| place.registry.map(|registry| format!("{} ", registry.text));
+        places.map(|place| registry(&place).unwrap_or_default() + &place.name.text).collect()
+    }
+
+    #[test]
+    fn images_are_found_only_in_known_fields() {
+        for (yaml, images) in [
+            (
+                "{apiVersion: v1, kind: Pod, spec: {initContainers: [{name: a, image: x}], containers: [{name: a, image: y}]}}",
+                "x,y",
+            ),
+            (
+                "{apiVersion: v1, kind: Pod, spec: {volumes: [{name: v, image: {reference: quay.io/a/b}}]}}",
+                "quay.io/a/b",
+            ),
+            (
+                "{apiVersion: v1, kind: List, items: [{apiVersion: batch/v1, spec: {template: {containers: [{name: a, image: x}]}}}]}",
+                "x",
+            ),
+            ("{apiVersion: x.io/v1, kind: Machine, spec: {image: ubuntu-24}}", ""),
+            ("{apiVersion: x.io/v1, kind: Thing, spec: {image: a/b:1}}", "a/b:1"),
+            ("{apiVersion: v1, kind: ConfigMap, data: {image: a/b}, metadata: {annotations: {image: a/b}}}", ""),
+            (
+                "{apiVersion: kustomize.config.k8s.io/v1beta1, images: [{name: nginx, newName: quay.io/a/b, newTag: 1}]}",
+                "nginx,quay.io/a/b",
+            ),
+            ("{services: {web: {image: nginx, environment: {image: z}}}, x-base: {image: y}}", "nginx,y"),
+            ("{services: {web: {image: our/web, build: web}, db: {image: postgres}}}", "postgres"),
+            ("{image: {repository: a, tag: 1}, sidecar: {image: {registry: quay.io, repository: b}}}", "a,quay.io b"),
+            ("{image: {registry: , repository: a}, imageTwo: {repository: b}}", "a"),
+            (
+                "{image: {registry: registry.k8s.io, image: ingress-nginx/controller, tag: 1}}",
+                "registry.k8s.io ingress-nginx/controller",
+            ),
+            ("{dependencies: [{name: x, repository: a/b, version: 1}], image: {url: x}}", ""),
+        ] {
+            assert_eq!(found(yaml).join(","), images, "{yaml}");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Parses times and durations in command-line arguments, such as `90d` or an RFC 3339 timestamp.
+
+use std::time::Duration;
+
+use flotilla_base::Timestamp;
+
+use crate::error::CliError;
+
+const UNITS: [(char, u64); 5] = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400), ('w', 7 * 86_400)];
+
+/// Parses a duration after `now`, such as `90d`, or an RFC 3339 timestamp.
+pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
+    let instant = from_now(text, now).or_else(|| Timestamp::from_rfc3339(text));
+    instant.ok_or_else(|| {
+        CliError::Usage(format!(
+            "'{text}' is not a time: write 90d, 12h or 30m, or a date such as 2027-01-31T12:00:00Z"
+        ))
+    })
+}
+
+/// Parses a duration before `now`, such as `1h`, or an RFC 3339 timestamp.
+pub(crate) fn ago(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
+    let before = seconds(text).map(|seconds| Timestamp(now.0.saturating_sub(seconds.saturating_mul(1000))));
+    before.or_else(|| Timestamp::from_rfc3339(text)).ok_or_else(|| {
+        CliError::Usage(format!("'{text}' is not a time: write 1h, 30m or 7d, or a date such as 2027-01-31T12:00:00Z"))
+    })
+}
+
+/// Parses a duration such as `30m` into seconds.
+pub(crate) fn span(text: &str) -> Result<u64, CliError> {
+    seconds(text).ok_or_else(|| CliError::Usage(format!("'{text}' is not a time: write 30m, 12h or 7d")))
+}
+
+fn from_now(text: &str, now: Timestamp) -> Option<Timestamp> {
+    Some(now.plus(Duration::from_secs(seconds(text)?)))
+}
+
+fn seconds(text: &str) -> Option<u64> {
+    let unit = text.chars().next_back()?;
+    let (_, seconds) = UNITS.into_iter().find(|(letter, _)| *letter == unit)?;
+    let count: u32 = text.strip_suffix(unit)?.parse().ok().filter(|count| *count > 0)?;
+    u64::from(count).checked_mul(seconds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ago_parses_durations_and_dates_in_the_past() {
+        let now = Timestamp(10_000_000);
+        assert_eq!(ago("1h", now).unwrap(), Timestamp(6_400_000));
+        assert_eq!(ago("1w", now).unwrap(), Timestamp(0));
+        assert_eq!(ago("1970-01-01T00:00:01Z", now).unwrap(), Timestamp(1000));
+        assert_eq!(ago("yesterday", now).unwrap_err().code(), 2);
+    }
+
+    #[test]
+    fn durations_and_rfc_3339_dates_are_parsed() {
+        let now = Timestamp(1_000_000);
+        for (text, ms) in [
+            ("90d", 1_000_000 + 90 * 86_400_000),
+            ("1w", 1_000_000 + 7 * 86_400_000),
+            ("12h", 1_000_000 + 12 * 3_600_000),
+            ("30m", 1_000_000 + 1_800_000),
+            ("5s", 1_005_000),
+            ("1970-01-01T00:00:00Z", 0),
+            ("2000-02-29T00:00:00Z", 951_782_400_000),
+            ("2026-11-22T18:58:30Z", 1_795_373_910_000),
+            ("2026-11-22T19:58:30.25+01:00", 1_795_373_910_250),
+            ("2100-03-01T00:00:00Z", 4_107_542_400_000),
+        ] {
+            assert_eq!(parse(text, now).unwrap(), Timestamp(ms), "{text}");
+        }
+        for bad in [
+            "",
+            "d",
+            "0d",
+            "-1d",
+            "90",
+            "90 days",
+            "tomorrow",
+            "2027-02-29T00:00:00Z",
+            "2027-13-01T00:00:00Z",
+            "2027-01-01",
+            "2027-01-01T24:00:00Z",
+            "2027-01-01T00:00:00",
+            "1969-12-31T23:59:59Z",
+            "é",
+        ] {
+            assert_eq!(parse(bad, now).unwrap_err().code(), 2, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Transfers leadership to another node, so that the cluster does not have to wait for an election timeout.
+
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+
+use flotilla_base::NodeId;
+use openraft::error::Fatal;
+use tokio::time::timeout;
+
+use crate::{
+    Consensus,
+    network::protocol::TakeOver,
+    proposal::{leader_client::LeaderClient, writer::LeaderWriter},
+};
+
+/// Maximum number of nodes that are asked, one after another, to take over.
+const MAX_SUCCESSORS: usize = 3;
+/// Number of elections that the chosen node starts. The first may fail because the other nodes still honour the old
+/// leader's lease.
+const ELECTION_ATTEMPTS: usize = 2;
+
+impl Consensus {
+    /// Hands leadership to the most up-to-date reachable voter. Returns `false` if this node is still the leader
+    /// afterwards, and `true` at once if it is not the leader. Tries at most three nodes, and proposals wait meanwhile.
+    /// Cancel safe.
+    pub async fn hand_over(&self) -> bool {
+        self.leader_client.hand_over().await
+    }
+}
+
+/// Blocks writes during a hand-over. Dropping it allows them again, even if the future is cancelled.
+struct HandOverGuard<'a>(&'a LeaderWriter);
+
+impl<'a> HandOverGuard<'a> {
+    fn begin(writer: &'a LeaderWriter) -> Self {
+        writer.is_handing_over.store(true, Ordering::Relaxed);
+        Self(writer)
+    }
+}
+
+impl Drop for HandOverGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_handing_over.store(false, Ordering::Relaxed);
+    }
+}
+
+impl LeaderClient {
+    pub(crate) async fn hand_over(&self) -> bool {
+        self.hand_over_among(None).await
+    }
+
+    /// Like [`Consensus::hand_over`], but only to one of `candidates`.
+    pub(crate) async fn hand_over_to(&self, candidates: &BTreeSet<NodeId>) -> bool {
+        self.hand_over_among(Some(candidates)).await
+    }
+
+    async fn hand_over_among(&self, candidates: Option<&BTreeSet<NodeId>>) -> bool {
+        let writer = &self.writer;
+        let own = writer.node;
+        let metrics = writer.raft.metrics();
+        if metrics.borrow().current_leader != Some(own) {
+            return true;
+        }
+        // From here on, proposals wait for the next leader.
+        let leaving = HandOverGuard::begin(writer);
+        // Followers do not vote for another node until the leader's lease has expired, so allow time for that.
+        let attempt_timeout = writer.quorum_timeout * 3;
+        let mut asked = Vec::new();
+        let mut handed_over = false;
+        while asked.len() < MAX_SUCCESSORS
+            && let Some(next) = self.successor(candidates, &asked)
+        {
+            asked.push(next);
+            let mut seen = metrics.clone();
+            let another = seen.wait_for(|now| now.current_leader.is_some_and(|leader| leader != own));
+            let another = async { timeout(attempt_timeout, another).await.is_ok_and(|now| now.is_ok()) };
+            let refused = async {
+                if let Err(error) = self.peers.call::<TakeOver>(next, &()).await {
+                    tracing::debug!(node = %next, %error, "a node did not take over leadership");
+                    return;
+                }
+                // The node has run its elections. The other branch reports whether the leader changed.
+                std::future::pending::<()>().await;
+            };
+            handed_over = tokio::select! {
+                handed_over = another => handed_over,
+                () = refused => false,
+            };
+            if handed_over {
+                break;
+            }
+        }
+        drop(leaving);
+        match metrics.borrow().current_leader {
+            Some(leader) if leader != own => tracing::info!(%leader, "handed leadership over to another node"),
+            _ => tracing::debug!(?asked, "leadership was not handed over"),
+        }
+        handed_over || metrics.borrow().current_leader != Some(own)
+    }
+
+    /// Returns the reachable voter with the longest log, preferring nodes that are not draining. Skips nodes in
+    /// `asked`, and nodes outside `candidates` if that is given.
+    fn successor(&self, candidates: Option<&BTreeSet<NodeId>>, asked: &[NodeId]) -> Option<NodeId> {
+        let metrics = self.writer.raft.metrics();
+        let now = metrics.borrow();
+        let matched = now.replication.as_ref()?;
+        let health = self.writer.health.load();
+        let is_eligible = |node: &NodeId| {
+            let is_candidate = candidates.is_none_or(|candidates| candidates.contains(node));
+            is_candidate && *node != self.writer.node && !asked.contains(node) && !health.is_suspect(*node)
+        };
+        let voters = now.membership_config.membership().voter_ids().filter(is_eligible);
+        let is_draining = |node: NodeId| health.get(node).is_some_and(|peer| peer.sample.draining);
+        voters.max_by_key(|node| (!is_draining(*node), matched.get(node).copied().flatten(), std::cmp::Reverse(*node)))
+    }
+}
+
+/// The timeout of a `TakeOver` request. It allows for two elections between distant nodes, with the leader's lease
+/// expiring in between.
+pub(crate) const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Consensus {
+    /// Starts an election at the leader's request. The other nodes refuse their votes until the leader's lease expires.
+    /// No other node starts an election that early, so a second attempt right after the lease succeeds.
+    pub(crate) async fn take_over(&self) -> Result<(), Fatal<NodeId>> {
+        let mut metrics = self.raft.metrics();
+        // Wait slightly longer than the lease, but less than any other node waits before starting an election.
+        let lease = self.leader_client.writer.quorum_timeout * 17 / 16;
+        for _ in 0..ELECTION_ATTEMPTS {
+            self.raft.trigger().elect().await?;
+            // Also check that the vote is committed, because the known leader may still be the node that asked for the
+            // hand-over.
+            let elected = metrics.wait_for(|now| now.vote.is_committed() && now.current_leader == Some(self.node));
+            if timeout(lease, elected).await.is_ok_and(|now| now.is_ok()) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

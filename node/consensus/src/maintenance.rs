@@ -1,0 +1,176 @@
+//! Periodic maintenance of the Raft group: advancing the state's time, compacting the log, checking the clock and
+//! updating metrics.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_registry::access::PrincipalArn;
+use flotilla_runtime::{Blocking, Published};
+use flotilla_state::{COMMAND_LIMIT, Op, View};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{MissedTickBehavior, interval},
+};
+
+use crate::{
+    StartError,
+    clocks::ClockStatus,
+    election::last_contact::LastContact,
+    halt::Halt,
+    log_store::LogStore,
+    metrics::Metrics,
+    network::rollback_check::RollbackChecker,
+    proposal::{
+        leader_client::LeaderClient,
+        proposal_batcher::{PendingOp, ResultReceiver},
+    },
+};
+
+/// The leader advances the state's time at least this often.
+const TIME_TICK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often this node compares its clock with the others. A clock that stays wrong is logged once every
+/// `CLOCK_WARNING_PERIOD` checks.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CLOCK_WARNING_PERIOD: u32 = 60;
+
+pub(crate) struct Maintenance {
+    pub blocking: Blocking,
+    pub rollback_checker: RollbackChecker,
+    pub leader_client: LeaderClient,
+    pub leader_contact: LastContact,
+    pub log: LogStore,
+    pub view: Published<View>,
+    pub queue: mpsc::Sender<PendingOp>,
+    pub compact_bytes: u64,
+    pub metrics: Metrics,
+    pub halt: Halt,
+    pub stopping: watch::Receiver<bool>,
+}
+
+impl Maintenance {
+    pub(crate) async fn run(self) {
+        let mut stopping = self.stopping.clone();
+        let mut raft = self.leader_client.writer.raft.metrics();
+        // Keep the result receiver alive, because the batcher drops operations that have no waiting caller.
+        let mut _last = None;
+        let mut ticks = interval(TIME_TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(CLOCK_CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut failed_checks = 0;
+        loop {
+            let mut is_minute = false;
+            let is_clock = tokio::select! {
+                _ = stopping.wait_for(|stopping| *stopping) => return,
+                _ = ticks.tick() => {
+                    _last = self.propose_tick();
+                    is_minute = true;
+                    false
+                }
+                _ = ticker.tick() => true,
+                changed = raft.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    false
+                }
+            };
+            if is_clock {
+                self.check_clock(&mut failed_checks).await;
+            }
+            if is_minute {
+                let cluster = self.view.load().cluster.clone();
+                let is_present = |node| cluster.get(node).is_some_and(|node| !node.record.state.is_gone());
+                self.rollback_checker.save(self.blocking, is_present).await;
+            }
+            let now = raft.borrow_and_update().clone();
+            self.on_raft_metrics(&now).await;
+        }
+    }
+
+    async fn on_raft_metrics(&self, now: &openraft::RaftMetrics<NodeId, openraft::EmptyNode>) {
+        if let Err(fatal) = &now.running_state
+            && !*self.stopping.borrow()
+        {
+            self.halt.set(fatal);
+        }
+        let leads = self.leader_client.writer.check_leadership(now).is_ok();
+        if leads {
+            self.leader_contact.record();
+            for (node, matched) in now.replication.iter().flatten() {
+                // Only entries that this node has applied are known to be committed.
+                if let Some(log) = (*matched).min(now.last_applied) {
+                    self.rollback_checker.record_acknowledged(*node, log);
+                }
+            }
+        }
+        let applied = now.last_applied.map(|id| id.index);
+        let stopped = self.halt.reason().is_some();
+        // A leader that has lost its majority does not count, even if it knows of no successor.
+        let has_leader = self.leader_client.writer.has_leader(now, &self.leader_contact);
+        self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
+        if self.log.compaction_due(self.compact_bytes) {
+            // openraft purges the log after the snapshot. This fails only if Raft has shut down.
+            let _ = self.leader_client.writer.raft.trigger().snapshot().await;
+        }
+    }
+
+    /// Checks this node's clock. A leader with a wrong clock cannot advance the state's time, so it hands over
+    /// leadership.
+    async fn check_clock(&self, failed_checks: &mut u32) {
+        let writer = &self.leader_client.writer;
+        let clock_status = writer.clock_status(writer.clock.now());
+        self.metrics.observe_clock(clock_status);
+        let leads = writer.raft.metrics().borrow().current_leader == Some(writer.node);
+        let ClockStatus::Skewed(offset_ms) = clock_status else {
+            *failed_checks = 0;
+            return;
+        };
+        if failed_checks.is_multiple_of(CLOCK_WARNING_PERIOD) {
+            tracing::warn!(offset_ms, leads, "this node's clock differs from the other nodes' clocks");
+            // Hand over only once per warning. The next leader's clock may be wrong too, and leadership should not
+            // bounce between them.
+            if leads {
+                self.leader_client.hand_over().await;
+            }
+        }
+        *failed_checks = failed_checks.wrapping_add(1);
+    }
+
+    fn propose_tick(&self) -> Option<ResultReceiver> {
+        let leads = self.leader_client.writer.check_leadership(&self.leader_client.writer.raft.metrics().borrow());
+        if leads.is_err() || !self.view.load().is_founded() {
+            return None;
+        }
+        let (tick, answer) = PendingOp::new(PrincipalArn::system(), None, Op::Tick).ok()?;
+        // If the queue is full the tick is unnecessary, because every entry advances the time.
+        self.queue.try_send(tick).ok().map(|()| answer)
+    }
+}
+
+/// Returns how many entries before a snapshot stay in the log, so that a briefly absent member does not need the whole
+/// snapshot. Even at their maximum size, these entries take no more than `compact_after`.
+pub(crate) fn kept_entries(compact_after: ByteLen) -> u64 {
+    compact_after.0 / COMMAND_LIMIT.0
+}
+
+/// Builds openraft's configuration. `keep` is the result of [`kept_entries`].
+pub(crate) fn openraft_config(profile: crate::Profile, keep: u64) -> Result<Arc<openraft::Config>, StartError> {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let (shortest, longest) = profile.election();
+    let config = openraft::Config {
+        cluster_name: "flotilla".to_owned(),
+        heartbeat_interval: millis(profile.heartbeat()),
+        election_timeout_min: millis(shortest),
+        election_timeout_max: millis(longest),
+        // Elections are started by `election::candidacy` instead.
+        enable_elect: false,
+        // `Maintenance` triggers snapshots by log size instead of entry count, because entries vary in size up to 64
+        // KiB.
+        snapshot_policy: openraft::SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: keep,
+        ..openraft::Config::default()
+    };
+    config.validate().map(Arc::new).map_err(|error| StartError::Raft(error.to_string()))
+}

@@ -1,0 +1,315 @@
+//! Manages the Raft group's members and voters. The leader periodically compares the actual membership with the desired
+//! one and takes one step towards it. Each check starts from scratch, so a new leader finishes what its predecessor
+//! began. See `docs/protocols.md#raft`.
+
+mod leader_candidates;
+mod plan;
+mod profile_check;
+mod recovery_quorum;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use flotilla_base::{NodeId, causes};
+use flotilla_registry::{NodeState, access::PrincipalArn};
+use flotilla_runtime::Published;
+use flotilla_state::{MAX_UNSETTLED_EPOCHS, Op, View};
+use leader_candidates::LeaderCandidates;
+use openraft::{ChangeMembers, EmptyNode};
+pub(crate) use plan::{MembershipSnapshot, MembershipStep, NodeInfo, plan};
+use profile_check::ProfileCheck;
+use recovery_quorum::RecoveryQuorum;
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, timeout},
+};
+
+use crate::{
+    clocks::ClockStatus,
+    network::contacts::MemberContacts,
+    proposal::{leader_client::LeaderClient, proposal_batcher::PendingOp, writer::RaftMetricsSnapshot},
+    ticker::Ticker,
+};
+
+/// How long to wait for one step. The change continues after a timeout, and the next check sees how far it got.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a leader that should no longer vote waits before retrying a hand-over. Meanwhile the voters are changed
+/// without one.
+const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How often the leader checks the membership. This is short for a waiting operator, and long compared with a
+/// heartbeat.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The background task that adjusts the Raft membership while this node is the leader.
+pub(crate) struct MembershipManager {
+    pub leader_client: LeaderClient,
+    pub view: Published<View>,
+    pub queue: mpsc::Sender<PendingOp>,
+    pub contacts: MemberContacts,
+    /// A member that has not answered for longer than this is considered down.
+    pub alive_within: Duration,
+    pub heartbeat: Duration,
+    pub lost_after: Duration,
+    pub upgrade_after: Duration,
+    pub max_level: u16,
+    pub stopping: watch::Receiver<bool>,
+}
+
+/// The state that the leader tracks during its current term of leadership.
+struct LeaderState {
+    since: Instant,
+    /// The time since which all nodes have supported a higher version than the cluster's.
+    upgradable_since: Option<Instant>,
+    last_hand_over: Option<Instant>,
+    /// How long each unresponsive member has been silent, counting only time during which this node was checking. A
+    /// leader that was suspended for an hour has not observed an hour of silence.
+    silent: BTreeMap<NodeId, Duration>,
+    last_check: Instant,
+    profile_check: ProfileCheck,
+    leader_candidates: LeaderCandidates,
+    recovery_quorum: RecoveryQuorum,
+}
+
+impl LeaderState {
+    fn new(since: Instant, heartbeat: Duration) -> Self {
+        let profile_check = ProfileCheck::new(heartbeat);
+        let (silent, leader_candidates, recovery_quorum) =
+            (BTreeMap::new(), LeaderCandidates::default(), RecoveryQuorum::default());
+        Self {
+            since,
+            upgradable_since: None,
+            last_hand_over: None,
+            silent,
+            last_check: since,
+            profile_check,
+            leader_candidates,
+            recovery_quorum,
+        }
+    }
+
+    /// Updates the silence durations from whether each member is alive. Logs once when a member stops answering and
+    /// once when it answers again.
+    fn update_silence(&mut self, members: &BTreeMap<NodeId, bool>) {
+        let passed = self.last_check.elapsed().min(CHECK_INTERVAL * 4);
+        self.last_check = Instant::now();
+        self.silent.retain(|node, _| members.contains_key(node));
+        for (node, is_alive) in members {
+            match self.silent.get_mut(node) {
+                Some(_) if *is_alive => {
+                    self.silent.remove(node);
+                    tracing::info!(%node, "a member is answering again");
+                }
+                Some(silent) => *silent += passed,
+                None if *is_alive => {}
+                None => {
+                    self.silent.insert(*node, Duration::ZERO);
+                    tracing::warn!(%node, "a member is not answering");
+                }
+            }
+        }
+    }
+}
+
+impl MembershipManager {
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
+        let mut ticker = Ticker::every(CHECK_INTERVAL, self.stopping.clone());
+        let mut leader_state = None;
+        while ticker.tick().await {
+            tokio::select! {
+                () = ticker.stopped() => return,
+                () = self.reconcile(&mut leader_state) => {}
+            }
+        }
+    }
+
+    /// Takes the next step, followed immediately by the steps that it enables, so that a joining node does not wait one
+    /// interval per step.
+    async fn reconcile(&self, leader_state: &mut Option<LeaderState>) {
+        let mut last: Option<MembershipStep> = None;
+        while let Some(step) = self.next_step(leader_state).filter(|step| last.as_ref() != Some(step)) {
+            // Continue at once only after steps that change the state, which is current when they return. Raft's
+            // membership metrics may lag behind.
+            let can_continue = matches!(step, MembershipStep::Activate(_) | MembershipStep::SetDesiredVoters { .. });
+            tracing::info!(?step, "changing the Raft membership");
+            last = Some(step.clone());
+            if timeout(STEP_TIMEOUT, self.execute(step)).await.is_err() {
+                tracing::warn!(waited = ?STEP_TIMEOUT, "a membership change has not finished yet and will be checked again");
+                return;
+            }
+            if !can_continue {
+                return;
+            }
+        }
+    }
+
+    fn next_step(&self, leader_state: &mut Option<LeaderState>) -> Option<MembershipStep> {
+        let metrics = self.leader_client.writer.raft.metrics().borrow().clone();
+        if self.leader_client.writer.check_leadership(&metrics).is_err() {
+            // Discard the state when leadership is lost. A new leader measures all durations from its own start, on its
+            // own clock.
+            if metrics.current_leader != Some(self.leader_client.writer.node) {
+                *leader_state = None;
+            }
+            if let Some(leader_state) = leader_state {
+                leader_state.leader_candidates.reset();
+            }
+            return None;
+        }
+        let leader_state = leader_state.get_or_insert_with(|| LeaderState::new(Instant::now(), self.heartbeat));
+        leader_state.profile_check.observe(&self.leader_client.writer.health.load());
+        let view = self.view.load();
+        if !view.is_founded() {
+            return None;
+        }
+        let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
+        match step {
+            MembershipStep::StepDown => leader_state.last_hand_over = Some(Instant::now()),
+            // The hand-over may fail, so reset the candidates to avoid retrying immediately.
+            MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
+            MembershipStep::Activate(_) | MembershipStep::MarkLost(_) => leader_state.recovery_quorum.reset(),
+            _ => {}
+        }
+        Some(step)
+    }
+
+    fn membership_snapshot(
+        &self,
+        metrics: &RaftMetricsSnapshot,
+        view: &View,
+        leader_state: &mut LeaderState,
+    ) -> MembershipSnapshot {
+        let membership = metrics.membership_config.membership();
+        let voters: Vec<BTreeSet<NodeId>> = membership.get_joint_config().clone();
+        let group: BTreeSet<NodeId> = membership.nodes().map(|(node, _)| *node).collect();
+        self.contacts.retain(|node| group.contains(&node));
+        let last = metrics.last_log_index.map_or(0, |last| last + 1);
+        let matched = metrics.replication.as_ref();
+        let lag = |node: NodeId| {
+            let matched = (*matched?.get(&node)?)?;
+            Some(last.saturating_sub(matched.index + 1))
+        };
+        let own = self.leader_client.writer.node;
+        let answers =
+            |node: NodeId| node == own || self.contacts.silent_for(node, leader_state.since) <= self.alive_within;
+        let alive: BTreeMap<NodeId, bool> = group.iter().map(|node| (*node, answers(*node))).collect();
+        leader_state.update_silence(&alive);
+        let health = self.leader_client.writer.health.load();
+        leader_state.leader_candidates.observe(&alive, &health, self.leader_client.writer.clock.now(), Instant::now());
+        // Use this node's clock if it is in sync. The state's time stops when too few nodes are up to confirm it, and a
+        // maintenance window would then never end.
+        let now = self.leader_client.writer.clock.now();
+        let now = match self.leader_client.writer.clock_status(now) {
+            ClockStatus::InSync(_) => now.max(view.meta.time),
+            ClockStatus::Skewed(_) | ClockStatus::Unknown => view.meta.time,
+        };
+        // If the cluster is configured to rely on its disaster recovery nodes, changing that set affects which changes
+        // are acknowledged.
+        let recovery = view.recovery();
+        let recovery_quorum = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.clone()));
+        let applied = view.applied.0.saturating_add(1);
+        // The state may be ahead of Raft's metrics.
+        leader_state.recovery_quorum.observe(recovery_quorum.collect(), last.max(applied));
+        let entries_on = |node: NodeId| match alive.get(&node) {
+            Some(true) if node == own => last,
+            Some(true) => lag(node).map_or(0, |lag| last.saturating_sub(lag)),
+            _ => 0,
+        };
+        let recorded = view.cluster.nodes.values().map(|node| {
+            let id = node.id();
+            let silent = leader_state.silent.get(&id).copied().unwrap_or_default();
+            let member = node.member.as_ref();
+            let region = recovery.sync.then_some(node.record.region.as_str());
+            let is_frozen = recovery.requires_dr_regions()
+                && member.is_some_and(|member| member.dr)
+                && !leader_state.recovery_quorum.may_change(region, applied, entries_on);
+            let is_kept = is_frozen && node.is_for_recovery() && !voters.iter().any(|set| set.contains(&id));
+            let maintenance_until = member.and_then(|member| member.maintenance_until);
+            let in_maintenance = maintenance_until.is_some_and(|until| now < until);
+            NodeInfo {
+                node: id,
+                state: node.record.state,
+                region: node.record.region.clone(),
+                zone: node.record.zone.clone(),
+                is_home: node.record.region == view.settings.home_region,
+                dr: member.is_some_and(|member| member.dr),
+                must_wait: is_frozen,
+                // A node that is not in the Raft group cannot have answered.
+                is_alive: alive.get(&id).copied().unwrap_or(false),
+                is_lost: !in_maintenance && !is_kept && silent >= self.lost_after && group.contains(&id),
+                in_maintenance,
+                lag: if id == own { Some(0) } else { lag(id) },
+            }
+        });
+        let nodes: Vec<NodeInfo> = recorded.collect();
+        let common_level = view.cluster.present().map(|node| node.record.speaks).min().unwrap_or(0).min(self.max_level);
+        let upgradable = common_level > view.meta.cluster_version;
+        let since = upgradable.then(|| leader_state.upgradable_since.unwrap_or_else(Instant::now));
+        leader_state.upgradable_since = since;
+        let raise_to = since.filter(|since| since.elapsed() >= self.upgrade_after).map(|_| common_level);
+        MembershipSnapshot {
+            own: self.leader_client.writer.node,
+            level: view.meta.cluster_version,
+            voters,
+            group,
+            may_hand_over: leader_state.last_hand_over.is_none_or(|at| at.elapsed() >= HAND_OVER_RETRY_DELAY),
+            leader_candidates: leader_state.leader_candidates.ready(Instant::now()),
+            nodes,
+            desired: view.cluster.voters.clone(),
+            // The oldest epoch is always settled, so it does not count towards the limit.
+            is_ring_busy: view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
+            raise_to,
+        }
+    }
+
+    async fn execute(&self, step: MembershipStep) {
+        let raft = &self.leader_client.writer.raft;
+        let changed = match step {
+            MembershipStep::Finish(set) | MembershipStep::ChangeVoters(set) => raft.change_membership(set, true).await,
+            MembershipStep::AddLearners(nodes) => {
+                let nodes = nodes.into_iter().map(|node| (node, EmptyNode {})).collect();
+                raft.change_membership(ChangeMembers::AddNodes(nodes), true).await
+            }
+            MembershipStep::RemoveMembers(nodes) => {
+                raft.change_membership(ChangeMembers::RemoveNodes(nodes), false).await
+            }
+            MembershipStep::Activate(node) => {
+                return self.propose(Op::SetNodeState { node, state: NodeState::Active }).await;
+            }
+            MembershipStep::MarkLost(node) => {
+                tracing::warn!(%node, "declaring a node lost because it has not answered for too long");
+                return self.propose(Op::SetNodeState { node, state: NodeState::Lost }).await;
+            }
+            MembershipStep::SetDesiredVoters { set, base_version } => {
+                return self.propose(Op::DesiredVoters { set, base_version }).await;
+            }
+            MembershipStep::StepDown => {
+                // The next check shows whether the hand-over worked.
+                self.leader_client.hand_over().await;
+                return;
+            }
+            MembershipStep::HandOverTo(leader_candidates) => {
+                self.leader_client.hand_over_to(&leader_candidates).await;
+                return;
+            }
+            MembershipStep::RaiseVersion(to) => return self.propose(Op::RaiseClusterVersion { to }).await,
+        };
+        if let Err(error) = changed {
+            // Another change is in progress, or this node is no longer the leader. The next check handles either case.
+            tracing::debug!(error = causes(&error), "failed to change the Raft membership");
+        }
+    }
+
+    async fn propose(&self, op: Op) {
+        let Ok((pending, answer)) = PendingOp::new(PrincipalArn::system(), None, op) else { return };
+        if self.queue.try_send(pending).is_err() {
+            return;
+        }
+        match answer.await {
+            Ok(Ok(_)) | Err(_) => {}
+            Ok(Err(error)) => tracing::info!(error = causes(&error), "a membership change was refused"),
+        }
+    }
+}

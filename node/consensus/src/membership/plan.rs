@@ -1,0 +1,325 @@
+use std::collections::BTreeSet;
+
+use flotilla_base::NodeId;
+use flotilla_placement::{MAX_VOTER_LAG, NodeDisposition, VoterCandidate, better_leaders, choose_voters};
+use flotilla_registry::NodeState;
+use flotilla_state::DesiredVoters;
+
+/// Maximum number of voters. Beyond five, each extra voter slows every write more than it improves safety.
+const MAX_VOTERS: usize = 5;
+
+/// All the inputs for choosing the next membership step.
+#[derive(Clone, Debug)]
+pub(crate) struct MembershipSnapshot {
+    pub own: NodeId,
+    /// The cluster version.
+    pub level: u16,
+    /// The voter sets: normally one, and two during a change of voters.
+    pub voters: Vec<BTreeSet<NodeId>>,
+    /// All members of the Raft group, both voters and learners.
+    pub group: BTreeSet<NodeId>,
+    /// Whether this node may try a hand-over. False for a while after an attempt.
+    pub may_hand_over: bool,
+    /// The distant nodes that have been healthy for long enough to take over leadership.
+    pub leader_candidates: BTreeSet<NodeId>,
+    pub nodes: Vec<NodeInfo>,
+    pub desired: DesiredVoters,
+    /// Whether too many ring changes are unsettled for another node to get a share of the ring.
+    pub is_ring_busy: bool,
+    /// The version to raise the cluster to, if all nodes have supported it for long enough.
+    pub raise_to: Option<u16>,
+}
+
+/// A node from the replicated state, with what the leader has observed about it.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeInfo {
+    pub node: NodeId,
+    pub state: NodeState,
+    pub region: String,
+    pub zone: String,
+    pub is_home: bool,
+    pub dr: bool,
+    /// Whether this disaster recovery node must wait to be activated, because too few such nodes know about the last
+    /// change to their set.
+    pub must_wait: bool,
+    pub is_alive: bool,
+    /// Whether the node has been silent for long enough to be declared lost.
+    pub is_lost: bool,
+    /// Whether the node is in maintenance, and so is allowed to be down.
+    pub in_maintenance: bool,
+    /// Number of log entries that the node lacks, or `None` if unknown.
+    pub lag: Option<u64>,
+}
+
+/// One change towards the desired membership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum MembershipStep {
+    /// Finish a change of voters that is already in progress.
+    Finish(BTreeSet<NodeId>),
+    /// Add these nodes to the Raft group as learners.
+    AddLearners(BTreeSet<NodeId>),
+    /// Mark a joining node as active.
+    Activate(NodeId),
+    /// Declare a node lost.
+    MarkLost(NodeId),
+    /// Record the desired voters in the state.
+    SetDesiredVoters { set: BTreeSet<NodeId>, base_version: u64 },
+    /// Hand over leadership, because this node is about to lose its vote.
+    StepDown,
+    /// Hand over leadership to one of these nodes, which are better placed to lead.
+    HandOverTo(BTreeSet<NodeId>),
+    /// Change the voters to this set.
+    ChangeVoters(BTreeSet<NodeId>),
+    /// Remove these nodes from the Raft group.
+    RemoveMembers(BTreeSet<NodeId>),
+    /// Raise the cluster version.
+    RaiseVersion(u16),
+}
+
+/// The cluster version that introduced the commands for node states and desired voters.
+const MIN_LEVEL: u16 = 3;
+
+/// Returns the next step from the actual membership towards the desired one, if any.
+pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
+    let [voters] = snapshot.voters.as_slice() else {
+        // The last set is the target of the change in progress.
+        return snapshot.voters.last().cloned().map(MembershipStep::Finish);
+    };
+    let present = || snapshot.nodes.iter().filter(|node| !node.state.is_gone());
+    let newcomers: BTreeSet<NodeId> =
+        present().map(|node| node.node).filter(|node| !snapshot.group.contains(node)).collect();
+    if !newcomers.is_empty() {
+        return Some(MembershipStep::AddLearners(newcomers));
+    }
+    if let Some(to) = snapshot.raise_to {
+        return Some(MembershipStep::RaiseVersion(to));
+    }
+    if snapshot.level < MIN_LEVEL {
+        return None;
+    }
+    if let Some(node) = present().find(|node| node.is_lost && node.node != snapshot.own) {
+        return Some(MembershipStep::MarkLost(node.node));
+    }
+    let candidates = candidates(snapshot, voters);
+    let target = choose_voters(&candidates, voters, MAX_VOTERS);
+    if target != *voters && !target.is_empty() {
+        let is_gone = |id: &NodeId| snapshot.nodes.iter().any(|node| node.node == *id && node.state.is_gone());
+        // A lost voter stays only until it is replaced, so a set that contains one is not recorded as desired.
+        if target != snapshot.desired.set && !target.iter().any(is_gone) {
+            return Some(MembershipStep::SetDesiredVoters { set: target, base_version: snapshot.desired.version });
+        }
+        if can_change(snapshot, voters, &target) {
+            let loses_vote = voters.contains(&snapshot.own) && !target.contains(&snapshot.own);
+            return Some(if loses_vote && snapshot.may_hand_over {
+                MembershipStep::StepDown
+            } else {
+                MembershipStep::ChangeVoters(target)
+            });
+        }
+    }
+    let is_present = |id: &NodeId| present().any(|node| node.node == *id);
+    let gone: BTreeSet<NodeId> =
+        snapshot.group.iter().copied().filter(|node| !voters.contains(node) && !is_present(node)).collect();
+    if !gone.is_empty() {
+        return Some(MembershipStep::RemoveMembers(gone));
+    }
+    // Activation comes last because it may be refused, and must not block the steps above.
+    let is_caught_up = |node: &NodeInfo| node.lag.is_some_and(|lag| lag < MAX_VOTER_LAG);
+    let is_ready = |node: &NodeInfo| node.is_alive && is_caught_up(node) && !node.must_wait;
+    let joins = |node: &&NodeInfo| node.state == NodeState::Joining && is_ready(node) && !snapshot.is_ring_busy;
+    if let Some(node) = present().find(joins) {
+        return Some(MembershipStep::Activate(node.node));
+    }
+    // Do not move leadership while the membership is changing.
+    if target != *voters || present().any(|node| node.state == NodeState::Joining) {
+        return None;
+    }
+    let better = better_leaders(&candidates, voters, snapshot.own);
+    let successors: BTreeSet<NodeId> = better.intersection(&snapshot.leader_candidates).copied().collect();
+    (!successors.is_empty()).then_some(MembershipStep::HandOverTo(successors))
+}
+
+fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<VoterCandidate> {
+    let takes_part = |node: &&NodeInfo| match node.state {
+        NodeState::Active | NodeState::Draining => true,
+        NodeState::Lost => voters.contains(&node.node),
+        NodeState::Joining | NodeState::Removed => false,
+    };
+    let candidate = |node: &NodeInfo| VoterCandidate {
+        node: node.node,
+        region: node.region.clone(),
+        zone: node.zone.clone(),
+        home: node.is_home,
+        dr: node.dr,
+        // A voter in maintenance keeps its vote, but a node that is down does not gain one.
+        alive: node.is_alive || (node.in_maintenance && voters.contains(&node.node)),
+        lag: node.lag,
+        disposition: match node.state {
+            NodeState::Draining => NodeDisposition::Leaving,
+            NodeState::Lost => NodeDisposition::Lost,
+            _ => NodeDisposition::Staying,
+        },
+    };
+    snapshot.nodes.iter().filter(takes_part).map(candidate).collect()
+}
+
+/// Returns whether both the old and the new voter set have a live majority. A change that cannot be finished would
+/// block every write.
+fn can_change(snapshot: &MembershipSnapshot, from: &BTreeSet<NodeId>, to: &BTreeSet<NodeId>) -> bool {
+    let is_alive = |id: &&NodeId| snapshot.nodes.iter().any(|node| node.node == **id && node.is_alive);
+    [from, to].into_iter().all(|set| set.iter().filter(is_alive).count() * 2 > set.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u64) -> NodeInfo {
+        NodeInfo {
+            node: NodeId(id),
+            state: NodeState::Active,
+            region: "r".into(),
+            zone: format!("z{id}"),
+            is_home: true,
+            dr: false,
+            must_wait: false,
+            is_alive: true,
+            is_lost: false,
+            in_maintenance: false,
+            lag: Some(0),
+        }
+    }
+
+    fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId).collect()
+    }
+
+    /// Returns a membership snapshot in which node 1 is the leader.
+    fn picture(voters: &[u64], nodes: Vec<NodeInfo>) -> MembershipSnapshot {
+        MembershipSnapshot {
+            own: NodeId(1),
+            level: MIN_LEVEL,
+            voters: vec![ids(voters)],
+            group: nodes.iter().map(|node| node.node).collect(),
+            may_hand_over: true,
+            leader_candidates: BTreeSet::new(),
+            desired: DesiredVoters { version: 4, set: ids(voters) },
+            nodes,
+            is_ring_busy: false,
+            raise_to: None,
+        }
+    }
+
+    #[test]
+    fn a_correct_membership_needs_no_step() {
+        assert_eq!(plan(&picture(&[1], vec![node(1)])), None);
+        assert_eq!(plan(&picture(&[1], vec![node(1), node(2)])), None);
+        assert_eq!(plan(&picture(&[1, 2, 3], (1..=4).map(node).collect())), None);
+    }
+
+    #[test]
+    fn a_joint_configuration_is_finished_first() {
+        let mut two = picture(&[1, 2, 3], (1..=5).map(node).collect());
+        two.voters = vec![ids(&[1, 2, 3]), ids(&[1, 2, 4])];
+        two.raise_to = Some(9);
+        assert_eq!(plan(&two), Some(MembershipStep::Finish(ids(&[1, 2, 4]))));
+    }
+
+    #[test]
+    fn a_new_node_becomes_a_learner_then_active_then_a_voter() {
+        let stranger = |id| NodeInfo { state: NodeState::Joining, is_alive: false, lag: None, ..node(id) };
+        let mut met = picture(&[1], vec![node(1), stranger(2), stranger(3)]);
+        met.group = ids(&[1]);
+        assert_eq!(plan(&met), Some(MembershipStep::AddLearners(ids(&[2, 3]))));
+        let behind = NodeInfo { state: NodeState::Joining, lag: Some(MAX_VOTER_LAG), ..node(2) };
+        assert_eq!(plan(&picture(&[1], vec![node(1), behind.clone()])), None);
+        let near = NodeInfo { lag: Some(MAX_VOTER_LAG - 1), ..behind };
+        assert_eq!(plan(&picture(&[1], vec![node(1), near])), Some(MembershipStep::Activate(NodeId(2))));
+        let mut three = picture(&[1], (1..=3).map(node).collect());
+        assert_eq!(plan(&three), Some(MembershipStep::SetDesiredVoters { set: ids(&[1, 2, 3]), base_version: 4 }));
+        three.desired.set = ids(&[1, 2, 3]);
+        assert_eq!(plan(&three), Some(MembershipStep::ChangeVoters(ids(&[1, 2, 3]))));
+    }
+
+    #[test]
+    fn a_lost_voter_is_marked_lost_replaced_and_removed() {
+        let silent = |is_lost| NodeInfo { is_alive: false, is_lost, lag: None, ..node(3) };
+        let with = |third: NodeInfo| picture(&[1, 2, 3], vec![node(1), node(2), third, node(4)]);
+        assert_eq!(plan(&with(silent(false))), None, "an outage changes nothing");
+        assert_eq!(plan(&with(silent(true))), Some(MembershipStep::MarkLost(NodeId(3))));
+        let gone = NodeInfo { state: NodeState::Lost, ..silent(true) };
+        assert_eq!(
+            plan(&with(gone.clone())),
+            Some(MembershipStep::SetDesiredVoters { set: ids(&[1, 2, 4]), base_version: 4 })
+        );
+        let mut desired = with(gone.clone());
+        desired.desired.set = ids(&[1, 2, 4]);
+        assert_eq!(plan(&desired), Some(MembershipStep::ChangeVoters(ids(&[1, 2, 4]))));
+        desired.voters = vec![ids(&[1, 2, 4])];
+        assert_eq!(plan(&desired), Some(MembershipStep::RemoveMembers(ids(&[3]))));
+        assert_eq!(plan(&picture(&[1, 2, 3], vec![node(1), node(2), gone])), None, "nobody can take its place");
+    }
+
+    #[test]
+    fn a_joining_node_that_must_wait_does_not_block_other_steps() {
+        let joins = NodeInfo { state: NodeState::Joining, ..node(2) };
+        let silent = NodeInfo { is_alive: false, is_lost: true, lag: None, ..node(3) };
+        let mut busy = picture(&[1], vec![node(1), joins, silent]);
+        busy.is_ring_busy = true;
+        assert_eq!(plan(&busy), Some(MembershipStep::MarkLost(NodeId(3))));
+        busy.nodes[2].state = NodeState::Lost;
+        assert_eq!(plan(&busy), Some(MembershipStep::RemoveMembers(ids(&[3]))));
+        busy.group = ids(&[1, 2]);
+        assert_eq!(plan(&busy), None, "it would be refused, twice a second");
+        busy.is_ring_busy = false;
+        busy.nodes[1].must_wait = true;
+        assert_eq!(plan(&busy), None);
+        busy.nodes[1].must_wait = false;
+        assert_eq!(plan(&busy), Some(MembershipStep::Activate(NodeId(2))));
+    }
+
+    #[test]
+    fn voters_do_not_change_without_a_live_majority() {
+        let mut weak = picture(&[1, 2, 3], (1..=4).map(node).collect());
+        weak.nodes[1].is_alive = false;
+        weak.nodes[2].is_alive = false;
+        weak.nodes[1].state = NodeState::Draining;
+        weak.desired.set = ids(&[1, 3, 4]);
+        assert_eq!(plan(&weak), None, "two of the three that vote now do not answer");
+    }
+
+    #[test]
+    fn a_draining_leader_hands_over_first() {
+        let mut drains = picture(&[1, 2, 3], (1..=4).map(node).collect());
+        drains.nodes[0].state = NodeState::Draining;
+        drains.desired.set = ids(&[2, 3, 4]);
+        assert_eq!(plan(&drains), Some(MembershipStep::StepDown));
+        drains.may_hand_over = false;
+        assert_eq!(plan(&drains), Some(MembershipStep::ChangeVoters(ids(&[2, 3, 4]))));
+    }
+
+    #[test]
+    fn leadership_moves_to_the_preferred_region_when_no_other_step_is_pending() {
+        let far = NodeInfo { region: "far".into(), is_home: false, ..node(1) };
+        let mut abroad = picture(&[1, 2, 3], vec![far, node(2), node(3)]);
+        assert_eq!(plan(&abroad), None, "nobody has proven himself");
+        abroad.leader_candidates = ids(&[3]);
+        assert_eq!(plan(&abroad), Some(MembershipStep::HandOverTo(ids(&[3]))));
+        let joins = NodeInfo { state: NodeState::Joining, lag: None, ..node(4) };
+        abroad.nodes.push(joins);
+        abroad.group.insert(NodeId(4));
+        assert_eq!(plan(&abroad), None, "somebody is coming");
+        let mut at_home = picture(&[1, 2, 3], (1..=3).map(node).collect());
+        at_home.leader_candidates = ids(&[2, 3]);
+        assert_eq!(plan(&at_home), None);
+    }
+
+    #[test]
+    fn below_level_three_new_nodes_get_no_vote() {
+        let mut old = picture(&[1], (1..=3).map(node).collect());
+        old.level = 2;
+        assert_eq!(plan(&old), None);
+        old.raise_to = Some(3);
+        assert_eq!(plan(&old), Some(MembershipStep::RaiseVersion(3)));
+    }
+}

@@ -1,0 +1,33 @@
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_base::NodeId;
+use tokio::time::Instant;
+
+/// The time at which each member last answered an append from this node. The leader uses it to detect unresponsive
+/// members. Clones share the same data.
+#[derive(Clone, Default)]
+pub(crate) struct MemberContacts(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+
+impl MemberContacts {
+    pub(crate) fn record(&self, node: NodeId) {
+        self.contacts().insert(node, Instant::now());
+    }
+
+    /// Returns the time since `node` last answered, or since `begin` if that is later or the node never answered.
+    pub(crate) fn silent_for(&self, node: NodeId, begin: Instant) -> Duration {
+        self.contacts().get(&node).copied().unwrap_or(begin).max(begin).elapsed()
+    }
+
+    /// Removes the nodes that are no longer members.
+    pub(crate) fn retain(&self, mut is_member: impl FnMut(NodeId) -> bool) {
+        self.contacts().retain(|node, _| is_member(*node));
+    }
+
+    fn contacts(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

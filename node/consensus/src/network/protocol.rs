@@ -1,0 +1,200 @@
+//! The messages between the members of the Raft group (kinds 0x0101 and up). openraft's own types are encoded with
+//! Flotilla's codec.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use flotilla_base::{
+    ByteLen, Epoch, LogIndex, NodeId,
+    codec::{self, CodecError},
+};
+use flotilla_peer::{Class, Kind, Protocol};
+use flotilla_runtime::{ByteStream, StreamError};
+use flotilla_state::Command;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    state_machine::hash_history::HashPoint,
+    types::{LogId, Replies, SnapshotMeta, TypeConfig, Vote as RaftVote},
+};
+
+macro_rules! protocol {
+    ($(#[$doc:meta])* $name:ident = $kind:literal, $class:ident, $deadline:expr, $request:ty => $response:ty, after_seen $seen:literal) => {
+        $(#[$doc])*
+        pub(crate) struct $name;
+
+        impl Protocol for $name {
+            const KIND: Kind = Kind($kind);
+            const CLASS: Class = Class::$class;
+            const DEADLINE: Duration = $deadline;
+            const AFTER_SEEN: bool = $seen;
+            type Request = $request;
+            type Response = $response;
+        }
+    };
+}
+
+/// An upper bound for a vote request. openraft's own timeout, which depends on the profile, is shorter.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of an append. It equals the time that the receiver waits for a request's head, and fits a full append at
+/// 105 kbit/s.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+protocol!(
+    /// Up to 128 KiB of log entries, or a heartbeat.
+    Append = 0x0101, Raft, APPEND_TIMEOUT, AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<NodeId>, after_seen false
+);
+protocol!(Vote = 0x0102, Raft, VOTE_TIMEOUT, VoteRequest<NodeId> => VoteResponse<NodeId>, after_seen false);
+protocol!(
+    /// Installs a snapshot, whose file is the request body. This deadline bounds the entire transfer. A stalled
+    /// transfer is aborted much earlier, in `network`.
+    Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), SnapshotHeader => RaftVote, after_seen false
+);
+protocol!(
+    /// Forwards operations to the leader. They keep their ids, so `leader_client` can safely resend them, even before
+    /// this deadline. They do not use the Raft connection, where heartbeat responses would queue behind them on a slow
+    /// link.
+    Propose = 0x0104, Control, crate::consensus::PROPOSE_TIMEOUT, Vec<Command> => ProposeResponse, after_seen false
+);
+protocol!(
+    /// Asks the leader for the log index that a node must apply before a read shows all acknowledged changes.
+    ReadIndex = 0x0105, Control, Duration::from_secs(1), () => ReadIndexResponse, after_seen false
+);
+
+protocol!(
+    /// Answered once the receiver has applied as much of the log as the requester. The router does the waiting.
+    CaughtUp = 0x0106, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, () => (), after_seen true
+);
+
+protocol!(
+    /// The leader asks its chosen successor to start an election.
+    TakeOver = 0x0107, Raft, crate::election::hand_over::TAKE_OVER_TIMEOUT, () => (), after_seen false
+);
+
+protocol!(
+    /// Asks for the receiver's state hashes at recent log entries.
+    HashAt = 0x0108, Control, Duration::from_secs(2), () => Vec<HashPoint>, after_seen false
+);
+protocol!(
+    /// The leader reports that the receiver's state differs from the leader's, and includes the leader's hash.
+    StateDiffers = 0x0109, Control, Duration::from_secs(2), HashPoint => (), after_seen false
+);
+
+protocol!(
+    /// Asks whether the receiver is the leader or has heard from a leader recently.
+    HearsLeader = 0x010a, Raft, Duration::from_secs(1), () => bool, after_seen false
+);
+
+protocol!(
+    /// Raft's pre-vote: asks whether the receiver would vote for a candidate with this last log id. Nodes below level 7
+    /// do not know this message.
+    PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
+);
+
+protocol!(
+    /// Asks which leader the receiver has heard from recently. A leader names itself only while it has a majority.
+    FollowedLeader = 0x010d, Control, Duration::from_secs(2), () => Option<NodeId>, after_seen false
+);
+protocol!(
+    /// Asks the receiver to support the requester's forced promotion. A node that promises no longer takes part in the
+    /// old epoch.
+    AskPromise = 0x010b, Control, Duration::from_secs(5), PromiseRequest => PromiseResponse, after_seen false
+);
+protocol!(
+    /// Releases the receiver's promise to the requester for this epoch.
+    ReturnPromise = 0x010c, Control, Duration::from_secs(2), Epoch => (), after_seen false
+);
+
+protocol!(
+    /// Renews the requester's disaster recovery lease (see `promotion::lease`). By answering, the receiver agrees that
+    /// any promotion must wait until this lease has expired.
+    RenewLease = 0x010e, Control, Duration::from_secs(2), () => (), after_seen false
+);
+
+protocol!(
+    /// Asks a candidate whether it still needs the requester's promise for this epoch.
+    NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
+);
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct PromiseRequest {
+    /// The epoch that the candidate wants to start.
+    pub epoch: Epoch,
+    /// Whether to override an existing promise, because an operator says that its candidate is gone.
+    pub by_force: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum PromiseResponse {
+    Given {
+        /// The last entry of the promising node's log, which no longer grows.
+        last: Option<LogId>,
+        /// How long until the leases that the promising node renewed have expired. `None` if there is no lease, and an
+        /// operator must confirm that the lost nodes are off.
+        fenced_in: Option<Duration>,
+    },
+    ToAnother(NodeId),
+    /// The receiver is the leader and has a majority.
+    IsLeader,
+}
+
+/// The header of a snapshot transfer. The file follows as the request body.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SnapshotHeader {
+    pub vote: RaftVote,
+    pub meta: SnapshotMeta,
+    pub len: ByteLen,
+}
+
+/// The leader's response to forwarded operations.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum ProposeResponse {
+    /// The entry is committed. Its [`Replies`] are sent as the response body, because they include deleted records and
+    /// can exceed the size limit of a head.
+    Committed { index: LogIndex },
+    /// Nothing was written because the receiver is not the leader. Names the leader, if known.
+    NotLeader(Option<NodeId>),
+    /// Nothing was written because too few members are reachable.
+    NoQuorum,
+    /// The entry may still be committed. It is safe to send the same operations again.
+    Unknown,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum ReadIndexResponse {
+    Index(LogIndex),
+    /// The receiver is not the leader. Names the leader, if known.
+    NotLeader(Option<NodeId>),
+    NoQuorum,
+}
+
+const REPLIES_FORMAT: u8 = 1;
+/// Maximum size of the encoded replies. This is the largest record that the codec decodes.
+const REPLIES_LIMIT: ByteLen = ByteLen::mib(8);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RepliesError {
+    #[error("the replies were truncated")]
+    Truncated(#[from] StreamError),
+    #[error("failed to decode the replies")]
+    Record(#[from] CodecError),
+}
+
+impl Replies {
+    pub(crate) fn to_body(&self) -> Result<ByteStream, CodecError> {
+        codec::encode(REPLIES_FORMAT, self).map(|bytes| Bytes::from(bytes).into())
+    }
+
+    pub(crate) async fn from_body(mut body: ByteStream) -> Result<Self, RepliesError> {
+        let mut bytes = BytesMut::new();
+        while let Some(chunk) = body.chunk().await {
+            bytes.extend_from_slice(&chunk?);
+            let len = ByteLen(bytes.len() as u64);
+            if len > REPLIES_LIMIT {
+                return Err(CodecError::TooLong { len, limit: REPLIES_LIMIT }.into());
+            }
+        }
+        Ok(codec::decode_version(REPLIES_FORMAT, REPLIES_LIMIT, &bytes)?)
+    }
+}

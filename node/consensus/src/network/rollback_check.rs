@@ -1,0 +1,214 @@
+//! Detects a member whose disk was rolled back or lost. Under its old id, such a node could vote twice in one term or
+//! forget entries that it acknowledged, and openraft would not notice. Nodes therefore exchange their vote and last log
+//! id in a greeting when they connect. See `docs/protocols.md#connections`.
+//!
+//! The other nodes' positions are kept in memory and saved once a minute. After a crash they may be outdated, but never
+//! too high. Invariant: a recorded position was on the other node's disk before this node learned of it.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flotilla_base::{
+    ByteLen, NodeId, causes,
+    codec::{self, CodecError},
+};
+use flotilla_runtime::{Blocking, Disk, read_file, write_file};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    Consensus,
+    log_store::LogStore,
+    types::{LogId, Vote},
+};
+
+const FORMAT: u8 = 1;
+const LIMIT: ByteLen = ByteLen::kib(256);
+/// Maximum number of tracked nodes. This is far more than a group has, and bounds the entries left by former members.
+const MAX_NODES: usize = 1024;
+
+/// A node's vote and log position, either from its greeting or as recorded by this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct RaftPosition {
+    /// In a greeting, the node's last vote. In a record, the highest vote seen from it.
+    vote: Option<Vote>,
+    /// In a greeting, the end of the node's log. In a record, the highest committed entry that it acknowledged.
+    /// Uncommitted entries do not count, because they may be truncated.
+    log: Option<LogId>,
+}
+
+/// A greeting is only compared with positions recorded at least this long ago, because an acknowledgement on another
+/// connection can overtake an earlier greeting. Restarting from a rolled-back disk takes longer than this.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+
+/// The recorded positions of one node.
+#[derive(Clone, Copy)]
+struct PositionHistory {
+    latest: RaftPosition,
+    /// The value of `latest` at the time `since`.
+    older: RaftPosition,
+    /// The position as it was at least [`SETTLED_AFTER`] ago.
+    settled: RaftPosition,
+    since: Instant,
+}
+
+impl PositionHistory {
+    fn new(position: RaftPosition) -> Self {
+        Self { latest: position, older: position, settled: position, since: Instant::now() }
+    }
+
+    /// Ages the recorded positions and returns the settled one. Call this before changing `latest`.
+    fn settled(&mut self) -> RaftPosition {
+        let elapsed = self.since.elapsed();
+        if elapsed >= 2 * SETTLED_AFTER {
+            *self = Self::new(self.latest);
+        } else if elapsed >= SETTLED_AFTER {
+            *self = Self { settled: self.older, older: self.latest, since: Instant::now(), ..*self };
+        }
+        self.settled
+    }
+}
+
+/// The recorded votes and log positions of the other nodes. Clones share the same data.
+#[derive(Clone)]
+pub(crate) struct RollbackChecker(Arc<RollbackCheckerInner>);
+
+struct RollbackCheckerInner {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    known: Mutex<BTreeMap<NodeId, PositionHistory>>,
+    changed: AtomicBool,
+}
+
+impl RollbackChecker {
+    /// Loads the saved positions. An unreadable file does not prevent startup, because it only guards against other
+    /// nodes' faults. Blocks.
+    pub(crate) fn open(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+        let read = || -> Result<BTreeMap<NodeId, RaftPosition>, String> {
+            match read_file(&*disk, &path, LIMIT.0).map_err(|error| causes(&error))? {
+                None => Ok(BTreeMap::new()),
+                Some(bytes) => codec::decode_version(FORMAT, LIMIT, &bytes).map_err(|error| causes(&error)),
+            }
+        };
+        let known = read().unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), error, "failed to read the other members' acknowledged positions, starting without them");
+            BTreeMap::new()
+        });
+        let known: BTreeMap<_, _> =
+            known.into_iter().map(|(node, position)| (node, PositionHistory::new(position))).collect();
+        Self(Arc::new(RollbackCheckerInner { disk, path, known: known.into(), changed: AtomicBool::new(false) }))
+    }
+
+    pub(crate) fn record_vote(&self, node: NodeId, vote: Vote) {
+        self.update(node, |position| {
+            let is_newer = position.vote.is_none_or(|known| known.leader_id < vote.leader_id);
+            if is_newer {
+                position.vote = Some(vote);
+            }
+            is_newer
+        });
+    }
+
+    /// Records that `node` has the committed entry `log`.
+    pub(crate) fn record_acknowledged(&self, node: NodeId, log: LogId) {
+        self.update(node, |position| {
+            let is_newer = position.log < Some(log);
+            if is_newer {
+                position.log = Some(log);
+            }
+            is_newer
+        });
+    }
+
+    fn update(&self, node: NodeId, change: impl FnOnce(&mut RaftPosition) -> bool) {
+        let mut known = self.known();
+        if known.len() >= MAX_NODES && !known.contains_key(&node) {
+            return;
+        }
+        let known = known.entry(node).or_insert_with(|| PositionHistory::new(RaftPosition::default()));
+        let _ = known.settled();
+        if change(&mut known.latest) {
+            self.0.changed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Saves the positions if they have changed, dropping nodes that have left. A failure only means older positions
+    /// after a crash.
+    pub(crate) async fn save(&self, blocking: Blocking, is_present: impl Fn(NodeId) -> bool) {
+        if !self.0.changed.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        let known = {
+            let mut known = self.known();
+            known.retain(|node, _| is_present(*node));
+            known.iter().map(|(node, known)| (*node, known.latest)).collect::<BTreeMap<_, _>>()
+        };
+        let inner = self.0.clone();
+        let saved = blocking.run(move || {
+            let bytes = codec::encode(FORMAT, &known).map_err(|error| causes(&error))?;
+            write_file(&*inner.disk, &inner.path, &bytes).map_err(|error| causes(&error))
+        });
+        if let Err(error) = saved.await {
+            self.0.changed.store(true, Ordering::Relaxed);
+            tracing::warn!(error, "failed to save the other members' acknowledged positions");
+        }
+    }
+
+    fn check(&self, from: NodeId, told: &[u8]) -> Result<(), String> {
+        let told: RaftPosition = match codec::decode_version(FORMAT, LIMIT, told) {
+            Ok(told) => told,
+            // The greeting may come from another release. Refuse only a proven rollback, because a refused node has to
+            // rejoin from scratch.
+            Err(error) => {
+                tracing::warn!(%from, error = causes(&error), "failed to decode a node's greeting, accepting it unchecked");
+                return Ok(());
+            }
+        };
+        let Some(known) = self.known().get_mut(&from).map(PositionHistory::settled) else { return Ok(()) };
+        if let Some(known) = known.vote
+            && told.vote.is_none_or(|told| told.leader_id < known.leader_id)
+        {
+            return Err(format!("it voted in term {} but no longer has that vote", known.leader_id.term));
+        }
+        if told.log < known.log {
+            let (told, known) = (told.log.map_or(0, |id| id.index), known.log.map_or(0, |id| id.index));
+            return Err(format!("it acknowledged entry {known} but its log ends at entry {told}"));
+        }
+        Ok(())
+    }
+
+    fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, PositionHistory>> {
+        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn encode_own_position(log: &LogStore) -> Result<Bytes, CodecError> {
+    let position = RaftPosition { vote: log.vote()?, log: log.last() };
+    codec::encode(FORMAT, &position).map(Bytes::from)
+}
+
+impl Consensus {
+    /// Returns the greeting that this node sends on each new connection: its vote and last log id, in at most 1 KiB.
+    pub fn greeting(&self) -> Bytes {
+        encode_own_position(&self.log).unwrap_or_else(|error| {
+            tracing::error!(error = causes(&error), "failed to encode this node's vote for the greeting");
+            Bytes::new()
+        })
+    }
+
+    /// Checks another node's greeting against what it acknowledged earlier.
+    ///
+    /// # Errors
+    /// Returns why the node must not take part under this id: its disk was rolled back or lost.
+    pub fn check_greeting(&self, from: NodeId, greeting: &[u8]) -> Result<(), String> {
+        self.rollback_checker.check(from, greeting)
+    }
+}

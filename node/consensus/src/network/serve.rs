@@ -1,0 +1,302 @@
+//! Handles the other members' requests.
+
+use std::sync::Arc;
+
+use flotilla_base::{Epoch, NodeId, causes};
+use flotilla_peer::{Answer, Fault, FaultKind, Peer, Router, Serve};
+use flotilla_runtime::ByteStream;
+use flotilla_state::Command;
+use openraft::{
+    error::RaftError,
+    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
+};
+
+use crate::{
+    Consensus,
+    network::protocol::{
+        Append, AskPromise, CaughtUp, FollowedLeader, HashAt, HearsLeader, Install, NeedsPromise, PreVote,
+        PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease,
+        ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
+    },
+    promotion::promise::Promise,
+    proposal::writer::WriteError,
+    snapshot::receive,
+    state_machine::{hash_history::HashPoint, state_hash_check::Diverged},
+    types::{LogId, Snapshot, TypeConfig, Vote as RaftVote},
+};
+
+impl Consensus {
+    /// Registers the handlers for the other members' requests.
+    pub fn mount(self: &Arc<Self>, router: Router) -> Router {
+        router
+            .mount::<Append>(self)
+            .mount::<Vote>(self)
+            .mount::<Install>(self)
+            .mount::<Propose>(self)
+            .mount::<ReadIndex>(self)
+            .mount::<CaughtUp>(self)
+            .mount::<TakeOver>(self)
+            .mount::<HashAt>(self)
+            .mount::<StateDiffers>(self)
+            .mount::<HearsLeader>(self)
+            .mount::<PreVote>(self)
+            .mount::<FollowedLeader>(self)
+            .mount::<AskPromise>(self)
+            .mount::<ReturnPromise>(self)
+            .mount::<NeedsPromise>(self)
+            .mount::<RenewLease>(self)
+    }
+
+    /// Refuses the request if this node has promised to support a promotion, and so has left the old epoch.
+    fn check_promise(&self) -> Result<(), Fault> {
+        if self.promises.is_given() {
+            return Err(Fault::new(
+                FaultKind::Busy,
+                "this node has promised to support a promotion and takes no part in Raft",
+            ));
+        }
+        Ok(())
+    }
+
+    fn hears_leader(&self) -> bool {
+        let writer = &self.leader_client.writer;
+        writer.check_leadership(&self.raft.metrics().borrow()).is_ok()
+            || self.leader_contact.elapsed() < writer.quorum_timeout
+    }
+
+    fn raft_fault(&self, error: &RaftError<NodeId>) -> Fault {
+        let why = self.halt.reason().map_or_else(|| causes(error), str::to_owned);
+        Fault::new(FaultKind::Failed, why)
+    }
+}
+
+/// Checks that `vote` names the authenticated sender, so that no node can act for another in Raft.
+fn check_vote_sender(from: Peer, vote: &RaftVote) -> Result<(), Fault> {
+    if vote.leader_id().voted_for() == Some(from.node) {
+        return Ok(());
+    }
+    Err(Fault::new(FaultKind::Malformed, "the vote belongs to another node"))
+}
+
+impl Serve<Append> for Consensus {
+    async fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        request: AppendEntriesRequest<TypeConfig>,
+        _: ByteStream,
+    ) -> Result<Answer<AppendEntriesResponse<NodeId>>, Fault> {
+        check_vote_sender(from, &request.vote)?;
+        self.check_promise()?;
+        self.rollback_checker.record_vote(from.node, request.vote);
+        let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
+        // Check again. A promise given meanwhile may have reported a log end before these entries, so the leader must
+        // not count them.
+        self.check_promise()?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.leader_contact.record();
+        }
+        Ok(Answer::head(response))
+    }
+}
+
+impl Serve<Vote> for Consensus {
+    async fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        request: VoteRequest<NodeId>,
+        _: ByteStream,
+    ) -> Result<Answer<VoteResponse<NodeId>>, Fault> {
+        check_vote_sender(from, &request.vote)?;
+        self.check_promise()?;
+        self.rollback_checker.record_vote(from.node, request.vote);
+        self.raft.vote(request).await.map(Answer::head).map_err(|error| self.raft_fault(&error))
+    }
+}
+
+impl Serve<Install> for Consensus {
+    /// Receives and installs a snapshot. Only one is received at a time, because each takes as much disk space as the
+    /// state.
+    async fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        SnapshotHeader { vote, meta, len }: SnapshotHeader,
+        body: ByteStream,
+    ) -> Result<Answer<RaftVote>, Fault> {
+        check_vote_sender(from, &vote)?;
+        self.check_promise()?;
+        let busy = |_| Fault::new(FaultKind::Busy, "another snapshot is being received");
+        let _permit = self.snapshot_permits.try_acquire().map_err(busy)?;
+        let own = self.raft.metrics().borrow().vote;
+        if own > vote {
+            return Ok(Answer::head(own));
+        }
+        let _election_pause = self.candidacy.pause_elections();
+        let inner = self.state.clone();
+        let file = self.blocking.run(move || inner.snapshots.create_receive_file()).await;
+        let file = file.map_err(|error| Fault::failed(&error))?;
+        receive::receive(self.blocking, &file, body, len, || self.leader_contact.record()).await.map_err(|error| {
+            tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
+            Fault::failed(&error)
+        })?;
+        let installed = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: Box::new(file) }).await;
+        match installed {
+            Ok(response) => Ok(Answer::head(response.vote)),
+            Err(fatal) => Err(self.raft_fault(&RaftError::Fatal(fatal))),
+        }
+    }
+}
+
+impl Serve<Propose> for Consensus {
+    async fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        commands: Vec<Command>,
+        _: ByteStream,
+    ) -> Result<Answer<ProposeResponse>, Fault> {
+        if commands.iter().any(|command| command.id.node != from.node) {
+            return Err(Fault::new(FaultKind::Malformed, "an operation's id belongs to another node"));
+        }
+        let busy = |_| Fault::new(FaultKind::Busy, "too many operations are queued");
+        let _permit = self.forward_permits.try_acquire().map_err(busy)?;
+        let own = self.node;
+        let stopped = || Fault::new(FaultKind::Failed, "this node no longer accepts changes");
+        Ok(Answer::head(match self.leader_client.writer.write(commands).await {
+            Ok(_) if self.halt.reason().is_some() => return Err(stopped()),
+            Ok((index, replies)) => {
+                let body = replies.to_body().map_err(|error| Fault::failed(&error))?;
+                return Ok(Answer { head: ProposeResponse::Committed { index }, body });
+            }
+            Err(WriteError::NotLeader(leader)) => ProposeResponse::NotLeader(leader.filter(|leader| *leader != own)),
+            Err(WriteError::NoQuorum) => ProposeResponse::NoQuorum,
+            Err(WriteError::Unknown) => ProposeResponse::Unknown,
+            Err(WriteError::Stopped) => return Err(stopped()),
+        }))
+    }
+}
+
+impl Serve<ReadIndex> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<ReadIndexResponse>, Fault> {
+        Ok(Answer::head(self.leader_client.writer.confirm_read_index().await))
+    }
+}
+
+impl Serve<CaughtUp> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
+        Ok(Answer::head(()))
+    }
+}
+
+impl Serve<TakeOver> for Consensus {
+    async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
+        if self.raft.metrics().borrow().current_leader != Some(from.node) {
+            return Err(Fault::new(FaultKind::Malformed, "only the leader can hand over leadership"));
+        }
+        self.check_promise()?;
+        if *self.stopping.borrow() || self.halt.reason().is_some() {
+            return Err(Fault::new(FaultKind::Busy, "this node is about to stop"));
+        }
+        let result = self.take_over().await;
+        result.map(Answer::head).map_err(|fatal| self.raft_fault(&RaftError::Fatal(fatal)))
+    }
+}
+
+impl Serve<HashAt> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Vec<HashPoint>>, Fault> {
+        Ok(Answer::head(self.state.hashes.points_to_report()))
+    }
+}
+
+impl Serve<StateDiffers> for Consensus {
+    async fn serve(self: Arc<Self>, from: Peer, (index, hash): HashPoint, _: ByteStream) -> Result<Answer<()>, Fault> {
+        if self.raft.metrics().borrow().current_leader != Some(from.node) {
+            return Err(Fault::new(FaultKind::Malformed, "only the leader compares states"));
+        }
+        // Compare again, because this node may have installed a snapshot meanwhile.
+        if self.state.hashes.at(index).is_some_and(|own| own != hash) {
+            self.halt.set(&Diverged(index));
+            if self.raft.shutdown().await.is_err() {
+                tracing::warn!("consensus ended with a panic");
+            }
+        }
+        Ok(Answer::head(()))
+    }
+}
+
+impl Serve<HearsLeader> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<bool>, Fault> {
+        Ok(Answer::head(self.hears_leader()))
+    }
+}
+
+impl Serve<PreVote> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, last: Option<LogId>, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        Ok(Answer::head(!self.hears_leader() && last >= self.log.last()))
+    }
+}
+
+impl Serve<FollowedLeader> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<NodeId>>, Fault> {
+        Ok(Answer::head(self.followed_leader()))
+    }
+}
+
+impl Serve<AskPromise> for Consensus {
+    async fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        PromiseRequest { epoch, by_force }: PromiseRequest,
+        _: ByteStream,
+    ) -> Result<Answer<PromiseResponse>, Fault> {
+        if self.followed_leader() == Some(self.node) {
+            return Ok(Answer::head(PromiseResponse::IsLeader));
+        }
+        let promises = self.promises.clone();
+        let given = self.blocking.run(move || promises.give(epoch, from.node, by_force)).await;
+        if let Some(other) = given.map_err(|error| Fault::failed(&error))? {
+            return Ok(Answer::head(PromiseResponse::ToAnother(other)));
+        }
+        tracing::warn!(to = %from.node, epoch = epoch.0, "promised to support another node's promotion without the lost nodes");
+        // Wait for Raft to finish any write that was in progress when the promise was given.
+        let written = self.raft.with_raft_state(|_| ()).await;
+        written.map_err(|fatal| self.raft_fault(&RaftError::Fatal(fatal)))?;
+        Ok(Answer::head(PromiseResponse::Given { last: self.log.last(), fenced_in: self.lease.grants_expire_in() }))
+    }
+}
+
+impl Serve<ReturnPromise> for Consensus {
+    async fn serve(self: Arc<Self>, from: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<()>, Fault> {
+        let promises = self.promises.clone();
+        let is_to_sender = move |promise: &Promise| (promise.epoch, promise.to) == (epoch, from.node);
+        let returned = self.blocking.run(move || promises.release_if(is_to_sender)).await;
+        if returned.map_err(|error| Fault::failed(&error))?.is_some() {
+            tracing::info!(from = %from.node, "the promotion promise was released, this node takes part in Raft again");
+        }
+        Ok(Answer::head(()))
+    }
+}
+
+impl Serve<NeedsPromise> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        let held = self.promises.current();
+        let is_needed = held.is_some_and(|promise| (promise.epoch, promise.to) == (epoch, self.node));
+        // The promise is also needed if the epoch has begun. The router does not fence a requester that has no state,
+        // for example after damage.
+        let has_begun = self.view.load().meta.cluster_epoch >= epoch;
+        Ok(Answer::head(is_needed || has_begun))
+    }
+}
+
+impl Serve<RenewLease> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
+        // Check before recording the grant, so that a refused request does not delay a promotion. Check again
+        // afterwards, in case a promise was given in between.
+        self.check_promise()?;
+        self.lease.record_grant();
+        self.check_promise()?;
+        // A halted node grants no leases. This includes a node that a promotion has left behind.
+        if self.halt.reason().is_some() {
+            return Err(Fault::new(FaultKind::Failed, "consensus has stopped on this node"));
+        }
+        Ok(Answer::head(()))
+    }
+}

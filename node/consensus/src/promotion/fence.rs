@@ -1,0 +1,98 @@
+//! Ends this node's participation in the Raft group after a forced promotion, and signals why the process has to
+//! restart. See `docs/protocols.md#losing-the-majority`.
+
+use std::sync::Arc;
+
+use flotilla_base::NodeId;
+use flotilla_peer::{FaultKind, PeerError};
+use flotilla_runtime::Published;
+use flotilla_state::View;
+use tokio::sync::watch;
+
+use crate::{halt::Halt, types::Raft};
+
+/// The reason why the process has to restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestartReason {
+    /// This node was promoted. The next start makes it the only member.
+    Promoted,
+    /// Node `by` reported a promotion that left this node behind. This node can rejoin under a new id.
+    LeftBehind { by: NodeId },
+}
+
+/// The halt reason of a node that a promotion left behind.
+#[derive(Debug, thiserror::Error)]
+#[error("node {0} continued the cluster without this node, which will rejoin as a new node")]
+struct LeftBehind(NodeId);
+
+/// The signal that a promotion has ended this node's membership. Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct Fence {
+    node: NodeId,
+    view: Published<View>,
+    halt: Halt,
+    reason: Arc<watch::Sender<Option<RestartReason>>>,
+}
+
+impl Fence {
+    pub(crate) fn new(node: NodeId, view: Published<View>, halt: Halt) -> Self {
+        Self { node, view, halt, reason: Arc::default() }
+    }
+
+    /// Fences this node if `error` shows that the node `from` is in a later epoch.
+    pub(crate) fn check_error(&self, from: NodeId, error: &PeerError) {
+        if error.fault() == Some(FaultKind::Fenced) {
+            self.left_behind(from);
+        }
+    }
+
+    /// Fences this node: it acknowledges no more changes (invariant 15), but keeps serving what it has stored. Returns
+    /// `false`, and does nothing, if this node has no record in the state yet.
+    pub(crate) fn left_behind(&self, by: NodeId) -> bool {
+        // A joining node replays old epochs while it catches up, and must not be fenced for that.
+        if self.view.load().cluster.get(self.node).is_none() {
+            return false;
+        }
+        self.halt.set(&LeftBehind(by));
+        self.request_restart(RestartReason::LeftBehind { by });
+        true
+    }
+
+    pub(crate) fn request_restart(&self, reason: RestartReason) {
+        self.reason.send_if_modified(|first| {
+            let is_first = first.is_none();
+            if is_first {
+                *first = Some(reason);
+            }
+            is_first
+        });
+    }
+
+    pub(crate) fn restart_reason(&self) -> Option<RestartReason> {
+        *self.reason.borrow()
+    }
+
+    /// Waits until the process has to restart, and returns the reason. Cancel safe.
+    pub(crate) async fn wait(&self) -> RestartReason {
+        let mut reason = self.reason.subscribe();
+        let turned = reason.wait_for(Option::is_some).await.map(|reason| *reason);
+        match turned {
+            Ok(Some(reason)) => reason,
+            // This is unreachable, because `self` holds the sender.
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// Shuts Raft down if this node is left behind, so that it does not help commit entries that the cluster will
+    /// discard. Runs until then, or until the node stops.
+    pub(crate) async fn run(self, raft: Raft, mut stopping: watch::Receiver<bool>) {
+        let stopped = async { stopping.wait_for(|stopping| *stopping).await.is_ok() };
+        let reason = tokio::select! {
+            _ = stopped => return,
+            reason = self.wait() => reason,
+        };
+        if matches!(reason, RestartReason::LeftBehind { .. }) && raft.shutdown().await.is_err() {
+            tracing::warn!("consensus ended with a panic");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Reads the old log of a node that a promotion left behind, to find the entries that the cluster does not have.
+
+use std::{path::Path, sync::Arc, vec};
+
+use bytes::Bytes;
+use flotilla_base::{LogIndex, codec::CodecError};
+use flotilla_runtime::Disk;
+use flotilla_state::{CommandBatch, Promotion};
+use flotilla_storage::{LogError, LogReader, Slot};
+use openraft::{CommittedLeaderId, EntryPayload};
+
+use crate::{
+    log_store::decode,
+    types::{Entry, LogId, Proposal},
+};
+
+#[derive(Debug, thiserror::Error)]
+pub enum FormerLogError {
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error("entry {} cannot be read: if a newer flotilla wrote the log, run that one", .index.0)]
+    Entry { index: LogIndex, source: CodecError },
+    #[error("the start position of the log cannot be read")]
+    Purged(#[source] CodecError),
+}
+
+/// An iterator over the command batches of a log that was set aside, in log order. The commands are only requests: any
+/// of them may have been refused, and the last ones may never have been committed.
+///
+/// Reading does not modify the folder, and holds one log segment in memory at a time. All methods block.
+pub struct FormerLog {
+    reader: LogReader,
+    entries: vec::IntoIter<(LogIndex, Bytes)>,
+    /// The last entry that the promoted node has. It also has all earlier entries.
+    last_common: Option<LogId>,
+    purged: Option<LogId>,
+}
+
+impl FormerLog {
+    /// Opens the log in `dir`. With a `promotion`, only the entries that it discarded are returned. Otherwise all
+    /// entries are.
+    ///
+    /// # Errors
+    /// [`FormerLogError`].
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, promotion: Option<&Promotion>) -> Result<Self, FormerLogError> {
+        let reader = LogReader::open(disk, dir)?;
+        let purged = reader.slot(Slot::Purged).map(|bytes| decode(&bytes)).transpose();
+        let purged = purged.map_err(FormerLogError::Purged)?;
+        Ok(Self { reader, entries: Vec::new().into_iter(), last_common: promotion.map(last_log_id_of), purged })
+    }
+
+    /// Returns the index of the last purged entry, if some entries that the cluster lacks were purged and can no longer
+    /// be read.
+    pub fn missing_up_to(&self) -> Option<LogIndex> {
+        let purged = self.purged.filter(|purged| self.last_common.is_some_and(|last_common| *purged > last_common))?;
+        Some(LogIndex(purged.index))
+    }
+
+    fn batch(&self, bytes: &[u8]) -> Result<Option<CommandBatch>, CodecError> {
+        let entry: Entry = decode(bytes)?;
+        match entry.payload {
+            EntryPayload::Normal(Proposal(batch)) if Some(entry.log_id) > self.last_common => {
+                CommandBatch::decode(&batch).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+/// Returns the id of the promoted node's last entry. Log ids are ordered by leader, then by index, so an entry of a
+/// later leader sorts above an earlier leader's leftover entries, whatever their index.
+fn last_log_id_of(promotion: &Promotion) -> LogId {
+    let (term, leader) = promotion.last_made;
+    LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)
+}
+
+impl Iterator for FormerLog {
+    type Item = Result<(LogIndex, CommandBatch), FormerLogError>;
+
+    /// Returns the next batch. Do not continue after an error.
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let Some((index, bytes)) = self.entries.next() else {
+                match self.reader.read() {
+                    Ok(Some(entries)) => self.entries = entries.into_iter(),
+                    Ok(None) => return None,
+                    Err(error) => return Some(Err(error.into())),
+                }
+                continue;
+            };
+            match self.batch(&bytes) {
+                Ok(None) => {}
+                Ok(Some(batch)) => return Some(Ok((index, batch))),
+                Err(source) => return Some(Err(FormerLogError::Entry { index, source })),
+            }
+        }
+    }
+}

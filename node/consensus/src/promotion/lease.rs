@@ -1,0 +1,186 @@
+//! The disaster recovery lease (`dr.fence`). A node only acknowledges a change if a majority of the disaster recovery
+//! nodes has recently renewed its lease. Once a majority of them has promised to support a promotion, all other leases
+//! expire by a known time, so no operator has to confirm that the lost nodes are off. See
+//! `docs/protocols.md#losing-the-majority`.
+//!
+//! This is safe because any two majorities share a node. That node last renewed a lease before it gave its promise, and
+//! it reports how long ago that was. The lease holder counts from when it *sent* the request, which is earlier still.
+//!
+//! Each node has its own lease and checks it as the last step before acknowledging. It therefore does not matter which
+//! node leads, or how long a process was suspended between a change and its response.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_base::{NodeId, Timestamp};
+use flotilla_runtime::Clock;
+use flotilla_state::ClusterNode;
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    Consensus, DisasterRecoveryError, election::last_contact::LastContact, metrics::Metrics,
+    network::protocol::RenewLease, proposal::leader_client::LeaderClient, ticker::Ticker,
+};
+
+/// Extra time that a promotion waits after the lease. It covers clock drift, and a response that is still on its way to
+/// the client after the last lease check.
+const SAFETY_MARGIN: Duration = Duration::from_secs(10);
+/// How often the lease is renewed. Several renewals fit into the shortest lease.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a change waits for a lease. A node that has just started, or just learned that leases are required, has
+/// none yet.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(crate) struct RecoveryLease {
+    leader_client: LeaderClient,
+    /// When this node last heard from the leader.
+    leader_contact: LastContact,
+    /// For each disaster recovery node, the time at which this node sent the last renewal request that it granted.
+    renewed: watch::Sender<BTreeMap<NodeId, DualTimestamp>>,
+    /// When this node last renewed another node's lease.
+    last_grant: LastContact,
+    metrics: Metrics,
+}
+
+/// A point in time on both the monotonic clock and the wall clock. The monotonic clock may stop while the machine
+/// sleeps, and the wall clock may be set back.
+#[derive(Clone, Copy)]
+struct DualTimestamp {
+    instant: Instant,
+    clock: Timestamp,
+}
+
+impl DualTimestamp {
+    fn now(clock: &Clock) -> Self {
+        Self { instant: Instant::now(), clock: clock.now() }
+    }
+
+    fn elapsed(self, clock: &Clock) -> Duration {
+        self.instant.elapsed().max(clock.now().since(self.clock))
+    }
+}
+
+impl RecoveryLease {
+    pub(crate) fn new(leader_client: LeaderClient, leader_contact: LastContact, metrics: Metrics) -> Arc<Self> {
+        // Grants from before this start are unknown, so assume that the last one was just now.
+        Arc::new(Self {
+            leader_client,
+            leader_contact,
+            renewed: watch::Sender::default(),
+            last_grant: LastContact::now(),
+            metrics,
+        })
+    }
+
+    /// Renews the lease whenever the cluster requires one, until the node stops.
+    pub(crate) async fn run(self: Arc<Self>, stopping: watch::Receiver<bool>) {
+        let mut ticker = Ticker::every(RENEW_INTERVAL, stopping);
+        while ticker.tick().await {
+            tokio::select! {
+                () = ticker.stopped() => return,
+                () = self.renew() => {}
+            }
+            self.metrics.lease_lapsed.set((!self.is_held()).into());
+        }
+    }
+
+    async fn renew(&self) {
+        let writer = &self.leader_client.writer;
+        let view = writer.view.load();
+        if view.recovery().lease.is_none() || writer.promises.is_given() {
+            return;
+        }
+        // Do not renew without a leader that has a majority. Nothing can be acknowledged anyway, and a promotion may be
+        // waiting for this lease to expire.
+        if !writer.has_leader(&writer.raft.metrics().borrow(), &self.leader_contact) {
+            return;
+        }
+        let nodes: BTreeSet<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
+        self.renewed.send_modify(|renewed| renewed.retain(|node, _| nodes.contains(node)));
+        let sent_at = DualTimestamp::now(&writer.clock);
+        let mut requests = JoinSet::new();
+        for node in nodes.into_iter().filter(|node| *node != writer.node) {
+            let peers = self.leader_client.peers.clone();
+            requests.spawn(async move { (node, peers.call::<RenewLease>(node, &()).await) });
+        }
+        while let Some(answer) = requests.join_next().await {
+            match answer {
+                Ok((node, Ok(_))) => self.renewed.send_modify(|renewed| {
+                    renewed.insert(node, sent_at);
+                }),
+                Ok((node, Err(error))) => self.leader_client.fence.check_error(node, &error),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns whether the lease currently allows this node to acknowledge a change.
+    fn is_held(&self) -> bool {
+        self.remaining() != Some(Duration::ZERO)
+    }
+
+    /// Waits briefly until the lease is held. Call this as the last step before acknowledging a change. Cancel safe.
+    ///
+    /// # Errors
+    /// `Unheard` if there is no lease after 3 s.
+    pub(crate) async fn ensure_held(&self) -> Result<(), DisasterRecoveryError> {
+        let mut renewed = self.renewed.subscribe();
+        let held = async { while !self.is_held() && renewed.changed().await.is_ok() {} };
+        // The timeout's result is irrelevant. The check below also succeeds if a lease is no longer required.
+        let _ = timeout(ACQUIRE_TIMEOUT, held).await;
+        if self.is_held() { Ok(()) } else { Err(DisasterRecoveryError::Unheard) }
+    }
+
+    /// Returns how long this node may still acknowledge changes without a further renewal, or `None` if no lease is
+    /// required.
+    fn remaining(&self) -> Option<Duration> {
+        let writer = &self.leader_client.writer;
+        let view = writer.view.load();
+        let lease = view.recovery().lease?;
+        let renewed = self.renewed.borrow();
+        let left_of = |node: NodeId| {
+            let since = if node == writer.node {
+                (!writer.promises.is_given()).then_some(Duration::ZERO)
+            } else {
+                renewed.get(&node).map(|sent_at| sent_at.elapsed(&writer.clock))
+            };
+            since.map_or(Duration::ZERO, |since| lease.saturating_sub(since))
+        };
+        let mut left: Vec<Duration> = view.cluster.for_recovery().map(|node| left_of(node.id())).collect();
+        left.sort_unstable();
+        // Take the longest time that a majority of the grants still covers. Without disaster recovery nodes no
+        // promotion can rely on a lease, so the full lease applies.
+        let majority_index = left.len().saturating_sub(1) / 2;
+        Some(left.get(majority_index).copied().unwrap_or(lease))
+    }
+
+    /// Records that this node is renewing another node's lease. Call this before the final check for a promise, so that
+    /// a promise given right afterwards accounts for this grant.
+    pub(crate) fn record_grant(&self) {
+        self.last_grant.record();
+    }
+
+    /// Returns how long until all leases that this node has granted have safely expired. Only meaningful once it has
+    /// stopped granting them. Returns `None` if the cluster uses no lease, so an operator must confirm that the lost
+    /// nodes are off.
+    pub(crate) fn grants_expire_in(&self) -> Option<Duration> {
+        let recovery = self.leader_client.writer.view.load().recovery();
+        let lease = recovery.lease.filter(|_| !recovery.is_ending)?;
+        Some(lease.saturating_add(SAFETY_MARGIN).saturating_sub(self.last_grant.elapsed()))
+    }
+}
+
+impl Consensus {
+    /// Returns how long this node may still acknowledge changes without hearing from the disaster recovery regions.
+    /// Zero means that the lease has lapsed, and `None` that no lease is required.
+    pub fn lease_left(&self) -> Option<Duration> {
+        self.lease.remaining()
+    }
+}

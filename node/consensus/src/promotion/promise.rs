@@ -1,0 +1,223 @@
+//! Stores this node's promise to support a forced promotion. After promising, the node takes no part in any epoch
+//! before the one that the candidate will start. See `docs/protocols.md#losing-the-majority`.
+//!
+//! The promise is a file next to the state, and is set aside with the state when the node rejoins under a new id.
+//!
+//! Invariant: a promise is on disk before any other node learns of it. Only one candidate gets it per epoch, unless an
+//! operator forces it.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use flotilla_base::{ByteLen, Epoch, NodeId, codec};
+use flotilla_runtime::{Disk, read_file, write_file};
+use flotilla_state::Promotion;
+use serde::{Deserialize, Serialize};
+
+use crate::StartError;
+
+const FORMAT: u8 = 1;
+const LIMIT: ByteLen = ByteLen::kib(4);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Promise {
+    /// The epoch that the candidate wants to start. This node takes no part in earlier epochs.
+    pub epoch: Epoch,
+    /// The candidate that may start the epoch, which can be this node.
+    pub to: NodeId,
+    /// This node's own promotion, once it is decided. It is carried out at the next start and cannot be withdrawn.
+    pub decided: Option<Promotion>,
+}
+
+/// This node's current promise, if any, backed by a file. Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct PromiseStore(Arc<PromiseStoreInner>);
+
+struct PromiseStoreInner {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    current: Mutex<Option<Promise>>,
+    /// Whether a promise exists. This is separate from the lock because every Raft write checks it, even while the file
+    /// is being written.
+    is_given: AtomicBool,
+    request_count: AtomicU64,
+}
+
+impl PromiseStore {
+    /// Loads the promise from its file. Blocks, as do all methods that change the promise.
+    pub(crate) fn open(disk: Arc<dyn Disk>, state_dir: &Path) -> Result<Self, StartError> {
+        let path = state_dir.join("promise");
+        let read = read_file(&*disk, &path, LIMIT.0);
+        let read = read.map_err(|source| StartError::Io { operation: "read", path: path.clone(), source })?;
+        let current: Option<Promise> = read
+            .map(|bytes| codec::decode_version(FORMAT, LIMIT, &bytes))
+            .transpose()
+            .map_err(|source| StartError::Record { path: path.clone(), source })?;
+        let is_given = AtomicBool::new(current.is_some());
+        Ok(Self(Arc::new(PromiseStoreInner {
+            disk,
+            path,
+            current: Mutex::new(current),
+            is_given,
+            request_count: AtomicU64::new(0),
+        })))
+    }
+
+    /// Returns whether this node has given a promise. While it has, it does not vote, follow a leader, write entries or
+    /// confirm reads.
+    pub(crate) fn is_given(&self) -> bool {
+        self.0.is_given.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn current(&self) -> Option<Promise> {
+        self.lock().clone()
+    }
+
+    /// Returns the number of promise requests since the start, including repeated requests from the same candidate.
+    pub(crate) fn request_count(&self) -> u64 {
+        self.0.request_count.load(Ordering::Relaxed)
+    }
+
+    /// Gives the promise for `epoch` to node `to`. Returns the other candidate if one already holds a conflicting
+    /// promise. Repeating the same promise changes nothing.
+    pub(crate) fn give(&self, epoch: Epoch, to: NodeId, by_force: bool) -> io::Result<Option<NodeId>> {
+        let mut current = self.lock();
+        self.0.request_count.fetch_add(1, Ordering::Relaxed);
+        if let Some(promise) = &*current {
+            if (promise.epoch, promise.to) == (epoch, to) {
+                return Ok(None);
+            }
+            if promise.decided.is_some() || (promise.epoch >= epoch && !by_force) {
+                return Ok(Some(promise.to));
+            }
+        }
+        self.store(&mut current, Promise { epoch, to, decided: None }).map(|()| None)
+    }
+
+    /// Records the decision to promote this node. Returns `false` if the node holds no promise to itself for that
+    /// epoch.
+    pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
+        let mut current = self.lock();
+        let (epoch, to) = (promotion.epoch, promotion.node);
+        if current.as_ref().is_none_or(|promise| (promise.epoch, promise.to) != (epoch, to)) {
+            return Ok(false);
+        }
+        self.store(&mut current, Promise { epoch, to, decided: Some(promotion) }).map(|()| true)
+    }
+
+    /// Releases and returns the promise if `should_release` returns true for it. A decided promise is never released.
+    pub(crate) fn release_if(&self, should_release: impl FnOnce(&Promise) -> bool) -> io::Result<Option<Promise>> {
+        let mut current = self.lock();
+        match &*current {
+            Some(promise) if promise.decided.is_none() && should_release(promise) => {}
+            _ => return Ok(None),
+        }
+        self.clear(&mut current)
+    }
+
+    /// Removes any promise up to `epoch`, which has begun on this node.
+    pub(crate) fn on_epoch_started(&self, epoch: Epoch) -> io::Result<()> {
+        let mut current = self.lock();
+        if current.as_ref().is_some_and(|promise| promise.epoch <= epoch) {
+            self.clear(&mut current)?;
+        }
+        Ok(())
+    }
+
+    fn store(&self, current: &mut Option<Promise>, promise: Promise) -> io::Result<()> {
+        let bytes = codec::encode(FORMAT, &promise).map_err(io::Error::other)?;
+        // Set the flag before writing the file. An entry appended meanwhile could be missing from the log end that is
+        // reported to the candidate.
+        self.0.is_given.store(true, Ordering::Relaxed);
+        if let Err(error) = write_file(&*self.0.disk, &self.0.path, &bytes) {
+            self.0.is_given.store(current.is_some(), Ordering::Relaxed);
+            return Err(error);
+        }
+        *current = Some(promise);
+        Ok(())
+    }
+
+    fn clear(&self, current: &mut Option<Promise>) -> io::Result<Option<Promise>> {
+        match self.0.disk.remove(&self.0.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        if let Some(folder) = self.0.path.parent() {
+            self.0.disk.sync_dir(folder)?;
+        }
+        self.0.is_given.store(false, Ordering::Relaxed);
+        Ok(current.take())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Promise>> {
+        self.0.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_runtime::MemoryDisk;
+
+    use super::*;
+
+    const EPOCH: Epoch = Epoch(2);
+
+    fn promises() -> (MemoryDisk, PromiseStore) {
+        let disk = MemoryDisk::default();
+        disk.create_dir(Path::new("/state")).unwrap();
+        let opened = open(&disk);
+        (disk, opened)
+    }
+
+    fn open(disk: &MemoryDisk) -> PromiseStore {
+        PromiseStore::open(Arc::new(disk.clone()), Path::new("/state")).unwrap()
+    }
+
+    #[test]
+    fn a_promise_goes_to_one_candidate_and_survives_power_loss() {
+        let (disk, promises) = promises();
+        assert!(!promises.is_given());
+        assert_eq!(promises.give(EPOCH, NodeId(4), false).unwrap(), None);
+        assert_eq!(promises.give(EPOCH, NodeId(4), false).unwrap(), None, "once more");
+        let again = open(&disk.crash(None));
+        assert!(again.is_given());
+        assert_eq!(again.give(EPOCH, NodeId(5), false).unwrap(), Some(NodeId(4)));
+        assert_eq!(again.give(Epoch(1), NodeId(5), false).unwrap(), Some(NodeId(4)), "it is for all epochs before");
+        assert_eq!(again.give(EPOCH, NodeId(5), true).unwrap(), None, "an operator knows better");
+        assert_eq!(again.current().map(|promise| promise.to), Some(NodeId(5)));
+    }
+
+    #[test]
+    fn a_decided_promotion_cannot_be_released() {
+        let (disk, promises) = promises();
+        let promotion = Promotion {
+            cluster: flotilla_base::ClusterId(9),
+            epoch: EPOCH,
+            node: NodeId(4),
+            last: flotilla_base::LogIndex(7),
+            last_made: (1, NodeId(1)),
+            at: flotilla_base::Timestamp(1),
+            authority: 1,
+            signature: bytes::Bytes::new(),
+        };
+        assert!(!promises.decide(promotion.clone()).unwrap(), "nobody promised it anything");
+        promises.give(EPOCH, NodeId(4), false).unwrap();
+        assert!(promises.release_if(|promise| promise.to == NodeId(5)).unwrap().is_none());
+        assert!(promises.release_if(|_| true).unwrap().is_some() && !promises.is_given());
+        promises.give(EPOCH, NodeId(4), false).unwrap();
+        assert!(promises.decide(promotion).unwrap());
+        assert!(promises.release_if(|_| true).unwrap().is_none());
+        assert_eq!(promises.give(EPOCH, NodeId(5), true).unwrap(), Some(NodeId(4)));
+        let again = open(&disk.crash(None));
+        again.on_epoch_started(Epoch(1)).unwrap();
+        assert!(again.is_given());
+        again.on_epoch_started(EPOCH).unwrap();
+        assert!(!again.is_given(), "it has come to be");
+    }
+}

@@ -1,0 +1,86 @@
+//! Waits until the disaster recovery regions have a change before it is acknowledged, if `dr.sync` is set. Their nodes
+//! are asked directly, as in `proposal::visibility`. An entry that a node has applied is in its log, and so survives
+//! that node's promotion.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use flotilla_base::NodeId;
+use flotilla_state::ClusterNode;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{Consensus, DisasterRecoveryError, consensus::PROPOSE_TIMEOUT, network::protocol::CaughtUp};
+
+/// Number of nodes per region that must have a change. With two, one of them may be lost in the disaster as well.
+const REQUIRED_NODES: usize = 2;
+/// The delay before asking a node again that had not caught up.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl Consensus {
+    /// Waits until two nodes in each disaster recovery region, or the only node of a smaller one, have applied
+    /// everything that this node has. Cancel safe.
+    ///
+    /// # Errors
+    /// `Behind` after 5 s.
+    pub(crate) async fn wait_for_recovery_regions(&self) -> Result<(), DisasterRecoveryError> {
+        let view = self.view.load();
+        if !view.recovery().sync {
+            return Ok(());
+        }
+        let nodes = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.as_str()));
+        let nodes: BTreeMap<NodeId, &str> = nodes.collect();
+        let mut missing: BTreeMap<&str, usize> = BTreeMap::new();
+        for region in nodes.values() {
+            let copies = missing.entry(*region).or_default();
+            *copies = (*copies + 1).min(REQUIRED_NODES);
+        }
+        let mut waits = self.spawn_catch_up_waits(nodes.keys().copied());
+        let synced = async {
+            while missing.values().any(|copies| *copies > 0) {
+                let Some(node) = waits.join_next().await else { return false };
+                let region = node.ok().and_then(|node| nodes.get(&node));
+                if let Some(copies) = region.and_then(|region| missing.get_mut(region)) {
+                    *copies = copies.saturating_sub(1);
+                }
+            }
+            true
+        };
+        if matches!(timeout(PROPOSE_TIMEOUT, synced).await, Ok(true)) {
+            Ok(())
+        } else {
+            Err(DisasterRecoveryError::Behind)
+        }
+    }
+
+    /// Waits up to 5 s for a majority of the disaster recovery nodes to apply everything that this node has, and
+    /// returns whether they did. Returns `true` if there are no such nodes. Cancel safe.
+    pub async fn wait_for_recovery_majority(&self) -> bool {
+        let view = self.view.load();
+        let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
+        let majority = if nodes.is_empty() { 0 } else { nodes.len() / 2 + 1 };
+        let mut waits = self.spawn_catch_up_waits(nodes.into_iter());
+        let known = async {
+            for _ in 0..majority {
+                let _ = waits.join_next().await;
+            }
+        };
+        timeout(PROPOSE_TIMEOUT, known).await.is_ok()
+    }
+
+    /// Returns a set of tasks that yields each of `nodes` as soon as it has applied everything that this node has.
+    fn spawn_catch_up_waits(&self, nodes: impl Iterator<Item = NodeId>) -> JoinSet<NodeId> {
+        let mut waits = JoinSet::new();
+        for node in nodes {
+            let (peers, own) = (self.leader_client.peers.clone(), self.node);
+            waits.spawn(async move {
+                while node != own && peers.call::<CaughtUp>(node, &()).await.is_err() {
+                    sleep(RETRY_DELAY).await;
+                }
+                node
+            });
+        }
+        waits
+    }
+}

@@ -1,0 +1,227 @@
+//! Sends operations and read index requests to the current leader, following redirects and retrying.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{LogIndex, NodeId, causes};
+use flotilla_peer::Peers;
+use flotilla_runtime::Published;
+use flotilla_state::{Command, View};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::{
+    ProposeError, Unavailable,
+    halt::Halt,
+    network::protocol::{Propose, ProposeResponse, ReadIndex, ReadIndexResponse},
+    promotion::fence::Fence,
+    proposal::{
+        proposal_batcher::RETRY_AFTER,
+        writer::{LeaderWriter, RaftMetricsSnapshot, WriteError},
+    },
+    types::Replies,
+};
+
+/// The delay before a retry if the leader has not changed.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long to wait for the leader's response before resending, in addition to the time needed to transmit the request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The speed of the slowest supported link, the same as for appends. If a large batch were resent sooner than this
+/// allows, it would never get through such a link.
+const MIN_BYTES_PER_SECOND: u64 = 13_000;
+
+/// Finds the leader and sends requests to it. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct LeaderClient {
+    pub writer: Arc<LeaderWriter>,
+    pub peers: Peers,
+    pub view: Published<View>,
+    pub halt: Halt,
+    pub fence: Fence,
+}
+
+enum SendOutcome {
+    Committed(LogIndex, Replies),
+    /// Retry immediately with this node as the leader.
+    Redirected(NodeId),
+    /// No leader is known, or the attempt failed. Retry after a pause.
+    Retry,
+    Stopped,
+}
+
+impl LeaderClient {
+    /// Sends the commands to the leader, and returns their results once they are committed and applied on this node.
+    /// `len_bytes` is their encoded size.
+    ///
+    /// The commands are resent while no leader answers. Their ids ensure that they take effect only once. The call
+    /// fails immediately when a promotion fences this node.
+    pub(crate) async fn propose(
+        &self,
+        commands: &[Command],
+        len_bytes: u64,
+        deadline: Instant,
+    ) -> Result<Replies, ProposeError> {
+        let attempt_timeout =
+            RESPONSE_TIMEOUT + Duration::from_millis(len_bytes.saturating_mul(1_000) / MIN_BYTES_PER_SECOND);
+        tokio::select! {
+            biased;
+            _ = self.fence.wait() => Err(ProposeError::Stopped),
+            result = self.send_until(commands, attempt_timeout, deadline) => result,
+        }
+    }
+
+    async fn send_until(
+        &self,
+        commands: &[Command],
+        attempt_timeout: Duration,
+        deadline: Instant,
+    ) -> Result<Replies, ProposeError> {
+        let unavailable = || ProposeError::Unavailable(Unavailable { retry_after: RETRY_AFTER });
+        let mut metrics = self.writer.raft.metrics();
+        let mut redirected = None;
+        loop {
+            if self.halt.reason().is_some() {
+                return Err(ProposeError::Stopped);
+            }
+            let followed = metrics.borrow_and_update().current_leader;
+            let leader = redirected.take().or(followed);
+            let sent = match leader {
+                Some(leader) => timeout_at(deadline, self.send(leader, followed, commands, attempt_timeout))
+                    .await
+                    .map_err(|_| unavailable())?,
+                None => SendOutcome::Retry,
+            };
+            match sent {
+                SendOutcome::Committed(index, replies) => {
+                    let mut view = self.view.clone();
+                    let applied = timeout_at(deadline, view.wait_until(|view| view.applied >= index)).await;
+                    return match applied {
+                        // A halted node must not acknowledge: entries committed by nodes that a promotion left behind
+                        // are discarded (invariant 15).
+                        Ok(Some(_)) if self.halt.reason().is_none() => Ok(replies),
+                        Ok(_) => Err(ProposeError::Stopped),
+                        Err(_) => Err(unavailable()),
+                    };
+                }
+                // Follow only one redirect in a row, so that two nodes that point at each other do not cause a busy
+                // loop.
+                SendOutcome::Redirected(to) if leader == metrics.borrow().current_leader => redirected = Some(to),
+                SendOutcome::Redirected(_) | SendOutcome::Retry => {
+                    if timeout_at(deadline, wait_before_retry(&mut metrics, followed)).await.is_err() {
+                        return Err(unavailable());
+                    }
+                }
+                SendOutcome::Stopped => return Err(ProposeError::Stopped),
+            }
+        }
+    }
+
+    /// Sends the commands to `leader` once. `followed` is the leader according to this node's Raft, which differs from
+    /// `leader` after a redirect.
+    async fn send(
+        &self,
+        leader: NodeId,
+        followed: Option<NodeId>,
+        commands: &[Command],
+        attempt_timeout: Duration,
+    ) -> SendOutcome {
+        if leader == self.writer.node {
+            return match self.writer.write(commands.to_vec()).await {
+                Ok((index, replies)) => SendOutcome::Committed(index, replies),
+                Err(WriteError::Stopped) => SendOutcome::Stopped,
+                Err(WriteError::NotLeader(_) | WriteError::NoQuorum | WriteError::Unknown) => SendOutcome::Retry,
+            };
+        }
+        let mut metrics = self.writer.raft.metrics();
+        tokio::select! {
+            sent = timeout(attempt_timeout, self.forward(leader, commands.to_vec())) => sent.unwrap_or(SendOutcome::Retry),
+            // Stop waiting when a new leader appears, because the old one is unlikely to answer.
+            _ = metrics.wait_for(|now| now.current_leader.is_some_and(|now| now != leader && Some(now) != followed)) => SendOutcome::Retry,
+        }
+    }
+
+    async fn forward(&self, leader: NodeId, commands: Vec<Command>) -> SendOutcome {
+        let answer = match self.peers.call::<Propose>(leader, &commands).await {
+            Ok(answer) => answer,
+            Err(error) => {
+                self.fence.check_error(leader, &error);
+                tracing::debug!(%leader, %error, "failed to forward operations to the leader");
+                return SendOutcome::Retry;
+            }
+        };
+        match answer.head {
+            ProposeResponse::Committed { index } => match Replies::from_body(answer.body).await {
+                Ok(replies) => SendOutcome::Committed(index, replies),
+                Err(error) => {
+                    tracing::debug!(%leader, error = causes(&error), "failed to receive the leader's replies");
+                    SendOutcome::Retry
+                }
+            },
+            ProposeResponse::NotLeader(Some(other)) if other != leader => SendOutcome::Redirected(other),
+            ProposeResponse::NotLeader(_) | ProposeResponse::NoQuorum | ProposeResponse::Unknown => SendOutcome::Retry,
+        }
+    }
+
+    /// Returns the log index that this node must apply before a read shows all changes acknowledged so far. Waits for a
+    /// leader if there is none.
+    pub(crate) async fn read_index(&self) -> LogIndex {
+        let mut metrics = self.writer.raft.metrics();
+        let mut redirected = None;
+        loop {
+            let followed = metrics.borrow_and_update().current_leader;
+            let leader = redirected.take().or(followed);
+            let read = match leader {
+                Some(leader) if leader == self.writer.node => self.writer.confirm_read_index().await,
+                Some(leader) => match self.peers.call::<ReadIndex>(leader, &()).await {
+                    Ok(answer) => answer.head,
+                    Err(error) => {
+                        self.fence.check_error(leader, &error);
+                        tracing::debug!(%leader, %error, "failed to get the read index from the leader");
+                        ReadIndexResponse::NoQuorum
+                    }
+                },
+                None => ReadIndexResponse::NotLeader(None),
+            };
+            match read {
+                ReadIndexResponse::Index(index) => return index,
+                ReadIndexResponse::NotLeader(Some(to))
+                    if leader == metrics.borrow().current_leader && Some(to) != leader =>
+                {
+                    redirected = Some(to);
+                }
+                ReadIndexResponse::NotLeader(_) | ReadIndexResponse::NoQuorum => {
+                    wait_before_retry(&mut metrics, followed).await
+                }
+            }
+        }
+    }
+}
+
+/// Waits until a node other than `followed` is the leader, or for [`RETRY_DELAY`].
+async fn wait_before_retry(metrics: &mut tokio::sync::watch::Receiver<RaftMetricsSnapshot>, followed: Option<NodeId>) {
+    // The caller checks the leader again whether or not it has changed.
+    let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != followed);
+    let raft_stopped = timeout(RETRY_DELAY, changed).await.is_ok_and(|now| now.is_err());
+    if raft_stopped {
+        // Raft has shut down, so the wait returned immediately. Sleep to keep the caller from spinning.
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+impl LeaderWriter {
+    /// Confirms with a majority that this node is still the leader, and returns the read index.
+    pub(crate) async fn confirm_read_index(&self) -> ReadIndexResponse {
+        use openraft::error::{CheckIsLeaderError, RaftError};
+        if self.promises.is_given() {
+            return ReadIndexResponse::NoQuorum;
+        }
+        match self.raft.get_read_log_id().await {
+            // Compare by log id, not by index, because an older leader's uncommitted entries may have been truncated.
+            Ok((read, _)) => {
+                ReadIndexResponse::Index(LogIndex(read.max(self.last_log_at_start).map_or(0, |id| id.index)))
+            }
+            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
+                ReadIndexResponse::NotLeader(forward.leader_id.filter(|leader| *leader != self.node))
+            }
+            Err(_) => ReadIndexResponse::NoQuorum,
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Waits for the other nodes to apply a change that must take effect everywhere at once, before the change is
+//! acknowledged.
+
+use std::time::Duration;
+
+use flotilla_base::NodeId;
+use flotilla_peer::{Health, Peers};
+use flotilla_runtime::Published;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+
+use crate::network::protocol::CaughtUp;
+
+/// How long to wait for the other nodes. The change is acknowledged anyway after this, and a slower node applies it a
+/// moment later.
+pub(crate) const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Waits until all `nodes` that are not suspect have applied everything that this node has. Returns the nodes that did
+/// not confirm in time.
+pub(crate) async fn wait_until_applied_on(
+    peers: &Peers,
+    health: &Published<Health>,
+    nodes: Vec<NodeId>,
+) -> Vec<NodeId> {
+    let known = health.load();
+    let mut requests = JoinSet::new();
+    let mut unconfirmed = Vec::new();
+    for node in nodes.into_iter().filter(|node| !known.is_suspect(*node)) {
+        unconfirmed.push(node);
+        let peers = peers.clone();
+        requests.spawn(async move { (node, peers.call::<CaughtUp>(node, &()).await.is_ok()) });
+    }
+    let deadline = Instant::now() + VISIBILITY_TIMEOUT;
+    while let Ok(Some(answer)) = timeout_at(deadline, requests.join_next()).await {
+        if let Ok((node, true)) = answer {
+            unconfirmed.retain(|unconfirmed| *unconfirmed != node);
+        }
+    }
+    unconfirmed
+}

@@ -1,0 +1,212 @@
+//! Writes operations to the log while this node is the leader. Only the leader puts timestamps on entries.
+
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use flotilla_base::{LogIndex, NodeId, OpId, Timestamp};
+use flotilla_peer::Health;
+use flotilla_registry::{NodeState, access::PrincipalArn};
+use flotilla_runtime::{Clock, Published};
+use flotilla_state::{ClusterNode, Command, CommandBatch, Op, View};
+use openraft::{EmptyNode, RaftMetrics, error::ClientWriteError};
+use tokio::sync::watch;
+
+use crate::{
+    clocks,
+    clocks::ClockStatus,
+    election::last_contact::LastContact,
+    promotion::promise::PromiseStore,
+    proposal::op_ids::OpIdAllocator,
+    types::{LogId, Proposal, Raft, Replies},
+};
+
+/// The largest jump of the state's time that a normal entry may make. A larger jump needs its own `AdvanceTime` entry.
+const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
+
+/// After this long without a leader, a node counts as isolated and may be serving outdated data.
+pub(crate) const ISOLATED_AFTER: Duration = Duration::from_secs(10);
+
+pub(crate) type RaftMetricsSnapshot = RaftMetrics<NodeId, EmptyNode>;
+
+/// Appends entries to the Raft log on the leader.
+pub(crate) struct LeaderWriter {
+    pub node: NodeId,
+    pub raft: Raft,
+    pub view: Published<View>,
+    pub clock: Clock,
+    pub health: Published<Health>,
+    pub op_ids: Arc<OpIdAllocator>,
+    /// A leader that has not heard from a majority for longer than this may have been replaced.
+    pub quorum_timeout: Duration,
+    /// The latest timestamp put on an entry, which may not be applied yet.
+    pub last_timestamp: Mutex<Timestamp>,
+    /// The last log id when this process started. openraft resumes as leader after a restart, but only knows the
+    /// applied entries to be committed. Reads must therefore wait for this id too.
+    pub last_log_at_start: Option<LogId>,
+    /// This node's promotion promise. A node that has given one writes nothing more.
+    pub promises: PromiseStore,
+    /// Whether leadership is being handed over. Nothing is written meanwhile.
+    pub is_handing_over: AtomicBool,
+}
+
+/// The reason why a write did not return a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteError {
+    /// This node is not the leader, so nothing was written.
+    NotLeader(Option<NodeId>),
+    /// The leader has no confirmed majority, so nothing was written.
+    NoQuorum,
+    /// The entry may still be committed.
+    Unknown,
+    /// Raft has stopped on this node.
+    Stopped,
+}
+
+impl LeaderWriter {
+    /// Commits one entry and returns once it is applied on this node. There is no timeout as long as a majority
+    /// answers. Cancel safe, but the entry may still be committed.
+    pub(crate) async fn write(&self, commands: Vec<Command>) -> Result<(LogIndex, Replies), WriteError> {
+        self.check_leadership(&self.raft.metrics().borrow())?;
+        if self.is_handing_over.load(Ordering::Relaxed) {
+            return Err(WriteError::NoQuorum);
+        }
+        let at = self.next_timestamp().await?;
+        self.submit(CommandBatch { at, commands }).await
+    }
+
+    /// Checks that this node is the leader and that a majority has confirmed this recently.
+    pub(crate) fn check_leadership(&self, now: &RaftMetricsSnapshot) -> Result<(), WriteError> {
+        if now.running_state.is_err() {
+            return Err(WriteError::Stopped);
+        }
+        if now.current_leader != Some(self.node) {
+            return Err(WriteError::NotLeader(now.current_leader));
+        }
+        if self.promises.is_given() {
+            return Err(WriteError::NoQuorum);
+        }
+        match now.millis_since_quorum_ack {
+            Some(millis) if Duration::from_millis(millis) <= self.quorum_timeout => Ok(()),
+            _ => Err(WriteError::NoQuorum),
+        }
+    }
+
+    /// Returns the leader as far as this node knows, or `None` if it has been silent for so long that it should have
+    /// been replaced.
+    pub(crate) fn leader(&self, now: &RaftMetricsSnapshot, leader_contact: &LastContact) -> Option<NodeId> {
+        let is_heard = |leader: &NodeId| *leader == self.node || leader_contact.elapsed() <= self.quorum_timeout * 2;
+        now.current_leader.filter(is_heard)
+    }
+
+    /// Returns whether there is a leader, this node or another, that is not known to have lost its majority.
+    pub(crate) fn has_leader(&self, now: &RaftMetricsSnapshot, leader_contact: &LastContact) -> bool {
+        let other = || self.leader(now, leader_contact).filter(|leader| *leader != self.node);
+        self.check_leadership(now).is_ok() || other().is_some_and(|leader| !self.has_lost_majority(leader))
+    }
+
+    /// Returns whether `leader` itself reports that no majority has answered it for [`ISOLATED_AFTER`]. Such a leader
+    /// keeps sending heartbeats to the remaining nodes, so they cannot tell from silence.
+    pub(crate) fn has_lost_majority(&self, leader: NodeId) -> bool {
+        self.health.load().get(leader).is_some_and(|peer| {
+            let led = Duration::from_millis(peer.sample.leader_heard_ms);
+            peer.sample.leader == Some(leader) && led >= ISOLATED_AFTER
+        })
+    }
+
+    /// Returns the timestamp for the next entry. That is this node's clock if the other nodes agree with it, and never
+    /// earlier than the state's time.
+    async fn next_timestamp(&self) -> Result<Timestamp, WriteError> {
+        let now = self.clock.now();
+        let view = self.view.load();
+        let state = view.meta.time.max(self.last_timestamp(|stamped| *stamped));
+        if view.is_founded() {
+            if !matches!(self.clock_status(now), ClockStatus::InSync(_)) {
+                return Ok(state);
+            }
+            if now.since(state) > MAX_TIME_STEP && !self.advance_time(&view, state, now).await? {
+                return Ok(state);
+            }
+        }
+        Ok(self.last_timestamp(|stamped| {
+            *stamped = state.max(now).max(*stamped);
+            *stamped
+        }))
+    }
+
+    pub(crate) fn clock_status(&self, now: Timestamp) -> ClockStatus {
+        let voters = self.raft.metrics().borrow().membership_config.membership().voter_ids().collect();
+        clocks::check_clock(self.node, now, &voters, &self.health.load())
+    }
+
+    /// Commits a large jump of the state's time. Returns `false` if too few nodes' clocks confirm it.
+    async fn advance_time(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, WriteError> {
+        let health = self.health.load();
+        let takes_part = |node: &&ClusterNode| matches!(node.record.state, NodeState::Active | NodeState::Draining);
+        let nodes: Vec<NodeId> = view.cluster.nodes.values().filter(takes_part).map(ClusterNode::id).collect();
+        let clock = |node: &NodeId| {
+            let clock = if *node == self.node { Some(to) } else { clocks::clock_of(&health, *node, to) };
+            clock.filter(|clock| to.since(*clock) <= clocks::MAX_CLOCK_SKEW).map(|clock| (*node, clock))
+        };
+        let confirming: Vec<(NodeId, Timestamp)> = nodes.iter().filter_map(clock).collect();
+        if confirming.len() * 2 <= nodes.len() {
+            return Ok(false);
+        }
+        tracing::warn!(from = from.0, to = to.0, "advancing the state's time by a large step");
+        let op = Op::AdvanceTime { to, clocks: confirming };
+        let command =
+            Command { id: OpId::default(), acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };
+        let command = self.op_ids.assign(command);
+        // Use a guard, because the caller may be cancelled during the wait.
+        let _guard = self.op_ids.finish_on_drop(&command);
+        let (_, Replies(replies)) = self.submit(CommandBatch { at: from, commands: vec![command] }).await?;
+        Ok(replies.iter().all(Result::is_ok))
+    }
+
+    async fn submit(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), WriteError> {
+        let done = self.submit_now(batch).await;
+        if done.is_err() {
+            // Forget the entry's timestamp, because the entry may never be applied.
+            self.last_timestamp(|stamped| *stamped = Timestamp(0));
+        }
+        done
+    }
+
+    async fn submit_now(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), WriteError> {
+        // This node's batcher respects the entry size limit, but a batch forwarded by another node might not.
+        let bytes = batch.encode().map_err(|_| WriteError::Unknown)?;
+        let response = self.raft.client_write_ff(Proposal(bytes)).await.map_err(|_| WriteError::Stopped)?;
+        let mut metrics = self.raft.metrics();
+        tokio::select! {
+            biased;
+            response = response => match response {
+                // This node gave a promotion promise meanwhile, so the promoted node may lack the entry.
+                Ok(Ok(_)) if self.promises.is_given() => Err(WriteError::Unknown),
+                Ok(Ok(response)) => Ok((LogIndex(response.log_id.index), response.data)),
+                Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(WriteError::NotLeader(forward.leader_id)),
+                Ok(Err(_)) => Err(WriteError::Unknown),
+                Err(_) => Err(WriteError::Stopped),
+            },
+            lost = self.leadership_lost(&mut metrics) => Err(lost),
+        }
+    }
+
+    /// Resolves when this node loses leadership or its majority. openraft would keep the writer waiting indefinitely,
+    /// because a leader that is cut off never learns that it was replaced.
+    async fn leadership_lost(&self, metrics: &mut watch::Receiver<RaftMetricsSnapshot>) -> WriteError {
+        match metrics.wait_for(|now| self.check_leadership(now).is_err()).await.map(|now| self.check_leadership(&now)) {
+            Ok(Ok(()) | Err(WriteError::NotLeader(_) | WriteError::NoQuorum | WriteError::Unknown)) => {
+                WriteError::Unknown
+            }
+            Ok(Err(WriteError::Stopped)) | Err(_) => WriteError::Stopped,
+        }
+    }
+
+    fn last_timestamp<T>(&self, work: impl FnOnce(&mut Timestamp) -> T) -> T {
+        work(&mut self.last_timestamp.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}

@@ -1,0 +1,66 @@
+//! An in-memory history of the state hash at recent log entries. Nodes compare these hashes to detect diverged states.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use flotilla_base::{LogIndex, codec};
+use flotilla_state::StateHash;
+
+/// Maximum number of hashes kept. Nodes that are further apart than this are compared later.
+const MAX_HISTORY: usize = 4_096;
+/// Each node applies entries in batches of its own choosing, but always ends a batch at a multiple of this index. All
+/// nodes therefore have hashes at those indexes.
+pub(crate) const HASH_INTERVAL: u64 = 64;
+/// Maximum number of hashes sent to another node at once.
+pub(crate) const MAX_REPORTED: usize = 64;
+
+pub(crate) type HashPoint = (LogIndex, [u8; 32]);
+
+/// The state hashes at recent log indexes. Clones share the same data.
+#[derive(Clone, Default)]
+pub(crate) struct HashHistory(Arc<Mutex<VecDeque<HashPoint>>>);
+
+impl HashHistory {
+    pub(crate) fn push(&self, index: LogIndex, hash: &StateHash) {
+        let Ok(bytes) = codec::encode(1, hash) else { return };
+        let mut points = self.points();
+        // Installing a snapshot can move the index backwards. Hashes at or after the new index are then obsolete.
+        while points.back().is_some_and(|(last, _)| *last >= index) {
+            points.pop_back();
+        }
+        points.push_back((index, blake3::hash(&bytes).into()));
+        if points.len() > MAX_HISTORY {
+            points.pop_front();
+        }
+    }
+
+    pub(crate) fn at(&self, index: LogIndex) -> Option<[u8; 32]> {
+        let points = self.points();
+        let at = points.binary_search_by_key(&index, |(index, _)| *index).ok()?;
+        points.get(at).map(|(_, hash)| *hash)
+    }
+
+    pub(crate) fn newest(&self) -> Option<HashPoint> {
+        self.points().back().copied()
+    }
+
+    /// Returns the hashes to send for comparison: the newest one, and the latest ones at indexes that all nodes have.
+    pub(crate) fn points_to_report(&self) -> Vec<HashPoint> {
+        let points = self.points();
+        let newest = points.back().copied();
+        let common = points.iter().rev().filter(|(index, _)| index.0.is_multiple_of(HASH_INTERVAL)).copied();
+        newest.into_iter().chain(common).take(MAX_REPORTED).collect()
+    }
+
+    /// Returns the first of the `remote` hashes that differs from this node's hash at the same index. Returns `None` if
+    /// all match or no index is shared.
+    pub(crate) fn first_mismatch(&self, remote: &[HashPoint]) -> Option<HashPoint> {
+        remote.iter().copied().find(|(index, hash)| self.at(*index).is_some_and(|own| own != *hash))
+    }
+
+    fn points(&self) -> MutexGuard<'_, VecDeque<HashPoint>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,98 @@
+//! The leader periodically compares the members' state hashes with its own. A state that differs was damaged, or was
+//! applied by a build that behaves differently. Later entries cannot repair it, so that node is halted.
+
+use std::time::Duration;
+
+use flotilla_base::{LogIndex, NodeId};
+use flotilla_peer::Peers;
+use tokio::{sync::watch, task::JoinSet};
+
+use crate::{
+    halt::Halt,
+    network::protocol::{HashAt, StateDiffers},
+    proposal::leader_client::LeaderClient,
+    state_machine::hash_history::{HashHistory, HashPoint},
+    ticker::Ticker,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The halt reason of a node whose state differs from the other nodes' state.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this node's state has differed from the other nodes' state since entry {} or earlier: move its folder \
+     away and let it join again as a new node", .0.0
+)]
+pub(crate) struct Diverged(pub LogIndex);
+
+pub(crate) struct StateHashChecker {
+    pub leader_client: LeaderClient,
+    pub hashes: HashHistory,
+    pub halt: Halt,
+    pub stopping: watch::Receiver<bool>,
+}
+
+impl StateHashChecker {
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
+        let mut ticker = Ticker::every(CHECK_INTERVAL, self.stopping.clone());
+        while ticker.tick().await {
+            tokio::select! {
+                () = ticker.stopped() => return,
+                () = self.check() => {}
+            }
+        }
+    }
+
+    async fn check(&self) {
+        let writer = &self.leader_client.writer;
+        let (others, voters): (Vec<NodeId>, Vec<NodeId>) = {
+            let metrics = writer.raft.metrics();
+            let now = metrics.borrow();
+            if writer.check_leadership(&now).is_err() {
+                return;
+            }
+            let membership = now.membership_config.membership();
+            let others = membership.nodes().map(|(node, _)| *node).filter(|node| *node != writer.node);
+            (others.collect(), membership.voter_ids().collect())
+        };
+        let differing = self.find_differing(others).await;
+        let differing_voters = differing.iter().filter(|(node, _)| voters.contains(node)).count();
+        if differing_voters * 2 > voters.len()
+            && let Some((_, (index, _))) = differing.first()
+        {
+            // A majority of the voters differs from this leader, so treat the leader's own state as the wrong one.
+            self.leader_client.hand_over().await;
+            self.halt.set(&Diverged(*index));
+            if writer.raft.shutdown().await.is_err() {
+                tracing::warn!("consensus ended with a panic");
+            }
+            return;
+        }
+        for (node, (index, _)) in differing {
+            let Some(hash) = self.hashes.at(index) else { continue };
+            tracing::error!(%node, index = index.0, "the state of a node differs from the leader's");
+            if let Err(error) = self.leader_client.peers.call::<StateDiffers>(node, &(index, hash)).await {
+                tracing::debug!(%node, %error, "failed to notify a node that its state differs");
+            }
+        }
+    }
+
+    async fn find_differing(&self, others: Vec<NodeId>) -> Vec<(NodeId, HashPoint)> {
+        let health = self.leader_client.writer.health.load();
+        let mut requests = JoinSet::new();
+        for node in others.into_iter().filter(|node| !health.is_suspect(*node)) {
+            let peers: Peers = self.leader_client.peers.clone();
+            requests.spawn(async move { (node, peers.call::<HashAt>(node, &()).await) });
+        }
+        let mut differing = Vec::new();
+        while let Some(answer) = requests.join_next().await {
+            if let Ok((node, Ok(remote))) = answer
+                && let Some(point) = self.hashes.first_mismatch(&remote.head)
+            {
+                differing.push((node, point));
+            }
+        }
+        differing
+    }
+}

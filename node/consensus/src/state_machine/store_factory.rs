@@ -1,0 +1,166 @@
+//! Opens and deletes the stores that hold the applied state, one store per generation. Installing a snapshot creates a
+//! new generation. Switching to it only rewrites one small file, and readers of the old generation can finish
+//! undisturbed.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
+use flotilla_storage::{Sled, lock_with_retry};
+
+use crate::StartError;
+
+/// Creates and manages state stores: sled in production, memory in tests. All methods block.
+pub(crate) trait StoreFactory: Send + Sync + 'static {
+    /// Opens the store of a generation, creating it if necessary.
+    fn open(&self, generation: u64) -> Result<Arc<dyn Store>, StoreError>;
+    /// Returns the existing generations, in no particular order.
+    fn generations(&self) -> io::Result<Vec<u64>>;
+    fn discard(&self, generation: u64) -> io::Result<()>;
+    /// Moves a damaged generation aside for inspection, replacing any that was set aside earlier.
+    fn set_aside(&self, generation: u64) -> io::Result<PathBuf>;
+    /// Returns a hash of the files whose loss the store would not notice when it is opened.
+    fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+}
+
+pub(crate) struct SledStoreFactory {
+    dir: PathBuf,
+    /// A file lock that is held while any generation is open. Without it, a store that another process has open could
+    /// be mistaken for a damaged one.
+    _lock: fs::File,
+}
+
+impl SledStoreFactory {
+    /// Opens and locks the folder. Waits briefly for the lock, because the openraft tasks of a node that has just
+    /// stopped in this process release the state asynchronously.
+    pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
+        let io = |operation| move |source| StartError::Io { operation, path: dir.to_owned(), source };
+        fs::create_dir_all(dir).map_err(io("create"))?;
+        let lock = fs::File::options().write(true).create(true).truncate(false).open(dir.join("lock"));
+        let lock = lock.map_err(io("open the lock in"))?;
+        match lock_with_retry(&lock) {
+            Ok(()) => Ok(Self { dir: dir.to_owned(), _lock: lock }),
+            Err(fs::TryLockError::WouldBlock) => Err(StartError::InUse(dir.to_owned())),
+            Err(fs::TryLockError::Error(source)) => Err(io("lock")(source)),
+        }
+    }
+
+    fn path(&self, generation: u64) -> PathBuf {
+        self.dir.join(generation.to_string())
+    }
+}
+
+impl StoreFactory for SledStoreFactory {
+    fn open(&self, generation: u64) -> Result<Arc<dyn Store>, StoreError> {
+        Ok(Arc::new(Sled::open(&self.path(generation))?))
+    }
+
+    fn generations(&self) -> io::Result<Vec<u64>> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir()
+                && let Some(generation) = entry.file_name().to_str().and_then(|name| name.parse().ok())
+            {
+                found.push(generation);
+            }
+        }
+        Ok(found)
+    }
+
+    fn discard(&self, generation: u64) -> io::Result<()> {
+        fs::remove_dir_all(self.path(generation))
+    }
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "Disk cannot rename folders, and losing a set-aside state is harmless"
+    )]
+    fn set_aside(&self, generation: u64) -> io::Result<PathBuf> {
+        let aside = self.dir.join("damaged");
+        match fs::remove_dir_all(&aside) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        fs::rename(self.path(generation), &aside)?;
+        Ok(aside)
+    }
+
+    fn fingerprint(&self, generation: u64) -> io::Result<Vec<u8>> {
+        Sled::fingerprint(&self.path(generation)).map(Vec::from)
+    }
+}
+
+/// The store of one generation. Once it is superseded, its folder is deleted when the last reader drops it.
+pub(crate) struct Generation {
+    // Fields are dropped in order, so the store is closed before its folder is removed.
+    store: Arc<dyn Store>,
+    folder: GenerationDir,
+}
+
+struct GenerationDir {
+    number: u64,
+    store_factory: Arc<dyn StoreFactory>,
+    superseded: AtomicBool,
+}
+
+impl Generation {
+    pub(crate) fn open(store_factory: Arc<dyn StoreFactory>, number: u64) -> Result<Arc<Self>, StoreError> {
+        let store = store_factory.open(number)?;
+        Ok(Arc::new(Self {
+            store,
+            folder: GenerationDir { number, store_factory, superseded: AtomicBool::new(false) },
+        }))
+    }
+
+    pub(crate) fn number(&self) -> u64 {
+        self.folder.number
+    }
+
+    pub(crate) fn supersede(&self) {
+        self.folder.superseded.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for GenerationDir {
+    fn drop(&mut self) {
+        if self.superseded.load(Ordering::Relaxed)
+            && let Err(error) = self.store_factory.discard(self.number)
+        {
+            tracing::warn!(generation = self.number, %error, "failed to remove an old state; the next start will retry");
+        }
+    }
+}
+
+impl Rows for Generation {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.store.get(table, key)
+    }
+
+    fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
+        self.store.page(table, from, limit)
+    }
+}
+
+impl Store for Generation {
+    fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        self.store.write(batch)
+    }
+
+    fn make_durable(&self) -> Result<(), StoreError> {
+        self.store.make_durable()
+    }
+
+    fn freeze(&self) -> Result<Box<dyn Rows>, StoreError> {
+        self.store.freeze()
+    }
+}

@@ -1,0 +1,40 @@
+//! Waits until a development cluster has all of its voters. Nodes start serving shortly before they become voters, and
+//! until then, losing the first node would block all further changes.
+
+use std::{path::Path, time::Duration};
+
+use flotilla_aws::flotilla::{GetStatus, GetStatusInput};
+use flotilla_cli::{Client, read_credentials};
+use tokio::time::{Instant, sleep};
+
+/// How long to wait for the voters. Joining takes a second or two, but nodes from an earlier run may be slow to form a
+/// majority.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until the cluster has the expected number of voters for `nodes` nodes. Returns `false` after [`TIMEOUT`].
+pub(super) async fn wait_for_voters(url: &str, credentials: &Path, nodes: usize) -> bool {
+    let Ok(Some(keys)) = read_credentials(credentials, "default") else { return false };
+    let Ok(endpoint) = url.parse() else { return false };
+    let Ok(client) = Client::new(endpoint, keys, "us-east-1", None) else { return false };
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        let status = client.call::<GetStatus>(&GetStatusInput::default()).await;
+        let voters = status.map_or(0, |status| status.cluster.voters.len());
+        if voters >= expected_voters(nodes) {
+            return true;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    false
+}
+
+/// Returns the number of voters for a cluster of `nodes` nodes. Two nodes have one voter, because with two voters the
+/// loss of either would stop both.
+fn expected_voters(nodes: usize) -> usize {
+    match nodes {
+        0..=2 => 1,
+        3..=4 => 3,
+        _ => 5,
+    }
+}

@@ -1,0 +1,265 @@
+//! The node's QUIC port for peers. It is bound before the state is opened, so that a busy port is reported early, and
+//! starts serving once all of its handlers are assembled.
+
+use std::{
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flotilla_base::{BootId, ByteLen, NodeId};
+use flotilla_consensus::Consensus;
+use flotilla_peer::{
+    FailureDetector, Greeting, Health, HealthSample, MAX_PAUSES, Peer, PeerError, PeerMetrics, PeerNetwork,
+    PeerRefusal, Peers, Quic, QuicParts, Request, Response, Router,
+};
+use flotilla_runtime::{BoxFuture, Host, Published};
+use flotilla_state::View;
+use flotilla_storage::BlobStore;
+use flotilla_upstream::Upstreams;
+use prometheus_client::registry::Registry;
+use tokio::sync::{mpsc, watch};
+
+use crate::{
+    StartError,
+    config::PeerSection,
+    member::{MemberDirectory, NodeCredentials},
+};
+
+/// A reference to consensus that is filled in later. The transport needs consensus to open connections, but is created
+/// first.
+type ConsensusSlot = Arc<OnceLock<Weak<Consensus>>>;
+
+pub struct PeerPort {
+    quic: Arc<Quic>,
+    credentials: NodeCredentials,
+    consensus: ConsensusSlot,
+    blobs: Arc<OnceLock<BlobStore>>,
+    upstreams: Arc<OnceLock<Upstreams>>,
+    detector: Arc<FailureDetector>,
+    draining: Arc<AtomicBool>,
+    opened: watch::Sender<bool>,
+    refused: watch::Sender<Option<PeerRefusal>>,
+}
+
+impl PeerPort {
+    /// Binds the port without serving it yet. The node reports its disk as full while less than `reserve` is free.
+    ///
+    /// # Errors
+    /// [`StartError::Peer`].
+    pub fn bind(
+        host: &Host,
+        section: &PeerSection,
+        credentials: NodeCredentials,
+        reserve: ByteLen,
+        max_level: u16,
+        registry: &mut Registry,
+    ) -> Result<Self, StartError> {
+        let metrics = PeerMetrics::register(registry);
+        let quic = Quic::bind(QuicParts {
+            host: host.clone(),
+            config: section.transport(),
+            identity: credentials.identity.clone(),
+            boot: BootId(host.entropy.u64()),
+            level: max_level,
+            metrics: metrics.clone(),
+        })?;
+        let (consensus, blobs, draining) = (ConsensusSlot::default(), Arc::default(), Arc::default());
+        let upstreams = Arc::default();
+        let sampler = StatusSampler {
+            host: host.clone(),
+            consensus: Arc::clone(&consensus),
+            blobs: Arc::clone(&blobs),
+            upstreams: Arc::clone(&upstreams),
+            reserve,
+            max_level,
+            draining: Arc::clone(&draining),
+        };
+        let detector =
+            FailureDetector::new(host.clone(), credentials.identity.node, Arc::new(move || sampler.sample()), metrics);
+        let refused = watch::Sender::new(None);
+        Ok(Self {
+            quic: Arc::new(quic),
+            credentials,
+            consensus,
+            blobs,
+            upstreams,
+            detector,
+            draining,
+            opened: watch::Sender::new(false),
+            refused,
+        })
+    }
+
+    /// Returns the failure detector's view of the other nodes.
+    pub fn health(&self) -> Published<Health> {
+        self.detector.health()
+    }
+
+    /// Reports this node as draining, so that other nodes send their requests elsewhere.
+    pub fn mark_draining(&self) {
+        self.draining.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the factory with which consensus creates its peer client once it has a view. That client dials no node
+    /// until [`PeerPort::set_consensus`] is called, because the connection greeting must describe this node's log.
+    pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
+        let (quic, seeds, consensus) = (self.quic.clone(), self.credentials.seed_peers.clone(), self.consensus.clone());
+        let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refused: self.refused.clone() });
+        let opened = self.opened.subscribe();
+        Box::new(move |view| {
+            let members = Arc::new(MemberDirectory::new(node, view.clone(), seeds, consensus));
+            quic.connect(view.clone(), members, greeting);
+            Peers::new(Arc::new(DeferredNetwork { quic, opened }), view)
+        })
+    }
+
+    /// Returns a peer client for components other than consensus.
+    pub fn peers(&self, view: Published<View>) -> Peers {
+        Peers::new(self.quic.clone(), view)
+    }
+
+    pub fn set_consensus(&self, consensus: &Arc<Consensus>) {
+        let _set_once = self.consensus.set(Arc::downgrade(consensus));
+        self.opened.send_replace(true);
+    }
+
+    pub fn set_blobs(&self, blobs: &BlobStore) {
+        let _set_once = self.blobs.set(blobs.clone());
+    }
+
+    /// Provides the upstreams, whose rate-limit pauses are passed to other nodes in ping responses.
+    pub fn set_upstreams(&self, upstreams: &Upstreams) {
+        let _set_once = self.upstreams.set(upstreams.clone());
+    }
+
+    pub fn quic(&self) -> &Arc<Quic> {
+        &self.quic
+    }
+
+    /// Starts serving requests and running the failure detector.
+    pub fn serve(&self, router: Router, view: Published<View>) {
+        self.quic.serve(Arc::new(self.detector.mount(router)));
+        self.detector.start(self.peers(view.clone()), view);
+    }
+
+    /// Watches for a permanent refusal of this node by another node, which retrying cannot fix.
+    pub fn refused(&self) -> watch::Receiver<Option<PeerRefusal>> {
+        self.refused.subscribe()
+    }
+
+    /// Returns a sender for reporting refusals that were received elsewhere, such as at a join port.
+    pub(crate) fn refusals(&self) -> watch::Sender<Option<PeerRefusal>> {
+        self.refused.clone()
+    }
+
+    /// Closes the port, as the last step of shutdown. Cancel safe.
+    pub async fn close(&self) {
+        self.quic.close().await;
+    }
+}
+
+/// A peer network that delays each exchange until consensus has started and can supply a greeting. The exchange's own
+/// deadline still applies.
+struct DeferredNetwork {
+    quic: Arc<Quic>,
+    opened: watch::Receiver<bool>,
+}
+
+impl PeerNetwork for DeferredNetwork {
+    fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
+        let mut opened = self.opened.clone();
+        Box::pin(async move {
+            // If the port was dropped, continue anyway, and the exchange fails with its own error.
+            let _ = opened.wait_for(|opened| *opened).await;
+            self.quic.exchange(to, request).await
+        })
+    }
+
+    fn serve(&self, router: Arc<Router>) {
+        self.quic.serve(router);
+    }
+
+    fn disconnects(&self) -> Option<mpsc::Receiver<NodeId>> {
+        self.quic.disconnects()
+    }
+}
+
+/// Produces the status that this node includes in each ping response.
+struct StatusSampler {
+    host: Host,
+    consensus: ConsensusSlot,
+    blobs: Arc<OnceLock<BlobStore>>,
+    upstreams: Arc<OnceLock<Upstreams>>,
+    reserve: ByteLen,
+    max_level: u16,
+    draining: Arc<AtomicBool>,
+}
+
+impl StatusSampler {
+    fn sample(&self) -> HealthSample {
+        let consensus = self.consensus.get().and_then(Weak::upgrade);
+        let status = consensus.as_ref().map(|consensus| consensus.status());
+        let heartbeat = consensus.as_ref().map(|consensus| consensus.heartbeat());
+        let heard = status.as_ref().map_or(Duration::MAX, |status| status.leader_heard);
+        HealthSample {
+            seen: consensus.map(|consensus| consensus.view().load().seen()).unwrap_or_default(),
+            clock: self.host.clock.now(),
+            leader: status.and_then(|status| status.leader),
+            disk_full: self.blobs.get().is_some_and(|blobs| blobs.usage().free < self.reserve),
+            draining: self.draining.load(Ordering::Relaxed),
+            level: self.max_level,
+            leader_heard_ms: u64::try_from(heard.as_millis()).unwrap_or(u64::MAX),
+            heartbeat_ms: heartbeat.map_or(0, |every| u64::try_from(every.as_millis()).unwrap_or(u64::MAX)),
+            pauses: self.upstreams.get().map(|upstreams| upstreams.pauses(MAX_PAUSES)).unwrap_or_default(),
+        }
+    }
+}
+
+/// Exchanges log positions when two nodes connect, to detect a node whose disk was rolled back (see
+/// `docs/protocols.md#connections`).
+struct RollbackCheck {
+    consensus: ConsensusSlot,
+    refused: watch::Sender<Option<PeerRefusal>>,
+}
+
+impl RollbackCheck {
+    fn consensus(&self) -> Option<Arc<Consensus>> {
+        self.consensus.get().and_then(Weak::upgrade)
+    }
+}
+
+impl Greeting for RollbackCheck {
+    /// Returns an empty greeting until consensus has started. The other node refuses it, and retries later.
+    fn own(&self) -> Bytes {
+        self.consensus().map(|consensus| consensus.greeting()).unwrap_or_default()
+    }
+
+    fn check(&self, from: Peer, greeting: &[u8]) -> Result<(), PeerRefusal> {
+        if greeting.is_empty() {
+            return Err(PeerRefusal::Unwelcome);
+        }
+        let Some(consensus) = self.consensus() else { return Ok(()) };
+        consensus.check_greeting(from.node, greeting).map_err(|reason| {
+            tracing::error!(node = %from.node, reason, "a node reconnected with a shorter log than it had acknowledged");
+            PeerRefusal::RolledBack
+        })
+    }
+
+    fn refused(&self, by: NodeId, why: PeerRefusal) {
+        if matches!(why, PeerRefusal::RolledBack | PeerRefusal::Lost | PeerRefusal::Removed) {
+            tracing::error!(%by, %why, "another node no longer admits this node");
+            if why == PeerRefusal::Lost
+                && let Some(consensus) = self.consensus()
+            {
+                // A promotion may have left this node behind, so it must stop acknowledging changes, which would be
+                // void (invariant 15).
+                consensus.reported_lost(by);
+            }
+            self.refused.send_replace(Some(why));
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Detects a node whose configured name, region or zone differs from the values that it joined with. Owners and voters
+//! are chosen by the joined values, and later changes of the file have no effect.
+
+use flotilla_registry::NodeRecord;
+
+use crate::config::NodeConfig;
+
+/// Logs a warning for each setting in which the configuration differs from the node's record.
+pub(crate) fn warn_on_config_drift(record: &NodeRecord, config: &NodeConfig) {
+    for (key, file, cluster) in differences(record, config) {
+        tracing::warn!(
+            key,
+            file,
+            cluster,
+            "this setting differs from the value that the node joined with, and is ignored: to change it, \
+             drain the node and join it again"
+        );
+    }
+}
+
+/// Returns each differing key, with its value in the file and its value in the cluster.
+fn differences<'a>(record: &'a NodeRecord, config: &'a NodeConfig) -> Vec<(&'static str, &'a str, &'a str)> {
+    let settings = [
+        ("node.name", config.name.as_str(), record.name.as_str()),
+        ("node.region", config.region.as_str(), record.region.as_str()),
+        ("node.zone", config.zone.as_str(), record.zone.as_str()),
+    ];
+    settings.into_iter().filter(|(_, file, cluster)| file != cluster).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_base::{NodeId, Timestamp};
+    use flotilla_registry::NodeState;
+
+    use super::*;
+    use crate::Config;
+
+    #[test]
+    fn config_changes_after_joining_are_detected() {
+        let config = Config::for_folder("/x".into()).node;
+        let joined = NodeRecord {
+            id: NodeId(1),
+            name: config.name.clone(),
+            region: config.region.clone(),
+            zone: config.zone.clone(),
+            speaks: 1,
+            state: NodeState::Active,
+            joined_at: Timestamp(0),
+        };
+        assert!(differences(&joined, &config).is_empty());
+        let elsewhere = NodeConfig { zone: "b".to_owned(), ..config };
+        assert_eq!(differences(&joined, &elsewhere), [("node.zone", "b", "a")]);
+    }
+}

@@ -1,0 +1,62 @@
+//! Treats a clean shutdown as maintenance. For a limited time the cluster does not declare the node lost, does not take
+//! away its vote, and does not repair its replicas.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{NodeId, Timestamp};
+use flotilla_consensus::Consensus;
+use flotilla_registry::access::PrincipalArn;
+use flotilla_runtime::{Backoff, Host};
+use flotilla_state::{Op, View};
+use tokio::time::{sleep, timeout};
+
+/// How long maintenance lasts after a clean shutdown: enough for a restart, an upgrade or a disk replacement.
+const MAINTENANCE_WINDOW: Duration = Duration::from_secs(15 * 60);
+/// How long shutdown waits for maintenance to be recorded. Without a majority that would never happen.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
+
+/// Puts this node into maintenance, unless it is the only node or an operator has already set a longer window.
+pub(crate) async fn begin(host: &Host, consensus: &Consensus, node: NodeId) {
+    let (view, until) = (consensus.view().load(), host.clock.now().plus(MAINTENANCE_WINDOW));
+    if view.cluster.present().count() <= 1
+        || maintenance_until(&view, node).is_some_and(|maintenance_until| maintenance_until >= until)
+    {
+        return;
+    }
+    let (by, op) = (PrincipalArn::system(), Op::SetMaintenance { node, until: Some(until) });
+    let proposal = timeout(PROPOSE_TIMEOUT, consensus.propose(&by, None, op));
+    if !matches!(proposal.await, Ok(Ok(_))) {
+        tracing::info!("failed to record maintenance for this node before shutdown");
+    }
+}
+
+/// Ends the maintenance that [`begin`] started, in a background task. A window that an operator set meanwhile, or a
+/// longer one, is left unchanged.
+pub(crate) fn end(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
+    let own_window = maintenance_until(&consensus.view().load(), node)
+        .filter(|until| *until <= host.clock.now().plus(MAINTENANCE_WINDOW));
+    let Some(own_window) = own_window else { return };
+    let (consensus, drain) = (consensus.clone(), host.tasks.drain());
+    host.tasks.spawn("back", async move {
+        let work = async {
+            let mut pause = RETRY.first;
+            while maintenance_until(&consensus.view().load(), node) == Some(own_window) {
+                let op = Op::SetMaintenance { node, until: None };
+                if let Err(error) = consensus.propose(&PrincipalArn::system(), None, op).await {
+                    tracing::debug!(%error, "failed to end this node's maintenance; retrying");
+                    sleep(pause).await;
+                    pause = RETRY.next(pause);
+                }
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            () = drain.begun() => {}
+        }
+    });
+}
+
+fn maintenance_until(view: &View, node: NodeId) -> Option<Timestamp> {
+    view.cluster.get(node)?.member.as_ref()?.maintenance_until
+}

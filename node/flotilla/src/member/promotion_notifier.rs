@@ -1,0 +1,81 @@
+//! Notifies the nodes that a promotion left behind (see `docs/protocols.md#losing-the-majority`).
+//!
+//! Those nodes may still form a majority among themselves. Each side then considers the other lost, so neither dials
+//! the other even after the network heals. This task therefore presents the promotion, signed by the cluster's
+//! authority, at their join ports. They accept it only from a node that they know: the promoted node, or the leader
+//! unless it joined later.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_admin::{EnrolAnswer, EnrolRequest};
+use flotilla_base::NodeId;
+use flotilla_consensus::Consensus;
+use flotilla_peer::{Quic, enrol, fingerprint};
+use flotilla_registry::NodeState;
+use flotilla_runtime::Host;
+use flotilla_state::{ClusterNode, View};
+use tokio::time::{sleep, timeout};
+
+use super::MembershipUpkeep;
+use crate::PeerPort;
+
+/// How often the lost nodes are notified. It is short because they accept void changes until then, but stays below a
+/// join port's limit of ten requests a minute per address.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(15);
+/// How long to wait for each lost node. Most are gone permanently, and they are contacted one at a time.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl MembershipUpkeep {
+    /// Spawns the task that periodically notifies all lost nodes of the latest promotion.
+    pub(crate) fn notify_lost_nodes(&self, port: &PeerPort) {
+        let (host, consensus, quic) = (self.host.clone(), self.consensus.clone(), port.quic().clone());
+        let notifier = PromotionNotifier { host, node: self.node, consensus, quic };
+        let drain = self.host.tasks.drain();
+        self.host.tasks.spawn("promotion notifier", async move {
+            let notifying = async {
+                loop {
+                    sleep(NOTIFY_INTERVAL).await;
+                    notifier.notify_all().await;
+                }
+            };
+            tokio::select! {
+                () = notifying => {}
+                () = drain.begun() => {}
+            }
+        });
+    }
+}
+
+struct PromotionNotifier {
+    host: Host,
+    node: NodeId,
+    consensus: Arc<Consensus>,
+    quic: Arc<Quic>,
+}
+
+impl PromotionNotifier {
+    async fn notify_all(&self) {
+        let view = self.consensus.view().load();
+        let Ok(Some(promotion)) = view.tables().promotion() else { return };
+        if promotion.node != self.node && !self.consensus.status().is_leader {
+            return;
+        }
+        let Ok(request) = EnrolRequest::Promoted(Box::new(promotion)).encode() else { return };
+        let key = self.quic.identity().key().clone();
+        for node in view.cluster.nodes.values().filter(|node| node.record.state == NodeState::Lost) {
+            let Some((addresses, authority)) = contact_details(&view, node) else { continue };
+            let notification = enrol::join(&self.host, addresses, authority, &key, request.clone());
+            let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, notification).await else { continue };
+            if EnrolAnswer::decode(&answer).is_ok_and(|answer| answer == EnrolAnswer::LeftBehind) {
+                tracing::info!(node = node.record.name, "notified a node that a promotion left it behind");
+            }
+        }
+    }
+}
+
+/// Returns a node's peer addresses, and the fingerprint of the authority that issued its certificate.
+fn contact_details<'a>(view: &View, node: &'a ClusterNode) -> Option<(&'a [String], [u8; 32])> {
+    let member = node.member.as_ref()?;
+    let authority = view.cluster.authorities.iter().find(|authority| authority.id == member.authority)?;
+    Some((&member.peer_addresses, fingerprint(&authority.certificate)))
+}

@@ -1,0 +1,81 @@
+//! The `members` file, which lists the other nodes' addresses and keys. It is written when the node joins, and kept up
+//! to date from the state. It is used when no state is available: before a new member has received it, and when a node
+//! has to rejoin.
+
+use std::path::Path;
+
+use flotilla_base::{ByteLen, NodeId, codec};
+use flotilla_runtime::{Host, read_file, write_private_file};
+use flotilla_state::View;
+use serde::{Deserialize, Serialize};
+
+use super::MemberError;
+
+const FORMAT: u8 = 1;
+/// Maximum size of the file: enough for a hundred nodes with a dozen addresses each.
+const LIMIT: ByteLen = ByteLen::kib(256);
+const FILE: &str = "members";
+
+/// Another node's id, addresses and key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SeedPeer {
+    pub node: NodeId,
+    /// Peer addresses, as `host:port`.
+    pub addresses: Vec<String>,
+    /// The pin of the node's public key.
+    pub spki: [u8; 32],
+}
+
+/// Reads the `members` file. Returns an empty list if it does not exist, as on a new founding node. Blocks.
+///
+/// # Errors
+/// Fails if the file cannot be read or decoded.
+pub(super) fn read(host: &Host, folder: &Path) -> Result<Vec<SeedPeer>, MemberError> {
+    let path = folder.join(FILE);
+    let bytes = read_file(&*host.disk, &path, LIMIT.0).map_err(|source| MemberError::Io {
+        operation: "read",
+        path: path.clone(),
+        source,
+    })?;
+    let Some(bytes) = bytes else { return Ok(vec![]) };
+    codec::decode_version(FORMAT, LIMIT, &bytes).map_err(|source| MemberError::Record { path, source })
+}
+
+/// Returns all current members in `view` except `node`.
+pub(super) fn from_view(view: &View, node: NodeId) -> Vec<SeedPeer> {
+    let others = view.cluster.present().filter(|other| other.id() != node);
+    let peers = others.filter_map(|other| {
+        let member = other.member.as_ref()?;
+        Some(SeedPeer { node: other.id(), addresses: member.peer_addresses.clone(), spki: member.spki })
+    });
+    peers.collect()
+}
+
+/// Durably replaces the `members` file. Blocks.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub(super) fn write(host: &Host, folder: &Path, peers: &Vec<SeedPeer>) -> Result<(), MemberError> {
+    let path = folder.join(FILE);
+    let bytes = codec::encode(FORMAT, peers).map_err(|source| MemberError::Record { path: path.clone(), source })?;
+    write_private_file(&*host.disk, &path, &bytes).map_err(|source| MemberError::Io {
+        operation: "write",
+        path,
+        source,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_peers_round_trip() {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Host::system();
+        assert_eq!(read(&host, dir.path()).unwrap(), []);
+        let peers = vec![SeedPeer { node: NodeId(7), addresses: vec!["n1:5100".into()], spki: [3; 32] }];
+        write(&host, dir.path(), &peers).unwrap();
+        assert_eq!(read(&host, dir.path()).unwrap(), peers);
+    }
+}

@@ -1,0 +1,233 @@
+//! Background tasks that maintain a node's membership: they announce its addresses, renew its certificate, and check
+//! whether it is still a member when it is isolated.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use flotilla_admin::Authorities;
+use flotilla_base::{NodeId, Timestamp, causes};
+use flotilla_consensus::Consensus;
+use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, PeerRefusal, Quic};
+use flotilla_registry::access::PrincipalArn;
+use flotilla_runtime::{Backoff, Host};
+use flotilla_state::{Op, View};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{Addresses, MemberError, SeedPeer, founding, rejoining, seed_peers};
+use crate::PeerPort;
+
+/// The first pause between attempts of an operation that is retried indefinitely.
+const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
+/// How often the certificate is checked. It is also checked whenever the cluster's authorities change.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the node checks whether it is isolated, that is, cannot hear a leader.
+const ISOLATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long before its expiry a certificate is renewed: the last third of its 90 days.
+const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
+
+pub(crate) struct MembershipUpkeep {
+    pub host: Host,
+    pub node: NodeId,
+    pub consensus: Arc<Consensus>,
+}
+
+impl MembershipUpkeep {
+    /// Spawns a task that records this node's addresses and supported level in the state, if they have changed. It
+    /// retries until it succeeds.
+    pub(crate) fn announce(&self, addresses: Addresses) {
+        let Self { host, node, consensus } = self;
+        let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());
+        let max_level = consensus.max_level();
+        host.tasks.spawn("announce", async move {
+            let work = async {
+                let mut pause = RETRY.first;
+                while !is_announced(&consensus.view().load(), node, &addresses, max_level) {
+                    let op = Op::Announce {
+                        node,
+                        peer_addresses: addresses.peer.clone(),
+                        http_addresses: addresses.http.clone(),
+                        speaks: max_level,
+                    };
+                    match consensus.propose(&PrincipalArn::system(), None, op).await {
+                        Ok(_) => return,
+                        Err(error) => tracing::debug!(%error, "failed to announce this node's addresses; retrying"),
+                    }
+                    sleep(pause).await;
+                    pause = RETRY.next(pause);
+                }
+            };
+            tokio::select! {
+                () = work => {}
+                () = drain.begun() => {}
+            }
+        });
+    }
+
+    /// Spawns a task that renews the certificate before it expires, and follows changes of the trusted authorities,
+    /// without a restart.
+    pub(crate) fn maintain_credentials(&self, port: &PeerPort, authorities: Authorities, folder: PathBuf) {
+        let Self { host, node, consensus } = self;
+        let renewer = CredentialRenewer {
+            host: host.clone(),
+            node: *node,
+            consensus: consensus.clone(),
+            quic: port.quic().clone(),
+            refusals: port.refusals(),
+            authorities,
+            folder,
+        };
+        let drain = host.tasks.drain();
+        host.tasks.spawn("papers", async move {
+            tokio::select! {
+                () = renewer.run() => {}
+                () = renewer.recover_from_isolation() => {}
+                () = drain.begun() => {}
+            }
+        });
+    }
+}
+
+fn is_announced(view: &View, node: NodeId, addresses: &Addresses, max_level: u16) -> bool {
+    let known = view.cluster.get(node);
+    known.is_some_and(|known| {
+        let same = |member: &flotilla_registry::Member| {
+            member.peer_addresses == addresses.peer && member.http_addresses == addresses.http
+        };
+        known.record.speaks == max_level && known.member.as_ref().is_some_and(same)
+    })
+}
+
+struct CredentialRenewer {
+    host: Host,
+    node: NodeId,
+    consensus: Arc<Consensus>,
+    quic: Arc<Quic>,
+    refusals: watch::Sender<Option<PeerRefusal>>,
+    authorities: Authorities,
+    folder: PathBuf,
+}
+
+impl CredentialRenewer {
+    async fn run(&self) {
+        let mut view = self.consensus.view();
+        let mut pause = RETRY.first;
+        let mut peers = Vec::new();
+        loop {
+            let seen = view.load();
+            self.update_seed_peers(&mut peers, &seen).await;
+            let wait = match self.renew_if_needed(&seen).await {
+                Ok(()) => {
+                    pause = RETRY.first;
+                    CERTIFICATE_CHECK_INTERVAL
+                }
+                Err(error) => {
+                    tracing::warn!(error = causes(&error), "this node's certificate could not be renewed");
+                    pause = RETRY.next(pause);
+                    pause
+                }
+            };
+            let changed = view.wait_until(|view| {
+                !Arc::ptr_eq(&view.cluster, &seen.cluster)
+                    && (trusted(view).ne(trusted(&seen)) || seed_peers::from_view(view, self.node) != peers)
+            });
+            // This also returns if the state's publisher is dropped, which happens only at shutdown.
+            let _ = timeout(wait, changed).await;
+        }
+    }
+
+    /// Rewrites the `members` file if the members have changed, for a later start that cannot use the state.
+    async fn update_seed_peers(&self, stored: &mut Vec<SeedPeer>, view: &View) {
+        let peers = seed_peers::from_view(view, self.node);
+        if view.cluster.get(self.node).is_none() || peers == *stored {
+            return;
+        }
+        let (host, folder, written) = (self.host.clone(), self.folder.clone(), peers.clone());
+        match self.host.blocking.run(move || seed_peers::write(&host, &folder, &written)).await {
+            Ok(()) => *stored = peers,
+            Err(error) => tracing::warn!(%error, "failed to update the members file"),
+        }
+    }
+
+    async fn renew_if_needed(&self, view: &View) -> Result<(), MemberError> {
+        let identity = self.quic.identity();
+        let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
+        // A node that is still receiving the state has newer credentials than its state shows.
+        if view.cluster.get(self.node).is_none() || authorities.is_empty() {
+            return Ok(());
+        }
+        let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
+        let issuer = identity.authorities().next();
+        let is_from_newest = newest.is_some_and(|newest| issuer == Some(&*newest.certificate));
+        let renewed = if !is_from_newest || is_due(&identity, self.host.clock.now()) {
+            founding::issue_certificate(&self.authorities, self.node, identity.key().clone()).await?
+        } else if !identity.authorities().eq(authorities.iter().map(|certificate| &**certificate)) {
+            let mut known: Vec<_> = identity.authorities().collect();
+            known.sort_unstable();
+            let mut wanted: Vec<_> = authorities.iter().map(|certificate| &**certificate).collect();
+            wanted.sort_unstable();
+            if known == wanted {
+                return Ok(());
+            }
+            identity.renewed(identity.certificate(), &authorities)?
+        } else {
+            return Ok(());
+        };
+        self.install(renewed).await
+    }
+
+    async fn install(&self, renewed: NodeIdentity) -> Result<(), MemberError> {
+        let (host, saved, folder) = (self.host.clone(), renewed.clone(), self.folder.join(IDENTITY_FOLDER));
+        self.host.blocking.run(move || saved.save(&host, &folder)).await?;
+        self.quic.set_identity(renewed)?;
+        tracing::info!("installed a new certificate for this node");
+        Ok(())
+    }
+
+    /// Requests new credentials at the other nodes' join ports while this node is isolated.
+    ///
+    /// A node that missed a change of authority rejects the other nodes' certificates, so they cannot even tell it that
+    /// it was declared lost. The join port still works, because both sides authenticate there with pinned keys.
+    async fn recover_from_isolation(&self) {
+        let mut pause = ISOLATION_CHECK_INTERVAL;
+        loop {
+            sleep(pause).await;
+            if !self.consensus.status().is_isolated {
+                pause = ISOLATION_CHECK_INTERVAL;
+                continue;
+            }
+            pause = RETRY.next(pause);
+            let peers = seed_peers::from_view(&self.consensus.view().load(), self.node);
+            let identity = self.quic.identity();
+            let refusal = match rejoining::request_certificate(&identity, &peers, &[]).await {
+                Ok(admitted) => match identity.renewed(&admitted.certificate, &admitted.authorities) {
+                    Ok(renewed) => self.install(renewed).await.err(),
+                    Err(error) => Some(error.into()),
+                },
+                Err(error) => Some(error),
+            };
+            match refusal {
+                None => {}
+                Some(MemberError::Refused(flotilla_registry::Refusal::NodeGone(_))) => {
+                    self.refusals.send_replace(Some(PeerRefusal::Lost));
+                }
+                Some(MemberError::Enrol(EnrolError::Refused { refusal: PeerRefusal::Removed, .. })) => {
+                    self.refusals.send_replace(Some(PeerRefusal::Removed));
+                }
+                Some(error) => tracing::debug!(
+                    error = causes(&error),
+                    "failed to get this isolated node's membership status from any peer"
+                ),
+            }
+        }
+    }
+}
+
+fn trusted(view: &View) -> impl Iterator<Item = u64> {
+    view.cluster.trusted().map(|authority| authority.id)
+}
+
+fn is_due(identity: &NodeIdentity, now: Timestamp) -> bool {
+    now.plus(RENEW_BEFORE) >= identity.not_after()
+}

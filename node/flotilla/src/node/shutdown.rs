@@ -1,0 +1,108 @@
+//! Shuts a node down, and decides whether the process then exits, restarts or rejoins.
+
+use std::{net::TcpListener, time::Duration};
+
+use flotilla_api::Server;
+use flotilla_base::{Epoch, NodeId};
+use flotilla_consensus::{Consensus, RestartReason};
+use flotilla_peer::PeerRefusal;
+use flotilla_runtime::{Host, TASKS_DEADLINE};
+use flotilla_service::Services;
+
+use super::NodeError;
+use crate::{
+    PeerPort,
+    member::{self, SeedPeer},
+};
+
+/// How long shutdown waits for pending usage counters and blob links to be committed. If they are lost, the next pull
+/// recreates them.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of each shutdown step when a promoted node restarts. It is short because the cluster accepts no changes,
+/// and new clients wait, until the node is back. Longer downloads are interrupted, and clients resume them with a range
+/// request.
+const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) enum StopOutcome {
+    Stopped,
+    /// Restart immediately, passing on these listening sockets. The next start completes the promotion.
+    Restart(Vec<TcpListener>),
+    /// Rejoin under a new id. The other nodes refuse the current id, because the log lacks acknowledged entries or the
+    /// node was declared lost.
+    Rejoin {
+        others: Vec<SeedPeer>,
+        is_lost: bool,
+        /// The cluster's epoch, as this node last knew it.
+        epoch: Epoch,
+    },
+}
+
+/// Decides how to react to a permanent refusal by the other nodes. A rolled-back or lost node rejoins, and any other
+/// refusal is fatal.
+pub(super) fn after_refusal(
+    refusal: PeerRefusal,
+    consensus: &Consensus,
+    node: NodeId,
+) -> Result<StopOutcome, NodeError> {
+    match refusal {
+        // This node has been promoted, so the nodes that refuse it are no longer members.
+        _ if consensus.restart_reason() == Some(RestartReason::Promoted) => Ok(StopOutcome::Restart(Vec::new())),
+        PeerRefusal::RolledBack | PeerRefusal::Lost => Ok(rejoin(consensus, node, refusal == PeerRefusal::Lost)),
+        refusal => Err(NodeError::NotAdmitted(refusal)),
+    }
+}
+
+/// Decides how to continue after a promotion: restart if this node was promoted, or rejoin if it was left behind.
+pub(super) fn after_promotion(turn: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
+    match turn {
+        RestartReason::Promoted => {
+            tracing::warn!("restarting, to continue without the others");
+            StopOutcome::Restart(Vec::new())
+        }
+        RestartReason::LeftBehind { by } => {
+            tracing::warn!(%by, "the others continued without this node: it joins them again under a new id");
+            rejoin(consensus, node, true)
+        }
+    }
+}
+
+fn rejoin(consensus: &Consensus, node: NodeId, is_lost: bool) -> StopOutcome {
+    let epoch = consensus.view().load().meta.cluster_epoch;
+    StopOutcome::Rejoin { others: member::others(consensus, node), is_lost, epoch }
+}
+
+/// Stops the HTTP listeners. Before an immediate restart the sockets stay open and are stored in `outcome`. Otherwise
+/// the server drains, giving clients time to move to other nodes.
+pub(super) async fn close_listeners(server: &Server, outcome: &mut Result<StopOutcome, NodeError>) {
+    if let Ok(StopOutcome::Restart(sockets)) = outcome {
+        *sockets = server.hand_over(FAST_RESTART_TIMEOUT).await;
+    } else {
+        server.drain().await;
+    }
+}
+
+/// Stops the services, consensus, the peer port and the tasks, after the HTTP listeners are closed. Returns whether all
+/// tasks finished in time.
+pub(super) async fn shut_down(
+    host: &Host,
+    services: &Services,
+    consensus: &Consensus,
+    port: Option<&PeerPort>,
+) -> bool {
+    let step_timeout =
+        if consensus.restart_reason() == Some(RestartReason::Promoted) { FAST_RESTART_TIMEOUT } else { TASKS_DEADLINE };
+    // This ends the fills that have no readers. Pending links and counters must be proposed next, while consensus is
+    // still running.
+    host.tasks.begin_drain();
+    // Use a timeout, because without a majority they can never be committed.
+    let _ = tokio::time::timeout(FLUSH_TIMEOUT.min(step_timeout), services.pull.finish_pending_writes()).await;
+    // Stop consensus before closing the peer port, because handing over leadership needs the other nodes.
+    consensus.stop().await;
+    services.audit.flush().await;
+    if let Some(port) = port {
+        // Give other nodes time to finish reading blobs and following fills on this node.
+        let _ = tokio::time::timeout(step_timeout, services.pull.until_free()).await;
+        port.close().await;
+    }
+    host.tasks.finish(step_timeout).await
+}

@@ -1,0 +1,5 @@
+//! Integrates with the operating system: signals, the service manager, the limit of open files, and logging.
+
+pub(crate) mod open_files;
+pub(crate) mod systemd;
+pub(crate) mod telemetry;

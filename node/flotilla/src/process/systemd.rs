@@ -1,0 +1,74 @@
+//! Sends status and watchdog notifications to the service manager (`sd_notify(3)`). Does nothing without
+//! `NOTIFY_SOCKET`.
+
+use std::time::Duration;
+
+use flotilla_runtime::Host;
+use sd_notify::NotifyState;
+
+/// The extension of the start timeout that a slow start requests repeatedly, in microseconds.
+const TIMEOUT_EXTENSION_USEC: u32 = 120_000_000;
+
+pub fn ready() {
+    send(&[NotifyState::Ready]);
+}
+
+/// Reports that a reload has begun. [`ready`] reports its end.
+pub fn reloading() {
+    match NotifyState::monotonic_usec_now() {
+        Ok(now) => send(&[NotifyState::Reloading, now]),
+        Err(error) => tracing::debug!(%error, "failed to read the monotonic clock for the service manager"),
+    }
+}
+
+pub fn stopping() {
+    send(&[NotifyState::Stopping]);
+}
+
+/// Disables the watchdog before the process re-executes itself, until [`start_watchdog`] enables it again. No stop is
+/// reported, because the process keeps its id, and the service manager would kill a stopping service a minute later.
+pub fn restarting() {
+    if watchdog_period().is_some() {
+        send(&[NotifyState::WatchdogUsec(0)]);
+    }
+}
+
+/// Keeps extending the service manager's start timeout for as long as it is polled. Never completes. Cancel safe.
+pub async fn extend_start_timeout() {
+    loop {
+        send(&[NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION_USEC)]);
+        tokio::time::sleep(Duration::from_micros(TIMEOUT_EXTENSION_USEC.into()) / 2).await;
+    }
+}
+
+/// Spawns a task that pings the watchdog twice per period, which shows that timers, tasks and the blocking pool all
+/// work. The task ends at shutdown, when the service manager's stop timeout applies instead.
+pub fn start_watchdog(host: &Host) {
+    let Some(period) = watchdog_period() else { return };
+    // Set the period explicitly, because `restarting` may have disabled the watchdog.
+    send(&[NotifyState::Custom(&format!("WATCHDOG_USEC={}", period.as_micros())), NotifyState::Watchdog]);
+    let (work, drain) = (host.clone(), host.tasks.drain());
+    host.tasks.spawn("watchdog", async move {
+        loop {
+            work.blocking.run(|| send(&[NotifyState::Watchdog])).await;
+            tokio::select! {
+                () = drain.begun() => return,
+                () = tokio::time::sleep(period / 2) => {}
+            }
+        }
+    });
+}
+
+fn watchdog_period() -> Option<Duration> {
+    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let period = number("WATCHDOG_USEC").filter(|usec| *usec > 0)?;
+    // The variables may have been inherited from a parent process that the watchdog is meant for.
+    let ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
+    ours.then(|| Duration::from_micros(period))
+}
+
+fn send(state: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(false, state) {
+        tracing::warn!(%error, "failed to notify the service manager");
+    }
+}

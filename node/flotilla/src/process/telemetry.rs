@@ -1,0 +1,70 @@
+//! Sets up logging to standard error, with one line per event, as text or JSON.
+
+use std::io::IsTerminal;
+
+use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt};
+
+use crate::config::{LogConfig, LogFormat};
+
+/// Default filters for libraries that log their internals at `info`. openraft logs several lines a second while a
+/// member is down, so it is switched off. `consensus` logs that condition once, and also openraft's fatal errors.
+const LIBRARY_FILTERS: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=warn";
+
+fn filter(level: &str) -> Result<EnvFilter, String> {
+    EnvFilter::try_new(format!("{LIBRARY_FILTERS},{level}")).map_err(|error| error.to_string())
+}
+
+/// Validates the configured log level.
+///
+/// # Errors
+/// Returns the reason why the level is invalid.
+pub fn check(config: &LogConfig) -> Result<(), String> {
+    filter(&config.level).map(|_| ())
+}
+
+/// A handle for changing the log level while the node runs.
+pub struct LogLevel {
+    handle: reload::Handle<EnvFilter, Registry>,
+    /// Whether `FLOTILLA_LOG` is set, which overrides the configured level even after a reload.
+    is_overridden: bool,
+}
+
+/// The error for a log level that cannot be parsed or applied.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidLogLevel(String);
+
+impl LogLevel {
+    /// Changes the log level, unless `FLOTILLA_LOG` overrides it.
+    ///
+    /// # Errors
+    /// Fails if the level is invalid, in which case the previous level stays in effect.
+    pub fn set(&self, level: &str) -> Result<(), InvalidLogLevel> {
+        let filter = filter(level).map_err(InvalidLogLevel)?;
+        if !self.is_overridden {
+            self.handle.reload(filter).map_err(|error| InvalidLogLevel(error.to_string()))?;
+        }
+        Ok(())
+    }
+}
+
+/// Starts logging. `FLOTILLA_LOG` overrides the configured level. A second call has no effect.
+///
+/// # Errors
+/// Returns the reason why the level is invalid.
+pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
+    let given = std::env::var("FLOTILLA_LOG").ok();
+    let (layer, handle) = reload::Layer::new(filter(given.as_deref().unwrap_or(&config.level))?);
+    let registry = tracing_subscriber::registry().with(layer);
+    let _already = match config.format {
+        LogFormat::Text => {
+            let colours = std::io::stderr().is_terminal();
+            registry.with(fmt::layer().with_ansi(colours).with_writer(std::io::stderr)).try_init()
+        }
+        LogFormat::Json => {
+            let layer = fmt::layer().json().flatten_event(true).with_current_span(false).with_span_list(false);
+            registry.with(layer.with_writer(std::io::stderr)).try_init()
+        }
+    };
+    Ok(LogLevel { handle, is_overridden: given.is_some() })
+}

@@ -1,0 +1,59 @@
+//! Limits the bandwidth of background copies from other regions. Copies that a client waits for are not limited.
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_runtime::{Published, Throttle};
+use flotilla_state::View;
+
+use crate::ReplicationConfig;
+
+/// The cluster level from which all nodes support sending a blob at a limited rate.
+const MIN_LEVEL: u16 = 5;
+
+/// Keeps a region's replication and repair copies from other regions within the configured bandwidth. The nodes do not
+/// coordinate: each uses a fixed, equal share, even while the others are idle.
+pub struct CrossRegionLimiter {
+    node: NodeId,
+    view: Published<View>,
+    /// The region's limit in bytes per second, and this node's throttle. `None` means unlimited.
+    limit: Option<(ByteLen, Throttle)>,
+}
+
+impl CrossRegionLimiter {
+    pub fn new(node: NodeId, view: Published<View>, config: &ReplicationConfig) -> Self {
+        let limit = config.bandwidth.map(|bandwidth| (bandwidth, Throttle::new(bandwidth)));
+        Self { node, view, limit }
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limit.is_some()
+    }
+
+    /// Returns whether a copy from `holders` is subject to the bandwidth limit.
+    pub(crate) fn is_throttled(&self, holders: &[NodeId]) -> bool {
+        self.is_limited() && self.sharing_nodes(holders).is_some()
+    }
+
+    /// Waits until `len` bytes may be copied from `holders`, and returns the rate to use in bytes per second. Returns
+    /// `None` immediately if the copy is not limited. Cancel safe, but the reserved bandwidth is not given back.
+    pub(crate) async fn acquire(&self, len: ByteLen, holders: &[NodeId]) -> Option<ByteLen> {
+        let (bandwidth, throttle) = self.limit.as_ref()?;
+        let nodes = self.sharing_nodes(holders)?;
+        // Multiply by the number of nodes, because the throttle has the whole region's rate and this node gets an equal
+        // share.
+        throttle.acquire(len.0.saturating_mul(nodes)).await;
+        Some(ByteLen((bandwidth.0 / nodes).max(1)))
+    }
+
+    /// Returns the number of nodes that share the limit. Returns `None` if one of `holders` is in this region, or the
+    /// cluster's level is too low.
+    fn sharing_nodes(&self, holders: &[NodeId]) -> Option<u64> {
+        let view = self.view.load();
+        let map = &view.cluster.map;
+        let region = map.region_of(self.node)?;
+        let is_near = holders.iter().any(|holder| map.region_of(*holder) == Some(region));
+        if is_near || view.meta.cluster_version < MIN_LEVEL {
+            return None;
+        }
+        u64::try_from(map.ring_members(region).len().max(1)).ok()
+    }
+}

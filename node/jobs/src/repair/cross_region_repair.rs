@@ -1,0 +1,81 @@
+//! Repairs replicas that can only be copied from another region over a bandwidth-limited link. They are copied one at a
+//! time, in a separate walk, so that they do not delay local copies. Only the blob's region head copies it; the other
+//! owners then copy from the region head.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_transfer::StoreOutcome;
+
+use crate::{
+    repair::{plan::RepairAction, replicas::Replicas, walk::Walk},
+    run_error::RunError,
+};
+
+/// The delay between a push and the walk that it triggers, so that a series of pushes shares one walk.
+const DEBOUNCE: Duration = Duration::from_secs(5);
+
+impl Replicas {
+    /// Runs a walk at startup, after a push or a ring change, and at the interval of the regular repair runs.
+    pub(crate) async fn run_cross_region_repair(self: Arc<Self>) {
+        let drain = self.host.tasks.drain();
+        let interval = Duration::from_secs(self.config.every_seconds.max(1));
+        let (mut view, mut seen) = (self.view.clone(), 0);
+        loop {
+            tokio::select! {
+                () = drain.begun() => return,
+                () = tokio::time::sleep(interval) => {}
+                () = async {
+                    self.wake_cross_region.notified().await;
+                    tokio::time::sleep(DEBOUNCE).await;
+                } => {}
+                moved = view.wait_until(|view| view.cluster.map.epoch() != seen) => if moved.is_none() {
+                    return;
+                },
+            }
+            seen = self.view.load().cluster.map.epoch();
+            let walked = tokio::select! {
+                () = drain.begun() => return,
+                walked = self.copy_from_other_regions() => walked,
+            };
+            if self.is_awaited(seen) {
+                self.run_now();
+            }
+            if let Err(error) = walked {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "failed to copy required replicas from other regions");
+            }
+        }
+    }
+
+    async fn copy_from_other_regions(&self) -> Result<(), RunError> {
+        let mut walk = Walk::new();
+        while let Some(mut page) = self.next_missing(&mut walk).await? {
+            page.retain(|missing| {
+                missing.action() == RepairAction::CopyThrottled && self.transfer.is_region_head(&missing.digest)
+            });
+            // Copy the blobs with the fewest copies first, and among those the small ones, so that many blobs are safe
+            // early.
+            page.sort_by_key(|missing| (missing.holders.len(), missing.len));
+            for copy in page {
+                // Replication or a pull may have fetched the blob in the meantime.
+                if self.transfer.holds(&copy.digest).await?
+                    || !copy.is_durable && !self.transfer.has_room_for_copy(copy.len).await?
+                {
+                    continue;
+                }
+                let Some(bytes_per_second) = self.limiter.acquire(copy.len, &copy.holders).await else { continue };
+                let (digest, len) = (&copy.digest, copy.len);
+                match self.transfer.store_throttled_on(self.node, digest, len, &copy.holders, bytes_per_second).await {
+                    StoreOutcome::Stored => {
+                        self.metrics.copied_bytes.inc_by(len.0);
+                    }
+                    kept => {
+                        self.metrics.failures.inc();
+                        tracing::debug!(%digest, ?kept, "failed to copy a blob from another region");
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

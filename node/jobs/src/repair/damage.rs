@@ -1,0 +1,152 @@
+//! Tracks the copies that this node found damaged or missing, and the outcome of their repair. `flotilla status`,
+//! metrics and events report from this log.
+
+mod report;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use flotilla_admin::{DamagedBlob, IntegrityReport};
+use flotilla_oci::Digest;
+use flotilla_registry::event::CopyState;
+use flotilla_storage::BlobStore;
+use tokio::sync::Notify;
+
+use crate::metrics::Metrics;
+
+/// Maximum number of unrepaired blobs that are tracked. Further ones are only counted, and left to the full repair run.
+const MAX_OPEN: usize = 16_384;
+/// Maximum number of blobs that a report lists.
+const MAX_LISTED: usize = 20;
+/// Maximum number of state changes that wait for their image names and their event. Further changes get neither.
+const MAX_UNREPORTED: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct DamageLog {
+    state: Mutex<State>,
+    has_unreported: Notify,
+    metrics: Metrics,
+}
+
+#[derive(Default)]
+struct State {
+    /// The blobs that are damaged or unrecoverable.
+    open: BTreeMap<Digest, OpenDamage>,
+    /// The most recently repaired or discarded blobs, newest first.
+    closed: VecDeque<DamagedBlob>,
+    unreported: VecDeque<(Digest, CopyState)>,
+    /// Blobs that have not been passed to the immediate repair yet.
+    unscheduled: Vec<Digest>,
+}
+
+struct OpenDamage {
+    blob: DamagedBlob,
+    /// Whether the first repair attempts have failed.
+    is_stuck: bool,
+}
+
+impl DamageLog {
+    pub(crate) fn new(metrics: Metrics) -> Self {
+        Self { metrics, ..Self::default() }
+    }
+
+    /// Records the damage that the store has found. Returns whether there was more than can be tracked.
+    pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
+        // Take the lock first, so that a concurrent report cannot miss a blob that has already left the store's list.
+        let mut state = self.state();
+        let found = blobs.take_damaged();
+        self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
+        let mut has_overflowed = found.unlisted > 0;
+        for digest in found.digests {
+            has_overflowed |= !self.change(&mut state, digest, CopyState::Damaged);
+            state.schedule(digest);
+        }
+        has_overflowed
+    }
+
+    /// Schedules an immediate repair for a blob that the full repair run found on no node.
+    pub(crate) fn suspect_lost(&self, digest: Digest) {
+        let mut state = self.state();
+        if !state.open.contains_key(&digest) {
+            state.schedule(digest);
+        }
+    }
+
+    pub(crate) fn take_unscheduled(&self) -> Vec<Digest> {
+        std::mem::take(&mut self.state().unscheduled)
+    }
+
+    pub(crate) fn is_open(&self, digest: &Digest) -> bool {
+        self.state().open.contains_key(digest)
+    }
+
+    pub(crate) fn mark_stuck(&self, digest: &Digest) {
+        if let Some(open) = self.state().open.get_mut(digest) {
+            open.is_stuck = true;
+        }
+    }
+
+    /// Records how a repair ended. A blob that was not damaged is recorded only if it is unrecoverable.
+    pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
+        let mut state = self.state();
+        let before = state.open.get(&digest).map(|open| open.blob.state);
+        if before != Some(outcome) && (before.is_some() || outcome == CopyState::Unrecoverable) {
+            self.metrics.repaired.inc_by(u64::from(outcome == CopyState::Repaired));
+            self.change(&mut state, digest, outcome);
+        }
+    }
+
+    /// Returns an integrity report with only the damage fields filled in.
+    pub(crate) fn report(&self) -> IntegrityReport {
+        let state = self.state();
+        let with = |wanted| state.open.values().map(|open| &open.blob).filter(move |blob| blob.state == wanted);
+        let listed = with(CopyState::Unrecoverable).chain(with(CopyState::Damaged)).chain(&state.closed);
+        let is_being_repaired = |open: &OpenDamage| open.blob.state == CopyState::Damaged && !open.is_stuck;
+        IntegrityReport {
+            damaged: self.metrics.damaged.get(),
+            repaired: self.metrics.repaired.get(),
+            unrepaired: with(CopyState::Damaged).count() as u64,
+            unrecoverable: with(CopyState::Unrecoverable).count() as u64,
+            is_repairing: !state.unreported.is_empty() || state.open.values().any(is_being_repaired),
+            blobs: listed.take(MAX_LISTED).cloned().collect(),
+            ..IntegrityReport::default()
+        }
+    }
+
+    /// Sets a blob's state and queues its event. Returns `false` if there is no room to track the blob.
+    fn change(&self, state: &mut State, digest: Digest, to: CopyState) -> bool {
+        let before = state.open.remove(&digest).map(|open| open.blob);
+        if before.is_none() && state.open.len() >= MAX_OPEN {
+            return false;
+        }
+        let was_unrecoverable = before.as_ref().is_some_and(|blob| blob.state == CopyState::Unrecoverable);
+        self.metrics.unrecoverable.inc_by(i64::from(to == CopyState::Unrecoverable) - i64::from(was_unrecoverable));
+        let blob = DamagedBlob { digest, state: to, images: before.map(|blob| blob.images).unwrap_or_default() };
+        state.closed.retain(|closed| closed.digest != digest);
+        if matches!(to, CopyState::Damaged | CopyState::Unrecoverable) {
+            state.open.insert(digest, OpenDamage { blob, is_stuck: false });
+        } else {
+            state.closed.push_front(blob);
+            state.closed.truncate(MAX_LISTED);
+        }
+        if state.unreported.len() < MAX_UNREPORTED {
+            state.unreported.push_back((digest, to));
+            self.has_unreported.notify_one();
+        }
+        true
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn schedule(&mut self, digest: Digest) {
+        if self.unscheduled.len() < MAX_OPEN {
+            self.unscheduled.push(digest);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Verifies copies before a drain completes. Each owner reads its own copies of the blobs that the draining node has. A
+//! damaged copy can then still be repaired from that node, which may have the last good one.
+
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
+use flotilla_base::{NodeId, causes};
+use flotilla_registry::NodeState;
+use flotilla_runtime::Throttle;
+
+use crate::{RepairPhase, Replicas, repair::walk::Walk, run_error::RunError};
+
+impl Replicas {
+    /// Verifies this node's copies of the blobs that leaving nodes have, and returns whether all were read. A damaged
+    /// copy counts as missing afterwards. This can take hours, so it runs after the copying and stops when the ring
+    /// changes: blobs with a single copy must not wait for it.
+    pub(crate) async fn verify_before_drain(&self, epoch: u64) -> Result<bool, RunError> {
+        let leaving = self.leaving_nodes();
+        if leaving.is_empty() || self.verified_epoch.load(Ordering::Relaxed) == epoch {
+            return Ok(true);
+        }
+        self.update_progress(|progress| progress.phase = RepairPhase::Verifying);
+        let throttle = Throttle::new(self.config.scrub_bytes_per_second);
+        let (mut walk, mut answering) = (Walk::new(), leaving.clone());
+        while let Some(stored) = self.next_stored(&mut walk).await? {
+            let holders = self.transfer.census(&mut answering, &stored).await;
+            for ((digest, _), holders) in stored.iter().zip(holders) {
+                if self.epoch() != epoch {
+                    return Ok(false);
+                }
+                // If a leaving node does not respond, it may have any blob, so verify all of them.
+                if !holders.is_empty() || answering != leaving {
+                    if let Err(error) = self.transfer.blobs().scrub(digest, &throttle).await {
+                        tracing::warn!(%digest, error = causes(&error), "failed to verify a blob; the drain cannot finish yet");
+                        self.update_progress(|progress| progress.failed_blobs += 1);
+                        return Ok(false);
+                    }
+                    self.update_progress(|progress| progress.verified_blobs += 1);
+                }
+            }
+        }
+        self.verified_epoch.store(epoch, Ordering::Relaxed);
+        self.update_progress(|progress| progress.phase = RepairPhase::Copying);
+        Ok(true)
+    }
+
+    /// Returns the nodes that have lost their share, by a drain or by a weight of 0.
+    fn leaving_nodes(&self) -> BTreeSet<NodeId> {
+        let cluster = &self.view.load().cluster;
+        let leaving = cluster.present().filter(|node| node.weight() == 0 && node.record.state != NodeState::Joining);
+        leaving.map(|node| node.id()).collect()
+    }
+}

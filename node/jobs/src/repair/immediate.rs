@@ -1,0 +1,200 @@
+//! Repairs individual blobs immediately after a blob was pushed or this node's copy was found damaged. The full repair
+//! run (`run`) walks all records, and catches anything that is missed here.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_base::{NodeId, causes};
+use flotilla_oci::Digest;
+use flotilla_registry::event::CopyState;
+use flotilla_runtime::Backoff;
+use flotilla_state::Placement;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+
+use crate::{
+    Replicas,
+    repair::plan::{MissingBlob, RepairAction},
+    run_error::RunError,
+};
+
+/// Number of blobs that are repaired at once, so that a large one does not hold up the others.
+const MAX_CONCURRENT_REPAIRS: usize = 8;
+/// Maximum number of blobs that wait for an attempt.
+const MAX_WAITING: usize = 32_768;
+/// The pause after the first failed attempt. It doubles each time, up to the interval of the full repair run.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+/// Number of failed attempts after which `flotilla scrub --wait` stops waiting for a repair.
+const ATTEMPTS_UNTIL_STUCK: u32 = 3;
+
+/// The blobs that wait for an attempt, with the number of attempts that have failed.
+#[derive(Default)]
+struct Schedule {
+    by_digest: BTreeMap<Digest, (Instant, u32)>,
+    by_time: BTreeSet<(Instant, Digest)>,
+}
+
+impl Schedule {
+    /// Schedules an attempt, keeping the earlier time if the blob is already scheduled. Returns `false` if the schedule
+    /// is full.
+    fn add(&mut self, digest: Digest, at: Instant, failures: u32) -> bool {
+        match self.by_digest.get(&digest) {
+            Some((earlier, _)) if *earlier <= at => return true,
+            Some((later, _)) => drop(self.by_time.remove(&(*later, digest))),
+            None if self.by_digest.len() >= MAX_WAITING => return false,
+            None => {}
+        }
+        self.by_digest.insert(digest, (at, failures));
+        self.by_time.insert((at, digest))
+    }
+
+    fn next_at(&self) -> Option<Instant> {
+        self.by_time.first().map(|(at, _)| *at)
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<(Digest, u32)> {
+        self.next_at().filter(|at| *at <= now)?;
+        let (_, digest) = self.by_time.pop_first()?;
+        self.by_digest.remove(&digest).map(|(_, failures)| (digest, failures))
+    }
+
+    fn make_all_due(&mut self, now: Instant) {
+        self.by_digest.values_mut().for_each(|(at, _)| *at = now);
+        self.by_time = self.by_digest.keys().map(|digest| (now, *digest)).collect();
+    }
+}
+
+impl Replicas {
+    pub(crate) async fn run_immediate_repair(self: Arc<Self>) {
+        let (mut schedule, mut running) = (Schedule::default(), JoinSet::new());
+        let mut view = self.view.clone();
+        let mut seen = view.load().applied;
+        let mut node_returns = Box::pin(self.transfer.wait_for_node_recovery());
+        let longest_wait = Duration::from_secs(self.config.every_seconds.max(1));
+        loop {
+            let (now, current) = (Instant::now(), view.load());
+            let changed = current.recent_blobs.after(std::mem::replace(&mut seen, current.applied));
+            drop(current);
+            let mut has_missed = changed.is_none() | self.damage.collect(self.transfer.blobs());
+            for digest in changed.into_iter().flatten().chain(self.damage.take_unscheduled()) {
+                has_missed |= !schedule.add(digest, now, 0);
+            }
+            if has_missed {
+                self.run_now();
+            }
+            while running.len() < MAX_CONCURRENT_REPAIRS
+                && let Some((digest, failures)) = schedule.pop_due(now)
+            {
+                let job = self.clone();
+                running.spawn(async move { (digest, failures, job.attempt(digest, failures).await) });
+            }
+            let next_at = schedule.next_at().filter(|_| running.len() < MAX_CONCURRENT_REPAIRS);
+            tokio::select! {
+                changed = view.wait_until(|view| view.recent_blobs.has_any_after(seen)) => if changed.is_none() {
+                    return;
+                },
+                () = self.transfer.blobs().damage_found() => {}
+                () = self.wake_immediate.notified() => {}
+                () = sleep_until(next_at.unwrap_or(now)), if next_at.is_some() => {}
+                () = &mut node_returns => {
+                    node_returns = Box::pin(self.transfer.wait_for_node_recovery());
+                    schedule.make_all_due(Instant::now());
+                }
+                Some(Ok((digest, failures, is_done))) = running.join_next() => if !is_done {
+                    let wait = Backoff { first: FIRST_RETRY, max: longest_wait }.delay(failures.min(16));
+                    schedule.add(digest, Instant::now() + wait, failures + 1);
+                    if failures + 1 >= ATTEMPTS_UNTIL_STUCK {
+                        self.damage.mark_stuck(&digest);
+                    }
+                },
+            }
+        }
+    }
+
+    /// Makes one repair attempt. Returns whether the blob needs no further attempts.
+    async fn attempt(&self, digest: Digest, failures: u32) -> bool {
+        match self.repair(digest, failures).await {
+            Ok(Some(outcome)) => {
+                self.damage.record_outcome(digest, outcome);
+                // Keep retrying an unrecoverable blob: a push or a returning node may bring it back.
+                outcome != CopyState::Unrecoverable
+            }
+            Ok(None) => false,
+            Err(error) => {
+                self.metrics.failures.inc();
+                tracing::debug!(%digest, error = causes(&error), "failed to copy a blob");
+                false
+            }
+        }
+    }
+
+    /// Tries to fetch the blob and returns the new state of the copy, or `None` if the outcome is still open.
+    async fn repair(&self, digest: Digest, failures: u32) -> Result<Option<CopyState>, RunError> {
+        if self.transfer.holds(&digest).await? {
+            return Ok(Some(CopyState::Repaired));
+        }
+        let is_damaged = self.damage.is_open(&digest);
+        let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
+        // The record of a pushed blob lists its holders, so the first attempt does not need to ask other nodes.
+        if is_damaged || failures > 0 || missing.holders.is_empty() {
+            self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
+        }
+        // Leave a region's first copy to the replication job, so that the blob crosses between regions only once and is
+        // counted there.
+        if !is_damaged
+            && !missing.holders.is_empty()
+            && !missing.holders.iter().any(|node| self.is_regional_peer(*node))
+        {
+            return Ok(None);
+        }
+        Ok(match missing.action() {
+            RepairAction::Copy(_) if !missing.is_durable && !self.transfer.has_room_for_copy(missing.len).await? => {
+                Some(CopyState::Discarded)
+            }
+            RepairAction::Copy(_) => {
+                // Throttle only repairs of damage. Pushes are not throttled, so their copies have to keep up.
+                if is_damaged {
+                    self.throttle.acquire(missing.len.0).await;
+                }
+                self.transfer.replicate(&digest, missing.len, &missing.holders).await?;
+                self.metrics.copied_bytes.inc_by(missing.len.0);
+                Some(CopyState::Repaired)
+            }
+            RepairAction::CopyThrottled if missing.is_shared => Some(CopyState::Discarded),
+            RepairAction::CopyThrottled => {
+                self.wake_cross_region.notify_one();
+                None
+            }
+            RepairAction::Nowhere => Some(CopyState::Discarded),
+            // Declare a blob unrecoverable only on a retry. A copy that is in transit or briefly hidden looks like no
+            // copy at all.
+            RepairAction::Lost if failures > 0 => Some(CopyState::Unrecoverable),
+            RepairAction::Lost | RepairAction::HoldersUnreachable => None,
+        })
+    }
+
+    /// Returns the blob's description if this node should copy it immediately, with the holders in this region that its
+    /// record lists. A damaged copy is replaced even if this node does not own the blob. Cached blobs are skipped,
+    /// because their fill already brings them to their owners.
+    fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {
+        let view = self.view.load();
+        let map = &view.cluster.map;
+        let Some(record) = view.tables().blob(&digest)? else { return Ok(None) };
+        let Some((mut missing, is_owner)) = self.describe(map, digest, &record) else { return Ok(None) };
+        if let Placement::Copies(copies) = record.placement {
+            missing.holders = copies.into_iter().filter(|node| self.is_regional_peer(*node)).collect();
+        }
+        Ok((is_damaged || is_owner && !missing.is_shared).then_some(missing))
+    }
+
+    /// Returns whether `node` is another node of this region.
+    fn is_regional_peer(&self, node: NodeId) -> bool {
+        let map = &self.view.load().cluster.map;
+        node != self.node && map.region_of(node) == map.region_of(self.node)
+    }
+}

@@ -1,0 +1,110 @@
+//! Pure functions that classify missing blobs and decide the order in which they are copied.
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+
+/// A blob that this node owns and does not have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MissingBlob {
+    pub digest: Digest,
+    pub len: ByteLen,
+    /// Whether this region must keep the blob durably. Other blobs can be fetched again from elsewhere.
+    pub is_durable: bool,
+    /// Whether the blob is only copied within this region. If no node here has it, no client here has needed it.
+    pub is_shared: bool,
+    /// The nodes that have a complete copy, best source first.
+    pub holders: Vec<NodeId>,
+    /// Whether all nodes that may have the blob responded.
+    pub is_complete: bool,
+    /// Whether all holders are in other regions, behind a bandwidth limit.
+    pub is_throttled: bool,
+}
+
+/// The urgency of a copy. Tiers are copied in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    /// Only one copy is left.
+    Endangered,
+    Durable,
+    Cached,
+}
+
+/// What can be done about a missing blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RepairAction {
+    Copy(Tier),
+    /// The blob is copied separately, so that it does not delay the others (see `cross_region_repair`).
+    CopyThrottled,
+    /// No holder was found, but some nodes that may have the blob did not respond.
+    HoldersUnreachable,
+    /// The blob is not durable here, and none of the queried nodes has it. The next pull fetches it again.
+    Nowhere,
+    /// The blob is durable, and no node has it.
+    Lost,
+}
+
+impl MissingBlob {
+    pub(crate) fn action(&self) -> RepairAction {
+        match (self.holders.len(), self.is_complete, self.is_durable) {
+            (0, false, _) => RepairAction::HoldersUnreachable,
+            (0, true, true) => RepairAction::Lost,
+            (0, true, false) => RepairAction::Nowhere,
+            _ if self.is_throttled => RepairAction::CopyThrottled,
+            (1, ..) => RepairAction::Copy(Tier::Endangered),
+            (.., true) => RepairAction::Copy(Tier::Durable),
+            (.., false) => RepairAction::Copy(Tier::Cached),
+        }
+    }
+}
+
+/// Returns the page's blobs that belong to `tier`, in copy order: durable blobs first, and small before large, so that
+/// many are safe early.
+pub(crate) fn plan(page: Vec<MissingBlob>, tier: Tier) -> Vec<MissingBlob> {
+    let mut copies: Vec<MissingBlob> =
+        page.into_iter().filter(|missing| missing.action() == RepairAction::Copy(tier)).collect();
+    copies.sort_by_key(|copy| (!copy.is_durable, copy.len, copy.digest));
+    copies
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_oci::Algorithm;
+
+    use super::*;
+
+    fn missing(n: u8, len: u64, is_durable: bool, holders: &[u64]) -> MissingBlob {
+        let digest = Digest::from_hash(Algorithm::Sha256, &[n; 32]).unwrap();
+        let holders = holders.iter().map(|id| NodeId(*id)).collect();
+        let (len, is_shared) = (ByteLen(len), !is_durable);
+        MissingBlob { digest, len, is_durable, is_shared, holders, is_complete: true, is_throttled: false }
+    }
+
+    #[test]
+    fn endangered_blobs_are_copied_first_and_durable_ones_before_cached_ones() {
+        let page = vec![
+            missing(1, 10, false, &[1, 2]),
+            missing(2, 90, false, &[1]),
+            missing(3, 95, true, &[2]),
+            missing(4, 5, true, &[1, 2]),
+            missing(5, 7, true, &[]),
+            missing(6, 7, false, &[]),
+            missing(7, 80, false, &[3]),
+            missing(8, 9, false, &[1, 3]),
+        ];
+        let order = |tier| plan(page.clone(), tier).iter().map(|copy| copy.len.0).collect::<Vec<_>>();
+        assert_eq!(order(Tier::Endangered), [95, 80, 90]);
+        assert_eq!(order(Tier::Durable), [5]);
+        assert_eq!(order(Tier::Cached), [9, 10]);
+        assert_eq!([page[4].action(), page[5].action()], [RepairAction::Lost, RepairAction::Nowhere]);
+        for (at, promised) in [(4, true), (5, false)] {
+            let unheard = MissingBlob { is_complete: false, ..page[at].clone() };
+            assert_eq!(
+                (unheard.action(), unheard.is_durable),
+                (RepairAction::HoldersUnreachable, promised),
+                "whoever is away may have it"
+            );
+        }
+        let [slow, lost] = [2, 4].map(|at| MissingBlob { is_throttled: true, ..page[at].clone() });
+        assert_eq!([slow.action(), lost.action()], [RepairAction::CopyThrottled, RepairAction::Lost]);
+    }
+}

@@ -1,0 +1,140 @@
+use std::time::Duration;
+
+use flotilla_base::Timestamp;
+
+/// This node's progress in fetching its required replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RepairProgress {
+    pub phase: RepairPhase,
+    /// The ring epoch that the current run is for.
+    pub epoch: u64,
+    /// The latest epoch for which this node has all obtainable blobs that it owns.
+    pub placed: u64,
+    /// Number of finished runs that had work to check, whatever their outcome.
+    pub runs: u64,
+    /// When copying began.
+    pub copying_since: Timestamp,
+    /// Blobs that had only one copy left: in the cluster or, for cached content, in this region.
+    pub repair: CopyCounts,
+    /// Blobs that had enough copies, but on nodes that no longer own them.
+    pub rebalance: CopyCounts,
+    /// Number of cached blobs that no node of this region has. The next pull fetches them.
+    pub nowhere_blobs: u64,
+    /// Number of durable blobs that no node has.
+    pub lost_blobs: u64,
+    /// Number of blobs with no known holder, where some nodes did not respond.
+    pub unreachable_blobs: u64,
+    /// Number of cached blobs that were skipped for lack of disk space.
+    pub no_room_blobs: u64,
+    /// Number of copies that this run verified because another node that has them is leaving.
+    pub verified_blobs: u64,
+    /// Number of copies that failed in this run. The next run retries them.
+    pub failed_blobs: u64,
+}
+
+/// Counts the blobs that this node lacked when the run began, and how many of them have been copied. Cached blobs that
+/// did not fit are excluded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CopyCounts {
+    pub blobs: u64,
+    pub bytes: u64,
+    pub moved_blobs: u64,
+    pub moved_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RepairPhase {
+    /// No run is in progress.
+    #[default]
+    Idle,
+    /// The run is verifying the copies that replace those of a leaving node.
+    Verifying,
+    /// The run is counting the missing blobs.
+    Counting,
+    Copying,
+    /// The run stopped because the disk has no room for durable blobs.
+    DiskFull,
+}
+
+impl CopyCounts {
+    pub fn blobs_left(&self) -> u64 {
+        self.blobs.saturating_sub(self.moved_blobs)
+    }
+
+    pub fn bytes_left(&self) -> u64 {
+        self.bytes.saturating_sub(self.moved_bytes)
+    }
+
+    pub(crate) fn add(&mut self, bytes: u64) {
+        self.blobs += 1;
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+
+    /// Removes a blob that will not be copied from the totals.
+    pub(crate) fn exclude(&mut self, bytes: u64) {
+        self.blobs = self.blobs.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    pub(crate) fn moved(&mut self, bytes: u64) {
+        self.moved_blobs += 1;
+        self.moved_bytes = self.moved_bytes.saturating_add(bytes);
+    }
+}
+
+impl RepairProgress {
+    /// Describes why this node has not confirmed the ring of `epoch`, worded to follow the node's name.
+    pub(crate) fn describe(&self, epoch: u64) -> String {
+        let left = self.repair.blobs_left() + self.rebalance.blobs_left();
+        match self.phase {
+            _ if self.epoch != epoch => "has not started on the new ring yet".to_owned(),
+            RepairPhase::Verifying => format!("is verifying its copies ({} so far)", self.verified_blobs),
+            RepairPhase::Counting => "is counting the blobs that it lacks".to_owned(),
+            RepairPhase::DiskFull => "has no room for blobs that it must keep".to_owned(),
+            RepairPhase::Copying if left > 0 => format!("is copying {left} blobs"),
+            RepairPhase::Copying => "is checking for recently pushed blobs".to_owned(),
+            RepairPhase::Idle if self.unreachable_blobs > 0 => {
+                format!("needs {} blobs from nodes that do not answer", self.unreachable_blobs)
+            }
+            RepairPhase::Idle if self.failed_blobs > 0 => {
+                format!("could not copy or read {} blobs, and will retry", self.failed_blobs)
+            }
+            RepairPhase::Idle if left > 0 => format!("is waiting for {left} blobs from another region"),
+            RepairPhase::Idle => "has not confirmed its copies yet".to_owned(),
+        }
+    }
+
+    /// Estimates, at the rate so far, the time until the repairs are done, and until the rebalancing that follows them
+    /// is done too. Returns `None` for both unless copying is in progress and has made some progress.
+    pub fn eta(&self, now: Timestamp) -> (Option<Duration>, Option<Duration>) {
+        let moved = self.repair.moved_bytes.saturating_add(self.rebalance.moved_bytes);
+        if self.phase != RepairPhase::Copying || moved == 0 {
+            return (None, None);
+        }
+        let took = now.since(self.copying_since).as_secs_f64();
+        let of = |bytes: u64| Some(Duration::from_secs_f64((took * bytes as f64 / moved as f64).clamp(0.0, 1e9)));
+        let repair = self.repair.bytes_left();
+        (of(repair), of(repair.saturating_add(self.rebalance.bytes_left())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_eta_extrapolates_the_rate_so_far() {
+        let moves = |bytes, moved_bytes| CopyCounts { bytes, moved_bytes, ..CopyCounts::default() };
+        let progress = RepairProgress {
+            phase: RepairPhase::Copying,
+            repair: moves(300, 100),
+            rebalance: moves(50, 0),
+            copying_since: Timestamp(10_000),
+            ..RepairProgress::default()
+        };
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        assert_eq!(progress.eta(Timestamp(20_000)), (seconds(20), seconds(25)));
+        assert_eq!(RepairProgress { phase: RepairPhase::Idle, ..progress }.eta(Timestamp(20_000)), (None, None));
+        assert_eq!(RepairProgress::default().eta(Timestamp(20_000)), (None, None));
+    }
+}

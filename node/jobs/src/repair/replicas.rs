@@ -1,0 +1,175 @@
+//! The repair job: fetches this node's required replicas. These are the blobs that its region must have, that the ring
+//! assigns to this node, and that some other node has.
+//!
+//! The same job handles repair after a node is lost, rebalancing after a node joins, and draining. The ring determines
+//! the owners, the owners fetch what they lack, and the ring epoch settles when all of them are done.
+//!
+//! This job does not mark or delete copies that the node no longer owns. The blob store consults the ring when it needs
+//! room, and evicts those first.
+
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
+
+use flotilla_base::NodeId;
+use flotilla_runtime::{Backoff, Host, Published, Publisher, Throttle};
+use flotilla_state::View;
+use flotilla_transfer::Transfer;
+use prometheus_client::registry::Registry;
+use tokio::sync::Notify;
+
+use crate::{CrossRegionLimiter, Propose, RepairConfig, RepairProgress, metrics::Metrics, repair::damage::DamageLog};
+
+/// The delay between a ring change and its run, so that several changes in quick succession share one run.
+const RING_CHANGE_DEBOUNCE: Duration = Duration::from_millis(500);
+/// The pause after a run that left work undone, to let unreachable nodes return. It doubles with each such run.
+const INITIAL_RETRY: Duration = Duration::from_secs(15);
+
+pub struct ReplicasParts {
+    pub node: NodeId,
+    pub host: Host,
+    pub view: Published<View>,
+    pub transfer: Arc<Transfer>,
+    pub proposer: Arc<dyn Propose>,
+    pub limiter: Arc<CrossRegionLimiter>,
+    pub config: RepairConfig,
+}
+
+/// The repair job, with its published progress.
+pub struct Replicas {
+    pub(crate) node: NodeId,
+    pub(crate) host: Host,
+    pub(crate) view: Published<View>,
+    pub(crate) transfer: Arc<Transfer>,
+    pub(crate) proposer: Arc<dyn Propose>,
+    pub(crate) limiter: Arc<CrossRegionLimiter>,
+    pub(crate) config: RepairConfig,
+    pub(crate) throttle: Arc<Throttle>,
+    publisher: Publisher<RepairProgress>,
+    progress: Published<RepairProgress>,
+    wake: Notify,
+    pub(crate) wake_immediate: Notify,
+    pub(crate) wake_cross_region: Notify,
+    pub(crate) damage: DamageLog,
+    /// The last ring epoch for which this node verified its copies of the blobs that leaving nodes have.
+    pub(crate) verified_epoch: AtomicU64,
+    pub(crate) metrics: Metrics,
+}
+
+impl Replicas {
+    /// Starts the job, which runs until the node stops.
+    pub fn start(parts: ReplicasParts, registry: &mut Registry) -> Arc<Self> {
+        let ReplicasParts { node, host, view, transfer, proposer, limiter, config } = parts;
+        let (publisher, progress) = Publisher::new(RepairProgress::default());
+        let throttle = Arc::new(Throttle::new(config.bytes_per_second));
+        let metrics = Metrics::register(registry);
+        let job = Arc::new(Self {
+            node,
+            host,
+            view,
+            transfer,
+            proposer,
+            limiter,
+            config,
+            throttle,
+            publisher,
+            progress,
+            wake: Notify::new(),
+            wake_immediate: Notify::new(),
+            wake_cross_region: Notify::new(),
+            damage: DamageLog::new(metrics.clone()),
+            verified_epoch: AtomicU64::new(0),
+            metrics,
+        });
+        let (immediate, drain) = (job.clone(), job.host.tasks.drain());
+        job.host.tasks.spawn("immediate repair", async move {
+            tokio::select! {
+                () = drain.begun() => {}
+                () = immediate.clone().run_immediate_repair() => {}
+                () = immediate.report_damage() => {}
+            }
+        });
+        let running = job.clone();
+        job.host.tasks.spawn("replicas", async move { running.run_loop().await });
+        if job.limiter.is_limited() {
+            job.host.tasks.spawn("cross-region repair", job.clone().run_cross_region_repair());
+        }
+        job
+    }
+
+    pub fn progress(&self) -> Published<RepairProgress> {
+        self.progress.clone()
+    }
+
+    /// Triggers a run as soon as possible, regardless of the schedule.
+    pub fn run_now(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Passes the damage that the store has found to the immediate repair.
+    pub(crate) fn collect_damage(&self) {
+        if self.damage.collect(self.transfer.blobs()) {
+            self.run_now();
+        }
+        self.wake_immediate.notify_one();
+    }
+
+    async fn run_loop(&self) {
+        let drain = self.host.tasks.drain();
+        let mut view = self.view.clone();
+        let mut seen = 0;
+        let mut wait = Duration::ZERO;
+        // Counts the consecutive runs for this epoch that left work undone.
+        let mut tries = 0;
+        while !drain.is_begun() {
+            let due = tokio::select! {
+                () = drain.begun() => return,
+                () = tokio::time::sleep(wait) => true,
+                () = self.wake.notified() => true,
+                () = self.transfer.wait_for_node_recovery(), if tries > 0 => true,
+                moved = view.wait_until(|view| view.cluster.map.epoch() != seen) => match moved {
+                    Some(_) => false,
+                    None => return,
+                },
+            };
+            if !due {
+                tokio::select! {
+                    () = drain.begun() => return,
+                    () = tokio::time::sleep(RING_CHANGE_DEBOUNCE) => {}
+                }
+            }
+            let epoch = self.view.load().cluster.map.epoch();
+            if epoch != seen {
+                tries = 0;
+            }
+            seen = epoch;
+            let outcome = tokio::select! {
+                () = drain.begun() => return,
+                outcome = self.run(epoch, tries) => outcome,
+            };
+            let has_work_left = outcome.unwrap_or_else(|error| {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "failed to fetch this node's required replicas");
+                true
+            });
+            let interval = Duration::from_secs(self.config.every_seconds.max(1));
+            wait = if has_work_left {
+                Backoff { first: INITIAL_RETRY, max: interval }.delay(tries.min(10))
+            } else {
+                interval
+            };
+            tries = if has_work_left { tries + 1 } else { 0 };
+        }
+    }
+
+    pub(crate) fn update_progress(&self, change: impl FnOnce(&mut RepairProgress)) {
+        let mut progress = (*self.progress.load()).clone();
+        change(&mut progress);
+        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        self.metrics.under_replicated.set(gauge(progress.repair.blobs_left()));
+        self.metrics.misplaced.set(gauge(progress.rebalance.blobs_left()));
+        self.metrics.lost.set(gauge(progress.lost_blobs));
+        self.publisher.publish(progress);
+    }
+}

@@ -1,0 +1,268 @@
+//! One full repair run for one ring epoch. It first checks for files that have disappeared. Then it walks the blob
+//! records once to count the missing blobs, and once per tier to copy them: blobs with one copy left, durable blobs,
+//! and the rest. Finished copies are kept, so an interrupted run only has to repeat the walk.
+
+use std::time::Duration;
+
+use flotilla_state::Op;
+use flotilla_transfer::TransferError;
+use tokio::{task::JoinSet, time::Instant};
+
+use crate::{
+    CopyCounts, RepairPhase, RepairProgress,
+    repair::{
+        plan::{MissingBlob, RepairAction, Tier, plan},
+        replicas::Replicas,
+        walk::Walk,
+    },
+    run_error::RunError,
+};
+
+/// Number of runs for which failed copies of cached blobs delay the epoch. After that the ring settles without them,
+/// because they can be fetched from the upstream again.
+const MAX_RUNS_FOR_CACHED: u32 = 3;
+
+/// Maximum number of lost blobs that one run logs.
+const MAX_LOGGED_LOST_BLOBS: u64 = 10;
+
+/// The reason why a run ended early without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StopReason {
+    /// The ring has changed. The next run handles the new epoch.
+    RingChanged,
+    DiskFull,
+}
+
+impl Replicas {
+    /// Performs one run, and returns whether work remains for a later one. `tries` is the number of earlier runs for
+    /// this epoch that left work undone. Cancel safe.
+    pub(crate) async fn run(&self, epoch: u64, tries: u32) -> Result<bool, RunError> {
+        self.update_progress(|progress| {
+            let RepairProgress { placed, runs, .. } = *progress;
+            *progress = RepairProgress { epoch, placed, runs, ..RepairProgress::default() };
+        });
+        self.transfer.blobs().check_files().await;
+        if !self.has_work() {
+            // A single node has no peers to copy from, but it still has to report the durable blobs that it has lost.
+            let mut walk = Walk::new();
+            while let Some(page) = self.next_durable(&mut walk).await? {
+                page.iter().for_each(|missing| self.suspect_lost(missing));
+            }
+            return Ok(false);
+        }
+        let began = Instant::now();
+        let outcome = self.work(epoch, tries).await;
+        let phase =
+            if matches!(outcome, Ok(Some(StopReason::DiskFull))) { RepairPhase::DiskFull } else { RepairPhase::Idle };
+        self.update_progress(|progress| {
+            progress.phase = phase;
+            progress.runs += 1;
+        });
+        let stop = outcome?;
+        self.log_summary(began.elapsed());
+        let progress = self.progress().load();
+        Ok(stop == Some(StopReason::DiskFull)
+            || progress.failed_blobs > 0
+            || progress.unreachable_blobs > 0
+            || progress.placed < epoch)
+    }
+
+    async fn work(&self, epoch: u64, tries: u32) -> Result<Option<StopReason>, RunError> {
+        self.update_progress(|progress| progress.phase = RepairPhase::Counting);
+        let tiers = self.count().await?;
+        let copying_since = self.host.clock.now();
+        self.update_progress(|progress| {
+            progress.phase = RepairPhase::Copying;
+            progress.copying_since = copying_since;
+        });
+        for tier in tiers {
+            let mut walk = Walk::new();
+            while let Some(missing) = self.next_missing(&mut walk).await? {
+                if let Some(stop) = self.execute(plan(missing, tier), epoch).await? {
+                    return Ok(Some(stop));
+                }
+            }
+        }
+        if self.epoch() != epoch {
+            return Ok(Some(StopReason::RingChanged));
+        }
+        let progress = self.progress().load();
+        let is_incomplete = progress.failed_blobs > 0 || progress.unreachable_blobs > 0;
+        if !self.is_awaited(epoch) {
+            self.update_progress(|progress| progress.placed = epoch);
+        } else if (!is_incomplete || tries + 1 >= MAX_RUNS_FOR_CACHED) && self.verify_before_drain(epoch).await? {
+            return self.finish(epoch).await;
+        }
+        Ok(None)
+    }
+
+    /// Copies the durable blobs that arrived during the run, and then confirms the ring. It does not wait until nothing
+    /// is missing, which would never happen under continuous pushes. Blobs pushed after this walk are already on two
+    /// nodes of the new ring.
+    async fn finish(&self, epoch: u64) -> Result<Option<StopReason>, RunError> {
+        let mut walk = Walk::new();
+        while let Some(mut page) = self.next_durable(&mut walk).await? {
+            self.find_holders(&mut page, false).await;
+            // A blob that no node has must not keep the ring from settling.
+            page.retain(|missing| missing.action() != RepairAction::Lost);
+            let copies =
+                page.iter().filter(|missing| matches!(missing.action(), RepairAction::Copy(_))).cloned().collect();
+            if let Some(stop) = self.execute(copies, epoch).await? {
+                return Ok(Some(stop));
+            }
+            for missing in &page {
+                if !self.transfer.holds(&missing.digest).await? {
+                    return Ok(None);
+                }
+            }
+        }
+        if self.epoch() != epoch {
+            return Ok(Some(StopReason::RingChanged));
+        }
+        self.proposer.propose(Op::Placed { node: self.node, epoch }).await?;
+        self.update_progress(|progress| progress.placed = epoch);
+        Ok(None)
+    }
+
+    fn suspect_lost(&self, missing: &MissingBlob) {
+        self.damage.suspect_lost(missing.digest);
+        self.wake_immediate.notify_one();
+    }
+
+    /// Counts the missing blobs, and returns the tiers in which there is something to copy.
+    async fn count(&self) -> Result<Vec<Tier>, RunError> {
+        let (mut walk, mut tiers) = (Walk::new(), Vec::new());
+        while let Some(page) = self.next_missing(&mut walk).await? {
+            let mut progress = (*self.progress().load()).clone();
+            for missing in page {
+                match missing.action() {
+                    RepairAction::Copy(tier) => {
+                        counts_for(&mut progress, &missing).add(missing.len.0);
+                        if !tiers.contains(&tier) {
+                            tiers.push(tier);
+                        }
+                    }
+                    // Count the blob as outstanding, although the cross-region repair copies it rather than this run.
+                    RepairAction::CopyThrottled => counts_for(&mut progress, &missing).add(missing.len.0),
+                    RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,
+                    RepairAction::Nowhere => progress.nowhere_blobs += 1,
+                    RepairAction::Lost => {
+                        self.suspect_lost(&missing);
+                        progress.lost_blobs += 1;
+                        if progress.lost_blobs <= MAX_LOGGED_LOST_BLOBS {
+                            tracing::error!(digest = %missing.digest, "no node has a copy of a blob that must be kept");
+                        }
+                    }
+                }
+            }
+            self.update_progress(|current| *current = progress);
+        }
+        tiers.sort_unstable();
+        Ok(tiers)
+    }
+
+    /// Copies the blobs in the given order, a few at a time.
+    async fn execute(&self, copies: Vec<MissingBlob>, epoch: u64) -> Result<Option<StopReason>, RunError> {
+        let mut view = self.view.clone();
+        let mut running = JoinSet::new();
+        let mut copies = copies.into_iter();
+        loop {
+            while running.len() < self.config.concurrent.max(1) {
+                let Some(copy) = copies.next() else { break };
+                let (transfer, throttle) = (self.transfer.clone(), self.throttle.clone());
+                running.spawn(async move {
+                    let has_room =
+                        async || Ok::<_, TransferError>(copy.is_durable || transfer.has_room_for_copy(copy.len).await?);
+                    if !has_room().await? {
+                        return Ok((copy, Err(None)));
+                    }
+                    throttle.acquire(copy.len.0).await;
+                    // Check for room again, because the throttle may have waited for a long time.
+                    if !has_room().await? {
+                        return Ok((copy, Err(None)));
+                    }
+                    let taken = transfer.replicate(&copy.digest, copy.len, &copy.holders).await;
+                    Ok::<_, TransferError>((copy, taken.map_err(Some)))
+                });
+            }
+            let ended = tokio::select! {
+                ended = running.join_next() => ended,
+                // The ring has changed. Copies that have started continue for a while, and most are still needed under
+                // the new ring.
+                _ = view.wait_until(|view| view.cluster.map.epoch() != epoch) => return Ok(Some(StopReason::RingChanged)),
+            };
+            let Some(ended) = ended else { return Ok(None) };
+            // These tasks do not panic and are never aborted, so the join does not fail.
+            let Ok(ended) = ended else { continue };
+            let (copy, taken) = ended?;
+            match taken {
+                Ok(()) => self.record_copy(&copy),
+                Err(Some(error)) if error.is_disk_full() && copy.is_durable => return Ok(Some(StopReason::DiskFull)),
+                Err(Some(error)) if !error.is_disk_full() => {
+                    self.metrics.failures.inc();
+                    tracing::debug!(digest = %copy.digest, %error, "failed to copy a blob");
+                    self.update_progress(|progress| progress.failed_blobs += 1);
+                }
+                Err(_) => self.update_progress(|progress| {
+                    progress.no_room_blobs += 1;
+                    counts_for(progress, &copy).exclude(copy.len.0);
+                }),
+            }
+        }
+    }
+
+    fn record_copy(&self, copy: &MissingBlob) {
+        self.metrics.copied_bytes.inc_by(copy.len.0);
+        self.update_progress(|progress| counts_for(progress, copy).moved(copy.len.0));
+    }
+
+    fn log_summary(&self, took: Duration) {
+        let RepairProgress { epoch, placed, repair, rebalance, failed_blobs, lost_blobs, no_room_blobs, .. } =
+            *self.progress().load();
+        if repair.moved_blobs + rebalance.moved_blobs + failed_blobs + lost_blobs + no_room_blobs > 0 {
+            tracing::info!(
+                epoch,
+                placed,
+                repaired = repair.moved_blobs,
+                moved = rebalance.moved_blobs,
+                bytes = repair.moved_bytes + rebalance.moved_bytes,
+                failed = failed_blobs,
+                no_room = no_room_blobs,
+                lost = lost_blobs,
+                ?took,
+                "copied the blobs that the ring assigns to this node"
+            );
+        }
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.view.load().cluster.map.epoch()
+    }
+
+    /// Returns whether this node has a share of the ring, and either has peers to copy from or has to confirm an
+    /// unsettled ring.
+    fn has_work(&self) -> bool {
+        let cluster = &self.view.load().cluster;
+        let shares = |is_self: bool| {
+            let mut nodes = cluster.map.nodes().iter().filter(|node| node.weight > 0);
+            nodes.any(|node| (node.id == self.node) == is_self)
+        };
+        shares(true) && (shares(false) || !cluster.map.is_settled())
+    }
+
+    /// Returns whether the cluster waits for this node to confirm that it has what it owns at `epoch`.
+    pub(crate) fn is_awaited(&self, epoch: u64) -> bool {
+        let cluster = &self.view.load().cluster;
+        let confirmed_epoch =
+            cluster.get(self.node).and_then(|node| node.member.as_ref()).map_or(0, |member| member.placed);
+        confirmed_epoch < epoch && !cluster.map.is_settled()
+    }
+}
+
+/// Returns the counters that a copy belongs to: repair or rebalance.
+fn counts_for<'a>(progress: &'a mut RepairProgress, copy: &MissingBlob) -> &'a mut CopyCounts {
+    match copy.action() {
+        RepairAction::Copy(Tier::Endangered) => &mut progress.repair,
+        _ => &mut progress.rebalance,
+    }
+}

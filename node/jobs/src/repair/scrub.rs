@@ -1,0 +1,208 @@
+//! Reads every blob on this node and checks it against its digest, once per period or on an operator's request. The
+//! position is saved, so a scrub resumes after a restart. The `immediate` module repairs any damage found.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_admin::{Integrity, IntegrityReport, ScrubProgress};
+use flotilla_base::{ByteLen, Timestamp, causes};
+use flotilla_oci::Digest;
+use flotilla_runtime::{Throttle, read_file, write_file};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use crate::Replicas;
+
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_FILE_BYTES: u64 = 4_096;
+/// Maximum sleep before the clock is read again, in case it was changed.
+const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
+/// A scheduled scrub reads at least at the configured rate divided by this.
+const SLOWEST_DIVISOR: u64 = 16;
+
+pub struct Scrub {
+    replicas: Arc<Replicas>,
+    file: PathBuf,
+    state: Mutex<State>,
+    requested: Notify,
+}
+
+/// The scrub state that is saved to disk. If there is no saved state, a scrub starts immediately.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct State {
+    running: Option<Pass>,
+    last: Option<Pass>,
+    /// The start time of the last scrub that skipped no blobs.
+    verified_at: Option<Timestamp>,
+}
+
+/// One scrub of all blobs, in the order of their folders and digests.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Pass {
+    began_at: Timestamp,
+    is_requested: bool,
+    /// The last blob that was read.
+    after: Option<Digest>,
+    bytes_read: u64,
+    /// Number of blobs or folders that could not be opened.
+    skipped: u64,
+}
+
+impl Scrub {
+    /// Starts the job, which saves its position in `file` and runs until the node stops.
+    pub async fn start(replicas: Arc<Replicas>, file: PathBuf) -> Arc<Self> {
+        let (host, path) = (replicas.host.clone(), file.clone());
+        let saved = host.blocking.run(move || read_file(&*host.disk, &path, MAX_FILE_BYTES)).await;
+        let state = saved.ok().flatten().and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default();
+        let state = Mutex::new(state);
+        let scrub = Arc::new(Self { replicas, file, state, requested: Notify::new() });
+        scrub.replicas.host.tasks.spawn("scrub", scrub.clone().run());
+        scrub
+    }
+
+    async fn run(self: Arc<Self>) {
+        let drain = self.replicas.host.tasks.drain();
+        while !drain.is_begun() {
+            let verified_s = self.state().verified_at.map_or(0, |at| at.0 / 1_000);
+            self.replicas.metrics.verified_at.set(i64::try_from(verified_s).unwrap_or(i64::MAX));
+            tokio::select! {
+                () = drain.begun() => {}
+                () = self.requested.notified() => {}
+                () = async { self.read_all(self.next_pass().await).await } => {}
+            }
+            self.save().await;
+        }
+    }
+
+    /// Returns the scrub that is under way, or waits until the next one is due.
+    async fn next_pass(&self) -> Pass {
+        loop {
+            let wait = {
+                let (now, mut state) = (self.replicas.host.clock.now(), self.state());
+                // Use the absolute difference, so that a timestamp from a clock that was far ahead cannot stop scrubs
+                // for years.
+                let since_last = state.last.map(|last| Duration::from_millis(now.0.abs_diff(last.began_at.0)));
+                let wait = since_last.map_or(Duration::ZERO, |since| self.period().saturating_sub(since));
+                if state.running.is_some() || wait.is_zero() {
+                    return *state.running.get_or_insert(Pass { began_at: now, ..Pass::default() });
+                }
+                wait
+            };
+            sleep(wait.min(LONGEST_SLEEP)).await;
+        }
+    }
+
+    async fn read_all(&self, mut pass: Pass) {
+        let blobs = self.replicas.transfer.blobs();
+        let folder_of = |digest: Digest| digest.hash().first().copied().unwrap_or_default();
+        let mut saved_at = Instant::now();
+        let (mut rate, mut throttle) = (ByteLen(0), Throttle::new(ByteLen(0)));
+        for folder in pass.after.map_or(0, folder_of)..=u8::MAX {
+            // Recompute the rate for each folder. After a start, the store is still counting its blobs, so the required
+            // rate may rise.
+            if self.rate(&pass) > rate {
+                rate = self.rate(&pass);
+                throttle = Throttle::new(rate);
+            }
+            let mut digests = blobs.list_complete(folder).await.unwrap_or_else(|error| {
+                tracing::warn!(error = causes(&error), "the scrub could not list a folder of blobs");
+                pass.skipped += 1;
+                Vec::new()
+            });
+            digests.retain(|digest| pass.after.is_none_or(|after| folder_of(after) < folder || after < *digest));
+            for digest in digests {
+                let len = blobs.available_len(&digest).0;
+                if let Err(error) = blobs.scrub(&digest, &throttle).await {
+                    tracing::warn!(%digest, error = causes(&error), "the scrub could not read a blob");
+                    pass.skipped += 1;
+                }
+                self.replicas.metrics.scrubbed_bytes.inc_by(len);
+                pass = Pass { after: Some(digest), bytes_read: pass.bytes_read.saturating_add(len), ..pass };
+                self.update(&pass, |state| state.running = Some(pass));
+                if saved_at.elapsed() >= SAVE_INTERVAL {
+                    self.save().await;
+                    saved_at = Instant::now();
+                }
+            }
+        }
+        blobs.check_files().await;
+        self.replicas.collect_damage();
+        self.update(&pass, |state| {
+            let verified_at = if pass.skipped == 0 { Some(pass.began_at) } else { state.verified_at };
+            *state = State { running: None, last: Some(pass), verified_at };
+        });
+        if pass.bytes_read > 0 {
+            tracing::info!(bytes = pass.bytes_read, skipped = pass.skipped, "the scrub has read all blobs");
+        }
+    }
+
+    /// Changes the state, unless a requested scrub has replaced `pass`.
+    fn update(&self, pass: &Pass, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        if state.running.is_some_and(|running| running.is_requested == pass.is_requested) {
+            change(&mut state);
+        }
+    }
+
+    /// Returns the read rate in bytes per second. A scheduled scrub uses the lowest rate that finishes within half of
+    /// its period.
+    fn rate(&self, pass: &Pass) -> ByteLen {
+        let max_rate = self.replicas.config.scrub_bytes_per_second.0.max(1);
+        let needed = self.replicas.transfer.blobs().usage().used.0 / (self.period().as_secs() / 2).max(1);
+        ByteLen(if pass.is_requested { max_rate } else { needed.clamp(max_rate.div_ceil(SLOWEST_DIVISOR), max_rate) })
+    }
+
+    fn period(&self) -> Duration {
+        Duration::from_secs(self.replicas.config.scrub_every_seconds.max(1))
+    }
+
+    async fn save(&self) {
+        let (host, path, state) = (self.replicas.host.clone(), self.file.clone(), self.state().clone());
+        let save = move || write_file(&*host.disk, &path, &serde_json::to_vec(&state)?);
+        if let Err(error) = self.replicas.host.blocking.run(save).await {
+            tracing::warn!(%error, "failed to save the scrub position");
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Integrity for Scrub {
+    fn report(&self) -> IntegrityReport {
+        let State { running, last, verified_at } = self.state().clone();
+        let used_bytes = self.replicas.transfer.blobs().usage().used.0;
+        let progress = |pass: Pass| ScrubProgress {
+            is_requested: pass.is_requested,
+            bytes_read: pass.bytes_read,
+            bytes_total: used_bytes.max(pass.bytes_read),
+        };
+        IntegrityReport {
+            scrub: running.map(progress),
+            verified_at,
+            skipped: last.map_or(0, |last| last.skipped),
+            ring_work: self.replicas.progress().load().describe(self.replicas.epoch()),
+            ..self.replicas.damage.report()
+        }
+    }
+
+    fn start_scrub(&self) {
+        let mut state = self.state();
+        // Replace a running scheduled scrub, because it read some blobs before the operator had a reason to request
+        // one.
+        if !state.running.is_some_and(|running| running.is_requested) {
+            let began_at = self.replicas.host.clock.now();
+            state.running = Some(Pass { began_at, is_requested: true, ..Pass::default() });
+            self.requested.notify_one();
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Walks the blob records page by page, to find the blobs that this node owns but lacks. A region must have its durable
+//! blobs, wherever they have to come from. Cached blobs are only copied within the region, and never fetched from
+//! another region just for repair.
+
+use flotilla_base::{ByteLen, NodeId, store::StoreError};
+use flotilla_oci::Digest;
+use flotilla_placement::ClusterMap;
+use flotilla_state::{BlobRecord, Op, Placement, View};
+use flotilla_transfer::{
+    COPIES, DURABLE_COPIES, ReplicaRequirement, SurveyResult, TransferError, blob_key, keepers, replica_requirement,
+};
+
+use crate::{
+    repair::{plan::MissingBlob, replicas::Replicas},
+    run_error::RunError,
+};
+
+/// Number of blob records examined at a time. This is also the maximum for one presence query or one command.
+const PAGE_SIZE: usize = 256;
+
+/// The records of one page that concern this node.
+#[derive(Default)]
+struct Page {
+    owned: Vec<MissingBlob>,
+    /// Blobs that this node owns and has, after they are moved out of `owned`.
+    stored: Vec<(Digest, Option<ByteLen>)>,
+    /// Blobs whose record still lists the nodes that acknowledged the push, each with the nodes that must keep it. Only
+    /// includes blobs for which this node is the first of those.
+    to_place: Vec<(Digest, Vec<NodeId>)>,
+    next: Option<Digest>,
+}
+
+/// The position of a walk through the blob records.
+pub(crate) struct Walk {
+    after: Option<Digest>,
+    ended: bool,
+}
+
+impl Walk {
+    pub(crate) fn new() -> Self {
+        Self { after: None, ended: false }
+    }
+}
+
+impl Replicas {
+    /// Returns the blobs of the next page that this node owns but lacks, with their holders, or `None` at the end. Also
+    /// marks blobs as placed once all of their owners have them.
+    pub(crate) async fn next_missing(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
+        let Some(Page { owned: mut lacked, to_place, .. }) = self.next_page(walk).await? else { return Ok(None) };
+        self.mark_placed(to_place).await?;
+        self.find_holders(&mut lacked, false).await;
+        Ok(Some(lacked))
+    }
+
+    /// Fills in the holders of each blob. With `is_damaged`, all nodes are asked as a last resort even for cached
+    /// blobs.
+    pub(crate) async fn find_holders(&self, lacked: &mut [MissingBlob], is_damaged: bool) {
+        let (shared, required): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
+        let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
+        fill_in(shared, surveyed);
+        let surveyed = self.transfer.survey(&digests_of(&required)).await;
+        fill_in(required, surveyed);
+        // If no owner has a durable or damaged blob, ask all nodes: an edge copy can still save it.
+        let without_holders =
+            lacked.iter_mut().filter(|missing| (missing.is_durable || is_damaged) && missing.holders.is_empty());
+        let without_holders: Vec<&mut MissingBlob> = without_holders.collect();
+        let surveyed = self.transfer.survey_all_nodes(&digests_of(&without_holders)).await;
+        fill_in(without_holders, surveyed);
+        for missing in lacked {
+            missing.is_throttled = self.limiter.is_throttled(&missing.holders);
+        }
+    }
+
+    /// Returns the durable blobs of the next page that this node owns but lacks, without their holders.
+    pub(crate) async fn next_durable(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
+        let page = self.next_page(walk).await?;
+        Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.is_durable).collect()))
+    }
+
+    /// Returns the blobs of the next page that this node owns and has, with their lengths.
+    pub(crate) async fn next_stored(
+        &self,
+        walk: &mut Walk,
+    ) -> Result<Option<Vec<(Digest, Option<ByteLen>)>>, RunError> {
+        Ok(self.next_page(walk).await?.map(|page| page.stored))
+    }
+
+    /// Returns whether the blob is stored here with the length in its record. This detects files that were truncated
+    /// while the node was down.
+    async fn has_complete_copy(&self, blob: &MissingBlob) -> Result<bool, TransferError> {
+        let blobs = self.transfer.blobs();
+        Ok(self.transfer.holds(&blob.digest).await?
+            && (blobs.indexed_len(&blob.digest).is_none_or(|len| len == blob.len)
+                || blobs.verify(&blob.digest).await?))
+    }
+
+    /// Returns the description of a blob, without its holders, and whether this node owns it. Returns `None` if nothing
+    /// needs the blob.
+    pub(crate) fn describe(
+        &self,
+        map: &ClusterMap,
+        digest: Digest,
+        record: &BlobRecord,
+    ) -> Option<(MissingBlob, bool)> {
+        let len = record.size.filter(|_| is_needed(record))?;
+        let region = map.region_of(self.node).unwrap_or_default();
+        let required = replica_requirement(map, region, record);
+        let (is_durable, is_shared) = (required == ReplicaRequirement::Durable, required == ReplicaRequirement::Cached);
+        let copies = if is_durable { DURABLE_COPIES } else { COPIES };
+        let is_owner = map.owners(region, blob_key(&digest), copies).contains(self.node);
+        let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
+        Some((MissingBlob { digest, len, is_durable, is_shared, holders, is_complete, is_throttled }, is_owner))
+    }
+
+    async fn next_page(&self, walk: &mut Walk) -> Result<Option<Page>, RunError> {
+        if walk.ended {
+            return Ok(None);
+        }
+        let view = self.view.load();
+        let mut page = self.page(&view, walk.after.as_ref())?;
+        walk.after = page.next;
+        walk.ended = page.next.is_none();
+        let mut lacked = Vec::new();
+        for missing in page.owned {
+            if self.has_complete_copy(&missing).await? {
+                page.stored.push((missing.digest, Some(missing.len)));
+            } else {
+                lacked.push(missing);
+            }
+        }
+        page.owned = lacked;
+        Ok(Some(page))
+    }
+
+    /// Reads one page of records, without checking yet which blobs are on this node's disk.
+    fn page(&self, view: &View, after: Option<&Digest>) -> Result<Page, StoreError> {
+        let records = view.tables().blobs_page(after, PAGE_SIZE)?;
+        let map = &view.cluster.map;
+        let next = (records.len() == PAGE_SIZE).then(|| records.last().map(|(digest, _)| *digest)).flatten();
+        let mut page = Page { next, ..Page::default() };
+        for (digest, record) in records.into_iter().filter(|(_, record)| is_needed(record)) {
+            if matches!(record.placement, Placement::Copies(_)) {
+                let keepers = keepers(map, &digest, &record);
+                if keepers.first() == Some(&self.node) {
+                    page.to_place.push((digest, keepers));
+                }
+            }
+            if let Some((missing, true)) = self.describe(map, digest, &record) {
+                page.owned.push(missing);
+            }
+        }
+        Ok(page)
+    }
+
+    /// Marks blobs as placed once all nodes that must keep them have a copy. From then on the ring locates them,
+    /// instead of the list of nodes that acknowledged the push.
+    async fn mark_placed(&self, to_place: Vec<(Digest, Vec<NodeId>)>) -> Result<(), RunError> {
+        let (mut stored, mut keepers) = (Vec::new(), Vec::new());
+        for (digest, of_blob) in to_place {
+            if self.transfer.holds(&digest).await? {
+                stored.push(digest);
+                keepers.push(of_blob);
+            }
+        }
+        let surveyed = self.transfer.survey(&stored).await;
+        let mut placed = Vec::new();
+        for ((digest, keepers), surveyed) in stored.into_iter().zip(keepers).zip(surveyed) {
+            if keepers.iter().all(|keeper| *keeper == self.node || surveyed.holders.contains(keeper)) {
+                placed.push(digest);
+            }
+        }
+        if !placed.is_empty() {
+            self.proposer.propose(Op::PlaceBlobs(placed)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn is_needed(record: &BlobRecord) -> bool {
+    !record.condemned && (record.is_durable() || record.links > 0)
+}
+
+fn digests_of(missing: &[&mut MissingBlob]) -> Vec<Digest> {
+    missing.iter().map(|missing| missing.digest).collect()
+}
+
+fn fill_in(missing: Vec<&mut MissingBlob>, surveyed: Vec<SurveyResult>) {
+    for (missing, surveyed) in missing.into_iter().zip(surveyed) {
+        missing.holders = surveyed.holders;
+        missing.is_complete = surveyed.is_complete;
+    }
+}

@@ -1,0 +1,266 @@
+//! `flotilla backup`: downloads a snapshot of the state, then the blobs that it refers to and the folder lacks, and
+//! finally lists the backup in `backup.json`.
+//!
+//! An interrupted backup leaves complete blobs, which the next backup reuses. Only one downloaded part is in memory at
+//! a time.
+
+use std::path::Path;
+
+use flotilla_aws::{
+    flotilla::{
+        BackupBlobStatus, CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupBlob,
+        ReadBackupBlobInput, ReadBackupInput,
+    },
+    secretsmanager::Sensitive,
+};
+use flotilla_base::{ByteLen, Secret, Timestamp};
+use flotilla_cli::{CliError, Client, Progress, ProgressUpdate, facts};
+use flotilla_oci::Digest;
+use flotilla_runtime::Host;
+use flotilla_state::BackupRow;
+use flotilla_storage::Checksum;
+use serde::Serialize;
+
+use super::{
+    BackupError, Report,
+    arguments::BlobChoice,
+    contents::BackupState,
+    folder::{BackupEntry, BackupFolder, BackupWriter},
+    retention,
+};
+use crate::retry::call_with_retry;
+
+/// Maximum number of missing blobs that are listed by digest.
+const MAX_LISTED_BLOBS: usize = 100;
+
+pub(super) struct BackupOptions {
+    pub(super) blobs: BlobChoice,
+    pub(super) passphrase: Option<Secret>,
+    pub(super) keep: Option<u32>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct BackupReport {
+    log_index: u64,
+    state_in_bytes: u64,
+    has_keys: bool,
+    /// Number of blobs that this backup copied.
+    blobs: u64,
+    blobs_in_bytes: u64,
+    /// Number of blobs that were already in the folder.
+    blobs_held: u64,
+    /// Number of blobs whose images were deleted during the backup.
+    blobs_gone: u64,
+    /// Number of required blobs of which no reachable node has an intact copy.
+    blobs_missing: u64,
+    missing_blobs: Vec<String>,
+    older_removed: u64,
+}
+
+impl Report for BackupReport {
+    fn text(&self) -> String {
+        let keys = match self.has_keys {
+            true => "encrypted with the passphrase",
+            false => "none: a restore will lack access keys, tokens and the values of secrets",
+        };
+        let copied = format!("{} copied, {}", self.blobs, ByteLen(self.blobs_in_bytes));
+        let or_none = |count: u64, text: &str| (count > 0).then(|| format!("{count} {text}"));
+        let missing: String = self.missing_blobs.iter().map(|digest| format!("missing  {digest}\n")).collect();
+        let facts = facts([
+            ("backup", Some(format!("entry {}, {}", self.log_index, ByteLen(self.state_in_bytes)))),
+            ("keys", Some(keys.to_owned())),
+            ("blobs", Some(format!("{copied}; {} already present", self.blobs_held))),
+            ("gone", or_none(self.blobs_gone, "blobs of images that were deleted meanwhile")),
+            ("removed", or_none(self.older_removed, "older backups")),
+        ]);
+        facts + &missing
+    }
+
+    fn problem(&self) -> Option<String> {
+        let missing = self.blobs_missing;
+        (missing > 0).then(|| format!("{missing} blobs are not in the backup: no reachable node has an intact copy"))
+    }
+}
+
+/// The result of downloading one blob.
+enum FetchOutcome {
+    Copied(u64),
+    Absent,
+    /// The cluster has the blob, but could not deliver it intact.
+    Unreadable,
+    Gone,
+}
+
+pub(super) async fn create(
+    node: &Client,
+    to: &Path,
+    options: &BackupOptions,
+    progress: &mut Progress,
+) -> Result<BackupReport, BackupError> {
+    progress.show(&ProgressUpdate {
+        text: "waiting for the node to snapshot its state".into(),
+        ..ProgressUpdate::default()
+    });
+    let passphrase = options.passphrase.as_ref().and_then(Secret::expose_str);
+    let input = CreateBackupInput { passphrase: passphrase.map(|text| Sensitive(text.to_owned())) };
+    let new = node.call::<CreateBackup>(&input).await.map_err(CliError::from)?;
+    let mut writer = BackupWriter::begin(&Host::system(), to, &new.cluster_id, &new.account_id)?;
+    let entry = state(node, &writer, &new, options.blobs, progress).await?;
+    let mut report = blobs(node, &writer, &entry, progress).await?;
+    writer.commit(entry)?;
+    if let Some(keep) = options.keep {
+        report.older_removed = retention::keep(&mut writer, keep)?;
+    }
+    Ok(report)
+}
+
+/// Downloads the state and the keys, without listing the backup in `backup.json` yet.
+async fn state(
+    node: &Client,
+    writer: &BackupWriter,
+    new: &CreateBackupOutput,
+    blobs: BlobChoice,
+    progress: &mut Progress,
+) -> Result<BackupEntry, BackupError> {
+    let text = format!("the state, {}", ByteLen(new.size_in_bytes));
+    let mut file = writer.new_file()?;
+    while file.len() < new.size_in_bytes {
+        let input = ReadBackupInput { backup_id: new.backup_id.clone(), first_byte: file.len() };
+        let part = call_with_retry::<ReadBackup>(node, &input).await?.part.0;
+        if part.is_empty() {
+            return Err(BackupError::Truncated);
+        }
+        file.write(&part)?;
+        let fraction = Some((file.len(), new.size_in_bytes));
+        progress.show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+    }
+    let entry = BackupEntry {
+        log_index: new.log_index,
+        // The cast saturates at zero, and no state predates 1970.
+        taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
+        state_in_bytes: new.size_in_bytes,
+        blobs,
+        has_keys: new.keys.is_some(),
+    };
+    file.finish(&writer.folder.state(&entry))?;
+    if let Some(keys) = &new.keys {
+        writer.put_keys(&entry, &keys.0)?;
+    }
+    Ok(entry)
+}
+
+/// Downloads the selected blobs that the state refers to and the folder lacks.
+async fn blobs(
+    node: &Client,
+    writer: &BackupWriter,
+    entry: &BackupEntry,
+    progress: &mut Progress,
+) -> Result<BackupReport, BackupError> {
+    let folder = &writer.folder;
+    let state = BackupState::open(folder, entry)?;
+    // This reads the entire state, which also verifies the download.
+    let (wanted, total_bytes) = to_copy(folder, &state, entry)?;
+    let text = format!("{wanted} blobs, {}", ByteLen(total_bytes));
+    let mut report = BackupReport {
+        log_index: entry.log_index,
+        state_in_bytes: entry.state_in_bytes,
+        has_keys: entry.has_keys,
+        blobs: 0,
+        blobs_in_bytes: 0,
+        blobs_held: 0,
+        blobs_gone: 0,
+        blobs_missing: 0,
+        missing_blobs: Vec::new(),
+        older_removed: 0,
+    };
+    let mut rows = state.rows()?;
+    while let Some(page) = state.page(&mut rows)? {
+        for row in page {
+            let BackupRow::Blob(digest, record) = row else { continue };
+            if !entry.blobs.includes(&record) {
+                continue;
+            }
+            if folder.blob_len(&digest, record.size)?.is_some() {
+                report.blobs_held += 1;
+                continue;
+            }
+            let before = report.blobs_in_bytes;
+            let fetched = fetch(node, writer, &digest, |bytes| {
+                let fraction = Some((before.saturating_add(bytes), total_bytes));
+                progress.show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+            });
+            match fetched.await? {
+                FetchOutcome::Copied(len) => {
+                    report.blobs += 1;
+                    report.blobs_in_bytes = before.saturating_add(len);
+                }
+                FetchOutcome::Gone => report.blobs_gone += 1,
+                // A cached blob can be fetched from its upstream again, so it is not missing.
+                FetchOutcome::Absent if !record.is_durable() => {}
+                FetchOutcome::Absent | FetchOutcome::Unreadable => {
+                    report.blobs_missing += 1;
+                    if report.missing_blobs.len() < MAX_LISTED_BLOBS {
+                        report.missing_blobs.push(digest.to_string());
+                    }
+                }
+            }
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the number and total size of the blobs that have to be downloaded.
+fn to_copy(folder: &BackupFolder, state: &BackupState<'_>, entry: &BackupEntry) -> Result<(u64, u64), BackupError> {
+    let (mut blobs, mut bytes) = (0u64, 0u64);
+    let mut rows = state.rows()?;
+    while let Some(page) = state.page(&mut rows)? {
+        for row in page {
+            if let BackupRow::Blob(digest, record) = row
+                && entry.blobs.includes(&record)
+                && folder.blob_len(&digest, record.size)?.is_none()
+            {
+                blobs += 1;
+                bytes = bytes.saturating_add(record.size.unwrap_or_default().0);
+            }
+        }
+    }
+    Ok((blobs, bytes))
+}
+
+/// Downloads and verifies one blob. Calls `on_progress` with the number of bytes received so far.
+async fn fetch(
+    node: &Client,
+    writer: &BackupWriter,
+    digest: &Digest,
+    mut on_progress: impl FnMut(u64),
+) -> Result<FetchOutcome, BackupError> {
+    let mut file = writer.new_file()?;
+    let mut sum = Checksum::of(digest);
+    loop {
+        let input = ReadBackupBlobInput { layer_digest: digest.to_string(), first_byte: file.len() };
+        let answer = call_with_retry::<ReadBackupBlob>(node, &input).await?;
+        match answer.status {
+            BackupBlobStatus::Held => {}
+            BackupBlobStatus::Absent if answer.unreadable => return Ok(FetchOutcome::Unreadable),
+            BackupBlobStatus::Absent => return Ok(FetchOutcome::Absent),
+            BackupBlobStatus::Gone => return Ok(FetchOutcome::Gone),
+        }
+        sum.update(&answer.part.0);
+        file.write(&answer.part.0)?;
+        on_progress(file.len());
+        if file.len() >= answer.size_in_bytes {
+            break;
+        }
+        if answer.part.0.is_empty() {
+            return Err(BackupError::Truncated);
+        }
+    }
+    // A node of an earlier release may send damaged bytes.
+    if !sum.matches(digest) {
+        return Ok(FetchOutcome::Unreadable);
+    }
+    let len = file.len();
+    file.finish(&writer.folder.blob(digest))?;
+    Ok(FetchOutcome::Copied(len))
+}

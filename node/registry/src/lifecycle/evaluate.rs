@@ -1,0 +1,252 @@
+//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. The first rule that
+//! selects an image claims it, even if it takes no action on it.
+//!
+//! Two kinds of images depend on others. An artifact follows its `subject`: a signature is removed with its image,
+//! never before it. And the children of a manifest list stay as long as the list does.
+//!
+//! A cache imports an index before its children, and an image before its signature, so these *parts* look newer than
+//! their *parent*. A part therefore does not count towards image counts, and takes its parent's age. Parts are the
+//! children of an index, and artifacts whose tag names an image, such as `sha256-<hex>.sig`.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use flotilla_base::Timestamp;
+use flotilla_oci::{Digest, Tag};
+
+use super::{LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection, Threshold};
+
+/// The properties of an image that a lifecycle policy uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LifecycleImage {
+    pub digest: Digest,
+    pub tags: Vec<Tag>,
+    pub pushed_at: Timestamp,
+    pub pulled_at: Option<Timestamp>,
+    /// When the image was archived; `None` if it is not in the archive.
+    pub archived_at: Option<Timestamp>,
+    /// When the image was last taken out of the archive.
+    pub activated_at: Option<Timestamp>,
+    /// The image's subject, which may not be in the repository.
+    pub subject: Option<Digest>,
+    /// The repository's manifest lists that refer to the image.
+    pub lists: Vec<Digest>,
+}
+
+/// The action to take on an image, and the priority of the rule that chose it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LifecycleDecision {
+    pub priority: u32,
+    pub action: LifecycleAction,
+}
+
+impl LifecyclePolicy {
+    /// Returns the decision for each of a repository's images, in the same order. `None` means no action.
+    pub fn evaluate(&self, images: &[LifecycleImage], now: Timestamp) -> Vec<Option<LifecycleDecision>> {
+        let relations = Relations::among(images);
+        let (mut decisions, kept_by) = self.apply_rules(images, &relations, now);
+        relations.propagate_to_referrers(images, &mut decisions);
+        relations.spare_needed_images(images, &kept_by, &mut decisions);
+        decisions
+    }
+
+    /// Returns the decisions of the rules, and for each tagged artifact the image that it must not be removed before.
+    /// An artifact has no such image if its rule selects the artifact but not that image.
+    fn apply_rules(
+        &self,
+        images: &[LifecycleImage],
+        relations: &Relations,
+        now: Timestamp,
+    ) -> (Vec<Option<LifecycleDecision>>, Vec<Option<usize>>) {
+        let (mut decisions, mut kept_by) = (vec![None; images.len()], vec![None; images.len()]);
+        let mut claimed = vec![false; images.len()];
+        let inherited_recency = relations.parent_recency(images);
+        for rule in &self.rules {
+            let is_selected = |at: usize| relations.subject_of[at].is_none() && rule.selects(&images[at]);
+            let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
+            let mut below_selected = vec![false; images.len()];
+            relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
+            // A child with its own tag counts as an independent image for a rule that does not select its index.
+            let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
+            let mut counted: Vec<Recency> =
+                selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
+            counted.sort_unstable();
+            for at in selected {
+                if std::mem::replace(&mut claimed[at], true) {
+                    continue;
+                }
+                let recency = if is_part(at) { inherited_recency[at] } else { images[at].recency() };
+                let rank = counted.len() - counted.partition_point(|other| *other <= recency);
+                if rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
+                    decisions[at] = Some(LifecycleDecision { priority: rule.priority, action: rule.action });
+                    kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at]);
+                }
+            }
+        }
+        (decisions, kept_by)
+    }
+}
+
+/// Orders images from old to new. The digest breaks ties.
+type Recency = (Timestamp, Digest);
+
+/// The dependencies between images, as indexes into the list of images.
+struct Relations {
+    /// Each image's subject, if it is in the repository.
+    subject_of: Vec<Option<usize>>,
+    lists_of: Vec<Vec<usize>>,
+    /// The image that each image names in its tags, if it is in the repository.
+    tagged_for: Vec<Option<usize>>,
+    /// The reverse relation: the images that depend on each image.
+    dependents: Vec<Vec<usize>>,
+}
+
+impl Relations {
+    fn among(images: &[LifecycleImage]) -> Self {
+        let indexes: BTreeMap<&Digest, usize> =
+            images.iter().enumerate().map(|(at, image)| (&image.digest, at)).collect();
+        let index_of = |digest: &Digest| indexes.get(digest).copied();
+        let subject_of: Vec<_> = images.iter().map(|image| image.subject.as_ref().and_then(index_of)).collect();
+        let lists_of: Vec<Vec<_>> =
+            images.iter().map(|image| image.lists.iter().filter_map(index_of).collect()).collect();
+        let tagged_for: Vec<_> = (images.iter())
+            .map(|image| image.named_in_tags().filter(|named| *named != image.digest).as_ref().and_then(index_of))
+            .collect();
+        let mut dependents = vec![Vec::new(); images.len()];
+        for at in 0..images.len() {
+            for on in subject_of[at].iter().chain(&lists_of[at]).chain(&tagged_for[at]) {
+                dependents[*on].push(at);
+            }
+        }
+        Self { subject_of, lists_of, tagged_for, dependents }
+    }
+
+    fn is_untagged_child(&self, images: &[LifecycleImage], at: usize) -> bool {
+        images[at].tags.is_empty() && !self.lists_of[at].is_empty()
+    }
+
+    /// Calls `enter` for the direct and indirect dependents of `from`. `enter` must return `false` for an image that it
+    /// has already seen.
+    fn visit_dependents(&self, mut from: Vec<usize>, mut enter: impl FnMut(usize) -> bool) {
+        while let Some(at) = from.pop() {
+            from.extend(self.dependents[at].iter().filter(|dependent| enter(**dependent)));
+        }
+    }
+
+    /// Returns for each image the recency of the newest parent that it belongs to. A child that has its own tag, or was
+    /// restored from the archive, also counts as its own parent.
+    fn parent_recency(&self, images: &[LifecycleImage]) -> Vec<Recency> {
+        let is_parent = |at: &usize| {
+            let is_part = self.is_untagged_child(images, *at) || self.tagged_for[*at].is_some();
+            self.subject_of[*at].is_none() && (!is_part || images[*at].activated_at.is_some())
+        };
+        let mut parents: Vec<usize> = (0..images.len()).filter(is_parent).collect();
+        parents.sort_unstable_by_key(|at| Reverse(images[*at].recency()));
+        let mut newest = vec![None; images.len()];
+        for parent in parents {
+            let mut enter = |at: usize| {
+                let is_new = newest[at].is_none();
+                newest[at].get_or_insert(images[parent].recency());
+                is_new
+            };
+            if enter(parent) {
+                self.visit_dependents(vec![parent], enter);
+            }
+        }
+        newest.into_iter().zip(images).map(|(newest, image)| newest.unwrap_or(image.recency())).collect()
+    }
+
+    fn propagate_to_referrers(&self, images: &[LifecycleImage], decisions: &mut [Option<LifecycleDecision>]) {
+        let mut decided: Vec<usize> = (0..images.len()).filter(|at| decisions[*at].is_some()).collect();
+        while let Some(subject) = decided.pop() {
+            for &at in &self.dependents[subject] {
+                if self.subject_of[at] == Some(subject) && decisions[at].is_none() {
+                    decisions[at] = decisions[subject];
+                    decided.push(at);
+                }
+            }
+        }
+    }
+
+    /// Cancels the decisions on images that a surviving image still needs, and those that would change nothing. Sparing
+    /// one image may in turn spare its dependents.
+    fn spare_needed_images(
+        &self,
+        images: &[LifecycleImage],
+        kept_by: &[Option<usize>],
+        decisions: &mut [Option<LifecycleDecision>],
+    ) {
+        let mut to_check: Vec<usize> = (0..images.len()).collect();
+        while let Some(at) = to_check.pop() {
+            let Some(decision) = decisions[at] else { continue };
+            let outlives = |other: &usize| images[*other].state_after(decisions[*other]) < Some(decision.action);
+            let is_done = images[at].state_after(None) >= Some(decision.action);
+            if is_done || self.subject_of[at].iter().chain(&self.lists_of[at]).chain(&kept_by[at]).any(outlives) {
+                decisions[at] = None;
+                to_check.extend(&self.dependents[at]);
+            }
+        }
+    }
+}
+
+impl LifecycleImage {
+    /// Returns the image's position in time. An image taken out of the archive counts as newly pushed.
+    fn recency(&self) -> Recency {
+        (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
+    }
+
+    /// Returns the digest that all tags of the image name, as `sha256-<hex>` (the referrers tag schema) or
+    /// `sha256-<hex>.<kind>` (cosign).
+    fn named_in_tags(&self) -> Option<Digest> {
+        let mut named = self.tags.iter().map(|tag| {
+            let hex = tag.as_str().strip_prefix("sha256-")?.split('.').next()?;
+            format!("sha256:{hex}").parse::<Digest>().ok()
+        });
+        let first = named.next()??;
+        named.all(|other| other == Some(first)).then_some(first)
+    }
+
+    /// Returns the image's state once `decision` is carried out: archived, expired, or `None` for active.
+    fn state_after(&self, decision: Option<LifecycleDecision>) -> Option<LifecycleAction> {
+        let before = self.archived_at.map(|_| LifecycleAction::Archive);
+        before.max(decision.map(|decision| decision.action))
+    }
+}
+
+impl LifecycleRule {
+    pub(super) fn selects(&self, image: &LifecycleImage) -> bool {
+        self.threshold.is_for_archived() == image.archived_at.is_some() && self.tags.matches(&image.tags)
+    }
+}
+
+impl TagSelection {
+    fn matches(&self, tags: &[Tag]) -> bool {
+        let some = |matches: &dyn Fn(&str) -> bool| tags.iter().any(|tag| matches(tag.as_str()));
+        match self {
+            Self::Any => true,
+            Self::Untagged => tags.is_empty(),
+            Self::Prefixes(prefixes) => prefixes.iter().all(|prefix| some(&|tag| tag.starts_with(prefix.as_str()))),
+            Self::Patterns(patterns) => patterns.iter().all(|pattern| some(&|tag| pattern.matches(tag))),
+        }
+    }
+}
+
+impl Threshold {
+    pub(super) fn is_for_archived(self) -> bool {
+        matches!(self, Self::SinceArchived(_))
+    }
+
+    /// Returns whether the image exceeds the threshold. `pushed_at` is the time by which it is ranked, and `rank` is
+    /// the number of counted images that are newer.
+    fn is_exceeded(self, image: &LifecycleImage, pushed_at: Timestamp, rank: usize, now: Timestamp) -> bool {
+        match self {
+            Self::CountMoreThan(count) => rank >= count as usize,
+            Self::SincePushed(age) => now.since(pushed_at) > age,
+            Self::SincePulled(age) => {
+                // Leaving the archive counts as a use, so that an old pull does not send the image straight back.
+                let used_at = image.pulled_at.max(image.activated_at).unwrap_or(image.pushed_at);
+                now.since(used_at) > age
+            }
+            Self::SinceArchived(age) => image.archived_at.is_some_and(|at| now.since(at) > age),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+use super::{DecidingStatement, Policies, Request, ResourceScope};
+
+/// All policies that apply to one decision about a principal of the registry's own account.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PolicySet<'a> {
+    /// The principal's own policies.
+    pub identity: Option<&'a Policies>,
+    /// The session's policy, which can only restrict permissions.
+    pub session: Option<&'a Policies>,
+    pub registry: Option<&'a Policies>,
+    /// The policy of the repository, or of whichever resource the request is about.
+    pub resource: Option<&'a Policies>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PolicyDecision {
+    /// An explicit Deny, which wins.
+    Denied(DecidingStatement),
+    /// An Allow in the principal's, the registry's or the resource's policies. Any one is enough.
+    Allowed(DecidingStatement),
+    /// The session's policy does not allow the request, whatever the other policies say.
+    OutsideSession,
+    /// No statement applies.
+    NoMatch,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Evaluation {
+    pub decision: PolicyDecision,
+    /// Whether the decision holds for every request of this principal for this action and resource, until one of their
+    /// records changes.
+    pub is_cacheable: bool,
+}
+
+impl PolicySet<'_> {
+    pub fn evaluate(&self, request: &Request<'_>, scope: ResourceScope) -> Evaluation {
+        let mut is_cacheable = true;
+        let decision = self.decide(request, scope, &mut is_cacheable);
+        Evaluation { decision, is_cacheable }
+    }
+
+    fn decide(&self, request: &Request<'_>, scope: ResourceScope, cacheable: &mut bool) -> PolicyDecision {
+        let grants = [self.identity, self.registry, self.resource];
+        let mut all = grants.into_iter().chain([self.session]).flatten();
+        if let Some(ruling) = all.find_map(|policies| policies.find_deny(request, scope, cacheable)) {
+            return PolicyDecision::Denied(ruling);
+        }
+        if let Some(session) = self.session
+            && session.find_allow(request, scope, cacheable).is_none()
+        {
+            return PolicyDecision::OutsideSession;
+        }
+        let allowed = grants.into_iter().flatten().find_map(|policies| policies.find_allow(request, scope, cacheable));
+        allowed.map_or(PolicyDecision::NoMatch, PolicyDecision::Allowed)
+    }
+}

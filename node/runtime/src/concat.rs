@@ -1,0 +1,73 @@
+//! Concatenates many small buffers into one, using a pool for medium-sized results.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+
+/// Minimum result size that uses the pool. Allocators map fresh memory for each buffer of this size, and a page fault
+/// every 4 KiB costs more than the copy.
+const MIN_POOLED_BYTES: usize = 128 << 10;
+/// The capacity of each pooled buffer. Pages that are never written cost nothing.
+const POOLED_CAPACITY: usize = 512 << 10;
+/// Maximum number of idle buffers in the pool.
+const MAX_IDLE_BUFFERS: usize = 32;
+
+static IDLE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+
+fn idle() -> MutexGuard<'static, Vec<Vec<u8>>> {
+    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A buffer that returns to the pool when the last `Bytes` that refers to it is dropped.
+struct PooledBuffer(Vec<u8>);
+
+impl AsRef<[u8]> for PooledBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for PooledBuffer {
+    fn drop(&mut self) {
+        let mut idle = idle();
+        if idle.len() < MAX_IDLE_BUFFERS {
+            self.0.clear();
+            idle.push(std::mem::take(&mut self.0));
+        }
+    }
+}
+
+/// Concatenates `parts` into one buffer.
+#[must_use]
+pub fn concat_bytes(parts: &[Bytes]) -> Bytes {
+    let len = parts.iter().map(Bytes::len).sum();
+    if !(MIN_POOLED_BYTES..=POOLED_CAPACITY).contains(&len) {
+        let mut joined = BytesMut::with_capacity(len);
+        parts.iter().for_each(|part| joined.extend_from_slice(part));
+        return joined.freeze();
+    }
+    let used = idle().pop();
+    let mut joined = used.unwrap_or_else(|| Vec::with_capacity(POOLED_CAPACITY));
+    parts.iter().for_each(|part| joined.extend_from_slice(part));
+    Bytes::from_owner(PooledBuffer(joined))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_concatenated_correctly_in_reused_buffers() {
+        for len in [10, MIN_POOLED_BYTES / 2, MIN_POOLED_BYTES, POOLED_CAPACITY / 2, POOLED_CAPACITY] {
+            for byte in [1, 2] {
+                let parts = [Bytes::from(vec![byte; len]), Bytes::from(vec![byte + 2; len / 3])];
+                let joined = concat_bytes(&parts);
+                assert_eq!(joined, parts.concat());
+                let tail = joined.slice(len..);
+                drop(joined);
+                assert_eq!(tail, parts[1], "a slice keeps its buffer");
+            }
+        }
+        assert!(idle().len() <= MAX_IDLE_BUFFERS);
+    }
+}

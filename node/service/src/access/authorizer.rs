@@ -1,0 +1,308 @@
+//! Evaluates the policies for one caller against one view of the state.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{LogIndex, store::StoreError};
+use flotilla_oci::Name;
+use flotilla_registry::{
+    Repository,
+    access::{Action, Resource, Robot},
+    policy::{
+        ConditionContext, Evaluation, NO_TAGS, Policies, PolicyDecision, PolicySet, Request, ResourceScope, Subject,
+        SubjectKind, Tags,
+    },
+};
+use flotilla_state::View;
+
+use super::{
+    decision::{AccessRequest, AllowReason, AnonymousFacts, Cause, Denial, Requester, RuleFacts, decide},
+    engine::PolicyEngine,
+    policy_cache::{IamIdentity, PolicySnapshot},
+};
+use crate::Caller;
+
+/// Maximum number of cached policy evaluations. Caching helps because a fleet pulls the same images repeatedly.
+pub(super) const MAX_CACHED_EVALUATIONS: usize = 16_384;
+
+/// How long a policy evaluation stays cached.
+const EVALUATION_TTL: Duration = Duration::from_secs(60);
+
+/// Actions for which root ignores repository and registry policies, so that it can repair a policy that locks everybody
+/// out.
+const POLICY_REPAIR_ACTIONS: [&str; 6] = [
+    "ecr:GetRegistryPolicy",
+    "ecr:PutRegistryPolicy",
+    "ecr:DeleteRegistryPolicy",
+    "ecr:GetRepositoryPolicy",
+    "ecr:SetRepositoryPolicy",
+    "ecr:DeleteRepositoryPolicy",
+];
+
+/// The action that only identity policies can allow or deny, as in ECR.
+const IDENTITY_ONLY_ACTION: &str = "ecr:GetAuthorizationToken";
+
+pub(super) const DESCRIBE_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
+
+/// The caller's principal, resolved against the state.
+pub(super) enum ResolvedPrincipal {
+    Root,
+    Iam(Arc<IamIdentity>),
+    Robot(Arc<Robot>),
+    Anonymous,
+    Unknown,
+}
+
+/// The policy results for a list of actions, with the state versions for which they are valid.
+pub(super) struct CachedEvaluation {
+    snapshot: u64,
+    repositories_since: LogIndex,
+    decisions: Vec<PolicyDecision>,
+}
+
+/// Decides what one caller may do under one view of the state.
+pub(crate) struct Authorizer<'a> {
+    pub(super) engine: &'a PolicyEngine,
+    pub(super) view: Arc<View>,
+    pub(super) snapshot: Arc<PolicySnapshot>,
+    pub(super) resolved: ResolvedPrincipal,
+    pub(super) caller: &'a Caller,
+}
+
+/// The resource of a request, in the form that policies are evaluated against.
+struct ResourceFacts<'a> {
+    arn: String,
+    tags: Option<&'a Tags>,
+    policy: Option<Policies>,
+    reach: ResourceScope,
+}
+
+impl Authorizer<'_> {
+    /// Returns whether the caller can see all or nearly all repositories.
+    pub(crate) fn sees_nearly_all(&self) -> bool {
+        matches!(self.resolved, ResolvedPrincipal::Root)
+    }
+
+    /// Returns whether the caller may see the repository in listings.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub(crate) fn can_see(&self, repository: &Repository) -> Result<bool, StoreError> {
+        self.is_allowed(DESCRIBE_REPOSITORIES, repository)
+    }
+
+    /// Returns whether `action` is allowed, using the given `repository` record instead of the stored one.
+    pub(super) fn is_allowed(&self, action: Action, repository: &Repository) -> Result<bool, StoreError> {
+        let on = Resource::Repository(repository.name.clone());
+        let about = self.repository_facts(&repository.name, Some(repository));
+        let policy_result = self.evaluate(action.0, &about, &NO_TAGS).decision;
+        self.with_requester(Some(&repository.name), |requester| {
+            decide(requester, &policy_result, &self.access_request(action.0, Cause::Call, &on)).is_ok()
+        })
+    }
+
+    /// Decides each action in order and passes the result to the callback. Stops at the first `Some` that the callback
+    /// returns.
+    pub(super) fn decide<T>(
+        &self,
+        actions: &[Action],
+        cause: Cause,
+        on: &Resource,
+        request_tags: &Tags,
+        mut about: impl FnMut(Action, Result<AllowReason<'_>, Denial>) -> Option<T>,
+    ) -> Result<Option<T>, StoreError> {
+        let evaluation = self.evaluate_cached(actions, on, request_tags)?;
+        let name = if let Resource::Repository(name) = on { Some(name) } else { None };
+        self.with_requester(name, |requester| {
+            actions.iter().enumerate().find_map(|(at, action)| {
+                let policy_result = evaluation.decisions.get(at).unwrap_or(&PolicyDecision::NoMatch);
+                about(*action, decide(requester, policy_result, &self.access_request(action.0, cause, on)))
+            })
+        })
+    }
+
+    fn access_request<'q>(&self, action: &'q str, cause: Cause, on: &'q Resource) -> AccessRequest<'q> {
+        let settings = &self.snapshot.settings().account_settings;
+        let imports_by_rule = settings.get("PULL_THROUGH_IMPORT_PERMISSION").is_some_and(|value| value == "RULE");
+        AccessRequest { action, cause, on, imports_by_rule }
+    }
+
+    fn evaluate_cached(
+        &self,
+        actions: &[Action],
+        on: &Resource,
+        request_tags: &Tags,
+    ) -> Result<Arc<CachedEvaluation>, StoreError> {
+        let cache_key = self.cache_key(actions, on);
+        let (snapshot, repositories_since) = (self.snapshot.number, self.view.repositories_since);
+        let is_current = |evaluation: &Arc<CachedEvaluation>| {
+            evaluation.snapshot == snapshot && evaluation.repositories_since == repositories_since
+        };
+        if let Some(evaluation) = self.engine.evaluations.get(&cache_key).filter(is_current) {
+            return Ok(evaluation);
+        }
+        let tables = self.view.tables();
+        let repository;
+        let secret;
+        let account_id = &self.snapshot.settings().account_id;
+        let any_resource = |reach| ResourceFacts { arn: "*".into(), tags: Some(&NO_TAGS), policy: None, reach };
+        // Results for secrets are not cached: their tags and ARN suffix can change without changing the versions that
+        // the cache checks.
+        let mut is_cacheable = !matches!(on, Resource::Secret(_));
+        let about = match on {
+            Resource::Repository(name) => {
+                repository = tables.repository(name)?;
+                self.repository_facts(name, repository.as_ref())
+            }
+            Resource::Secret(name) => {
+                secret = tables.secret(name)?;
+                let suffix = secret.as_ref().map_or("??????", |secret| secret.suffix.as_str());
+                let arn = format!("arn:aws:secretsmanager::{account_id}:secret:{name}-{suffix}");
+                ResourceFacts {
+                    arn,
+                    tags: secret.as_ref().map(|secret| &secret.tags).or(Some(&NO_TAGS)),
+                    ..any_resource(ResourceScope::One)
+                }
+            }
+            // Listing needs access to only some repositories, because the list is filtered afterwards.
+            Resource::Registry if actions == [DESCRIBE_REPOSITORIES] => {
+                let arn = format!("arn:aws:ecr::{account_id}:repository/*");
+                ResourceFacts { arn, tags: None, ..any_resource(ResourceScope::Some) }
+            }
+            Resource::Registry | Resource::Cluster => any_resource(ResourceScope::One),
+        };
+        let mut decisions = Vec::with_capacity(actions.len());
+        for action in actions {
+            let result = self.evaluate(action.0, &about, request_tags);
+            is_cacheable &= result.is_cacheable;
+            decisions.push(result.decision);
+        }
+        let evaluation = Arc::new(CachedEvaluation { snapshot, repositories_since, decisions });
+        if is_cacheable {
+            self.engine.evaluations.put(cache_key, evaluation.clone(), EVALUATION_TTL);
+        }
+        Ok(evaluation)
+    }
+
+    /// Returns the cache key for a request. The hash is keyed, so a caller cannot craft a collision with another
+    /// caller's request.
+    fn cache_key(&self, actions: &[Action], on: &Resource) -> [u8; 32] {
+        let (kind, name) = match on {
+            Resource::Registry => (0, ""),
+            Resource::Cluster => (1, ""),
+            Resource::Repository(name) => (2, name.as_str()),
+            Resource::Secret(name) => (3, name.as_str()),
+        };
+        // Include the kind of principal: a name can pass to a different principal without any document changing.
+        let requester = match &self.resolved {
+            ResolvedPrincipal::Root => 0,
+            ResolvedPrincipal::Iam(_) => 1,
+            ResolvedPrincipal::Robot(_) => 2,
+            ResolvedPrincipal::Anonymous => 3,
+            ResolvedPrincipal::Unknown => 4,
+        };
+        let mut hasher = blake3::Hasher::new_keyed(&self.engine.hash_key);
+        hasher.update(&[requester, kind, u8::try_from(actions.len()).unwrap_or(u8::MAX)]);
+        let session = self.caller.session_policy.as_deref().unwrap_or_default();
+        let actions = actions.iter().map(|action| action.0);
+        for text in [self.caller.principal.0.as_str(), name, session].into_iter().chain(actions) {
+            // Include the length, so that different splits of the same bytes hash differently.
+            hasher.update(&(text.len() as u64).to_be_bytes()).update(text.as_bytes());
+        }
+        *hasher.finalize().as_bytes()
+    }
+
+    fn repository_facts<'r>(&self, name: &Name, repository: Option<&'r Repository>) -> ResourceFacts<'r> {
+        let settings = repository.map(|repository| &repository.settings);
+        let text = settings.and_then(|settings| settings.policy.as_deref());
+        ResourceFacts {
+            arn: format!("arn:aws:ecr::{}:repository/{name}", self.snapshot.settings().account_id),
+            tags: settings.map(|settings| &settings.resource_tags).or(Some(&NO_TAGS)),
+            policy: text.map(|text| self.engine.repository_policy(text)),
+            reach: ResourceScope::One,
+        }
+    }
+
+    fn evaluate(&self, action: &str, about: &ResourceFacts<'_>, request_tags: &Tags) -> Evaluation {
+        let is_policy_repair =
+            matches!(self.resolved, ResolvedPrincipal::Root) && POLICY_REPAIR_ACTIONS.contains(&action);
+        let uses_resource_policies = action.starts_with("ecr:") && action != IDENTITY_ONLY_ACTION && !is_policy_repair;
+        let session = self.caller.session_policy.as_deref().map(|text| self.engine.session_policy(text));
+        let member = if let ResolvedPrincipal::Iam(member) = &self.resolved { Some(&**member) } else { None };
+        let policy_set = PolicySet {
+            identity: member.map(|member| &member.policies),
+            session: session.as_ref(),
+            registry: self.snapshot.registry_policy_for(action).filter(|_| uses_resource_policies),
+            resource: about.policy.as_ref().filter(|_| uses_resource_policies),
+        };
+        let settings = self.snapshot.settings();
+        let principal = self.caller.principal.0.as_str();
+        let session_id = member.filter(|member| member.kind == SubjectKind::Session).map(|member| {
+            let session = self.caller.principal.session_of(&settings.account_id).map_or("", |(_, session)| session);
+            format!("{}:{session}", member.id)
+        });
+        let subject = Subject {
+            kind: match &self.resolved {
+                ResolvedPrincipal::Root => SubjectKind::Root,
+                ResolvedPrincipal::Iam(member) => member.kind,
+                ResolvedPrincipal::Robot(_) => SubjectKind::User,
+                ResolvedPrincipal::Anonymous | ResolvedPrincipal::Unknown => SubjectKind::Anonymous,
+            },
+            arn: principal,
+            role_arn: session_id.as_ref().and(member).map(|member| member.arn.as_str()),
+            account: &settings.account_id,
+            id: match (&session_id, &self.resolved) {
+                (Some(id), _) => Some(id),
+                (None, ResolvedPrincipal::Iam(member)) => Some(&member.id),
+                (None, ResolvedPrincipal::Root) => Some(&settings.account_id),
+                (None, _) => None,
+            },
+            name: match &self.resolved {
+                ResolvedPrincipal::Iam(member) if member.kind == SubjectKind::User => Some(&member.name),
+                ResolvedPrincipal::Robot(robot) => Some(&robot.name),
+                _ => None,
+            },
+            tags: member.map_or(&NO_TAGS, |member| &member.tags),
+        };
+        let region = self.caller.region.as_deref().filter(|region| !region.is_empty());
+        let context = ConditionContext {
+            source_ip: self.caller.source_ip,
+            secure: Some(self.caller.private),
+            region: region.or(Some(&settings.home_region)),
+            resource_tags: about.tags,
+            request_tags,
+            ..ConditionContext::at(self.engine.now())
+        };
+        policy_set.evaluate(&Request { subject, action, resource: &about.arn, context }, about.reach)
+    }
+
+    /// Calls the callback with the facts about the caller that matter for repository `name`.
+    fn with_requester<T>(&self, name: Option<&Name>, about: impl FnOnce(&Requester<'_>) -> T) -> Result<T, StoreError> {
+        Ok(match &self.resolved {
+            ResolvedPrincipal::Root => about(&Requester::Root),
+            ResolvedPrincipal::Iam(_) => about(&Requester::Iam),
+            ResolvedPrincipal::Unknown => about(&Requester::Unknown),
+            ResolvedPrincipal::Robot(robot) => {
+                let expired = self.engine.is_expired(robot);
+                about(&Requester::Robot { repositories: &robot.repositories, expired })
+            }
+            ResolvedPrincipal::Anonymous => about(&Requester::Anonymous(self.anonymous(name)?)),
+        })
+    }
+
+    fn anonymous(&self, name: Option<&Name>) -> Result<AnonymousFacts<'_>, StoreError> {
+        let config = self.engine.anonymous();
+        let is_source_allowed = config.allows_source(self.caller.source_ip);
+        let facts = AnonymousFacts { config, is_source_allowed, rule: None, is_private: false, exists: true };
+        let Some(name) = name.filter(|_| is_source_allowed) else { return Ok(facts) };
+        let rules = &self.view.rules;
+        let rule = rules.rule_of(name).map(|rule| RuleFacts {
+            prefix: &rule.prefix,
+            has_credential: rule.credential_arn.is_some(),
+            anonymous_allowed: rules.options(&rule.prefix).anonymous_allowed,
+        });
+        let tables = self.view.tables();
+        // Skip the lookup if anonymous callers may create repositories, which is the common case.
+        let exists = config.create_repositories || tables.repository(name)?.is_some();
+        Ok(AnonymousFacts { rule, is_private: tables.is_private(name)?, exists, ..facts })
+    }
+}

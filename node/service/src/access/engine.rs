@@ -1,0 +1,123 @@
+//! The policy engine: evaluates permissions against the current state, and owns the caches that all authorization
+//! checks share.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{LogIndex, Timestamp, store::StoreError};
+use flotilla_registry::{
+    access::{Action, PrincipalArn, Resource, Robot},
+    policy::{Kind, Policies, Tags},
+};
+use flotilla_runtime::{Clock, Entropy, Published, TtlCache};
+use flotilla_state::View;
+
+use super::{
+    Anonymous,
+    authorizer::{Authorizer, CachedEvaluation, MAX_CACHED_EVALUATIONS, ResolvedPrincipal},
+    decision::{Cause, Denial},
+    policy_cache::PolicyCache,
+};
+use crate::Caller;
+
+/// Capacity of the robot cache, equal to the maximum number of robots.
+const MAX_CACHED_ROBOTS: usize = 1000;
+
+/// How long a robot stays cached. Any state change invalidates the entry, and even an idle cluster changes state about
+/// this often.
+const ROBOT_TTL: Duration = Duration::from_secs(60);
+
+pub(crate) struct PolicyEngine {
+    clock: Clock,
+    view: Published<View>,
+    anonymous: Anonymous,
+    /// Robots by name, each with the log index at which it was read. An entry is valid only at that index.
+    robots: TtlCache<String, (LogIndex, Arc<Robot>)>,
+    policy_cache: PolicyCache,
+    /// Recent policy evaluations, keyed by a hash of the request.
+    pub(super) evaluations: TtlCache<[u8; 32], Arc<CachedEvaluation>>,
+    /// The random key for that hash, private to this process.
+    pub(super) hash_key: [u8; 32],
+}
+
+impl PolicyEngine {
+    pub(super) fn new(clock: Clock, entropy: &Entropy, view: Published<View>, anonymous: Anonymous) -> Self {
+        let policy_cache = PolicyCache::new(&view.load());
+        let (robots, evaluations) = (TtlCache::new(MAX_CACHED_ROBOTS), TtlCache::new(MAX_CACHED_EVALUATIONS));
+        Self { clock, view, anonymous, robots, policy_cache, evaluations, hash_key: entropy.bytes() }
+    }
+
+    pub(super) fn anonymous(&self) -> &Anonymous {
+        &self.anonymous
+    }
+
+    pub(super) fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    /// Authorizes all of `actions` on one resource. Returns the first denied action, if any.
+    pub(super) fn decide(
+        &self,
+        caller: &Caller,
+        actions: &[Action],
+        cause: Cause,
+        on: &Resource,
+        request_tags: &Tags,
+    ) -> Result<Result<(), (Action, Denial)>, StoreError> {
+        let authorizer = self.authorizer(caller)?;
+        let denied =
+            authorizer.decide(actions, cause, on, request_tags, |action, decided| Some((action, decided.err()?)))?;
+        Ok(denied.map_or(Ok(()), Err))
+    }
+
+    /// Returns an authorizer for `caller` under the current state.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub(crate) fn authorizer<'a>(&'a self, caller: &'a Caller) -> Result<Authorizer<'a>, StoreError> {
+        let view = self.view.load();
+        let snapshot = self.policy_cache.snapshot(&view);
+        let resolved = match self.policy_cache.identity(&snapshot, &caller.principal) {
+            Some(member) => ResolvedPrincipal::Iam(member),
+            None => self.resolve_principal(&view, &caller.principal)?,
+        };
+        Ok(Authorizer { engine: self, view, snapshot, resolved, caller })
+    }
+
+    fn resolve_principal(&self, view: &View, principal: &PrincipalArn) -> Result<ResolvedPrincipal, StoreError> {
+        let account = &view.settings.account_id;
+        if principal.is_root(account) {
+            return Ok(ResolvedPrincipal::Root);
+        }
+        if principal.is_anonymous() {
+            return Ok(ResolvedPrincipal::Anonymous);
+        }
+        let robot = match principal.user_of(account) {
+            Some(name) => self.robot(view, name)?,
+            None => None,
+        };
+        Ok(robot.map_or(ResolvedPrincipal::Unknown, ResolvedPrincipal::Robot))
+    }
+
+    fn robot(&self, view: &View, name: &str) -> Result<Option<Arc<Robot>>, StoreError> {
+        if let Some((_, robot)) = self.robots.get(name).filter(|(cached_at, _)| *cached_at == view.applied) {
+            return Ok(Some(robot));
+        }
+        let robot = view.tables().robot(name)?.map(Arc::new);
+        if let Some(robot) = &robot {
+            self.robots.put(name.to_owned(), (view.applied, robot.clone()), ROBOT_TTL);
+        }
+        Ok(robot)
+    }
+
+    pub(super) fn is_expired(&self, robot: &Robot) -> bool {
+        robot.expires_at.is_some_and(|expires_at| expires_at <= self.clock.now())
+    }
+
+    pub(super) fn repository_policy(&self, text: &str) -> Policies {
+        [(Arc::from("repository policy"), self.policy_cache.compile(text, Kind::Repository))].into_iter().collect()
+    }
+
+    pub(super) fn session_policy(&self, text: &str) -> Policies {
+        [(Arc::from("session policy"), self.policy_cache.compile(text, Kind::Identity))].into_iter().collect()
+    }
+}

@@ -1,0 +1,207 @@
+//! Caches compiled policies until the documents or settings change.
+//!
+//! Invariant: a `PolicySnapshot` reflects exactly the documents and settings of the view it was built from. Views that
+//! share both also share the snapshot.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_registry::{
+    Settings,
+    access::PrincipalArn,
+    document::{Documents, IdentityPolicies, ManagedPolicy, RegistryPolicy, Role, User},
+    policy::{Kind, Policies, Policy, SubjectKind, Tags, managed},
+};
+use flotilla_runtime::TtlCache;
+use flotilla_state::View;
+
+/// Maximum number of compiled policies in the cache. The largest take a few tens of KiB each.
+const MAX_COMPILED_POLICIES: usize = 2_000;
+const COMPILED_POLICY_TTL: Duration = Duration::from_secs(3600);
+
+/// The actions that a registry policy applies to when `REGISTRY_POLICY_SCOPE` is `V1`.
+pub(crate) const V1_SCOPE_ACTIONS: [&str; 3] =
+    ["ecr:ReplicateImage", "ecr:BatchImportUpstreamImage", "ecr:CreateRepository"];
+
+pub(super) struct PolicyCache {
+    compiled: TtlCache<[u8; 32], Arc<Policy>>,
+    snapshot: Mutex<Arc<PolicySnapshot>>,
+}
+
+/// The compiled policies for one version of the documents and settings. A principal's policies are compiled on first
+/// use.
+pub(super) struct PolicySnapshot {
+    documents: Arc<Documents>,
+    settings: Arc<Settings>,
+    /// A number that uniquely identifies this snapshot.
+    pub(super) number: u64,
+    registry: Option<Policies>,
+    /// The users seen so far, by name. Bounded by the number of user documents.
+    users: Mutex<HashMap<String, Arc<IamIdentity>>>,
+    roles: Mutex<HashMap<String, Arc<IamIdentity>>>,
+}
+
+/// An IAM user or role with its compiled policies.
+pub(super) struct IamIdentity {
+    /// `User` for a user, `Session` for a role.
+    pub(super) kind: SubjectKind,
+    /// The ARN of the user or role.
+    pub(super) arn: String,
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) tags: Tags,
+    pub(super) policies: Policies,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Poisoning is harmless: each critical section is a single map call or assignment.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl PolicyCache {
+    pub(super) fn new(view: &View) -> Self {
+        let compiled = TtlCache::new(MAX_COMPILED_POLICIES);
+        let snapshot = Mutex::new(Arc::new(PolicySnapshot::new(&compiled, view, 0)));
+        Self { compiled, snapshot }
+    }
+
+    pub(super) fn snapshot(&self, view: &View) -> Arc<PolicySnapshot> {
+        let current = lock(&self.snapshot).clone();
+        if current.matches_view(view) {
+            return current;
+        }
+        let next = Arc::new(PolicySnapshot::new(&self.compiled, view, current.number + 1));
+        let mut snapshot = lock(&self.snapshot);
+        // Another thread installed a snapshot meanwhile. Snapshot numbers must never be reused, so take the next one.
+        if snapshot.number >= next.number {
+            if snapshot.matches_view(view) {
+                return snapshot.clone();
+            }
+            let next = Arc::new(PolicySnapshot::new(&self.compiled, view, snapshot.number + 1));
+            *snapshot = next.clone();
+            return next;
+        }
+        *snapshot = next.clone();
+        next
+    }
+
+    pub(super) fn compile(&self, text: &str, kind: Kind) -> Arc<Policy> {
+        compile(&self.compiled, text, kind)
+    }
+
+    /// Returns the IAM user, or the role of a session. Returns `None` for any other principal.
+    pub(super) fn identity(&self, snapshot: &PolicySnapshot, principal: &PrincipalArn) -> Option<Arc<IamIdentity>> {
+        let account_id = &snapshot.settings.account_id;
+        if let Some(path_and_name) = principal.user_of(account_id) {
+            let name = path_and_name.rsplit('/').next()?;
+            let member = snapshot.get_or_compile(&snapshot.users, name, || self.user(snapshot, name));
+            return member.filter(|member| member.arn == principal.0);
+        }
+        let (role, _) = principal.session_of(account_id)?;
+        snapshot.get_or_compile(&snapshot.roles, role, || self.role(snapshot, role))
+    }
+
+    fn user(&self, snapshot: &PolicySnapshot, name: &str) -> Option<IamIdentity> {
+        let user = snapshot.documents.get::<User>(name)?;
+        Some(IamIdentity {
+            kind: SubjectKind::User,
+            arn: user.arn(&snapshot.settings.account_id),
+            id: user.id.clone(),
+            name: user.name.clone(),
+            tags: user.tags.clone(),
+            policies: self.collect(snapshot, &user.policies),
+        })
+    }
+
+    fn role(&self, snapshot: &PolicySnapshot, name: &str) -> Option<IamIdentity> {
+        let role = snapshot.documents.get::<Role>(name)?;
+        Some(IamIdentity {
+            kind: SubjectKind::Session,
+            arn: role.arn(&snapshot.settings.account_id),
+            id: role.id.clone(),
+            name: role.name.clone(),
+            tags: role.tags.clone(),
+            policies: self.collect(snapshot, &role.policies),
+        })
+    }
+
+    fn collect(&self, snapshot: &PolicySnapshot, set: &IdentityPolicies) -> Policies {
+        let inline = set.inline.iter().map(|(name, text)| {
+            let name = format!("inline policy '{name}'");
+            (Arc::from(name), self.compile(text, Kind::Identity))
+        });
+        let attached = set.attached.iter().filter_map(|arn| {
+            let text = match ManagedPolicy::name_in(arn) {
+                // A managed policy cannot be deleted while it is attached.
+                Some(name) => {
+                    snapshot.documents.get::<ManagedPolicy>(name).and_then(ManagedPolicy::text).unwrap_or_default()
+                }
+                // Skip unknown AWS-managed policies: hundreds of them have nothing to do with a registry.
+                None => managed::text(arn)?,
+            };
+            Some((Arc::from(format!("policy {arn}")), self.compile(text, Kind::Identity)))
+        });
+        inline.chain(attached).collect()
+    }
+}
+
+impl PolicySnapshot {
+    fn new(compiled: &TtlCache<[u8; 32], Arc<Policy>>, view: &View, number: u64) -> Self {
+        let registry = view.documents.only::<RegistryPolicy>().map(|policy| {
+            let policy = compile(compiled, &policy.text, Kind::Registry);
+            [(Arc::from("registry policy"), policy)].into_iter().collect()
+        });
+        let (documents, settings) = (view.documents.clone(), view.settings.clone());
+        Self { documents, settings, number, registry, users: Mutex::default(), roles: Mutex::default() }
+    }
+
+    fn matches_view(&self, view: &View) -> bool {
+        Arc::ptr_eq(&self.documents, &view.documents) && Arc::ptr_eq(&self.settings, &view.settings)
+    }
+
+    pub(super) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the registry policy if it applies to `action`.
+    pub(super) fn registry_policy_for(&self, action: &str) -> Option<&Policies> {
+        let is_v1_scope =
+            self.settings.account_settings.get("REGISTRY_POLICY_SCOPE").is_some_and(|scope| scope == "V1");
+        self.registry.as_ref().filter(|_| !is_v1_scope || V1_SCOPE_ACTIONS.contains(&action))
+    }
+
+    fn get_or_compile(
+        &self,
+        members: &Mutex<HashMap<String, Arc<IamIdentity>>>,
+        name: &str,
+        make: impl FnOnce() -> Option<IamIdentity>,
+    ) -> Option<Arc<IamIdentity>> {
+        if let Some(known) = lock(members).get(name) {
+            return Some(known.clone());
+        }
+        let member = Arc::new(make()?);
+        lock(members).insert(name.to_owned(), member.clone());
+        Some(member)
+    }
+}
+
+/// Compiles a policy, or returns it from the cache. Stored policies were valid when they were accepted; one that no
+/// longer parses denies everything.
+fn compile(compiled: &TtlCache<[u8; 32], Arc<Policy>>, text: &str, kind: Kind) -> Arc<Policy> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&[kind as u8]).update(text.as_bytes());
+    let key = *hasher.finalize().as_bytes();
+    if let Some(policy) = compiled.get(&key) {
+        return policy;
+    }
+    let policy = Policy::parse(text, kind).unwrap_or_else(|error| {
+        tracing::warn!(?kind, %error, "failed to parse a stored policy; treating it as denying everything");
+        Policy::deny_all()
+    });
+    let policy = Arc::new(policy);
+    compiled.put(key, policy.clone(), COMPILED_POLICY_TTL);
+    policy
+}

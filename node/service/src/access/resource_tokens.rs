@@ -1,0 +1,105 @@
+//! Encrypted tokens that identify an upload or authorize a layer download. They are valid on every node, and are bound
+//! to the principal they were issued to.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::NodeId;
+use flotilla_oci::{Digest, Name};
+
+use super::{Access, Scope, SignedIn};
+use crate::{
+    Caller, Permit, ServiceError,
+    iam::{
+        token,
+        token::{Body, Claims, Purpose},
+    },
+};
+
+const UPLOAD_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Lifetime of a layer download URL. It is short because the URL needs no other credential.
+const LAYER_TOKEN_TTL: Duration = Duration::from_secs(600);
+
+/// The contents of an upload id.
+pub(crate) struct UploadClaims {
+    pub(crate) node: NodeId,
+    pub(crate) session: u128,
+    /// The incarnation of the repository when the upload began. Ids from below state level 6 have none.
+    pub(crate) incarnation: Option<u64>,
+}
+
+impl Access {
+    /// Issues the upload id for an upload by `caller` into `repository`.
+    ///
+    /// # Errors
+    /// [`ServiceError::Unavailable`] before the cluster is founded.
+    pub(crate) fn upload_token(
+        &self,
+        caller: &Caller,
+        repository: &Name,
+        UploadClaims { node, session, incarnation }: UploadClaims,
+    ) -> Result<String, ServiceError> {
+        let repository = repository.clone();
+        let body = match incarnation {
+            Some(incarnation) => Body::BoundUpload { node, session, repository, incarnation },
+            None => Body::Upload { node, session, repository },
+        };
+        Ok(self.issue(Purpose::Upload, principal_only(caller), UPLOAD_TOKEN_TTL, body)?.token)
+    }
+
+    /// Returns the claims stored by [`Access::upload_token`], or `None` if the token is not valid for this caller and
+    /// repository.
+    pub(crate) fn open_upload(&self, caller: &Caller, repository: &Name, token: &str) -> Option<UploadClaims> {
+        let claims = self.decrypt_claims(Purpose::Upload, token)?;
+        let (node, session, of, incarnation) = match claims.body {
+            Body::Upload { node, session, repository } => (node, session, repository, None),
+            Body::BoundUpload { node, session, repository, incarnation } => {
+                (node, session, repository, Some(incarnation))
+            }
+            _ => return None,
+        };
+        (of == *repository && claims.principal == caller.principal).then_some(UploadClaims {
+            node,
+            session,
+            incarnation,
+        })
+    }
+
+    /// Issues a token that lets its bearer read one blob of `repository` with the caller's permissions. It expires
+    /// after ten minutes, or earlier if the caller's key is revoked.
+    ///
+    /// # Errors
+    /// [`ServiceError::Invalid`] for a caller without an access key.
+    pub async fn layer_token(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+    ) -> Result<String, ServiceError> {
+        let body = Body::Layer { repository: repository.clone(), digest: *digest };
+        let signer = self.signer(permit.caller()).await?;
+        Ok(self.issue(Purpose::Layer, signer, LAYER_TOKEN_TTL, body)?.token)
+    }
+
+    /// Returns the identity to which [`Access::layer_token`] issued this token, or `None` if the token is not valid for
+    /// this blob. The identity's permissions still have to be checked.
+    pub async fn sign_in_for_layer(&self, repository: &Name, digest: &Digest, token: &str) -> Option<SignedIn> {
+        let claims = self.decrypt_claims(Purpose::Layer, token)?;
+        let (session, body) = match claims.body {
+            Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
+            body => (None, body),
+        };
+        let is_for_this_blob = body == Body::Layer { repository: repository.clone(), digest: *digest };
+        let (principal, ends_at) = (claims.principal, Some(claims.expires_at));
+        let signed_in = SignedIn { principal, scope: Scope::Everything, key: claims.key, session, ends_at };
+        if is_for_this_blob { self.revalidate(signed_in).await.ok()? } else { None }
+    }
+
+    fn decrypt_claims(&self, purpose: Purpose, token: &str) -> Option<Claims> {
+        let cluster = self.view.load().meta.cluster?;
+        token::open(&self.keyring, purpose, cluster, token, self.clock.now()).ok()
+    }
+}
+
+fn principal_only(caller: &Caller) -> SignedIn {
+    SignedIn { principal: caller.principal.clone(), ..SignedIn::anonymous(Scope::Everything) }
+}

@@ -1,0 +1,100 @@
+//! Caches successful sign-ins, so that the forty requests of one image pull need only one decryption.
+//!
+//! Invariant: an entry is valid only at the log index at which it was verified. Disabling, changing or deleting a key
+//! advances the index, and is acknowledged only after the new view is published.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{LogIndex, Timestamp};
+use flotilla_runtime::{Entropy, TtlCache};
+
+use super::{Credential, Scope, SignedIn};
+
+/// Capacity of the cache, more than the number of clients that pull from one node within a minute.
+const MAX_ENTRIES: usize = 4096;
+
+/// How long an entry is kept. Any state change invalidates it, and even an idle cluster changes state about this often.
+const ENTRY_TTL: Duration = Duration::from_secs(60);
+
+/// Tokens with more grants than this are not cached. They are rare, and their names would take a lot of memory.
+const MAX_CACHED_GRANTS: usize = 2;
+
+type CacheKey = [u8; 32];
+
+pub(super) struct SignInCache {
+    /// A random hash key, private to this process. The cache therefore reveals no credentials, and attackers cannot
+    /// craft collisions.
+    hash_key: [u8; 32],
+    entries: TtlCache<CacheKey, Arc<CachedSignIn>>,
+}
+
+struct CachedSignIn {
+    applied: LogIndex,
+    ends_at: Option<Timestamp>,
+    signed_in: SignedIn,
+}
+
+impl SignInCache {
+    pub(super) fn new(entropy: &Entropy) -> Self {
+        Self { hash_key: entropy.bytes(), entries: TtlCache::new(MAX_ENTRIES) }
+    }
+
+    /// Returns the cache key for a credential, or `None` if there is no credential to verify.
+    pub(super) fn cache_key(&self, credential: Credential<'_>) -> Option<CacheKey> {
+        let (kind, first, second) = match credential {
+            Credential::None => return None,
+            Credential::Basic { user, password } => (1, user, password),
+            Credential::Bearer(token) => (2, token, ""),
+        };
+        let mut hasher = blake3::Hasher::new_keyed(&self.hash_key);
+        // Include the length, so that different splits of the same bytes hash differently.
+        hasher.update(&[kind]).update(&(first.len() as u64).to_be_bytes());
+        hasher.update(first.as_bytes()).update(second.as_bytes());
+        Some(*hasher.finalize().as_bytes())
+    }
+
+    pub(super) fn get(&self, cache_key: &CacheKey, applied: LogIndex, now: Timestamp) -> Option<SignedIn> {
+        let entry = self.entries.get(cache_key)?;
+        let is_valid = entry.applied == applied && entry.ends_at.is_none_or(|ends_at| now < ends_at);
+        is_valid.then(|| entry.signed_in.clone())
+    }
+
+    /// Caches a sign-in. `applied` must have been read before the credential was looked up.
+    pub(super) fn put(&self, cache_key: CacheKey, applied: LogIndex, signed_in: &SignedIn) {
+        if matches!(&signed_in.scope, Scope::Only(grants) if grants.len() > MAX_CACHED_GRANTS) {
+            return;
+        }
+        let entry = CachedSignIn { applied, ends_at: signed_in.ends_at, signed_in: signed_in.clone() };
+        self.entries.put(cache_key, Arc::new(entry), ENTRY_TTL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_registry::access::PrincipalArn;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cached_sign_in_is_valid_until_the_state_changes_or_it_expires() {
+        let verified = SignInCache::new(&Entropy::System);
+        let basic = |user, password| verified.cache_key(Credential::Basic { user, password }).unwrap();
+        let marks = [
+            basic("a", "bc"),
+            basic("ab", "c"),
+            basic("a", "b"),
+            verified.cache_key(Credential::Bearer("abc")).unwrap(),
+        ];
+        let principal = PrincipalArn::user("0", "ci");
+        let ends_at = Some(Timestamp(10));
+        let signed_in = SignedIn { principal, ends_at, ..SignedIn::anonymous(Scope::Everything) };
+        verified.put(marks[0], LogIndex(5), &signed_in);
+        assert!(verified.get(&marks[0], LogIndex(5), Timestamp(9)).is_some());
+        assert!(verified.get(&marks[0], LogIndex(6), Timestamp(9)).is_none(), "something has changed");
+        assert!(verified.get(&marks[0], LogIndex(5), Timestamp(10)).is_none(), "it has ended");
+        for other in &marks[1..] {
+            assert!(verified.get(other, LogIndex(5), Timestamp(9)).is_none());
+        }
+        assert!(verified.cache_key(Credential::None).is_none());
+    }
+}

@@ -1,0 +1,195 @@
+//! Enforces image blocks. No node serves the manifest or blobs of a blocked image under any name, and the image cannot
+//! be imported or pushed.
+//!
+//! A digest is blocked in all repositories, because one image can have many names. Blocking a tag also blocks the image
+//! that it points to. The parts of a blocked image may be shared with other images, so:
+//! - a child of a blocked index is blocked unless a tag or an unblocked index references it;
+//! - a blob is blocked only if every image that references it is blocked.
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use flotilla_base::{LogIndex, Timestamp, store::StoreError};
+use flotilla_oci::{Digest, Manifest, Name, Reference, Tag};
+use flotilla_registry::document::{Block, Documents};
+use flotilla_runtime::Clock;
+use flotilla_state::View;
+
+use crate::ServiceError;
+
+/// How often the blocked set is recomputed while the state changes, to catch images that were still being imported when
+/// they were blocked. A change to the blocks themselves takes effect immediately.
+const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Blocks {
+    clock: Clock,
+    blocked_set: Mutex<Option<Arc<BlockedSet>>>,
+}
+
+/// All manifests and blobs that the current blocks affect.
+struct BlockedSet {
+    /// The documents from which the set was computed.
+    documents: Arc<Documents>,
+    applied: LogIndex,
+    computed_at: Timestamp,
+    manifests: HashMap<Digest, BlockedManifest>,
+    blobs: HashMap<Digest, BlockedBlob>,
+}
+
+struct BlockedManifest {
+    block: Arc<Block>,
+    /// Whether the manifest is blocked only as the child of a blocked index.
+    via_index: bool,
+}
+
+struct BlockedBlob {
+    block: Arc<Block>,
+    /// The blocked manifests that reference the blob.
+    referenced_by: Vec<Digest>,
+}
+
+impl Blocks {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self { clock, blocked_set: Mutex::default() }
+    }
+
+    /// Checks that the repository is not blocked, nor the tag or digest if given.
+    ///
+    /// # Errors
+    /// `Blocked`.
+    pub(crate) fn check(
+        &self,
+        view: &View,
+        repository: &Name,
+        tag: Option<&Tag>,
+        digest: Option<&Digest>,
+    ) -> Result<(), ServiceError> {
+        if is_empty(view) {
+            return Ok(());
+        }
+        let by_tag = tag.map(|tag| Reference::Tag(tag.clone()));
+        for reference in [None, by_tag.as_ref()] {
+            if let Some(block) = view.documents.get::<Block>(&Block::name_of(repository, reference)) {
+                return Err(blocked_error(block));
+            }
+        }
+        let Some(digest) = digest else { return Ok(()) };
+        let blocked_set = self.blocked_set(view)?;
+        let block = blocked_set.block_of(view, repository, digest, tag.is_some())?;
+        block.map_or(Ok(()), |block| Err(blocked_error(block)))
+    }
+
+    /// Checks that the repository is not blocked, and that not all images that reference the blob are.
+    ///
+    /// # Errors
+    /// `Blocked`.
+    pub(crate) fn check_blob(&self, view: &View, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
+        if is_empty(view) {
+            return Ok(());
+        }
+        self.check(view, repository, None, None)?;
+        let blocked_set = self.blocked_set(view)?;
+        let Some(BlockedBlob { block, referenced_by }) = blocked_set.blobs.get(digest) else { return Ok(()) };
+        let tables = view.tables();
+        let mut blocked_references = 0u64;
+        for manifest in referenced_by {
+            if blocked_set.block_of(view, repository, manifest, false)?.is_none() {
+                continue;
+            }
+            // Each repository that has the manifest adds one reference to the blob.
+            let images = tables.manifest(manifest)?.map_or(0, |manifest| manifest.references);
+            blocked_references = blocked_references.saturating_add(images);
+        }
+        let all_references =
+            tables.blob(digest)?.map_or(0, |blob| blob.cached_references.saturating_add(blob.pushed_references));
+        if all_references > blocked_references { Ok(()) } else { Err(blocked_error(block)) }
+    }
+
+    fn blocked_set(&self, view: &View) -> Result<Arc<BlockedSet>, StoreError> {
+        let now = self.clock.now();
+        // Poisoning is harmless: only a completely computed set is ever stored.
+        let mut cached = self.blocked_set.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(blocked_set) = cached.as_ref()
+            && Arc::ptr_eq(&blocked_set.documents, &view.documents)
+            && (blocked_set.applied == view.applied || now.since(blocked_set.computed_at) < RECOMPUTE_INTERVAL)
+        {
+            return Ok(blocked_set.clone());
+        }
+        let blocked_set = Arc::new(BlockedSet::compute(view, now)?);
+        *cached = Some(blocked_set.clone());
+        Ok(blocked_set)
+    }
+}
+
+impl BlockedSet {
+    /// Returns the block that applies to a manifest in this repository. `is_tagged` says that a tag points, or is about
+    /// to point, to the manifest.
+    fn block_of(
+        &self,
+        view: &View,
+        repository: &Name,
+        digest: &Digest,
+        is_tagged: bool,
+    ) -> Result<Option<&Block>, StoreError> {
+        let Some(BlockedManifest { block, via_index }) = self.manifests.get(digest) else { return Ok(None) };
+        if !via_index {
+            return Ok(Some(block));
+        }
+        let tables = view.tables();
+        let is_referenced = is_tagged
+            || !tables.tags_of(repository, digest)?.is_empty()
+            || tables.parent_lists(repository, digest)?.iter().any(|list| !self.manifests.contains_key(list));
+        Ok(if is_referenced { None } else { Some(block) })
+    }
+
+    fn compute(view: &View, computed_at: Timestamp) -> Result<Self, StoreError> {
+        let tables = view.tables();
+        let (mut found, mut manifests) = (Vec::new(), HashMap::new());
+        for (_, block) in view.documents.all::<Block>() {
+            let digest = match block.reference() {
+                Some(Reference::Digest(digest)) => Some(digest),
+                Some(Reference::Tag(tag)) => tables.tag(&block.repository, &tag)?.map(|tag_record| tag_record.digest),
+                None => None,
+            };
+            let Some(digest) = digest else { continue };
+            let block = Arc::new(block.clone());
+            if manifests.insert(digest, BlockedManifest { block: block.clone(), via_index: false }).is_none() {
+                found.push((digest, block));
+            }
+        }
+        let mut blobs: HashMap<Digest, BlockedBlob> = HashMap::new();
+        while let Some((digest, block)) = found.pop() {
+            let Some(record) = tables.manifest(&digest)? else { continue };
+            let bytes = tables.manifest_bytes(&digest)?.unwrap_or_default();
+            let Ok(manifest) = Manifest::parse(Some(&record.media_type.0), &bytes) else { continue };
+            for child in manifest.children {
+                if let Entry::Vacant(entry) = manifests.entry(child.digest) {
+                    entry.insert(BlockedManifest { block: block.clone(), via_index: true });
+                    found.push((child.digest, block.clone()));
+                }
+            }
+            for blob in manifest.blobs {
+                let blocked = blobs.entry(blob.digest);
+                let blocked =
+                    blocked.or_insert_with(|| BlockedBlob { block: block.clone(), referenced_by: Vec::new() });
+                // A manifest may list the same blob twice.
+                if blocked.referenced_by.last() != Some(&digest) {
+                    blocked.referenced_by.push(digest);
+                }
+            }
+        }
+        Ok(Self { documents: view.documents.clone(), applied: view.applied, computed_at, manifests, blobs })
+    }
+}
+
+/// Returns whether there are no blocks. This is the usual case, and then the only check that a pull pays for.
+fn is_empty(view: &View) -> bool {
+    view.documents.all::<Block>().next().is_none()
+}
+
+fn blocked_error(block: &Block) -> ServiceError {
+    ServiceError::Blocked { what: block.what.clone(), reason: block.reason.clone() }
+}

@@ -1,0 +1,305 @@
+//! Lists, describes, deletes, restores and archives the images of a repository.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_oci::{Digest, MediaType, Name, Reference, Tag};
+use flotilla_registry::{
+    Refusal,
+    cache_rule::Target,
+    image::{ImageId, ImageRecord},
+};
+use flotilla_runtime::Published;
+use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, Op, Outcome, Tables, View};
+
+use crate::{Parts, Permit, Pull, ServiceError, content::repositories, proposer::Proposer};
+
+pub struct Images {
+    pub(crate) view: Published<View>,
+    proposer: Proposer,
+    pub(crate) pull: Arc<Pull>,
+}
+
+/// An image with the tags that point to it.
+#[derive(Clone, Debug)]
+pub struct ImageView {
+    pub record: ImageRecord,
+    pub tags: Vec<Tag>,
+    pub archive: ArchiveRecord,
+}
+
+/// A filter for image listings. A field that is `None` matches all images.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ImageFilter {
+    pub tagged: Option<bool>,
+    pub archived: Option<bool>,
+}
+
+impl ImageFilter {
+    pub fn passes(&self, image: &ImageView) -> bool {
+        self.tagged.is_none_or(|tagged| tagged != image.tags.is_empty())
+            && self.archived.is_none_or(|archived| archived == image.archive.archived)
+    }
+}
+
+/// A manifest as BatchGetImage returns it.
+#[derive(Clone, Debug)]
+pub struct ImageManifest {
+    pub digest: Digest,
+    pub media_type: MediaType,
+    pub manifest: Bytes,
+}
+
+/// The result of restoring a deleted image.
+#[derive(Clone, Debug)]
+pub struct RestoredImage {
+    /// The tags that point to the restored image.
+    pub tags: Vec<Tag>,
+    /// The image's digest, followed by those of the child images that were restored with it.
+    pub digests: Vec<Digest>,
+}
+
+impl Images {
+    pub(crate) fn new(parts: &Parts, proposer: Proposer, pull: Arc<Pull>) -> Self {
+        Self { view: parts.view.clone(), proposer, pull }
+    }
+
+    /// Lists at most `limit` images that pass `filter`, in digest order, starting after `after`. If there are more,
+    /// also returns the digest to continue from.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`.
+    pub async fn list(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        filter: ImageFilter,
+        after: Option<&Digest>,
+        limit: usize,
+    ) -> Result<(Vec<ImageView>, Option<Digest>), ServiceError> {
+        repositories::find(&self.view, &self.proposer, repository).await?;
+        let view = self.view.load();
+        let tables = view.tables();
+        let mut found: Vec<ImageView> = Vec::new();
+        let mut after = after.copied();
+        loop {
+            let page = tables.images(repository, after.as_ref(), limit)?;
+            let Some(last) = page.last().map(|record| record.digest) else { return Ok((found, None)) };
+            for record in page {
+                let image = view_of(&tables, repository, record)?;
+                if filter.passes(&image) {
+                    if found.len() == limit {
+                        let next = found.last().map(|image| image.record.digest);
+                        return Ok((found, next));
+                    }
+                    found.push(image);
+                }
+            }
+            after = Some(last);
+        }
+    }
+
+    /// Returns the images that `ids` name, in their order and each image once.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`; `Refused(NoImage)` for a missing one and for a tag that names another digest.
+    pub async fn describe(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        ids: &[ImageId],
+    ) -> Result<Vec<ImageView>, ServiceError> {
+        repositories::find(&self.view, &self.proposer, repository).await?;
+        let find_image = |id: &ImageId| lookup(&self.view.load().tables(), repository, id);
+        let mut found: Vec<ImageView> = Vec::with_capacity(ids.len());
+        for id in ids {
+            let mut image = find_image(id)?;
+            if image.is_none() {
+                self.proposer.barrier().await?;
+                image = find_image(id)?;
+            }
+            let image = image.ok_or_else(|| no_image(repository, id))?;
+            if found.iter().all(|other| other.record.digest != image.record.digest) {
+                found.push(image);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the size of a blob that is linked to the repository. Returns `None` only after a read barrier.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read or the barrier fails.
+    pub async fn layer(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+    ) -> Result<Option<ByteLen>, ServiceError> {
+        if let Some(size) = self.pull.link(repository, digest)? {
+            return Ok(Some(size));
+        }
+        self.proposer.barrier().await?;
+        Ok(self.pull.link(repository, digest)?)
+    }
+
+    /// Pulls one image of the target's repository, importing it through the cache rule if it is not stored.
+    ///
+    /// # Errors
+    /// As [`Pull::manifest`]; `Refused(NoImage)` if tag and digest disagree; `Invalid` if both are missing.
+    pub async fn get(&self, permit: Permit<'_>, target: &Target, id: &ImageId) -> Result<ImageManifest, ServiceError> {
+        let reference = match (&id.tag, &id.digest) {
+            (Some(tag), _) => Reference::Tag(tag.clone()),
+            (None, Some(digest)) => Reference::Digest(*digest),
+            (None, None) => {
+                let why = "both tag and digest cannot be null".to_owned();
+                return Err(ServiceError::Invalid { member: "imageIds", why });
+            }
+        };
+        let served = self.pull.manifest(permit, target, &reference).await?;
+        if id.digest.is_some_and(|digest| digest != served.digest) {
+            return Err(no_image(&target.repository, id));
+        }
+        Ok(ImageManifest { digest: served.digest, media_type: served.media_type, manifest: served.bytes })
+    }
+
+    /// Deletes images, and returns one result for each of `ids`, in the same order.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`. A problem with a single id is reported in its result.
+    pub async fn delete(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        ids: Vec<ImageId>,
+    ) -> Result<Vec<ImageDeletion>, ServiceError> {
+        match self.proposer.propose(permit, Op::DeleteImages { repository: repository.clone(), images: ids }).await? {
+            Outcome::ImagesDeleted(deletions) => Ok(deletions),
+            _ => Err(ServiceError::Unexpected("DeleteImages")),
+        }
+    }
+
+    /// Deletes a manifest as the distribution API does: unlike [`Images::delete`], it removes a tag even if that is the last
+    /// one of an image that an index names. Below state level 6 the two are the same.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`.
+    pub async fn delete_reference(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        reference: &Reference,
+    ) -> Result<ImageDeletion, ServiceError> {
+        let repository = repository.clone();
+        let op = match reference.clone() {
+            Reference::Tag(tag) if self.view.load().meta.knows_delete_tag() => Op::DeleteTag { repository, tag },
+            Reference::Tag(tag) => {
+                Op::DeleteImages { repository, images: vec![ImageId { digest: None, tag: Some(tag) }] }
+            }
+            Reference::Digest(digest) => {
+                Op::DeleteImages { repository, images: vec![ImageId { digest: Some(digest), tag: None }] }
+            }
+        };
+        let Outcome::ImagesDeleted(mut deletions) = self.proposer.propose(permit, op).await? else {
+            return Err(ServiceError::Unexpected("a deletion"));
+        };
+        deletions.pop().ok_or(ServiceError::Unexpected("a deletion"))
+    }
+
+    /// Lists at most `limit` deleted images that can still be restored, in digest order, starting after `after`.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`.
+    pub async fn deleted(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        after: Option<&Digest>,
+        limit: usize,
+    ) -> Result<Vec<DeletedImage>, ServiceError> {
+        repositories::find(&self.view, &self.proposer, repository).await?;
+        let deleted = self.view.load().tables().deleted_images(repository, after, limit)?;
+        Ok(deleted)
+    }
+
+    /// Restores a deleted image under `tag`, or else under those of its former tags that are still free.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`; `Refused(NoImage)` if the image cannot be restored; `Refused(Unlinked)` if something it
+    /// references cannot be restored; `Refused(FrozenTag)`; `Blocked`, as for a push.
+    pub async fn restore(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+        tag: Option<Tag>,
+    ) -> Result<RestoredImage, ServiceError> {
+        self.pull.blocks().check(&self.view.load(), repository, tag.as_ref(), Some(digest))?;
+        let op = Op::RestoreImage { repository: repository.clone(), digest: *digest, tag };
+        match self.proposer.propose(permit, op).await? {
+            Outcome::Blobs(digests) => {
+                let tags = self.view.load().tables().tags_of(repository, digest)?;
+                Ok(RestoredImage { tags, digests })
+            }
+            _ => Err(ServiceError::Unexpected("RestoreImage")),
+        }
+    }
+
+    /// Archives or unarchives an image, and returns its new state. An archived image cannot be pulled.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`, `Refused(NoImage)`; `NotNow` if an index that is not archived references the image.
+    pub async fn set_archived(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        id: &ImageId,
+        archived: bool,
+    ) -> Result<ImageView, ServiceError> {
+        let mut found = self.describe(permit, repository, std::slice::from_ref(id)).await?;
+        let image = found.pop().ok_or(ServiceError::Unexpected("describe"))?;
+        let digest = image.record.digest;
+        if archived {
+            let view = self.view.load();
+            let tables = view.tables();
+            for list in tables.parent_lists(repository, &digest)? {
+                if !tables.archive(repository, &list)?.unwrap_or_default().archived {
+                    return Err(ServiceError::NotNow(format!("{digest} is a part of {list}: archive that first")));
+                }
+            }
+        }
+        let op = Op::ArchiveImage { repository: repository.clone(), digest, archived };
+        self.proposer.propose(permit, op).await?;
+        let view = self.view.load();
+        Ok(view_of(&view.tables(), repository, image.record)?)
+    }
+}
+
+fn no_image(repository: &Name, id: &ImageId) -> ServiceError {
+    Refusal::NoImage { repository: repository.clone(), digest: id.digest, tag: id.tag.clone() }.into()
+}
+
+/// Returns the image that `id` identifies. Returns `None` if there is none, or if the tag and digest in `id` disagree.
+fn lookup(tables: &Tables<'_>, repository: &Name, id: &ImageId) -> Result<Option<ImageView>, ServiceError> {
+    let named = match &id.tag {
+        Some(tag) => match tables.tag(repository, tag)? {
+            Some(record) => Some(record.digest),
+            None => return Ok(None),
+        },
+        None => None,
+    };
+    let digest = match (named, id.digest) {
+        (Some(named), Some(requested)) if named != requested => return Ok(None),
+        (Some(digest), _) | (None, Some(digest)) => digest,
+        (None, None) => return Ok(None),
+    };
+    let Some(record) = tables.image(repository, &digest)? else { return Ok(None) };
+    Ok(Some(view_of(tables, repository, record)?))
+}
+
+fn view_of(tables: &Tables<'_>, repository: &Name, record: ImageRecord) -> Result<ImageView, StoreError> {
+    let tags = tables.tags_of(repository, &record.digest)?;
+    let archive = tables.archive(repository, &record.digest)?.unwrap_or_default();
+    Ok(ImageView { record, tags, archive })
+}

@@ -1,0 +1,87 @@
+//! Describes the layers of a repository. The state has no index from layers to images, so this scans the repository's
+//! manifests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_oci::{Descriptor, Digest, Manifest, MediaType, Name};
+use flotilla_registry::image::ImageRecord;
+use flotilla_state::Tables;
+
+use crate::{Images, Permit, ServiceError};
+
+/// Number of manifests to read before yielding to other tasks.
+const PAGE_SIZE: usize = 50;
+/// Maximum number of pages to scan just for media types, which are optional in the response.
+const MEDIA_TYPE_PAGES: usize = 20;
+
+/// A layer or configuration blob that a repository has.
+#[derive(Clone, Debug)]
+pub struct StoredLayer {
+    pub size: ByteLen,
+    /// The media type that an image gives it, if one was found.
+    pub media_type: Option<MediaType>,
+    /// Whether images of the repository reference the layer, and all of them are archived.
+    pub is_archived: bool,
+}
+
+impl Images {
+    /// Describes the layers among `digests` that the repository has.
+    ///
+    /// # Errors
+    /// As [`Images::layer`].
+    pub async fn layers(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        digests: &[Digest],
+    ) -> Result<BTreeMap<Digest, StoredLayer>, ServiceError> {
+        let mut layers = BTreeMap::new();
+        // `unresolved` holds the referenced layers for which no unarchived image has been found yet.
+        let mut unresolved = BTreeSet::new();
+        for digest in digests {
+            let Some(size) = self.layer(permit, repository, digest).await? else { continue };
+            if self.pull.is_unrecoverable(&self.pull.target(repository), digest).await? {
+                continue;
+            }
+            layers.insert(*digest, StoredLayer { size, media_type: None, is_archived: false });
+            let blob = self.view.load().tables().blob(digest)?;
+            if blob.is_some_and(|blob| blob.cached_references > 0 || blob.pushed_references > 0) {
+                unresolved.insert(*digest);
+            }
+        }
+        let has_archive = self.view.load().tables().has_archive_records(repository)?;
+        let mut after = None;
+        for _ in 0..if has_archive { usize::MAX } else { MEDIA_TYPE_PAGES } {
+            if unresolved.is_empty() {
+                break;
+            }
+            let view = self.view.load();
+            let page = view.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.digest);
+            for image in &page {
+                let is_archived =
+                    view.tables().archive(repository, &image.digest)?.is_some_and(|archive| archive.archived);
+                for blob in blobs_of(&view.tables(), image)? {
+                    let Some(layer) = layers.get_mut(&blob.digest).filter(|_| unresolved.contains(&blob.digest)) else {
+                        continue;
+                    };
+                    layer.media_type = Some(blob.media_type).filter(|media_type| !media_type.0.is_empty());
+                    layer.is_archived = is_archived;
+                    if !is_archived {
+                        unresolved.remove(&blob.digest);
+                    }
+                }
+            }
+            drop(view);
+            tokio::task::yield_now().await;
+        }
+        Ok(layers)
+    }
+}
+
+fn blobs_of(tables: &Tables<'_>, image: &ImageRecord) -> Result<Vec<Descriptor>, StoreError> {
+    let bytes = tables.manifest_bytes(&image.digest)?.unwrap_or_default();
+    Ok(Manifest::parse(Some(&image.media_type.0), &bytes).map(|manifest| manifest.blobs).unwrap_or_default())
+}

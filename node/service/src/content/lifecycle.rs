@@ -1,0 +1,299 @@
+//! Stores, previews and runs lifecycle policies. Evaluation depends only on the replicated state, so any node can do
+//! it. The state machine checks each image again when it applies the result.
+
+use std::time::Duration;
+
+use flotilla_base::{Timestamp, store::StoreError};
+use flotilla_oci::{Digest, Name, Tag};
+use flotilla_registry::{
+    Quota, Refusal, Repository,
+    document::{DocumentId, LifecyclePreview},
+    lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
+};
+use flotilla_runtime::{Host, Published};
+use flotilla_state::{
+    ArchiveRecord, DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
+};
+
+use crate::{Configuration, Parts, Permit, ServiceError, content::repositories, proposer::Proposer};
+
+/// Number of rows read from the state at a time.
+const PAGE_SIZE: usize = 256;
+/// How often a run that finds nothing to do is recorded, so that clients can see that the policy is being evaluated.
+const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of passes per run. Each pass removes one level of nested indexes; deeper levels are left for the next
+/// run.
+const MAX_PASSES: usize = 8;
+
+pub struct Lifecycle {
+    host: Host,
+    view: Published<View>,
+    configuration: Configuration,
+    proposer: Proposer,
+}
+
+/// A repository's lifecycle policy and the time of its last run.
+#[derive(Clone, Debug)]
+pub struct StoredLifecyclePolicy {
+    pub text: String,
+    pub last_run_at: Option<Timestamp>,
+}
+
+/// An image that a lifecycle policy expires or archives.
+#[derive(Clone, Debug)]
+pub struct AffectedImage {
+    pub digest: Digest,
+    pub tags: Vec<Tag>,
+    pub pushed_at: Timestamp,
+    pub is_archived: bool,
+    pub decision: LifecycleDecision,
+}
+
+/// The number of images that one run expired and archived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LifecycleCounts {
+    pub expired: u64,
+    pub archived: u64,
+}
+
+impl Lifecycle {
+    pub(crate) fn new(parts: &Parts, configuration: Configuration, proposer: Proposer) -> Self {
+        Self { host: parts.host.clone(), view: parts.view.clone(), configuration, proposer }
+    }
+
+    /// Parses and validates a lifecycle policy.
+    ///
+    /// # Errors
+    /// `Invalid`, with AWS's message, if the text is not a valid policy.
+    pub fn check(&self, text: &str) -> Result<LifecyclePolicy, ServiceError> {
+        let rules_max = self.view.load().documents.limit(Quota::LifecycleRules);
+        LifecyclePolicy::parse(text, usize::try_from(rules_max).unwrap_or(usize::MAX)).map_err(|error| {
+            let why = format!("Lifecycle policy validation failure: {error}");
+            ServiceError::Invalid { member: "LifecyclePolicyText", why }
+        })
+    }
+
+    /// # Errors
+    /// As [`Lifecycle::check`]; `Refused(NoRepository)`.
+    pub async fn put(&self, permit: Permit<'_>, name: &Name, text: String) -> Result<(), ServiceError> {
+        self.check(&text)?;
+        self.proposer.propose(permit, Op::PutLifecyclePolicy { name: name.clone(), policy: Some(text) }).await?;
+        Ok(())
+    }
+
+    /// # Errors
+    /// `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`.
+    pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<StoredLifecyclePolicy, ServiceError> {
+        let (_, text) = self.stored_policy(name).await?;
+        let last_run_at = self.view.load().tables().lifecycle_run(name)?;
+        Ok(StoredLifecyclePolicy { text, last_run_at })
+    }
+
+    /// Deletes a repository's lifecycle policy and returns it.
+    ///
+    /// # Errors
+    /// As [`Lifecycle::get`].
+    pub async fn delete(&self, permit: Permit<'_>, name: &Name) -> Result<StoredLifecyclePolicy, ServiceError> {
+        let last_run_at = self.view.load().tables().lifecycle_run(name)?;
+        match self.proposer.propose(permit, Op::PutLifecyclePolicy { name: name.clone(), policy: None }).await? {
+            Outcome::Repository(before) => {
+                Ok(StoredLifecyclePolicy { text: before.settings.lifecycle.unwrap_or_default(), last_run_at })
+            }
+            _ => Err(ServiceError::Unexpected("PutLifecyclePolicy")),
+        }
+    }
+
+    /// Stores a policy for previewing and returns its text. Without `text`, the repository's own policy is used.
+    ///
+    /// # Errors
+    /// As [`Lifecycle::check`]; `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`.
+    pub async fn preview(&self, permit: Permit<'_>, name: &Name, text: Option<String>) -> Result<String, ServiceError> {
+        let (repository, text) = match text {
+            Some(text) => {
+                self.check(&text)?;
+                (repositories::find(&self.view, &self.proposer, name).await?, text)
+            }
+            None => self.stored_policy(name).await?,
+        };
+        let incarnation = repository.incarnation;
+        let preview = LifecyclePreview { repository: repository.name, incarnation, text: text.clone() };
+        self.configuration.put(permit, preview).await?;
+        Ok(text)
+    }
+
+    /// Returns the previewed policy and the images that it would affect at present, in digest order.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`, `Refused(NoDocument)`.
+    pub async fn preview_result(
+        &self,
+        permit: Permit<'_>,
+        name: &Name,
+    ) -> Result<(String, Vec<AffectedImage>), ServiceError> {
+        let repository = repositories::find(&self.view, &self.proposer, name).await?;
+        let preview: LifecyclePreview = self.configuration.find(permit, name.as_str()).await?;
+        if preview.incarnation != repository.incarnation {
+            return Err(Refusal::NoDocument(DocumentId::of::<LifecyclePreview>(name.as_str())).into());
+        }
+        let text = preview.text;
+        let affected = self.evaluate(name, self.check(&text)?).await?;
+        Ok((text, affected))
+    }
+
+    /// Runs the lifecycle policy of one repository immediately.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`; `Refused(Moved)` if the policy changes during the run;
+    /// `Unavailable` while this node's clock is wrong.
+    pub async fn run(&self, _: Permit<'_>, name: &Name) -> Result<LifecycleCounts, ServiceError> {
+        let (repository, text) = self.stored_policy(name).await?;
+        self.run_policy(&repository, &text, true).await
+    }
+
+    /// Runs the lifecycle policies of all repositories, one after the other. A repository that fails is skipped until
+    /// the next run.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read, or while this node's clock is wrong.
+    pub async fn run_all(&self) -> Result<LifecycleCounts, ServiceError> {
+        let (mut after, mut all) = (None, LifecycleCounts::default());
+        loop {
+            let page = self.view.load().tables().repositories(after.as_ref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { return Ok(all) };
+            after = Some(last.name.clone());
+            for repository in page {
+                let Some(text) = &repository.settings.lifecycle else { continue };
+                self.proposer.check_clock()?;
+                match self.run_policy(&repository, text, false).await {
+                    Ok(counts) => {
+                        all.expired += counts.expired;
+                        all.archived += counts.archived;
+                    }
+                    Err(error) => {
+                        tracing::debug!(repository = %repository.name, %error, "failed to run a lifecycle policy; retrying in the next run");
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn stored_policy(&self, name: &Name) -> Result<(Repository, String), ServiceError> {
+        let mut repository = repositories::find(&self.view, &self.proposer, name).await?;
+        if repository.settings.lifecycle.is_none() {
+            self.proposer.barrier().await?;
+            repository = repositories::find(&self.view, &self.proposer, name).await?;
+        }
+        let text = repository.settings.lifecycle.clone();
+        let text = text.ok_or_else(|| Refusal::NoLifecyclePolicy(name.clone()))?;
+        Ok((repository, text))
+    }
+
+    async fn run_policy(
+        &self,
+        repository: &Repository,
+        text: &str,
+        always_recorded: bool,
+    ) -> Result<LifecycleCounts, ServiceError> {
+        let name = &repository.name;
+        let mut left = self.evaluate(name, self.check(text)?).await?;
+        let mut counts = LifecycleCounts::default();
+        if left.is_empty() {
+            let last = self.view.load().tables().lifecycle_run(name)?;
+            let is_old = last.is_none_or(|last| self.view.load().meta.time.since(last) >= IDLE_RUN_RECORD_INTERVAL);
+            if always_recorded || is_old {
+                self.propose(repository, text, &[]).await?;
+            }
+            return Ok(counts);
+        }
+        for _ in 0..MAX_PASSES {
+            let mut done = Vec::new();
+            for slice in left.chunks(MAX_LIFECYCLE_IMAGES) {
+                done.extend(self.propose(repository, text, slice).await?);
+            }
+            done.sort_unstable();
+            let before = left.len();
+            left.retain(|image| {
+                let is_done = done.binary_search(&image.digest).is_ok();
+                match image.decision.action {
+                    LifecycleAction::Expire => counts.expired += u64::from(is_done),
+                    LifecycleAction::Archive => counts.archived += u64::from(is_done),
+                }
+                !is_done
+            });
+            // Stop when a pass makes no progress. The remaining images have changed since the evaluation, or an index
+            // that changed references them.
+            if left.is_empty() || left.len() == before {
+                break;
+            }
+        }
+        let LifecycleCounts { expired, archived } = counts;
+        tracing::info!(repository = %name, expired, archived, "lifecycle policy applied");
+        Ok(counts)
+    }
+
+    /// Proposes the expiry or archiving of `images`. Returns the digests to which it was applied.
+    async fn propose(
+        &self,
+        repository: &Repository,
+        text: &str,
+        images: &[AffectedImage],
+    ) -> Result<Vec<Digest>, ServiceError> {
+        self.proposer.check_clock()?;
+        let due = images.iter().map(|image| DueImage {
+            digest: image.digest,
+            tags: tags_hash(&image.tags),
+            archive: image.decision.action == LifecycleAction::Archive,
+        });
+        let run = LifecycleRun {
+            repository: repository.name.clone(),
+            incarnation: repository.incarnation,
+            policy: policy_hash(text),
+            images: due.collect(),
+        };
+        match self.proposer.propose_as_node(Op::RunLifecycle(Box::new(run))).await? {
+            Outcome::Blobs(done) => Ok(done),
+            _ => Err(ServiceError::Unexpected("RunLifecycle")),
+        }
+    }
+
+    /// Evaluates a policy on the blocking pool; 100,000 images take about a second. Uses the state's time, which stops
+    /// while the cluster's clocks are unreliable.
+    async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
+        let (view, name) = (self.view.load(), name.clone());
+        Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy)).await?)
+    }
+}
+
+fn evaluate(view: &View, name: &Name, policy: &LifecyclePolicy) -> Result<Vec<AffectedImage>, StoreError> {
+    let tables = view.tables();
+    let mut images = Vec::new();
+    let mut after: Option<Digest> = None;
+    loop {
+        let page = tables.images(name, after.as_ref(), PAGE_SIZE)?;
+        let Some(last) = page.last() else { break };
+        after = Some(last.digest);
+        for record in page {
+            let digest = record.digest;
+            let ArchiveRecord { archived, archived_at, activated_at } =
+                tables.archive(name, &digest)?.unwrap_or_default();
+            images.push(LifecycleImage {
+                digest,
+                tags: tables.tags_of(name, &digest)?,
+                pushed_at: record.pushed_at,
+                pulled_at: record.last_pulled_at,
+                archived_at: archived_at.filter(|_| archived),
+                activated_at,
+                subject: record.subject,
+                lists: tables.parent_lists(name, &digest)?,
+            });
+        }
+    }
+    let decisions = policy.evaluate(&images, view.meta.time);
+    let affected = images.into_iter().zip(decisions).filter_map(|(image, decision)| {
+        let decision = decision?;
+        let LifecycleImage { digest, tags, pushed_at, archived_at, .. } = image;
+        Some(AffectedImage { digest, tags, pushed_at, is_archived: archived_at.is_some(), decision })
+    });
+    Ok(affected.collect())
+}

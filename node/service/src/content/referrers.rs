@@ -1,0 +1,221 @@
+//! Lists the artifacts that refer to an image, such as signatures, attestations and bills of materials (distribution
+//! spec 1.1, "Listing Referrers").
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flotilla_base::{
+    ByteLen,
+    store::{PAGE_ROWS, StoreError},
+};
+use flotilla_oci::{Digest, MediaType, Name};
+use flotilla_registry::{
+    cache_rule::Target,
+    image::{ImageRecord, Provenance},
+};
+use flotilla_state::Tables;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{Images, Permit, ServiceError, pull::tag_of};
+
+/// One entry in a list of referrers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Referrer {
+    pub digest: Digest,
+    pub media_type: MediaType,
+    pub size: ByteLen,
+    pub artifact_type: Option<MediaType>,
+    pub annotations: BTreeMap<String, String>,
+    /// Whether the referrer is archived, and so cannot be pulled.
+    pub is_archived: bool,
+}
+
+impl Referrer {
+    /// Returns the referrer's entry in an index.
+    pub fn descriptor(&self) -> Value {
+        let mut descriptor =
+            json!({ "mediaType": self.media_type.0, "digest": self.digest.to_string(), "size": self.size.0 });
+        if let Some(artifact_type) = &self.artifact_type {
+            descriptor["artifactType"] = artifact_type.0.as_str().into();
+        }
+        if !self.annotations.is_empty() {
+            descriptor["annotations"] = json!(self.annotations);
+        }
+        descriptor
+    }
+}
+
+/// A filter for referrer listings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReferrerFilter {
+    /// The accepted artifact types. An empty list accepts all.
+    pub types: Vec<String>,
+    /// Whether to list only archived or only active referrers. `None` lists both.
+    pub archived: Option<bool>,
+}
+
+impl ReferrerFilter {
+    fn passes(&self, referrer: &Referrer) -> bool {
+        let artifact_type = referrer.artifact_type.as_ref().map_or("", |artifact_type| artifact_type.0.as_str());
+        let type_matches = self.types.is_empty() || self.types.iter().any(|wanted| wanted == artifact_type);
+        type_matches && self.archived.is_none_or(|archived| archived == referrer.is_archived)
+    }
+}
+
+#[derive(Default, Deserialize)]
+struct Annotated {
+    annotations: Option<BTreeMap<String, String>>,
+}
+
+/// An index of referrers, as an upstream returns it or as clients store it under the fallback tag.
+#[derive(Deserialize)]
+struct Index {
+    manifests: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Entry {
+    media_type: String,
+    digest: String,
+    size: u64,
+    artifact_type: Option<String>,
+    annotations: Option<BTreeMap<String, String>>,
+}
+
+impl Images {
+    /// Lists at most `limit` stored referrers of `subject` that pass `filter`, in digest order, starting after `after`.
+    /// Also returns the digest to continue from. The first page starts with the entries under the subject's fallback
+    /// tag.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn referrers(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        subject: &Digest,
+        filter: &ReferrerFilter,
+        after: Option<&Digest>,
+        limit: usize,
+    ) -> Result<(Vec<Referrer>, Option<Digest>), ServiceError> {
+        let view = self.view.load();
+        let tables = view.tables();
+        let mut found = Vec::new();
+        if after.is_none() {
+            for referrer in fallback_tag_referrers(&tables, repository, subject)? {
+                // Skip an entry whose manifest declares this subject, because the loop below lists it.
+                let image = tables.image(repository, &referrer.digest)?;
+                if filter.passes(&referrer) && image.is_none_or(|image| image.subject != Some(*subject)) {
+                    found.push(referrer);
+                }
+            }
+        }
+        let mut after = after.copied();
+        loop {
+            let page = tables.referrers(repository, subject, after.as_ref(), limit)?;
+            if page.is_empty() {
+                return Ok((found, None));
+            }
+            for image in page {
+                let digest = image.digest;
+                let referrer = describe(&tables, repository, image)?;
+                if filter.passes(&referrer) {
+                    if found.len() >= limit && after.is_some() {
+                        return Ok((found, after));
+                    }
+                    found.push(referrer);
+                }
+                after = Some(digest);
+            }
+        }
+    }
+
+    /// Returns whether [`Images::referrers`] lists `digest` on a page after the one that ends with `page_end`.
+    pub fn is_later_referrer(&self, repository: &Name, subject: &Digest, digest: &Digest, page_end: &Digest) -> bool {
+        let image = || self.view.load().tables().image(repository, digest).ok().flatten();
+        digest.key() > page_end.key() && image().is_some_and(|image| image.subject == Some(*subject))
+    }
+
+    /// Returns the referrers that the upstream of a cached repository lists for `subject` and that pass `filter`.
+    ///
+    /// # Errors
+    /// As [`crate::Pull::referrers`].
+    pub async fn upstream_referrers(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        subject: &Digest,
+        filter: &ReferrerFilter,
+    ) -> Result<Vec<Referrer>, ServiceError> {
+        let index = self.pull.referrers(permit, target, subject).await?.index;
+        let view = self.view.load();
+        let mut found = parse_referrers(&view.tables(), &target.repository, &index)?;
+        // Upstreams need not filter, and do not know what is archived here.
+        found.retain(|referrer| filter.passes(referrer));
+        Ok(found)
+    }
+}
+
+/// Builds an index of the referrers of `subject` that the repository has cached. Returns `None` if there are none.
+pub(crate) fn index_of_cached(
+    tables: &Tables<'_>,
+    repository: &Name,
+    subject: &Digest,
+) -> Result<Option<Bytes>, StoreError> {
+    let mut manifests = Vec::new();
+    for image in tables.referrers(repository, subject, None, PAGE_ROWS)? {
+        if image.provenance == Provenance::Cached && !is_archived(tables, repository, &image.digest)? {
+            manifests.push(describe(tables, repository, image)?.descriptor());
+        }
+    }
+    let index = || json!({ "schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": manifests });
+    Ok((!manifests.is_empty()).then(|| index().to_string().into()))
+}
+
+fn describe(tables: &Tables<'_>, repository: &Name, image: ImageRecord) -> Result<Referrer, StoreError> {
+    let bytes = tables.manifest_bytes(&image.digest)?.unwrap_or_default();
+    let annotated: Annotated = serde_json::from_slice(&bytes).unwrap_or_default();
+    Ok(Referrer {
+        digest: image.digest,
+        media_type: image.media_type,
+        size: ByteLen(bytes.len() as u64),
+        artifact_type: image.artifact_type,
+        annotations: annotated.annotations.unwrap_or_default(),
+        is_archived: is_archived(tables, repository, &image.digest)?,
+    })
+}
+
+fn is_archived(tables: &Tables<'_>, repository: &Name, digest: &Digest) -> Result<bool, StoreError> {
+    Ok(tables.archive(repository, digest)?.is_some_and(|record| record.archived))
+}
+
+fn fallback_tag_referrers(
+    tables: &Tables<'_>,
+    repository: &Name,
+    subject: &Digest,
+) -> Result<Vec<Referrer>, StoreError> {
+    let Some(tag) = tag_of(subject) else { return Ok(Vec::new()) };
+    let Some(tag_record) = tables.tag(repository, &tag)? else { return Ok(Vec::new()) };
+    let bytes = tables.manifest_bytes(&tag_record.digest)?.unwrap_or_default();
+    parse_referrers(tables, repository, &bytes)
+}
+
+/// Parses the entries of an index. Returns an empty list if the bytes are not an index.
+fn parse_referrers(tables: &Tables<'_>, repository: &Name, bytes: &[u8]) -> Result<Vec<Referrer>, StoreError> {
+    let Ok(index) = serde_json::from_slice::<Index>(bytes) else { return Ok(Vec::new()) };
+    let mut found = Vec::with_capacity(index.manifests.len());
+    for entry in index.manifests {
+        let Ok(digest) = entry.digest.parse::<Digest>() else { continue };
+        found.push(Referrer {
+            digest,
+            media_type: MediaType(entry.media_type),
+            size: ByteLen(entry.size),
+            artifact_type: entry.artifact_type.map(MediaType),
+            annotations: entry.annotations.unwrap_or_default(),
+            is_archived: is_archived(tables, repository, &digest)?,
+        });
+    }
+    Ok(found)
+}

@@ -1,0 +1,219 @@
+//! Reports the progress of replicating images to other regions, and manages backfills. The copying is done by a job on
+//! the nodes of each destination region.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_base::{Timestamp, store::StoreError};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{
+    Refusal, ReplicationFailure,
+    document::{Destination, Replication},
+};
+use flotilla_runtime::{Host, Published};
+use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage};
+
+use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+
+/// Number of rows read from the state at a time. `MAX_PAGES` limits a backlog count to about a second per region.
+const PAGE_SIZE: usize = 1_000;
+const MAX_PAGES: usize = 100;
+
+pub struct Replications {
+    host: Host,
+    view: Published<View>,
+    proposer: Proposer,
+}
+
+/// The replication state of an image for one destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageReplication {
+    pub destination: Destination,
+    pub state: ReplicationState,
+}
+
+/// The images that are waiting to be replicated to a region.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RegionBacklog {
+    pub region: String,
+    /// Number of waiting images, including failed ones that will be retried.
+    pub images: u64,
+    pub bytes: u64,
+    /// When the oldest waiting image was queued.
+    pub oldest: Option<Timestamp>,
+    pub failures: BTreeMap<ReplicationFailure, u64>,
+    /// Whether more images are waiting than were counted.
+    pub has_more: bool,
+}
+
+/// The result of a backfill for one image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackfillResult {
+    pub repository: Name,
+    pub digest: Digest,
+    pub failure: Option<ReplicationFailure>,
+}
+
+impl Replications {
+    pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
+        Self { host: parts.host.clone(), view: parts.view.clone(), proposer }
+    }
+
+    /// Returns the image's state for each destination that the current rules name. A region whose rule was added after
+    /// the image is left out.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn of_image(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+    ) -> Result<Vec<ImageReplication>, ServiceError> {
+        let view = self.view.load();
+        let account_id = &view.settings.account_id;
+        let rules = view.documents.only::<Replication>();
+        let destinations = rules.map(|rules| rules.destinations_of(repository)).unwrap_or_default();
+        let foreign = destinations.into_iter().filter(|destination| destination.account_id != *account_id);
+        let failed = ReplicationState::Failed;
+        let mut found: BTreeMap<Destination, ReplicationState> =
+            foreign.map(|destination| (destination.clone(), failed(ReplicationFailure::OtherRegistry))).collect();
+        for region in view.wanted_regions(Some(repository)) {
+            let Some(record) = view.tables().replication(repository, digest, &region)? else { continue };
+            let is_lost = record.is_waiting() && !has_nodes(&view, &region);
+            let state = if is_lost { failed(ReplicationFailure::NoNodes) } else { record.state };
+            found.insert(Destination { region, account_id: account_id.clone() }, state);
+        }
+        Ok(found.into_iter().map(|(destination, state)| ImageReplication { destination, state }).collect())
+    }
+
+    /// Returns the backlog of every region that is a replication destination or has waiting images.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn backlogs(&self, _: Permit<'_>) -> Result<Vec<RegionBacklog>, ServiceError> {
+        let view = self.view.clone();
+        let count = move || {
+            let mut regions: BTreeSet<String> = view.load().wanted_regions(None);
+            regions.extend(view.load().tables().waiting_regions()?);
+            regions.into_iter().map(|region| backlog(&view, region)).collect::<Result<Vec<_>, StoreError>>()
+        };
+        Ok(self.host.blocking.run(count).await?)
+    }
+
+    /// Starts a backfill, which replicates the images that existed before the region's rule.
+    ///
+    /// # Errors
+    /// `Invalid` for a region that no rule names, or that has no nodes; `Refused(BackfillRuns)`, `Refused(Limit)`.
+    pub async fn start_backfill(&self, permit: Permit<'_>, region: String) -> Result<Backfill, ServiceError> {
+        let invalid = |why: &str| ServiceError::Invalid { member: "destination", why: why.to_owned() };
+        let view = self.view.load();
+        if !view.wanted_regions(None).contains(&region) {
+            return Err(invalid("must be a destination of a replication rule"));
+        }
+        if !has_nodes(&view, &region) {
+            return Err(invalid("must be a region with nodes"));
+        }
+        drop(view);
+        backfill(self.proposer.propose(permit, Op::StartBackfill { region }).await?)
+    }
+
+    /// Stops a backfill. Images that were already replicated stay in the region.
+    ///
+    /// # Errors
+    /// `Refused(NoBackfill)`, `Refused(BackfillOver)`.
+    pub async fn stop_backfill(&self, permit: Permit<'_>, number: u64) -> Result<Backfill, ServiceError> {
+        backfill(self.proposer.propose(permit, Op::StopBackfill { number }).await?)
+    }
+
+    /// # Errors
+    /// `Refused(NoBackfill)`, after a barrier.
+    pub async fn backfill(&self, _: Permit<'_>, number: u64) -> Result<Backfill, ServiceError> {
+        let find = || self.view.load().tables().backfill(number);
+        if let Some(backfill) = find()? {
+            return Ok(backfill);
+        }
+        self.proposer.barrier().await?;
+        Ok(find()?.ok_or(Refusal::NoBackfill)?)
+    }
+
+    /// Lists the backfills of the last 90 days, newest first.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn backfills(&self, _: Permit<'_>) -> Result<Vec<Backfill>, ServiceError> {
+        let mut backfills = self.view.load().tables().backfills()?;
+        backfills.reverse();
+        Ok(backfills)
+    }
+
+    /// Lists at most `limit` per-image results of a backfill, starting after `after`. If `failed` is set, lists only
+    /// the failures or only the successes.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn results(
+        &self,
+        _: Permit<'_>,
+        number: u64,
+        failed: Option<bool>,
+        mut after: Option<(Name, Digest)>,
+        limit: usize,
+    ) -> Result<Vec<BackfillResult>, ServiceError> {
+        let view = self.view.clone();
+        // Run on the blocking pool: finding a few failures among many successes can take a long scan.
+        let find = move || -> Result<Vec<BackfillResult>, StoreError> {
+            let mut results = Vec::new();
+            loop {
+                let page = view.load().tables().backfill_results(number, after.as_ref(), PAGE_SIZE)?;
+                let Some((repository, digest, _)) = page.last() else { return Ok(results) };
+                after = Some((repository.clone(), *digest));
+                let matching =
+                    page.into_iter().filter(|(.., failure)| failed.is_none_or(|failed| failed == failure.is_some()));
+                results.extend(matching.map(|(repository, digest, failure)| BackfillResult {
+                    repository,
+                    digest,
+                    failure,
+                }));
+                if results.len() >= limit {
+                    results.truncate(limit);
+                    return Ok(results);
+                }
+            }
+        };
+        Ok(self.host.blocking.run(find).await?)
+    }
+}
+
+fn backfill(outcome: Outcome) -> Result<Backfill, ServiceError> {
+    match outcome {
+        Outcome::Backfill(backfill) => Ok(*backfill),
+        _ => Err(ServiceError::Unexpected("a change of a backfill")),
+    }
+}
+
+fn has_nodes(view: &View, region: &str) -> bool {
+    view.cluster.map.regions().any(|known| known == region)
+}
+
+fn backlog(view: &Published<View>, region: String) -> Result<RegionBacklog, StoreError> {
+    let (mut backlog, mut after): (_, Option<WaitingImage>) = (RegionBacklog::default(), None);
+    for _ in 0..MAX_PAGES {
+        let view = view.load();
+        let tables = view.tables();
+        let page = tables.waiting_page(&region, after.as_ref(), PAGE_SIZE)?;
+        for (image, size) in &page {
+            backlog.images += 1;
+            backlog.bytes = backlog.bytes.saturating_add(size.0);
+            backlog.oldest = backlog.oldest.or(Some(image.wanted_at));
+            let record = tables.replication(&image.repository, &image.digest, &region)?;
+            if let Some(ReplicationState::Failed(why)) = record.map(|record| record.state) {
+                *backlog.failures.entry(why).or_default() += 1;
+            }
+        }
+        match page.last() {
+            Some((last, _)) if page.len() == PAGE_SIZE => after = Some(last.clone()),
+            _ => return Ok(RegionBacklog { region, ..backlog }),
+        }
+    }
+    Ok(RegionBacklog { region, has_more: true, ..backlog })
+}

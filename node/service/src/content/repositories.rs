@@ -1,0 +1,193 @@
+//! Creates, lists and deletes repositories, and changes their settings.
+
+mod largest;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use flotilla_oci::Name;
+use flotilla_registry::{
+    Refusal, Repository,
+    image::ImageId,
+    repository::{Mutability, RepositorySettings},
+};
+use flotilla_runtime::{Blocking, Published};
+use flotilla_state::{ImageDeletion, Op, Outcome, View};
+
+pub use self::largest::Largest;
+use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+
+/// Maximum number of images that one command deletes, which takes a few milliseconds to apply.
+const DELETE_BATCH_SIZE: usize = 200;
+
+/// Maximum number of repositories that one listing scans. A caller who may see only a few of them gets a short page and
+/// continues from there.
+const MAX_SCANNED: usize = 5_000;
+
+/// Maximum number of deletion passes. Each removes one level of nested indexes; deeper levels are deleted with the
+/// repository itself.
+const MAX_PASSES: usize = 8;
+
+pub struct Repositories {
+    blocking: Blocking,
+    view: Published<View>,
+    policy: Arc<PolicyEngine>,
+    proposer: Proposer,
+}
+
+#[derive(Clone, Debug)]
+pub struct NewRepository {
+    pub name: Name,
+    pub settings: RepositorySettings,
+}
+
+impl Repositories {
+    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, proposer: Proposer) -> Self {
+        Self { blocking: parts.host.blocking, view: parts.view.clone(), policy, proposer }
+    }
+
+    /// Creates a repository. Templates do not apply, because they are only for repositories that a pull or push
+    /// creates.
+    ///
+    /// # Errors
+    /// `Refused(RepositoryExists)`, `Refused(TooManyTags)`.
+    pub async fn create(&self, permit: Permit<'_>, new: NewRepository) -> Result<Repository, ServiceError> {
+        let NewRepository { name, settings } = new;
+        self.change(permit, Op::CreateRepository { name, settings: Box::new(settings) }).await
+    }
+
+    /// Returns a repository. Reports it as missing only after a read barrier.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`.
+    pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<Repository, ServiceError> {
+        find(&self.view, &self.proposer, name).await
+    }
+
+    /// Lists at most `limit` repositories that the caller may see, in name order, starting after `after`. If there may
+    /// be more, also returns the name to continue from. That name may belong to a repository that is hidden from the
+    /// caller.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn list(
+        &self,
+        permit: Permit<'_>,
+        after: Option<&Name>,
+        limit: usize,
+    ) -> Result<(Vec<Repository>, Option<Name>), ServiceError> {
+        let authorizer = self.policy.authorizer(permit.caller())?;
+        let mut found = Vec::new();
+        let mut after = after.cloned();
+        let mut seen = 0;
+        while seen < MAX_SCANNED {
+            let wanted = if authorizer.sees_nearly_all() { limit.saturating_add(1) } else { MAX_SCANNED - seen };
+            let page = self.view.load().tables().repositories(after.as_ref(), wanted)?;
+            if page.is_empty() {
+                return Ok((found, None));
+            }
+            for repository in page {
+                if found.len() == limit {
+                    return Ok((found, after));
+                }
+                seen += 1;
+                after = Some(repository.name.clone());
+                if authorizer.can_see(&repository)? {
+                    found.push(repository);
+                }
+            }
+            // Let other requests run during a long scan.
+            tokio::task::yield_now().await;
+        }
+        Ok((found, after))
+    }
+
+    /// # Errors
+    /// `Refused(NoRepository)`, and without `force` `Refused(RepositoryNotEmpty)`.
+    pub async fn delete(&self, permit: Permit<'_>, name: &Name, force: bool) -> Result<Repository, ServiceError> {
+        if force {
+            self.delete_images_in_batches(name).await?;
+        }
+        self.change(permit, Op::DeleteRepository { name: name.clone(), force }).await
+    }
+
+    /// # Errors
+    /// `Refused(NoRepository)`.
+    pub async fn put_mutability(
+        &self,
+        permit: Permit<'_>,
+        name: &Name,
+        mutability: Mutability,
+    ) -> Result<Repository, ServiceError> {
+        self.change(permit, Op::PutMutability { name: name.clone(), mutability }).await
+    }
+
+    /// # Errors
+    /// `Refused(NoRepository)`.
+    pub async fn put_scan_on_push(
+        &self,
+        permit: Permit<'_>,
+        name: &Name,
+        scan_on_push: bool,
+    ) -> Result<Repository, ServiceError> {
+        self.change(permit, Op::PutScanOnPush { name: name.clone(), scan_on_push }).await
+    }
+
+    /// Sets and removes resource tags atomically.
+    ///
+    /// # Errors
+    /// `Refused(NoRepository)`, `Refused(TooManyTags)`.
+    pub async fn tag(
+        &self,
+        permit: Permit<'_>,
+        name: &Name,
+        put: BTreeMap<String, String>,
+        remove: Vec<String>,
+    ) -> Result<(), ServiceError> {
+        self.proposer.propose(permit, Op::TagRepository { name: name.clone(), put, remove }).await?;
+        Ok(())
+    }
+
+    /// Deletes the images of a large repository in batches. A single command would block all readers of the state while
+    /// it is applied. Images that an index still references are deleted in the next pass. Images added in the meantime
+    /// are deleted with the repository.
+    async fn delete_images_in_batches(&self, name: &Name) -> Result<(), ServiceError> {
+        if self.view.load().tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() <= DELETE_BATCH_SIZE {
+            return Ok(());
+        }
+        for _ in 0..MAX_PASSES {
+            let (mut after, mut deleted) = (None, 0);
+            loop {
+                let page = self.view.load().tables().images(name, after.as_ref(), DELETE_BATCH_SIZE)?;
+                let Some(last) = page.last() else { break };
+                after = Some(last.digest);
+                let images = page.iter().map(|image| ImageId { digest: Some(image.digest), tag: None }).collect();
+                let op = Op::DeleteImages { repository: name.clone(), images };
+                let Outcome::ImagesDeleted(done) = self.proposer.propose_as_node(op).await? else {
+                    return Err(ServiceError::Unexpected("DeleteImages"));
+                };
+                deleted += done.iter().filter(|one| matches!(one, ImageDeletion::Deleted { .. })).count();
+            }
+            if deleted == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn change(&self, permit: Permit<'_>, op: Op) -> Result<Repository, ServiceError> {
+        match self.proposer.propose(permit, op).await? {
+            Outcome::Repository(repository) => Ok(*repository),
+            _ => Err(ServiceError::Unexpected("a change of a repository")),
+        }
+    }
+}
+
+/// Finds a repository. Reports it as missing only after a read barrier (invariant 13).
+pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, name: &Name) -> Result<Repository, ServiceError> {
+    if let Some(repository) = view.load().tables().repository(name)? {
+        return Ok(repository);
+    }
+    proposer.barrier().await?;
+    let repository = view.load().tables().repository(name)?;
+    Ok(repository.ok_or_else(|| Refusal::NoRepository(name.clone()))?)
+}

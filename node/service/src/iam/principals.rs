@@ -1,0 +1,247 @@
+//! Manages robots, users and roles, with their policies and access keys.
+
+mod active;
+mod attachments;
+mod document_store;
+mod identities;
+mod key_usage;
+
+use std::sync::Arc;
+
+use flotilla_base::{Secret, Timestamp, store::StoreError};
+use flotilla_registry::{
+    Glob, Refusal,
+    access::{AccessKey, PrincipalArn, Robot},
+};
+use flotilla_runtime::{Clock, Entropy, Published};
+use flotilla_state::{KeyUse, Op, Outcome, View};
+use flotilla_storage::Keyring;
+
+pub(crate) use self::active::{ActivePrincipal, active_principal};
+use self::document_store::DocumentStore;
+pub use self::{
+    attachments::{PolicyHolder, Tagged},
+    document_store::DocumentEntry,
+    identities::RoleUpdate,
+    key_usage::KeyUses,
+};
+use crate::{ACCESS_KEY_PURPOSE, Parts, Permit, ServiceError, proposer::Proposer};
+
+/// The alphabets of key ids and secrets. Both lengths divide 256, so mapping a random byte to a letter has no bias.
+pub(crate) const ID_LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+pub(crate) const SECRET_LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
+/// Number of access keys read at a time when searching for the keys of one principal.
+const KEY_PAGE_SIZE: usize = 1000;
+
+pub struct Principals {
+    view: Published<View>,
+    keyring: Arc<Keyring>,
+    entropy: Entropy,
+    clock: Clock,
+    proposer: Proposer,
+    documents: DocumentStore,
+}
+
+/// A new access key with its secret, which cannot be retrieved later.
+pub struct NewKey {
+    pub id: String,
+    pub secret: Secret,
+    pub principal: PrincipalArn,
+}
+
+/// A robot as shown in listings.
+#[derive(Clone, Debug)]
+pub struct RobotView {
+    pub robot: Robot,
+    pub principal: PrincipalArn,
+    pub is_expired: bool,
+}
+
+impl Principals {
+    pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
+        Self {
+            view: parts.view.clone(),
+            keyring: parts.keyring.clone(),
+            entropy: parts.host.entropy.clone(),
+            clock: parts.host.clock.clone(),
+            documents: DocumentStore::new(parts.view.clone(), proposer.clone()),
+            proposer,
+        }
+    }
+
+    /// Creates a robot and its first access key.
+    ///
+    /// # Errors
+    /// `Refused(RobotExists)`, `Refused(Limit)`, or `Invalid` if `expires_at` is in the past.
+    pub async fn create_robot(
+        &self,
+        permit: Permit<'_>,
+        name: &str,
+        repositories: Vec<Glob>,
+        expires_at: Option<Timestamp>,
+    ) -> Result<(Robot, NewKey), ServiceError> {
+        if expires_at.is_some_and(|expires_at| expires_at <= self.clock.now()) {
+            return Err(ServiceError::Invalid { member: "expiresAt", why: "must be in the future".into() });
+        }
+        let created_at = self.clock.now();
+        let robot = Robot { name: name.to_owned(), repositories, expires_at, created_at };
+        let (key, new) = self.make_key(PrincipalArn::user(&self.view.load().settings.account_id, name));
+        let op = Op::CreateRobot { robot: Box::new(robot), key: Box::new(key) };
+        match self.proposer.propose_without_key(permit, op).await? {
+            Outcome::Robot(robot) => Ok((*robot, new)),
+            _ => Err(ServiceError::Unexpected("CreateRobot")),
+        }
+    }
+
+    /// Lists at most `limit` robots in name order, starting after `after`.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn list_robots(
+        &self,
+        _: Permit<'_>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<RobotView>, ServiceError> {
+        let view = self.view.load();
+        let now = self.clock.now();
+        let to_view = |robot: Robot| RobotView {
+            principal: PrincipalArn::user(&view.settings.account_id, &robot.name),
+            is_expired: robot.expires_at.is_some_and(|expires_at| expires_at <= now),
+            robot,
+        };
+        Ok(view.tables().robots(after, limit)?.into_iter().map(to_view).collect())
+    }
+
+    /// Deletes a robot. Its keys and all their tokens become invalid immediately.
+    ///
+    /// # Errors
+    /// `Refused(NoRobot)`.
+    pub async fn delete_robot(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
+        self.proposer.propose(permit, Op::DeleteRobot { name: name.to_owned() }).await?;
+        Ok(())
+    }
+
+    /// Lists at most `limit` access keys in id order, starting after `after`, each with its last use. The secrets stay
+    /// encrypted and must not be sent to the client.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn list_keys(
+        &self,
+        _: Permit<'_>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<(AccessKey, Option<KeyUse>)>, ServiceError> {
+        let view = self.view.load();
+        let tables = view.tables();
+        let with_use = |key: AccessKey| {
+            let last = tables.key_use(&key.id)?;
+            Ok::<_, StoreError>((key, last))
+        };
+        Ok(tables.access_keys(after, limit)?.into_iter().map(with_use).collect::<Result<_, _>>()?)
+    }
+
+    /// Returns the access keys of one principal.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn keys_of(&self, _: Permit<'_>, principal: &PrincipalArn) -> Result<Vec<AccessKey>, ServiceError> {
+        let view = self.view.load();
+        let (mut keys, mut after) = (Vec::new(), None::<String>);
+        loop {
+            let page = view.tables().access_keys(after.as_deref(), KEY_PAGE_SIZE)?;
+            let Some(last) = page.last() else { return Ok(keys) };
+            after = Some(last.id.clone());
+            keys.extend(page.into_iter().filter(|key| key.principal == *principal));
+        }
+    }
+
+    /// Returns an access key and its last recorded use.
+    ///
+    /// # Errors
+    /// `Refused(NoAccessKey)`.
+    pub async fn last_use(&self, _: Permit<'_>, id: &str) -> Result<(AccessKey, Option<KeyUse>), ServiceError> {
+        let key = self.key(id).await?;
+        let key_use = self.view.load().tables().key_use(id)?;
+        Ok((key, key_use))
+    }
+
+    /// Creates an additional access key for a robot, a user or root.
+    ///
+    /// # Errors
+    /// `Refused(NoRobot)`, `Refused(Limit)`.
+    pub async fn create_key(&self, permit: Permit<'_>, principal: PrincipalArn) -> Result<NewKey, ServiceError> {
+        let (key, new) = self.make_key(principal);
+        self.proposer.propose_without_key(permit, Op::PutAccessKey(Box::new(key))).await?;
+        Ok(new)
+    }
+
+    /// Enables or disables an access key. Either change invalidates the key's existing tokens.
+    ///
+    /// # Errors
+    /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`, or `Refused(Moved)` if the key was changed concurrently.
+    pub async fn set_key_enabled(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        enabled: bool,
+    ) -> Result<AccessKey, ServiceError> {
+        let stored = self.key(id).await?;
+        if stored.enabled == enabled {
+            return Ok(stored);
+        }
+        let changed = AccessKey { enabled, generation: stored.generation.saturating_add(1), ..stored };
+        self.proposer.propose(permit, Op::PutAccessKey(Box::new(changed.clone()))).await?;
+        Ok(changed)
+    }
+
+    /// Deletes an access key, which invalidates all of its tokens.
+    ///
+    /// # Errors
+    /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`.
+    pub async fn delete_key(&self, permit: Permit<'_>, id: &str) -> Result<(), ServiceError> {
+        self.proposer.propose(permit, Op::DeleteAccessKey { id: id.to_owned() }).await?;
+        Ok(())
+    }
+
+    async fn key(&self, id: &str) -> Result<AccessKey, ServiceError> {
+        let lookup = || self.view.load().tables().access_key(id);
+        let mut stored = lookup()?;
+        if stored.is_none() {
+            self.proposer.barrier().await?;
+            stored = lookup()?;
+        }
+        stored.ok_or_else(|| Refusal::NoAccessKey(id.to_owned()).into())
+    }
+
+    fn make_key(&self, principal: PrincipalArn) -> (AccessKey, NewKey) {
+        let id = format!("AKIA{}", letters::<16>(&self.entropy, ID_LETTERS));
+        let secret = Secret::from(letters::<40>(&self.entropy, SECRET_LETTERS));
+        let key = AccessKey {
+            id: id.clone(),
+            principal: principal.clone(),
+            secret: self.keyring.encrypt(ACCESS_KEY_PURPOSE, secret.expose()),
+            generation: 1,
+            enabled: true,
+            // The state machine sets this when it applies the change.
+            created_at: Timestamp::default(),
+        };
+        (key, NewKey { id, secret, principal })
+    }
+
+    /// Generates the id of a user, role or policy. An entity that is recreated under the same name gets a different id.
+    fn unique_id(&self, kind: &str) -> String {
+        format!("{kind}{}", letters::<17>(&self.entropy, ID_LETTERS))
+    }
+
+    fn account_id(&self) -> String {
+        self.view.load().settings.account_id.clone()
+    }
+}
+
+pub(crate) fn letters<const N: usize>(entropy: &Entropy, alphabet: &[u8]) -> String {
+    let random: [u8; N] = entropy.bytes();
+    random.iter().map(|byte| char::from(alphabet[usize::from(*byte) % alphabet.len()])).collect()
+}

@@ -1,0 +1,35 @@
+//! Checks whether the principal of an access key still exists and has not expired.
+
+use flotilla_base::{Timestamp, store::StoreError};
+use flotilla_registry::{access::PrincipalArn, document::User};
+use flotilla_state::View;
+
+/// A principal that may sign in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ActivePrincipal {
+    pub(crate) ends_at: Option<Timestamp>,
+}
+
+/// Returns `None` if the principal was deleted or has expired.
+///
+/// No read barrier is needed. A robot is created and deleted together with its keys, and a user can only be deleted
+/// after its keys. If a key's principal is missing, it is therefore really gone.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub(crate) fn active_principal(
+    view: &View,
+    principal: &PrincipalArn,
+    now: Timestamp,
+) -> Result<Option<ActivePrincipal>, StoreError> {
+    let account_id = &view.settings.account_id;
+    let Some(path_and_name) = principal.user_of(account_id) else {
+        return Ok(principal.is_root(account_id).then_some(ActivePrincipal { ends_at: None }));
+    };
+    let name = path_and_name.rsplit('/').next().unwrap_or_default();
+    if view.documents.get::<User>(name).is_some_and(|user| user.arn(account_id) == principal.0) {
+        return Ok(Some(ActivePrincipal { ends_at: None }));
+    }
+    let robot = view.tables().robot(path_and_name)?.filter(|robot| robot.expires_at.is_none_or(|at| now < at));
+    Ok(robot.map(|robot| ActivePrincipal { ends_at: robot.expires_at }))
+}

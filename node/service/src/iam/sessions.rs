@@ -1,0 +1,192 @@
+//! Decides who gets temporary credentials, like AWS STS. A caller can assume a role whose trust policy allows it, and a
+//! user can start a session as itself. [`Access`] creates the credentials.
+
+mod issuers;
+mod keys;
+mod token;
+mod trust;
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_registry::{
+    access::{Action, PrincipalArn, Resource},
+    document::Role,
+};
+use flotilla_runtime::{Clock, Entropy, Published};
+use flotilla_state::View;
+
+use self::{issuers::Issuers, trust::RoleRequester};
+pub use self::{
+    issuers::{OidcIssuer, WebIdentity},
+    token::WebIdentityError,
+};
+use crate::{
+    Access, Parts, Permit, ServiceError, SessionKeys, SignedIn,
+    iam::{
+        principals::{ID_LETTERS, SECRET_LETTERS, letters},
+        token::{Session, SessionKey},
+    },
+    proposer::Proposer,
+};
+
+/// The default session durations, as in AWS.
+const DEFAULT_ROLE_DURATION: Duration = Duration::from_secs(3600);
+const DEFAULT_USER_DURATION: Duration = Duration::from_secs(12 * 3600);
+/// Maximum duration of root's sessions, and of role sessions started by another session (role chaining).
+const RESTRICTED_MAX_DURATION: Duration = Duration::from_secs(3600);
+
+const ASSUME_ROLE: Action = Action("sts:AssumeRole");
+
+pub struct Sessions {
+    access: Arc<Access>,
+    view: Published<View>,
+    clock: Clock,
+    entropy: Entropy,
+    proposer: Proposer,
+    issuers: Issuers,
+}
+
+/// The parameters of a request to assume a role.
+#[derive(Clone, Debug, Default)]
+pub struct AssumeRoleOptions {
+    pub role_arn: String,
+    /// The session's name, which becomes part of its principal ARN.
+    pub session_name: String,
+    /// An optional session policy, which caps the session's permissions.
+    pub policy: Option<String>,
+    pub duration: Option<Duration>,
+    pub external_id: Option<String>,
+}
+
+/// The credentials and identity of an assumed role.
+pub struct AssumedRoleSession {
+    pub keys: SessionKeys,
+    pub principal: PrincipalArn,
+    /// The role's id and the session's name, separated by a colon.
+    pub id: String,
+}
+
+impl Sessions {
+    pub(crate) fn new(parts: &Parts, access: Arc<Access>, issuers: Vec<OidcIssuer>, proposer: Proposer) -> Self {
+        Self {
+            access,
+            view: parts.view.clone(),
+            clock: parts.host.clock.clone(),
+            entropy: parts.host.entropy.clone(),
+            proposer,
+            issuers: Issuers::new(parts, issuers),
+        }
+    }
+
+    /// Issues temporary credentials of a role to the caller.
+    ///
+    /// # Errors
+    /// `Denied`, also if the role does not exist; `Invalid` if the requested duration is too long.
+    pub async fn assume_role(
+        &self,
+        permit: Permit<'_>,
+        options: AssumeRoleOptions,
+    ) -> Result<AssumedRoleSession, ServiceError> {
+        let caller = permit.caller();
+        let role = self.role(&options.role_arn).await?;
+        let requester = RoleRequester::Caller { caller, external_id: options.external_id.as_deref() };
+        self.check_trust(&role, &requester).await?;
+        let max_duration = if caller.session.is_some() { RESTRICTED_MAX_DURATION } else { role.max_session };
+        let signed_in = self.access.signed_in(caller).await?;
+        self.start_role_session(&role, options, max_duration, signed_in)
+    }
+
+    /// Issues temporary credentials of a role in exchange for an OIDC identity token.
+    ///
+    /// # Errors
+    /// [`WebIdentityError`].
+    pub async fn assume_role_with_web_identity(
+        &self,
+        permit: Permit<'_>,
+        options: AssumeRoleOptions,
+        token: &str,
+    ) -> Result<(AssumedRoleSession, WebIdentity), WebIdentityError> {
+        let provider = self.issuers.verify(token, self.clock.now()).await?;
+        let role = self.role(&options.role_arn).await?;
+        self.check_trust(&role, &RoleRequester::WebIdentity { caller: permit.caller(), provider: &provider }).await?;
+        let assumed = self.start_role_session(&role, options, role.max_session, None)?;
+        Ok((assumed, provider))
+    }
+
+    /// Issues temporary credentials for the caller's own identity, for use where long-term keys should not be stored.
+    ///
+    /// # Errors
+    /// `Denied` if the caller is already using a session.
+    pub async fn session_token(
+        &self,
+        permit: Permit<'_>,
+        duration: Option<Duration>,
+    ) -> Result<SessionKeys, ServiceError> {
+        let caller = permit.caller();
+        let denied = || ServiceError::Denied { action: permit.action(), resource: Resource::Cluster };
+        let signed_in = self.access.signed_in(caller).await?.filter(|_| caller.session.is_none());
+        let signed_in = signed_in.ok_or_else(denied)?;
+        let is_root = signed_in.principal.is_root(&self.account_id());
+        let duration = duration.unwrap_or(DEFAULT_USER_DURATION).min(if is_root {
+            RESTRICTED_MAX_DURATION
+        } else {
+            Duration::MAX
+        });
+        let own = signed_in.in_session(Session { role: None, policy: None });
+        self.access.session_keys(self.make_key(), own, duration)
+    }
+
+    /// Finds a role by its full ARN. A missing role is reported as `Denied`, so that callers cannot learn which roles
+    /// exist.
+    async fn role(&self, arn: &str) -> Result<Role, ServiceError> {
+        let name = arn.rsplit('/').next().unwrap_or_default();
+        let account_id = self.account_id();
+        let find = || self.view.load().documents.get::<Role>(name).filter(|role| role.arn(&account_id) == arn).cloned();
+        let mut role = find();
+        if role.is_none() {
+            self.proposer.barrier().await?;
+            role = find();
+        }
+        role.ok_or(ServiceError::Denied { action: ASSUME_ROLE, resource: Resource::Cluster })
+    }
+
+    fn start_role_session(
+        &self,
+        role: &Role,
+        options: AssumeRoleOptions,
+        max_duration: Duration,
+        requester: Option<SignedIn>,
+    ) -> Result<AssumedRoleSession, ServiceError> {
+        let duration = options.duration.unwrap_or(DEFAULT_ROLE_DURATION.min(max_duration));
+        if duration > max_duration {
+            let why = format!(
+                "must be at most {} seconds, the maximum session duration of this role",
+                max_duration.as_secs()
+            );
+            return Err(ServiceError::Invalid { member: "DurationSeconds", why });
+        }
+        let account_id = self.account_id();
+        let name = &options.session_name;
+        let principal = PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{}/{name}", role.name));
+        let session =
+            Session { role: Some((role.name.clone(), role.id.clone())), policy: options.policy.map(Arc::from) };
+        let signed_in = SignedIn::for_assumed_role(requester, principal.clone(), session);
+        let keys = self.access.session_keys(self.make_key(), signed_in, duration)?;
+        Ok(AssumedRoleSession { keys, principal, id: format!("{}:{name}", role.id) })
+    }
+
+    fn make_key(&self) -> SessionKey {
+        SessionKey {
+            id: format!("ASIA{}", letters::<16>(&self.entropy, ID_LETTERS)),
+            secret: letters::<40>(&self.entropy, SECRET_LETTERS),
+        }
+    }
+
+    async fn check_trust(&self, role: &Role, requester: &RoleRequester<'_>) -> Result<(), ServiceError> {
+        trust::check(&self.access, &self.view.load(), role, requester, self.clock.now()).await
+    }
+
+    fn account_id(&self) -> String {
+        self.view.load().settings.account_id.clone()
+    }
+}

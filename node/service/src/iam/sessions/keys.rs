@@ -1,0 +1,104 @@
+//! Parses an issuer's public keys (RFC 7517), and verifies signatures with them. RSA and P-256 keys are supported.
+
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+};
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::token::{Unverified, WebIdentityError};
+
+/// The public keys of one issuer.
+pub(super) struct KeySet(Vec<Key>);
+
+struct Key {
+    id: Option<String>,
+    public: PublicKey,
+}
+
+enum PublicKey {
+    Rsa {
+        n: Vec<u8>,
+        e: Vec<u8>,
+    },
+    /// A P-256 key, as an uncompressed point.
+    P256([u8; 65]),
+}
+
+#[derive(Deserialize)]
+struct Document {
+    keys: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+struct Jwk {
+    kid: Option<String>,
+    #[serde(flatten)]
+    public: JwkParameters,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "kty")]
+enum JwkParameters {
+    #[serde(rename = "RSA")]
+    Rsa { n: String, e: String },
+    #[serde(rename = "EC")]
+    Ec { crv: String, x: String, y: String },
+}
+
+impl KeySet {
+    /// Parses a JSON Web Key Set, skipping keys of unsupported types. Returns `None` if the document is not a key set.
+    pub(super) fn parse(document: &[u8]) -> Option<Self> {
+        let document: Document = serde_json::from_slice(document).ok()?;
+        let keys = document.keys.into_iter().filter_map(|key| Key::of(serde_json::from_value(key).ok()?));
+        Some(Self(keys.collect()))
+    }
+
+    /// Returns whether the set has a key that matches the key id `id`.
+    pub(super) fn has(&self, id: Option<&str>) -> bool {
+        self.matching(id).next().is_some()
+    }
+
+    /// Verifies the token's signature.
+    ///
+    /// # Errors
+    /// [`WebIdentityError::Signature`], also if the token's algorithm does not match the key type.
+    pub(super) fn verify(&self, token: &Unverified<'_>) -> Result<(), WebIdentityError> {
+        let is_good = self.matching(token.header.kid.as_deref()).any(|key| key.verifies(token));
+        if is_good { Ok(()) } else { Err(WebIdentityError::Signature) }
+    }
+
+    /// Returns the keys with this id, or all keys if the token names none.
+    fn matching<'a>(&'a self, id: Option<&'a str>) -> impl Iterator<Item = &'a Key> {
+        self.0.iter().filter(move |key| id.is_none() || key.id.as_deref() == id)
+    }
+}
+
+impl Key {
+    fn of(Jwk { kid: id, public }: Jwk) -> Option<Self> {
+        let decode = |text: String| URL_SAFE_NO_PAD.decode(text).ok();
+        let public = match public {
+            JwkParameters::Rsa { n, e } => PublicKey::Rsa { n: decode(n)?, e: decode(e)? },
+            JwkParameters::Ec { crv, x, y } if crv == "P-256" => {
+                let point = [vec![4], decode(x)?, decode(y)?].concat();
+                PublicKey::P256(point.try_into().ok()?)
+            }
+            JwkParameters::Ec { .. } => return None,
+        };
+        Some(Self { id, public })
+    }
+
+    fn verifies(&self, Unverified { header, signed, signature, .. }: &Unverified<'_>) -> bool {
+        match (&self.public, header.alg.as_str()) {
+            (PublicKey::Rsa { n, e }, "RS256") => {
+                let key = RsaPublicKeyComponents { n, e };
+                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature).is_ok()
+            }
+            (PublicKey::P256(point), "ES256") => {
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(signed, signature).is_ok()
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Evaluates a role's trust policy, which decides who may assume the role.
+
+use flotilla_base::Timestamp;
+use flotilla_registry::{
+    access::Resource,
+    document::{Role, User},
+    policy::{
+        ConditionContext, Kind, NO_TAGS, Policies, Policy, PolicyDecision, PolicySet, Request, ResourceScope, Subject,
+        SubjectKind,
+    },
+};
+use flotilla_state::View;
+
+use super::{ASSUME_ROLE, issuers::WebIdentity};
+use crate::{Access, Caller, ServiceError, SimulatedDecision};
+
+/// The party that wants to assume a role.
+pub(super) enum RoleRequester<'a> {
+    Caller { caller: &'a Caller, external_id: Option<&'a str> },
+    WebIdentity { caller: &'a Caller, provider: &'a WebIdentity },
+}
+
+/// Checks that `requester` may assume `role`.
+///
+/// # Errors
+/// `Denied`.
+pub(super) async fn check(
+    access: &Access,
+    view: &View,
+    role: &Role,
+    requester: &RoleRequester<'_>,
+    now: Timestamp,
+) -> Result<(), ServiceError> {
+    let denied = || ServiceError::Denied { action: ASSUME_ROLE, resource: Resource::Cluster };
+    // The policy was valid when it was stored, but a later release may parse more strictly. Deny in that case.
+    let trust = Policies::one("trust", Policy::parse(&role.trust, Kind::Trust).map_err(|_| denied())?);
+    let account_id = view.settings.account_id.as_str();
+    match requester {
+        RoleRequester::WebIdentity { caller, provider } => {
+            let arn = format!("arn:aws:iam::{account_id}:oidc-provider/{}", provider.name());
+            let (subject_key, audience_key) = (format!("{}:sub", provider.name()), format!("{}:aud", provider.name()));
+            let others = [(subject_key.as_str(), provider.subject.as_str()), (&audience_key, &provider.audience)];
+            let subject = Subject {
+                kind: SubjectKind::Federated,
+                arn: &arn,
+                role_arn: None,
+                account: account_id,
+                id: None,
+                name: None,
+                tags: &NO_TAGS,
+            };
+            let context =
+                ConditionContext { source_ip: caller.source_ip, others: &others, ..ConditionContext::at(now) };
+            let action = "sts:AssumeRoleWithWebIdentity";
+            if allows(&trust, &Request { subject, action, resource: &role.arn(account_id), context }) {
+                return Ok(());
+            }
+            Err(denied())
+        }
+        RoleRequester::Caller { caller, external_id } => {
+            let others: Vec<_> = external_id.iter().map(|id| ("sts:ExternalId", *id)).collect();
+            let context = ConditionContext {
+                source_ip: caller.source_ip,
+                region: caller.region.as_deref(),
+                others: &others,
+                ..ConditionContext::at(now)
+            };
+            let arn = role.arn(account_id);
+            let caller_facts = CallerFacts::of(view, caller);
+            let request = |account| Request {
+                subject: caller_facts.subject(&caller.principal.0, account),
+                action: ASSUME_ROLE.0,
+                resource: &arn,
+                context,
+            };
+            if !allows(&trust, &request(account_id)) {
+                return Err(denied());
+            }
+            // If the trust policy names the caller directly, only an explicit Deny stops it. As in AWS, a caller that
+            // is trusted only as a member of the account also needs an Allow in its own policies. So does a session
+            // with a session policy, which must not gain permissions through another role.
+            if caller.session_policy.is_none() && allows(&trust, &request("")) {
+                let permit = access.allow_unchecked(caller, ASSUME_ROLE);
+                let simulation = access.simulate(permit, caller, ASSUME_ROLE, &Resource::Cluster)?;
+                return match simulation.decision {
+                    SimulatedDecision::ExplicitDeny => Err(denied()),
+                    SimulatedDecision::Allowed | SimulatedDecision::ImplicitDeny => Ok(()),
+                };
+            }
+            access.allow(caller, ASSUME_ROLE, &Resource::Cluster).await.map(drop)
+        }
+    }
+}
+
+fn allows(trust: &Policies, request: &Request<'_>) -> bool {
+    let policy_set = PolicySet { resource: Some(trust), ..PolicySet::default() };
+    matches!(policy_set.evaluate(request, ResourceScope::One).decision, PolicyDecision::Allowed(_))
+}
+
+/// The facts about a caller that a trust policy is evaluated against.
+struct CallerFacts {
+    kind: SubjectKind,
+    role_arn: Option<String>,
+    user: Option<User>,
+}
+
+impl CallerFacts {
+    fn of(view: &View, caller: &Caller) -> Self {
+        let account_id = view.settings.account_id.as_str();
+        let principal = &caller.principal;
+        if principal.is_root(account_id) {
+            return Self { kind: SubjectKind::Root, role_arn: None, user: None };
+        }
+        if let Some(name) = principal.user_of(account_id) {
+            let user = view.documents.get::<User>(name.rsplit('/').next().unwrap_or_default()).cloned();
+            return Self { kind: SubjectKind::User, role_arn: None, user };
+        }
+        let role = principal.0.split("assumed-role/").nth(1).and_then(|rest| rest.split('/').next());
+        let role = role.and_then(|name| view.documents.get::<Role>(name));
+        match role {
+            Some(role) => Self { kind: SubjectKind::Session, role_arn: Some(role.arn(account_id)), user: None },
+            None => Self { kind: SubjectKind::Anonymous, role_arn: None, user: None },
+        }
+    }
+
+    fn subject<'a>(&'a self, arn: &'a str, account: &'a str) -> Subject<'a> {
+        let user = self.user.as_ref();
+        Subject {
+            kind: self.kind,
+            arn,
+            role_arn: self.role_arn.as_deref(),
+            account,
+            id: user.map(|user| user.id.as_str()),
+            name: user.map(|user| user.name.as_str()),
+            tags: user.map_or(&NO_TAGS, |user| &user.tags),
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The format of all tokens: claims encrypted with a key derived for the token's purpose. One kind of token can
+//! therefore never be used as another, tokens need no storage, and any node can decrypt a token that another node
+//! issued.
+
+use std::{fmt, sync::Arc};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp, codec};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{Encrypted, access::PrincipalArn};
+use flotilla_storage::Keyring;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Grant;
+
+/// The version of the claims encoding. Version 1 had no `body`.
+const FORMAT: u8 = 2;
+
+/// Maximum size of the decoded claims. It fits an ARN, a key id, four numbers, the maximum number of grants, and a
+/// session policy.
+const CLAIMS_LIMIT: ByteLen = ByteLen::kib(11);
+
+/// Maximum length of a token's text, which has to fit into the request headers.
+const TOKEN_LIMIT_BYTES: usize = 16 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The password for `docker login`. Valid for 12 hours.
+    Login,
+    /// A token of the OCI Bearer flow. Valid for 10 minutes.
+    Bearer,
+    /// A pagination token. Valid for 24 hours.
+    Page,
+    /// The session token that accompanies temporary credentials.
+    Session,
+    /// An upload id. Valid for 24 hours.
+    Upload,
+    /// The token in a layer download URL. Valid for 10 minutes.
+    Layer,
+}
+
+impl Purpose {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Login => "token-login",
+            Self::Bearer => "token-bearer",
+            Self::Page => "token-page",
+            Self::Session => "token-session",
+            Self::Upload => "token-upload",
+            Self::Layer => "token-layer",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claims {
+    pub cluster: ClusterId,
+    pub principal: PrincipalArn,
+    /// The id and generation of the access key that the token was issued to, or `None` for anonymous callers. The token
+    /// becomes invalid when that key changes.
+    pub key: Option<(String, u64)>,
+    pub issued_at: Timestamp,
+    pub expires_at: Timestamp,
+    pub body: Body,
+}
+
+/// The claims that are specific to one kind of token. Variants may only be appended, because nodes decode tokens issued
+/// by other releases.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Body {
+    Login,
+    Bearer(Vec<Grant>),
+    Page {
+        operation: String,
+        after: String,
+    },
+    /// The temporary key of a session.
+    Keys(SessionKey),
+    /// Wraps the body of a token that was issued to a session.
+    OfSession(Box<Session>, Box<Body>),
+    /// Identifies upload `session` on `node`.
+    Upload {
+        node: NodeId,
+        session: u128,
+        repository: Name,
+    },
+    Layer {
+        repository: Name,
+        digest: Digest,
+    },
+    /// Like [`Body::Upload`], but valid only for this incarnation of the repository.
+    BoundUpload {
+        node: NodeId,
+        session: u128,
+        repository: Name,
+        incarnation: u64,
+    },
+}
+
+/// The role and the policy of a temporary session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    /// The name and id of the assumed role, or `None` for a user's own session. The id tells a role apart from a
+    /// recreated one with the same name.
+    pub role: Option<(String, String)>,
+    /// The session policy, which caps the session's permissions.
+    pub policy: Option<Arc<str>>,
+}
+
+/// The temporary key with which a session signs its requests.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionKey {
+    pub id: String,
+    pub secret: String,
+}
+
+impl fmt::Debug for SessionKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SessionKey({}, ..)", self.id)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidToken {
+    #[error("not a token of this cluster")]
+    Foreign,
+    #[error("token has expired")]
+    Expired,
+}
+
+/// Encrypts the claims into a token. The text is URL-safe Base64 without padding, so it needs no quoting and has no
+/// colon, at which the AWS CLI would split it.
+pub fn issue(keyring: &Keyring, purpose: Purpose, claims: &Claims) -> Result<String, codec::CodecError> {
+    let encrypted = keyring.encrypt(purpose.as_str(), &codec::encode(FORMAT, claims)?);
+    Ok(URL_SAFE_NO_PAD.encode([&encrypted.key_id.to_be_bytes()[..], &encrypted.bytes].concat()))
+}
+
+/// Decrypts a token, and checks its purpose, cluster and expiry. The caller must still check that the token's access
+/// key is valid.
+pub fn open(
+    keyring: &Keyring,
+    purpose: Purpose,
+    cluster: ClusterId,
+    token: &str,
+    now: Timestamp,
+) -> Result<Claims, InvalidToken> {
+    if token.len() > TOKEN_LIMIT_BYTES {
+        return Err(InvalidToken::Foreign);
+    }
+    let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| InvalidToken::Foreign)?;
+    let (key_id, encrypted) = bytes.split_first_chunk::<4>().ok_or(InvalidToken::Foreign)?;
+    let encrypted = Encrypted { key_id: u32::from_be_bytes(*key_id), bytes: encrypted.to_vec() };
+    let plain = keyring.decrypt(purpose.as_str(), &encrypted).map_err(|_| InvalidToken::Foreign)?;
+    let claims: Claims =
+        codec::decode_version(FORMAT, CLAIMS_LIMIT, plain.expose()).map_err(|_| InvalidToken::Foreign)?;
+    if claims.cluster != cluster {
+        return Err(InvalidToken::Foreign);
+    }
+    if claims.expires_at <= now {
+        return Err(InvalidToken::Expired);
+    }
+    Ok(claims)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_runtime::Host;
+
+    use super::*;
+
+    fn claims() -> Claims {
+        Claims {
+            cluster: ClusterId(7),
+            principal: PrincipalArn::root("000000000000"),
+            key: Some(("AKIA".into(), 3)),
+            issued_at: Timestamp(1_000),
+            expires_at: Timestamp(2_000),
+            body: Body::Login,
+        }
+    }
+
+    #[test]
+    fn a_token_is_valid_only_for_its_purpose_cluster_and_lifetime() {
+        let dir = tempfile::tempdir().unwrap();
+        let keyring = Keyring::open_or_create(&Host::system(), &dir.path().join("keyring")).unwrap();
+        let token = issue(&keyring, Purpose::Login, &claims()).unwrap();
+        assert!(!token.contains(':'));
+        let open = |purpose, cluster, now| open(&keyring, purpose, ClusterId(cluster), &token, Timestamp(now));
+        assert_eq!(open(Purpose::Login, 7, 1_999), Ok(claims()));
+        assert_eq!(open(Purpose::Bearer, 7, 1_999), Err(InvalidToken::Foreign));
+        assert_eq!(open(Purpose::Page, 7, 1_999), Err(InvalidToken::Foreign));
+        assert_eq!(open(Purpose::Login, 8, 1_999), Err(InvalidToken::Foreign));
+        assert_eq!(open(Purpose::Login, 7, 2_000), Err(InvalidToken::Expired));
+    }
+
+    #[test]
+    fn a_token_with_one_letter_changed_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let keyring = Keyring::open_or_create(&Host::system(), &dir.path().join("keyring")).unwrap();
+        let token = issue(&keyring, Purpose::Login, &claims()).unwrap();
+        for at in 0..token.len() {
+            let mut letters = token.clone().into_bytes();
+            letters[at] = if letters[at] == b'A' { b'B' } else { b'A' };
+            let forged = String::from_utf8(letters).unwrap();
+            if URL_SAFE_NO_PAD.decode(&forged).is_ok() {
+                assert!(open(&keyring, Purpose::Login, ClusterId(7), &forged, Timestamp(0)).is_err(), "letter {at}");
+            }
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Turns failed upstream requests into events. They are batched and written once a minute, with at most one event per
+//! image and only a few per batch. An upstream outage fails every pull of a fleet, and must not push all other events
+//! out of the bounded event log. A crash loses the last batch.
+
+use std::collections::BTreeMap;
+
+use flotilla_oci::{Name, Reference};
+use flotilla_registry::event::{self, EventKind};
+use flotilla_state::Op;
+use flotilla_upstream::UpstreamError;
+
+use super::ManifestResolver;
+use crate::{
+    batch::Batch,
+    proposer::Proposer,
+    pull::{failure::Failure, import::ImportBasis},
+};
+
+/// Maximum number of failure events per batch. Even in a large cluster, an hour of full batches fills only part of the
+/// event log.
+const MAX_EVENTS_PER_FLUSH: usize = 16;
+
+const MAX_REASON_CHARS: usize = 200;
+
+#[derive(Default)]
+pub(super) struct FailureEvents(Batch<(Name, String), EventKind, MAX_EVENTS_PER_FLUSH>);
+
+impl ManifestResolver {
+    /// Queues an event for the failure, if a request was actually sent to the upstream.
+    pub(super) fn note_failure(&self, repository: &Name, read: &ImportBasis, reference: &Reference, failure: &Failure) {
+        let Some((code, reason)) = code_and_reason(failure) else { return };
+        let view = self.context.view.load();
+        let upstream = view.rules.get(&read.origin.rule).map(|rule| rule.upstream_url.clone()).unwrap_or_default();
+        let (tag, digest) = match reference {
+            Reference::Tag(tag) => (Some(tag.clone()), None),
+            Reference::Digest(digest) => (None, Some(*digest)),
+        };
+        let reason = reason.chars().take(MAX_REASON_CHARS).collect();
+        let event_kind = EventKind::PullThrough {
+            rule: read.origin.rule.clone(),
+            upstream,
+            repository: repository.clone(),
+            tag,
+            digest,
+            failure: Some(event::PullThroughFailure { code: code.to_owned(), reason }),
+        };
+        self.failure_events.0.put((repository.clone(), reference.to_string()), event_kind);
+    }
+}
+
+impl FailureEvents {
+    /// Proposes the events collected since the last flush. They are dropped if the proposal fails.
+    pub(super) async fn flush(&self, proposer: &Proposer) {
+        // The events are recorded in the order of their repositories and references.
+        let batch: BTreeMap<_, _> = self.0.take().into_iter().collect();
+        if batch.is_empty() {
+            return;
+        }
+        if let Err(error) = proposer.propose_as_node(Op::RecordEvents(batch.into_values().collect())).await {
+            tracing::debug!(%error, "failed to record upstream failure events");
+        }
+    }
+}
+
+/// Returns the event's error code and a reason that contains no addresses. Returns `None` if no request was sent to the
+/// upstream.
+fn code_and_reason(failure: &Failure) -> Option<(&'static str, String)> {
+    let error = match failure {
+        Failure::Absent => return Some(("UpstreamImageNotFound", "the upstream registry does not have it".to_owned())),
+        Failure::Upstream(error) => error,
+        _ => return None,
+    };
+    let code = match error {
+        UpstreamError::NotFound { .. } => "UpstreamImageNotFound",
+        UpstreamError::Unauthorized { .. } | UpstreamError::Denied { .. } => "UpstreamAccessDenied",
+        UpstreamError::Throttled { .. } => "UpstreamTooManyRequests",
+        UpstreamError::Unavailable { .. } => "UpstreamUnavailable",
+        UpstreamError::Reserved { .. } | UpstreamError::Busy { .. } | UpstreamError::CircuitOpen { .. } => return None,
+        UpstreamError::NotARegistry { .. }
+        | UpstreamError::Malformed { .. }
+        | UpstreamError::Status { .. }
+        | UpstreamError::Mismatch { .. }
+        | UpstreamError::TooLarge { .. }
+        | UpstreamError::Blocked { .. }
+        | UpstreamError::Schema1 { .. }
+        | UpstreamError::Loop { .. } => "UpstreamInvalidResponse",
+    };
+    Some((code, error.to_string()))
+}

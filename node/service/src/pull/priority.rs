@@ -1,0 +1,105 @@
+use std::{
+    collections::HashMap,
+    hash::Hash,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+};
+
+use flotilla_upstream::{Priority, SharedPriority};
+use tokio::sync::watch;
+
+/// Tracks the priority of each piece of shared work, which is the highest priority among the requests that have joined
+/// it.
+pub(super) struct PriorityTable<K: Eq + Hash>(Table<K>);
+
+type Table<K> = Arc<Mutex<HashMap<K, Weak<WorkPriority<K>>>>>;
+
+/// The priority of one piece of shared work. The task that does the work and all waiting requests hold a reference.
+pub(super) struct WorkPriority<K: Eq + Hash> {
+    priority: watch::Sender<Priority>,
+    key: K,
+    table: Table<K>,
+}
+
+fn lock<K: Eq + Hash>(table: &Table<K>) -> MutexGuard<'_, HashMap<K, Weak<WorkPriority<K>>>> {
+    // Poisoning is harmless: each critical section makes a single change to the map.
+    table.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<K: Eq + Hash> Default for PriorityTable<K> {
+    fn default() -> Self {
+        Self(Table::default())
+    }
+}
+
+impl<K: Eq + Hash + Clone> PriorityTable<K> {
+    /// Registers a request for `key`, raising the work's priority if necessary. Call it before claiming or following
+    /// the work, so that the task doing it sees the priority of every waiter.
+    pub(super) fn join(&self, key: &K, priority: Priority) -> Arc<WorkPriority<K>> {
+        let mut table = lock(&self.0);
+        if let Some(shared) = table.get(key).and_then(Weak::upgrade) {
+            shared.priority.send_if_modified(|highest| {
+                let rises = priority > *highest;
+                *highest = priority.max(*highest);
+                rises
+            });
+            return shared;
+        }
+        let shared =
+            Arc::new(WorkPriority { priority: watch::Sender::new(priority), key: key.clone(), table: self.0.clone() });
+        table.insert(key.clone(), Arc::downgrade(&shared));
+        shared
+    }
+}
+
+impl<K: Eq + Hash> WorkPriority<K> {
+    /// Returns a handle for upstream requests, which follows later increases of this priority.
+    pub(super) fn for_upstream(&self) -> SharedPriority {
+        SharedPriority::following(&self.priority)
+    }
+
+    /// Calls `raised` with the current priority, and again after each increase. Never returns. Cancel safe.
+    pub(super) async fn watch_increases(&self, raised: impl Fn(Priority)) {
+        let mut priority = self.priority.subscribe();
+        loop {
+            raised(*priority.borrow_and_update());
+            if priority.changed().await.is_err() {
+                // This cannot happen, because `self` owns the sender.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}
+
+impl<K: Eq + Hash> Drop for WorkPriority<K> {
+    fn drop(&mut self) {
+        let mut table = lock(&self.table);
+        // Remove the entry only if it is dead: a new one may have replaced it.
+        if table.get(&self.key).is_some_and(|shared| shared.strong_count() == 0) {
+            table.remove(&self.key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_highest_priority_of_the_waiters_applies_until_all_have_left() {
+        let priorities = PriorityTable::default();
+        let first = priorities.join(&"a", Priority::Anonymous);
+        let turn = first.for_upstream();
+        assert_eq!(turn.priority(), Priority::Anonymous);
+        let second = priorities.join(&"a", Priority::Authenticated);
+        assert_eq!(turn.priority(), Priority::Authenticated);
+        drop(second);
+        assert_eq!(
+            priorities.join(&"a", Priority::Anonymous).for_upstream().priority(),
+            Priority::Authenticated,
+            "it goes on for him"
+        );
+        drop(first);
+        assert!(lock(&priorities.0).is_empty());
+        assert_eq!(priorities.join(&"a", Priority::Anonymous).for_upstream().priority(), Priority::Anonymous);
+    }
+}

@@ -1,0 +1,120 @@
+//! Forwards upload requests to the node that owns the upload, and chooses the client's error while that node is down.
+
+use std::{future::pending, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId, Timestamp};
+use flotilla_oci::Name;
+use flotilla_peer::{FaultKind, Health};
+use flotilla_runtime::ByteStream;
+use tokio::time::timeout;
+
+use super::{
+    Push, PushError,
+    owner::{Upload, UploadRequest, UploadStep},
+};
+use crate::{Permit, ServiceError, access::UploadClaims};
+
+/// How long a suspect node must be silent before it counts as down. A node is also briefly suspect while it reconnects.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an upload's node may be down before the upload is reported as unknown.
+const MAX_DOWNTIME: Duration = Duration::from_secs(120);
+
+impl Push {
+    /// Runs one step of an upload on the node that owns it.
+    pub(super) async fn run_step(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        upload: &str,
+        step: UploadStep,
+        body: ByteStream,
+    ) -> Result<ByteLen, ServiceError> {
+        let (upload, _) = self.open(permit, repository, upload).await?;
+        self.send(&upload, step, body).await
+    }
+
+    /// Decodes an upload id, and returns it with the incarnation of its repository. An upload becomes invalid when its
+    /// repository is deleted, even if another one of the same name has been created since.
+    pub(super) async fn open(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        upload: &str,
+    ) -> Result<(UploadClaims, u64), ServiceError> {
+        let upload = self.access.open_upload(permit.caller(), repository, upload).ok_or(PushError::UnknownUpload)?;
+        let find = || -> Result<Option<u64>, ServiceError> {
+            let current = self.view.load().tables().repository(repository)?.map(|stored| stored.incarnation);
+            Ok(current.filter(|current| upload.incarnation.is_none_or(|began_in| began_in == *current)))
+        };
+        let mut incarnation = find()?;
+        if incarnation.is_none() {
+            self.proposer.barrier().await?;
+            incarnation = find()?;
+        }
+        let Some(incarnation) = incarnation else {
+            // This only frees the disk early: an idle upload expires anyway.
+            let _ = Box::pin(self.send(&upload, UploadStep::Cancel, ByteStream::empty())).await;
+            return Err(PushError::UnknownUpload.into());
+        };
+        Ok((upload, incarnation))
+    }
+
+    pub(super) async fn send(
+        &self,
+        upload: &UploadClaims,
+        step: UploadStep,
+        body: ByteStream,
+    ) -> Result<ByteLen, ServiceError> {
+        let (node, request) = (upload.node, UploadRequest { session: upload.session, step });
+        if node == self.node {
+            return Ok(self.owner.handle(request, body).await?);
+        }
+        let answer = tokio::select! {
+            answer = self.peers.send::<Upload>(node, &request, body) => answer,
+            () = self.wait_until_down(node) => return Err(self.owner_down_error(node).into()),
+        };
+        match answer {
+            Ok(answer) => Ok(answer.head?),
+            Err(error) if error.fault() == Some(FaultKind::Busy) => Err(PushError::Busy.into()),
+            Err(error) => {
+                tracing::info!(%node, %error, "the node that owns an upload did not respond");
+                Err(self.owner_down_error(node).into())
+            }
+        }
+    }
+
+    /// Returns once the node has been suspect and silent for [`SILENCE_TIMEOUT`]. Cancel safe.
+    async fn wait_until_down(&self, node: NodeId) {
+        let mut health = self.health.clone();
+        while let Some(seen) = health.wait_until(|health| health.is_suspect(node)).await {
+            let silence = silence(&seen, node, self.clock.now()).unwrap_or_default();
+            let answers = health.wait_until(|health| !health.is_suspect(node));
+            match timeout(SILENCE_TIMEOUT.saturating_sub(silence), answers).await {
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                Err(_) => return,
+            }
+        }
+        // The health channel is closed. Never return, and let the request finish or time out by itself.
+        pending::<()>().await;
+    }
+
+    /// Returns the error for an upload whose node does not respond. The upload survives a restart of that node, but is
+    /// given up if the node has left the cluster or has been down for too long.
+    fn owner_down_error(&self, node: NodeId) -> PushError {
+        let is_member = self.view.load().cluster.present().any(|present| present.id() == node);
+        let silence = silence(&self.health.load(), node, self.clock.now());
+        match is_member && silence.is_none_or(|silence| silence < MAX_DOWNTIME) {
+            true => PushError::OwnerDown,
+            false => PushError::UnknownUpload,
+        }
+    }
+}
+
+/// Returns how long a suspect node has been silent, or `None` if the node is not suspect.
+fn silence(health: &Health, node: NodeId, now: Timestamp) -> Option<Duration> {
+    let peer = health.get(node).filter(|peer| peer.suspect)?;
+    // A node that this process has never heard from counts as down, although the duration is unknown.
+    let last_heard = Some(peer.last_heard).filter(|last_heard| *last_heard > Timestamp::default());
+    Some(last_heard.map_or(SILENCE_TIMEOUT, |last_heard| now.since(last_heard)))
+}

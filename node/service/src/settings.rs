@@ -1,0 +1,8 @@
+//! Use cases for the registry's settings: cache rules, creation templates, upstream secrets, registry-wide
+//! configuration and applied stacks.
+
+pub(crate) mod configuration;
+pub(crate) mod rules;
+pub(crate) mod secrets;
+pub(crate) mod stacks;
+pub(crate) mod templates;

@@ -1,0 +1,181 @@
+//! Registry-wide configuration, stored as documents in the replicated state: replication, scanning, signing, pull-time
+//! exclusions and quotas.
+
+use std::collections::BTreeMap;
+
+use flotilla_base::Timestamp;
+use flotilla_registry::{
+    Quota, Refusal,
+    document::{Document, DocumentId, DocumentRecord, DocumentType, Quotas},
+};
+use flotilla_runtime::Published;
+use flotilla_state::{Op, Outcome, View};
+
+use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+
+/// Maximum attempts to change a document. An attempt is repeated only if a concurrent change succeeded.
+const MAX_ATTEMPTS: usize = 8;
+
+#[derive(Clone)]
+pub struct Configuration {
+    view: Published<View>,
+    proposer: Proposer,
+}
+
+impl Configuration {
+    pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
+        Self { view: parts.view.clone(), proposer }
+    }
+
+    /// Returns the singleton document of type `T`, or its default if there is none.
+    pub fn get<T: DocumentType + Clone + Default>(&self, _: Permit<'_>) -> T {
+        self.view.load().documents.only::<T>().cloned().unwrap_or_default()
+    }
+
+    /// Returns the document of type `T` with this name.
+    ///
+    /// # Errors
+    /// `Refused(NoDocument)`, after a read barrier.
+    pub async fn find<T: DocumentType + Clone>(&self, permit: Permit<'_>, name: &str) -> Result<T, ServiceError> {
+        self.find_dated(permit, name).await.map(|(_, stored)| stored)
+    }
+
+    /// Like [`Configuration::find`], but also returns the document's creation time.
+    ///
+    /// # Errors
+    /// As [`Configuration::find`].
+    pub async fn find_dated<T: DocumentType + Clone>(
+        &self,
+        _: Permit<'_>,
+        name: &str,
+    ) -> Result<(Timestamp, T), ServiceError> {
+        let id = DocumentId::of::<T>(name);
+        let mut stored = self.view.load().tables().document(&id)?;
+        if stored.is_none() {
+            self.proposer.barrier().await?;
+            stored = self.view.load().tables().document(&id)?;
+        }
+        let stored = stored.and_then(|stored| Some((stored.created_at, T::of(&stored.document)?.clone())));
+        Ok(stored.ok_or(Refusal::NoDocument(id))?)
+    }
+
+    /// Lists at most `limit` documents of type `T` in name order, starting after `after`.
+    pub fn list<T: DocumentType + Clone>(&self, permit: Permit<'_>, after: Option<&str>, limit: usize) -> Vec<T> {
+        self.list_dated(permit, after, limit).into_iter().map(|(_, stored)| stored).collect()
+    }
+
+    /// Like [`Configuration::list`], but also returns each document's creation time.
+    pub fn list_dated<T: DocumentType + Clone>(
+        &self,
+        _: Permit<'_>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Vec<(Timestamp, T)> {
+        let view = self.view.load();
+        let remaining = view.documents.all::<T>().filter(|(_, stored)| after.is_none_or(|after| stored.name() > after));
+        remaining.take(limit).map(|(record, stored)| (record.created_at, stored.clone())).collect()
+    }
+
+    /// # Errors
+    /// `Refused(DocumentExists)`, `Refused(Limit)`.
+    pub async fn create(&self, permit: Permit<'_>, document: Document) -> Result<DocumentRecord, ServiceError> {
+        let op = Op::PutDocument { expect_revision: 0, document: Box::new(document) };
+        record(self.proposer.propose(permit, op).await?)
+    }
+
+    /// Creates or replaces a document.
+    ///
+    /// # Errors
+    /// `Refused(Limit)`; `Refused(Moved)` if every attempt conflicts with a concurrent change.
+    pub async fn put<T: DocumentType + Clone + Into<Document>>(
+        &self,
+        permit: Permit<'_>,
+        document: T,
+    ) -> Result<(), ServiceError> {
+        let name = document.name().to_owned();
+        self.change(permit, &name, |_: Option<T>| document.clone()).await
+    }
+
+    /// # Errors
+    /// As [`Configuration::put`].
+    async fn change<T: DocumentType + Clone + Into<Document>>(
+        &self,
+        permit: Permit<'_>,
+        name: &str,
+        change: impl Fn(Option<T>) -> T,
+    ) -> Result<(), ServiceError> {
+        let id = DocumentId::of::<T>(name);
+        for _ in 0..MAX_ATTEMPTS {
+            let stored = self.view.load().tables().document(&id)?;
+            let expect_revision = stored.as_ref().map_or(0, |stored| stored.revision);
+            let document = change(stored.and_then(|stored| T::of(&stored.document).cloned()));
+            let op = Op::PutDocument { expect_revision, document: Box::new(document.into()) };
+            match self.proposer.propose(permit, op).await {
+                Err(ServiceError::Refused(Refusal::Moved | Refusal::NoDocument(_) | Refusal::DocumentExists(_))) => {
+                    self.proposer.barrier().await?;
+                }
+                put => return put.map(drop),
+            }
+        }
+        Err(Refusal::Moved.into())
+    }
+
+    /// Deletes a document and returns it.
+    ///
+    /// # Errors
+    /// `Refused(NoDocument)`.
+    pub async fn delete<T: DocumentType + Clone>(&self, permit: Permit<'_>, name: &str) -> Result<T, ServiceError> {
+        let id = DocumentId::of::<T>(name);
+        for _ in 0..MAX_ATTEMPTS {
+            let mut stored = self.view.load().tables().document(&id)?;
+            if stored.is_none() {
+                self.proposer.barrier().await?;
+                stored = self.view.load().tables().document(&id)?;
+            }
+            // Propose even if the document is missing: this may be the retry of a call that deleted it, which must get
+            // the original result.
+            let expect_revision = stored.map_or(0, |stored| stored.revision);
+            match self.proposer.propose(permit, Op::DeleteDocument { id: id.clone(), expect_revision }).await {
+                Err(ServiceError::Refused(Refusal::Moved)) => self.proposer.barrier().await?,
+                deleted => {
+                    let deleted = record(deleted?)?;
+                    return T::of(&deleted.document).cloned().ok_or(ServiceError::Unexpected("DeleteDocument"));
+                }
+            };
+        }
+        Err(Refusal::Moved.into())
+    }
+
+    /// Returns the current value of every quota.
+    pub fn quotas(&self, _: Permit<'_>) -> Vec<(Quota, u64)> {
+        let view = self.view.load();
+        Quota::ALL.into_iter().map(|quota| (quota, view.documents.limit(quota))).collect()
+    }
+
+    /// Sets a quota. `None` restores the default.
+    ///
+    /// # Errors
+    /// `Invalid` if the value is outside the supported range.
+    pub async fn put_quota(&self, permit: Permit<'_>, quota: Quota, limit: Option<u64>) -> Result<(), ServiceError> {
+        if limit.is_some_and(|limit| !(1..=quota.max()).contains(&limit)) {
+            let why = format!("'{}' must be between 1 and {}", quota.name(), quota.max());
+            return Err(ServiceError::Invalid { member: "value", why });
+        }
+        self.change(permit, "", |stored: Option<Quotas>| {
+            let mut limits: BTreeMap<String, u64> = stored.unwrap_or_default().limits;
+            match limit {
+                Some(limit) => limits.insert(quota.name().to_owned(), limit),
+                None => limits.remove(quota.name()),
+            };
+            Quotas { limits }
+        })
+        .await
+    }
+}
+
+fn record(outcome: Outcome) -> Result<DocumentRecord, ServiceError> {
+    match outcome {
+        Outcome::Document(record) => Ok(*record),
+        _ => Err(ServiceError::Unexpected("a change of a document")),
+    }
+}

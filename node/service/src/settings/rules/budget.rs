@@ -1,0 +1,81 @@
+//! Per-rule disk budgets: how much space a rule's cached blobs may take on each node, and which blobs count towards it.
+
+use std::sync::Arc;
+
+use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{Prefix, document::CacheRuleContent};
+use flotilla_runtime::Published;
+use flotilla_state::View;
+use flotilla_storage::BlobSelection;
+
+use super::{CacheRuleContentUpdate, Rules};
+use crate::{Permit, ServiceError};
+
+/// Number of links read from the state at a time.
+const PAGE_SIZE: usize = 1_000;
+
+impl Rules {
+    /// Sets a rule's disk budget per node. `None` removes the budget.
+    ///
+    /// # Errors
+    /// `Refused(NoRule)`.
+    pub async fn set_budget(
+        &self,
+        permit: Permit<'_>,
+        prefix: &Prefix,
+        max_bytes: Option<ByteLen>,
+    ) -> Result<(), ServiceError> {
+        let update = CacheRuleContentUpdate { max_bytes: Some(max_bytes), ..CacheRuleContentUpdate::default() };
+        self.update_content(permit, prefix, &update).await
+    }
+}
+
+/// Returns the disk budget per node for a rule's cached blobs, if one is set.
+pub fn budget_of(view: &View, rule: &Prefix) -> Option<ByteLen> {
+    view.documents.get::<CacheRuleContent>(rule.as_str())?.max_bytes
+}
+
+/// Returns an enumerator of the evictable blobs that are linked to the rule's repositories. Other repositories may link
+/// to the same blobs.
+pub fn blobs_of(view: Published<View>, rule: Prefix) -> BlobSelection {
+    Arc::new(move |visit| {
+        if let Err(error) = visit_links(&view.load(), &rule, visit) {
+            tracing::error!(%error, "failed to read the replicated state; some blobs of a cache rule were skipped");
+        }
+    })
+}
+
+fn visit_links(view: &View, rule: &Prefix, visit: &mut dyn FnMut(&[Digest])) -> Result<(), StoreError> {
+    // Links are sorted by repository name, so start at the rule's prefix.
+    let (start, mut after) = match rule {
+        Prefix::Root => ("", None),
+        Prefix::Below(name) => (name.as_str(), Some((name.clone(), Digest::Sha256([0; 32])))),
+    };
+    let tables = view.tables();
+    let mut repository: Option<(Name, bool)> = None;
+    loop {
+        let page = tables.links_page(after.as_ref(), PAGE_SIZE)?;
+        let mut digests = Vec::new();
+        for ((name, digest), _) in &page {
+            let is_covered = match &repository {
+                Some((known, is_covered)) if known == name => *is_covered,
+                _ => {
+                    let is_covered = view.rules.rule_of(name).is_some_and(|covering| covering.prefix == *rule);
+                    repository = Some((name.clone(), is_covered));
+                    is_covered
+                }
+            };
+            let is_durable = || tables.blob(digest).map(|record| record.is_some_and(|record| record.is_durable()));
+            if is_covered && !is_durable()? {
+                digests.push(*digest);
+            }
+        }
+        visit(&digests);
+        let is_last = page.len() < PAGE_SIZE;
+        match page.into_iter().next_back() {
+            Some((last, _)) if !is_last && last.0.as_str().starts_with(start) => after = Some(last),
+            _ => return Ok(()),
+        }
+    }
+}

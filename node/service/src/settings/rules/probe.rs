@@ -1,0 +1,47 @@
+//! Probes a rule's upstream for `ValidatePullThroughCacheRule`. A failure message names the failed step and then the
+//! cause.
+
+use flotilla_base::causes;
+use flotilla_transfer::{OriginError, ResolvedOrigin};
+use flotilla_upstream::{BlockReason, HttpError, UpstreamError};
+
+/// Probes the upstream with the rule's credential and a new token.
+pub(super) async fn probe_upstream(resolved: Result<ResolvedOrigin, OriginError>) -> Result<(), String> {
+    let resolved = resolved.map_err(|error| match error {
+        OriginError::Credential { source, .. } => format!("secret: {source}"),
+        error @ OriginError::NoRule(_) => format!("rule: {error}"),
+    })?;
+    match resolved.upstream.probe().await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("{}: {}", failed_step(&error), causes(&error))),
+    }
+}
+
+fn failed_step(error: &UpstreamError) -> &'static str {
+    use UpstreamError as E;
+    match error {
+        E::Unavailable { source, .. } => match source {
+            HttpError::Resolve { .. } => "resolve",
+            HttpError::Connect { .. } | HttpError::ConnectTimeout { .. } => "connect",
+            HttpError::Tls { .. } => "tls",
+            _ => "answer",
+        },
+        E::Blocked { reason, .. } => match reason {
+            BlockReason::RealmUrl
+            | BlockReason::RealmDowngrade
+            | BlockReason::RealmPlain
+            | BlockReason::RealmUnlisted => "realm",
+            BlockReason::Address { .. } | BlockReason::Metadata { .. } | BlockReason::Own | BlockReason::Drill => {
+                "connect"
+            }
+            BlockReason::Downgrade | BlockReason::Userinfo | BlockReason::Fragment | BlockReason::TooManyRedirects => {
+                "redirect"
+            }
+        },
+        E::Loop { .. } => "loop",
+        E::Unauthorized { .. } | E::Denied { .. } => "login",
+        E::NotARegistry { .. } | E::Malformed { .. } | E::Status { .. } | E::NotFound { .. } => "not a registry",
+        E::Throttled { .. } | E::Reserved { .. } | E::Busy { .. } | E::CircuitOpen { .. } => "throttled",
+        E::Mismatch { .. } | E::TooLarge { .. } | E::Schema1 { .. } => "answer",
+    }
+}

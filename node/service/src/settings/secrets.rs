@@ -1,0 +1,426 @@
+//! Stores upstream credentials, following the model of AWS Secrets Manager. Values are encrypted before they reach the
+//! log. Only [`Secrets::value`] returns them in plain text; the upstream client decrypts them separately.
+
+mod values;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_registry::{
+    Refusal,
+    secret::{self, CURRENT, Deletion, Secret, SecretValue, SecretVersion},
+};
+use flotilla_runtime::{Clock, Entropy, Published};
+use flotilla_state::{Op, Outcome, View};
+use flotilla_storage::Keyring;
+
+use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+
+/// Maximum attempts to change a secret that is being changed concurrently.
+const MAX_ATTEMPTS: u32 = 8;
+/// Number of secrets read at a time for a listing. Each may take 56 KiB.
+const PAGE_SIZE: usize = 50;
+
+#[derive(Clone, Debug, Default)]
+pub struct NewSecret {
+    pub name: String,
+    pub description: Option<String>,
+    pub kms_key_id: Option<String>,
+    pub tags: BTreeMap<String, String>,
+    pub value: Option<SecretValue>,
+    /// The client's request token, which becomes the version id. A retry sends the same token.
+    pub token: Option<String>,
+}
+
+/// A change to a secret. Fields that are `None` stay unchanged.
+#[derive(Clone, Debug, Default)]
+pub struct SecretUpdate {
+    pub description: Option<String>,
+    pub kms_key_id: Option<String>,
+    pub value: Option<SecretValue>,
+    pub token: Option<String>,
+}
+
+/// A version of a secret with its decrypted value.
+pub struct DecryptedSecret {
+    pub secret: Secret,
+    pub version: SecretVersion,
+    pub value: SecretValue,
+}
+
+pub struct Secrets {
+    clock: Clock,
+    entropy: Entropy,
+    view: Published<View>,
+    keyring: Arc<Keyring>,
+    proposer: Proposer,
+}
+
+impl Secrets {
+    pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
+        Self {
+            clock: parts.host.clock.clone(),
+            entropy: parts.host.entropy.clone(),
+            view: parts.view.clone(),
+            keyring: parts.keyring.clone(),
+            proposer,
+        }
+    }
+
+    /// Creates a secret. Returns it with the id of its first version, if a value was given.
+    ///
+    /// # Errors
+    /// `Refused(SecretExists)`, unless the call is a retry; `Refused(SecretDeleted)`, `Invalid`.
+    pub async fn create(&self, permit: Permit<'_>, new: NewSecret) -> Result<(Secret, Option<String>), ServiceError> {
+        let token = self.token(new.token);
+        let now = self.clock.now();
+        let mut secret = Secret {
+            name: new.name,
+            suffix: self.suffix(),
+            description: new.description,
+            kms_key_id: new.kms_key_id,
+            tags: new.tags,
+            versions: Vec::new(),
+            created_at: now,
+            changed_at: now,
+            deletion: None,
+            pinned_host: None,
+            revision: 0,
+        };
+        let has_value = new.value.is_some();
+        if let Some(value) = &new.value {
+            self.add(&mut secret, value, &token, BTreeSet::new())?;
+        }
+        let (name, version) = (secret.name.clone(), has_value.then(|| token.clone()));
+        let op = Op::PutSecret { expect_revision: 0, secret: Box::new(secret) };
+        match self.propose(permit, op, has_value).await {
+            Ok(secret) => Ok((secret, version)),
+            Err(ServiceError::Refused(Refusal::SecretExists(_))) => {
+                let existing = self.find(&name).await?;
+                let same = match (&new.value, existing.versions.iter().find(|version| version.id == token)) {
+                    (Some(value), Some(version)) => self.has_same_value(version, value)?,
+                    _ => false,
+                };
+                match same {
+                    _ if existing.is_deleted() => Err(Refusal::SecretDeleted(name).into()),
+                    true => Ok((existing, version)),
+                    false => Err(Refusal::SecretExists(name).into()),
+                }
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Adds a version with the given `stages`, or with `AWSCURRENT` if there are none. Returns the secret and the
+    /// version id.
+    ///
+    /// # Errors
+    /// `Refused(NoSecret | SecretDeleted)`, `Invalid`, or `SecretRequest` if the token was already used for another
+    /// value.
+    pub async fn put_value(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        value: SecretValue,
+        token: Option<String>,
+        stages: BTreeSet<String>,
+    ) -> Result<(Secret, String), ServiceError> {
+        let token = self.token(token);
+        let stages = if stages.is_empty() { [CURRENT.to_owned()].into() } else { stages };
+        let change = |secret: &mut Secret| self.put(secret, &value, &token, stages.clone());
+        let secret = self.change(permit, id, true, change).await?;
+        Ok((secret, token))
+    }
+
+    /// # Errors
+    /// As [`Secrets::put_value`].
+    pub async fn update(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        update: SecretUpdate,
+    ) -> Result<(Secret, Option<String>), ServiceError> {
+        let token = self.token(update.token);
+        let change = |secret: &mut Secret| {
+            let before = (secret.description.clone(), secret.kms_key_id.clone());
+            secret.description = update.description.clone().or(secret.description.take());
+            secret.kms_key_id = update.kms_key_id.clone().or(secret.kms_key_id.take());
+            let described = before != (secret.description.clone(), secret.kms_key_id.clone());
+            let put = match &update.value {
+                Some(value) => self.put(secret, value, &token, [CURRENT.to_owned()].into())?,
+                None => false,
+            };
+            Ok(described || put)
+        };
+        let secret = self.change(permit, id, update.value.is_some(), change).await?;
+        Ok((secret, update.value.is_some().then_some(token)))
+    }
+
+    /// Decrypts the version that matches `version` and `stage`, or the current version if neither is given.
+    ///
+    /// # Errors
+    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, `Decrypt`.
+    pub async fn value(
+        &self,
+        _: Permit<'_>,
+        id: &str,
+        version: Option<&str>,
+        stage: Option<&str>,
+    ) -> Result<DecryptedSecret, ServiceError> {
+        let secret = self.find_active(id).await?;
+        let stage = stage.or(version.is_none().then_some(CURRENT));
+        let is_requested = |found: &&SecretVersion| {
+            version.is_none_or(|id| id == found.id) && stage.is_none_or(|stage| found.stages.contains(stage))
+        };
+        let found = secret.versions.iter().find(is_requested).cloned();
+        let Some(version) = found else {
+            let of = match (version, stage) {
+                (Some(id), _) => format!("VersionId: {id}"),
+                (None, stage) => format!("staging label: {}", stage.unwrap_or(CURRENT)),
+            };
+            return Err(ServiceError::NoSecretVersion(of));
+        };
+        let value = self.decrypt(&version)?;
+        Ok(DecryptedSecret { secret, version, value })
+    }
+
+    /// Returns a secret, even if it is scheduled for deletion.
+    ///
+    /// # Errors
+    /// `Refused(NoSecret)`.
+    pub async fn describe(&self, _: Permit<'_>, id: &str) -> Result<Secret, ServiceError> {
+        self.find(id).await
+    }
+
+    /// Lists the secrets that pass `filter`, in name order and without their values.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn list(&self, _: Permit<'_>, filter: impl Fn(&Secret) -> bool) -> Result<Vec<Secret>, ServiceError> {
+        let view = self.view.load();
+        let (mut all, mut after) = (Vec::new(), None::<String>);
+        loop {
+            let page = view.tables().secrets(after.as_deref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { return Ok(all) };
+            after = Some(last.name.clone());
+            for mut secret in page {
+                secret.versions.iter_mut().for_each(|version| version.value.bytes = Vec::new());
+                if filter(&secret) {
+                    all.push(secret);
+                }
+            }
+        }
+    }
+
+    /// Schedules a secret for deletion after `window`, or deletes it immediately if there is no window. Deleting a
+    /// missing secret immediately is not an error, and returns `None`.
+    ///
+    /// # Errors
+    /// `Refused(NoSecret | SecretDeleted)` for a deletion with a window.
+    pub async fn delete(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        window: Option<Duration>,
+    ) -> Result<Option<Secret>, ServiceError> {
+        if let Some(window) = window {
+            let requested_at = self.clock.now();
+            let deletion = Deletion { requested_at, purge_at: requested_at.plus(window) };
+            let change = |secret: &mut Secret| {
+                secret.deletion = Some(deletion);
+                Ok(true)
+            };
+            return self.change(permit, id, false, change).await.map(Some);
+        }
+        for _ in 0..MAX_ATTEMPTS {
+            let secret = match self.find(id).await {
+                Err(ServiceError::Refused(Refusal::NoSecret(_))) => return Ok(None),
+                found => found?,
+            };
+            let op = Op::DeleteSecret { name: secret.name, expect_revision: secret.revision };
+            match self.propose(permit, op, false).await {
+                Err(ServiceError::Refused(Refusal::Moved | Refusal::NoSecret(_))) => self.catch_up().await?,
+                deleted => return deleted.map(Some),
+            }
+        }
+        Err(Refusal::Moved.into())
+    }
+
+    /// Cancels a scheduled deletion.
+    ///
+    /// # Errors
+    /// `Refused(NoSecret)`.
+    pub async fn restore(&self, permit: Permit<'_>, id: &str) -> Result<Secret, ServiceError> {
+        let change = |secret: &mut Secret| Ok(secret.deletion.take().is_some());
+        self.change_any(permit, id, false, change).await
+    }
+
+    /// # Errors
+    /// `Refused(NoSecret | SecretDeleted | TooManyTags)`.
+    pub async fn tag(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        put: BTreeMap<String, String>,
+        remove: Vec<String>,
+    ) -> Result<Secret, ServiceError> {
+        let change = |secret: &mut Secret| {
+            secret.tags.retain(|key, _| !remove.contains(key));
+            secret.tags.extend(put.clone());
+            if secret.tags.len() > secret::MAX_TAGS {
+                return Err(Refusal::TooManyTags(secret::MAX_TAGS as u64).into());
+            }
+            if secret.len_bytes() > secret::MAX_BYTES { Err(too_large()) } else { Ok(true) }
+        };
+        self.change(permit, id, false, change).await
+    }
+
+    /// Moves the staging label `stage` from version `from` to version `to`. Either may be omitted, to only add or only
+    /// remove the label.
+    ///
+    /// # Errors
+    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, or `Invalid` if the label is on another version or no
+    /// version would have `AWSCURRENT`.
+    pub async fn move_stage(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        stage: &str,
+        from: Option<&str>,
+        to: Option<&str>,
+    ) -> Result<Secret, ServiceError> {
+        let invalid = |member, why: String| Err(ServiceError::Invalid { member, why });
+        let change = |secret: &mut Secret| {
+            for id in [from, to].into_iter().flatten() {
+                if !secret.versions.iter().any(|version| version.id == id) {
+                    return Err(ServiceError::NoSecretVersion(format!("VersionId: {id}")));
+                }
+            }
+            let holder = secret.version(stage).map(|version| version.id.clone());
+            if to.is_some() && holder.as_deref() == to {
+                return Ok(false);
+            }
+            if let (Some(holder), true) = (&holder, holder.as_deref() != from) {
+                let why = format!("staging label {stage} is currently attached to version {holder}");
+                return invalid("RemoveFromVersionId", why);
+            }
+            match to {
+                Some(to) => secret.move_stage(stage, to),
+                None if stage == CURRENT => {
+                    return invalid("RemoveFromVersionId", format!("{CURRENT} can only be moved to another version"));
+                }
+                None => secret.versions.iter_mut().for_each(|version| {
+                    version.stages.remove(stage);
+                }),
+            }
+            Ok(true)
+        };
+        self.change(permit, id, false, change).await
+    }
+
+    /// Changes a secret that is not scheduled for deletion.
+    async fn change(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        has_value: bool,
+        change: impl Fn(&mut Secret) -> Result<bool, ServiceError>,
+    ) -> Result<Secret, ServiceError> {
+        let alive = |secret: &mut Secret| {
+            if secret.is_deleted() {
+                return Err(Refusal::SecretDeleted(secret.name.clone()).into());
+            }
+            change(secret)
+        };
+        self.change_any(permit, id, has_value, alive).await
+    }
+
+    /// Changes a secret, even one that is scheduled for deletion. `change` returns whether it modified the secret.
+    async fn change_any(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        has_value: bool,
+        change: impl Fn(&mut Secret) -> Result<bool, ServiceError>,
+    ) -> Result<Secret, ServiceError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let mut secret = self.find(id).await?;
+            if !change(&mut secret)? {
+                return Ok(secret);
+            }
+            let op = Op::PutSecret { expect_revision: secret.revision, secret: Box::new(secret) };
+            match self.propose(permit, op, has_value).await {
+                Err(ServiceError::Refused(Refusal::Moved)) => self.catch_up().await?,
+                changed => return changed,
+            }
+        }
+        Err(Refusal::Moved.into())
+    }
+
+    async fn propose(&self, permit: Permit<'_>, op: Op, has_value: bool) -> Result<Secret, ServiceError> {
+        // Send values without the idempotency key. That key includes a hash of the request body, from which a short
+        // password could be guessed. The version token makes such calls idempotent instead.
+        let proposed = if has_value {
+            self.proposer.propose_without_key(permit, op).await
+        } else {
+            self.proposer.propose(permit, op).await
+        };
+        match proposed? {
+            Outcome::Secret(secret) => Ok(*secret),
+            _ => Err(ServiceError::Unexpected("a change of a secret")),
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), ServiceError> {
+        self.proposer.barrier().await.map(|_| ())
+    }
+
+    async fn find_active(&self, id: &str) -> Result<Secret, ServiceError> {
+        let secret = self.find(id).await?;
+        if secret.is_deleted() { Err(Refusal::SecretDeleted(secret.name).into()) } else { Ok(secret) }
+    }
+
+    /// Finds a secret. Reports it as missing only after a read barrier.
+    async fn find(&self, id: &str) -> Result<Secret, ServiceError> {
+        find(&self.view, &self.proposer, id).await
+    }
+
+    fn token(&self, given: Option<String>) -> String {
+        given.unwrap_or_else(|| {
+            let hex = format!("{:032x}", self.entropy.u128());
+            let parts = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]];
+            parts.join("-")
+        })
+    }
+
+    fn suffix(&self) -> String {
+        const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789Aa";
+        let random: [u8; secret::SUFFIX_LEN] = self.entropy.bytes();
+        random.iter().map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()])).collect()
+    }
+}
+
+/// Returns the account of a secret's ARN if it is not the cluster's.
+pub(crate) fn foreign_account<'a>(view: &View, id: &'a str) -> Option<&'a str> {
+    id.strip_prefix("arn:")?.split(':').nth(3).filter(|account| *account != view.settings.account_id)
+}
+
+/// Finds a secret by name or ARN. Reports it as missing only after a read barrier.
+pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, id: &str) -> Result<Secret, ServiceError> {
+    if foreign_account(&view.load(), id).is_some() {
+        return Err(Refusal::NoSecret(id.to_owned()).into());
+    }
+    if let Some(secret) = view.load().tables().secret_by_id(id)? {
+        return Ok(secret);
+    }
+    proposer.barrier().await?;
+    Ok(view.load().tables().secret_by_id(id)?.ok_or_else(|| Refusal::NoSecret(id.to_owned()))?)
+}
+
+fn too_large() -> ServiceError {
+    let (what, limit) = ("bytes in one secret with all its staged versions and tags".to_owned(), secret::MAX_BYTES);
+    Refusal::Limit { what, limit: limit as u64 }.into()
+}

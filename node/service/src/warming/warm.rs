@@ -1,0 +1,336 @@
+//! Fetches an image before any client pulls it: to this node and the blobs' owners, and optionally to every node.
+//!
+//! A call works for a few seconds and then reports its progress. Repeating the call continues the work, so no state is
+//! kept between calls. Fills that have started keep running in between.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::{Digest, Manifest, Name, Platform, Reference};
+use flotilla_peer::Health;
+use flotilla_registry::cache_rule::Target;
+use flotilla_runtime::Published;
+use flotilla_state::View;
+use flotilla_storage::BlobStore;
+use flotilla_transfer::{Blob, Presence, StoreOutcome, Transfer};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+
+use crate::{Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, access::PULL};
+
+/// How long one call works before it reports its progress.
+const TIME_PER_CALL: Duration = Duration::from_secs(5);
+/// Maximum number of blobs of one image that are fetched at once: docker's three layers, plus the config.
+const MAX_CONCURRENT_FILLS: usize = 4;
+/// Maximum number of concurrent copies to other nodes.
+const MAX_CONCURRENT_COPIES: usize = 8;
+/// Maximum number of manifests below one index, including nested indexes. `MAX_BLOBS` limits their blobs.
+const MAX_MANIFESTS: usize = 256;
+const MAX_BLOBS: usize = 16_384;
+
+pub struct Warm {
+    node: NodeId,
+    view: Published<View>,
+    health: Published<Health>,
+    blobs: BlobStore,
+    transfer: Arc<Transfer>,
+    access: Arc<Access>,
+    pull: Arc<Pull>,
+}
+
+/// A request to warm one image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WarmRequest {
+    pub repository: Name,
+    pub reference: Reference,
+    /// The platforms to fetch from an index. An empty list means all.
+    pub platforms: Vec<Platform>,
+    /// Whether to store the image on every node.
+    pub everywhere: bool,
+}
+
+/// The progress of warming one image.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WarmProgress {
+    /// The digest that the reference currently resolves to.
+    pub digest: Option<Digest>,
+    /// Number of blobs that each target node needs. Blobs of manifests that were not fetched yet are not counted.
+    pub blobs: u64,
+    pub bytes: u64,
+    /// The progress on each target node, starting with the node that received the request.
+    pub nodes: Vec<NodeWarmProgress>,
+    /// Whether all target nodes have all blobs.
+    pub is_done: bool,
+    /// Whether the work is delayed by the caller's rate limits or by a busy node.
+    pub is_delayed: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeWarmProgress {
+    pub name: String,
+    pub stored_bytes: u64,
+    /// Why the node does not have all blobs, if the reason is known.
+    pub failure: Option<String>,
+}
+
+/// The outcome of fetching an image's blobs to this node.
+#[derive(Default)]
+struct LocalProgress {
+    is_complete: bool,
+    is_delayed: bool,
+    failure: Option<String>,
+}
+
+/// The blobs of an image, with their lengths.
+type Contents = BTreeMap<Digest, ByteLen>;
+
+impl Warm {
+    pub(crate) fn new(parts: &Parts, access: Arc<Access>, pull: Arc<Pull>) -> Self {
+        Self {
+            node: parts.node.node,
+            view: parts.view.clone(),
+            health: parts.health.clone(),
+            blobs: parts.blobs.clone(),
+            transfer: parts.transfer.clone(),
+            access,
+            pull,
+        }
+    }
+
+    /// Authorizes the warming of an image as a pull by `caller`.
+    ///
+    /// # Errors
+    /// As [`Access::allow_pull`].
+    pub(crate) async fn authorize<'a>(
+        &self,
+        caller: &'a Caller,
+        request: &WarmRequest,
+    ) -> Result<(Permit<'a>, Target), ServiceError> {
+        let target = self.pull.target(&request.repository);
+        let actions = if target.origin.is_some() { &PULL[..] } else { &PULL[..1] };
+        let (permit, target) =
+            self.access.allow_pull(caller, actions, target, RequestedContent::Manifest(&request.reference)).await?;
+        // Warming fills the repository that was named, so content of its alias does not count.
+        Ok((permit, Target { alias: None, ..target }))
+    }
+
+    /// Warms an image for a few seconds and returns the progress. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`Access::allow_pull`], [`Pull::manifest`] and [`Pull::blob`]; `Invalid` if the index lacks a requested
+    /// platform.
+    pub async fn warm(&self, permit: Permit<'_>, request: &WarmRequest) -> Result<WarmProgress, ServiceError> {
+        let (permit, target) = self.authorize(permit.caller, request).await?;
+        let WarmRequest { reference, platforms, everywhere, .. } = request;
+        let target = &target;
+        let deadline = Instant::now() + TIME_PER_CALL;
+        let mut warmed = WarmProgress::default();
+        let Some(image) = none_if_delayed(self.pull.manifest(permit, target, reference).await)? else {
+            return Ok(WarmProgress { is_delayed: true, ..warmed });
+        };
+        warmed.digest = Some(image.digest);
+        let mut contents = Contents::new();
+        let collected = timeout_at(deadline, self.collect_blobs(permit, target, image, platforms, &mut contents)).await;
+        // The list of blobs may be incomplete, if time ran out or the caller reached a rate limit.
+        let (is_collected, is_delayed) = match collected {
+            Ok(collected) => none_if_delayed(collected)?.map_or((false, true), |()| (true, false)),
+            Err(_) => (false, false),
+        };
+        warmed.blobs = contents.len() as u64;
+        warmed.bytes = contents.values().fold(0, |sum, len| sum.saturating_add(len.0));
+        let local = self.fetch(permit, target, &contents, deadline).await?;
+        let stored_bytes =
+            contents.keys().fold(0, |sum: u64, digest| sum.saturating_add(self.blobs.available_len(digest).0));
+        warmed.nodes.push(NodeWarmProgress { name: self.name(self.node), stored_bytes, failure: local.failure });
+        warmed.is_delayed = is_delayed || local.is_delayed;
+        warmed.is_done = is_collected && local.is_complete;
+        if *everywhere {
+            let others = self.copy_to_other_nodes(&contents, warmed.is_done.then_some(deadline)).await;
+            warmed.is_done &= others.iter().all(|node| node.stored_bytes >= warmed.bytes);
+            warmed.nodes.extend(others);
+        }
+        Ok(warmed)
+    }
+
+    /// Adds the blobs of an image to `contents`. For an index, imports its children and adds their blobs.
+    async fn collect_blobs(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        image: ServedManifest,
+        platforms: &[Platform],
+        contents: &mut Contents,
+    ) -> Result<(), ServiceError> {
+        let (mut image, mut waiting, mut seen) = (image, Vec::new(), BTreeSet::new());
+        loop {
+            let manifest = Manifest::parse(Some(&image.media_type.0), &image.bytes)
+                .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
+            contents.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
+            let wanted = of_platforms(&image, platforms)?;
+            let is_wanted = |digest: &Digest| wanted.as_ref().is_none_or(|wanted| wanted.contains(digest));
+            let children = manifest.children.iter().map(|child| child.digest);
+            waiting.extend(children.filter(|digest| is_wanted(digest) && seen.insert(*digest)));
+            if seen.len() > MAX_MANIFESTS || contents.len() > MAX_BLOBS {
+                let why = format!("names more than {MAX_MANIFESTS} images or {MAX_BLOBS} blobs");
+                return Err(ServiceError::Invalid { member: "image", why });
+            }
+            let Some(next) = waiting.pop() else { return Ok(()) };
+            image = self.pull.manifest(permit, target, &Reference::Digest(next)).await?;
+        }
+    }
+
+    /// Pulls all blobs into the local store as a client's pull would, without reading their bytes.
+    async fn fetch(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        contents: &Contents,
+        deadline: Instant,
+    ) -> Result<LocalProgress, ServiceError> {
+        let mut local = LocalProgress { is_complete: true, ..LocalProgress::default() };
+        let (mut running, mut left) = (JoinSet::new(), contents.keys().copied());
+        loop {
+            while running.len() < MAX_CONCURRENT_FILLS
+                && let Some(digest) = left.next()
+            {
+                let (pull, transfer, target) = (self.pull.clone(), self.transfer.clone(), target.clone());
+                let (caller, action) = (permit.caller().clone(), permit.action());
+                running.spawn(async move {
+                    let permit = Permit { caller: &caller, action };
+                    let served = pull.blob(permit, &target, &digest).await?;
+                    wait_until_stored(&transfer, served.blob, &digest).await
+                });
+            }
+            let Ok(stored) = timeout_at(deadline, running.join_next()).await else {
+                return Ok(LocalProgress { is_complete: false, ..local });
+            };
+            let Some(stored) = stored else { return Ok(local) };
+            match none_if_delayed(stored.unwrap_or(Err(ServiceError::Unexpected("a pull"))))? {
+                Some(true) => {}
+                Some(false) => {
+                    local.is_complete = false;
+                    local.failure =
+                        Some("a blob came and was not kept: it has no room, or the upstream failed".to_owned());
+                }
+                None => (local.is_complete, local.is_delayed) = (false, true),
+            }
+        }
+    }
+
+    /// Copies the missing blobs to every other node until `deadline`. Without a deadline, only reports what each node
+    /// has.
+    async fn copy_to_other_nodes(&self, contents: &Contents, deadline: Option<Instant>) -> Vec<NodeWarmProgress> {
+        let digests: Vec<Digest> = contents.keys().copied().collect();
+        let holders = self.transfer.survey_all_nodes(&digests).await;
+        let health = self.health.load();
+        let (mut nodes, mut missing) = (BTreeMap::new(), Vec::new());
+        for node in self.view.load().cluster.present().filter(|node| node.id() != self.node) {
+            let mut warmed = NodeWarmProgress { name: node.record.name.clone(), ..NodeWarmProgress::default() };
+            if health.is_suspect(node.id()) {
+                warmed.failure = Some("it is not heard".to_owned());
+            }
+            for ((digest, len), surveyed) in contents.iter().zip(&holders) {
+                if surveyed.holders.contains(&node.id()) {
+                    warmed.stored_bytes = warmed.stored_bytes.saturating_add(len.0);
+                } else if warmed.failure.is_none() {
+                    missing.push((node.id(), *digest, *len));
+                }
+            }
+            nodes.insert(node.id(), warmed);
+        }
+        let Some(deadline) = deadline else { return nodes.into_values().collect() };
+        let (mut running, mut missing) = (JoinSet::new(), missing.into_iter());
+        loop {
+            while running.len() < MAX_CONCURRENT_COPIES
+                && let Some((node, digest, len)) = missing.next()
+            {
+                let (transfer, local) = (self.transfer.clone(), self.node);
+                running.spawn(async move { (node, len, transfer.store_on(node, &digest, len, &[local]).await) });
+            }
+            let Ok(Some(kept)) = timeout_at(deadline, running.join_next()).await else {
+                return nodes.into_values().collect();
+            };
+            let Ok((node, len, kept)) = kept else { continue };
+            let Some(warmed) = nodes.get_mut(&node) else { continue };
+            let failure = match kept {
+                StoreOutcome::Stored => {
+                    warmed.stored_bytes = warmed.stored_bytes.saturating_add(len.0);
+                    continue;
+                }
+                StoreOutcome::Full => "it has no room",
+                StoreOutcome::Failed => "it did not keep all of it",
+                StoreOutcome::Unreachable => "it does not answer",
+            };
+            warmed.failure = Some(failure.to_owned());
+        }
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        let view = self.view.load();
+        view.cluster.get(node).map_or_else(|| node.to_string(), |node| node.record.name.clone())
+    }
+}
+
+/// Waits until an opened blob has been fetched. Returns whether it ended up in the local store.
+pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &Digest) -> Result<bool, ServiceError> {
+    match blob {
+        Blob::Local(reader) => {
+            let is_stored = transfer.wait_for_fill(digest).await;
+            // Keep the reader open until here, so that the fill has a consumer and is not abandoned.
+            drop(reader);
+            Ok(is_stored)
+        }
+        // The blob passes through, either because there is no room or because the upstream has to prove a stored blob
+        // by sending it.
+        Blob::PassThrough { mut body, .. } => {
+            if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
+                return Ok(false);
+            }
+            while let Some(chunk) = body.chunk().await {
+                if chunk.is_err() {
+                    return Ok(false);
+                }
+            }
+            Ok(transfer.wait_for_fill(digest).await)
+        }
+    }
+}
+
+/// Returns the images of an index that match one of `platforms`. `None` means that no filter applies.
+fn of_platforms(image: &ServedManifest, platforms: &[Platform]) -> Result<Option<BTreeSet<Digest>>, ServiceError> {
+    let offered = Platform::of_index(&image.bytes);
+    if platforms.is_empty() || offered.is_empty() {
+        return Ok(None);
+    }
+    let mut wanted = BTreeSet::new();
+    for platform in platforms {
+        let images = offered.iter().filter(|(_, offered)| platform.is_met_by(offered)).map(|(digest, _)| *digest);
+        let images: Vec<Digest> = images.collect();
+        if images.is_empty() {
+            let names: BTreeSet<String> = offered.iter().map(|(_, offered)| offered.to_string()).collect();
+            let names = names.into_iter().collect::<Vec<_>>().join(", ");
+            return Err(ServiceError::Invalid {
+                member: "platforms",
+                why: format!("no image for {platform}, but for {names}"),
+            });
+        }
+        wanted.extend(images);
+    }
+    Ok(Some(wanted))
+}
+
+/// Turns temporary errors (busy, rate-limited, unavailable) into `None`, because repeating the call later continues the
+/// work.
+fn none_if_delayed<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, ServiceError> {
+    match outcome {
+        Ok(value) => Ok(Some(value)),
+        Err(ServiceError::Busy { .. } | ServiceError::Limited { .. } | ServiceError::Unavailable { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,8 @@
+//! Operations on the registry's configuration: cache rules, templates, documents, secrets, robots and quotas.
+
+pub(super) mod documents;
+pub(super) mod quotas;
+pub(super) mod robots;
+pub(super) mod rules;
+pub(super) mod secrets;
+pub(super) mod templates;

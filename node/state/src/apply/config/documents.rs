@@ -1,0 +1,170 @@
+//! Creates, updates and deletes documents. A change is refused unless the document still has the revision that the
+//! proposer read.
+
+use std::time::Duration;
+
+use flotilla_base::store::StoreError;
+use flotilla_registry::{
+    Refusal,
+    access::PrincipalArn,
+    document::{
+        CacheRuleContent, CacheRulePrefetch, Document, DocumentId, DocumentRecord, Family, IdentityPolicies,
+        ManagedPolicy,
+    },
+    event::EventKind,
+};
+
+use crate::{
+    KeyUse, MAX_KEY_USES, Outcome,
+    apply::{Applier, OpError},
+    format::{DOCUMENTS, EVENT_POSITIONS, KEY_USES, document_key},
+};
+
+const PREVIEW_TTL: Duration = Duration::from_secs(24 * 3600);
+
+impl Applier<'_, '_> {
+    pub(in crate::apply) fn put_document(
+        &mut self,
+        expect_revision: u64,
+        document: Document,
+    ) -> Result<Outcome, OpError> {
+        let id = document.id();
+        let stored = self.tables().document(&id)?;
+        match &stored {
+            Some(_) if expect_revision == 0 => return Err(Refusal::DocumentExists(id).into()),
+            Some(stored) if stored.revision != expect_revision => return Err(Refusal::Moved.into()),
+            None if expect_revision != 0 => return Err(Refusal::NoDocument(id).into()),
+            None if self.tables().all_documents(id.family)?.len() >= id.family.limit() => {
+                let what = format!("{} documents", id.family.noun());
+                return Err(Refusal::Limit { what, limit: id.family.limit() as u64 }.into());
+            }
+            _ => {}
+        }
+        self.check_document(&document)?;
+        if let (None, Document::EventRule(rule)) = (&stored, &document) {
+            self.init_event_position(rule)?;
+        }
+        self.emit_block_event(&document, false)?;
+        // Revisions come from a global counter, so a number is never reused, even after a document is deleted.
+        self.meta.last_incarnation += 1;
+        let (revision, now) = (self.meta.last_incarnation, self.meta.time);
+        let created_at = stored.map_or(now, |stored| stored.created_at);
+        let record = DocumentRecord { revision, created_at, changed_at: now, document };
+        self.put(DOCUMENTS, document_key(&id), &record)?;
+        Ok(Outcome::Document(Box::new(record)))
+    }
+
+    pub(in crate::apply) fn delete_document(
+        &mut self,
+        id: DocumentId,
+        expect_revision: u64,
+    ) -> Result<Outcome, OpError> {
+        let Some(stored) = self.tables().document(&id)? else { return Err(Refusal::NoDocument(id).into()) };
+        if stored.revision != expect_revision {
+            return Err(Refusal::Moved.into());
+        }
+        self.check_unused(&stored.document)?;
+        if id.family == Family::EventRule {
+            self.remove(EVENT_POSITIONS, id.name.clone().into_bytes())?;
+        }
+        self.remove(DOCUMENTS, document_key(&id))?;
+        self.emit_block_event(&stored.document, true)?;
+        Ok(Outcome::Document(Box::new(stored)))
+    }
+
+    fn emit_block_event(&mut self, document: &Document, lifted: bool) -> Result<(), StoreError> {
+        let Document::Block(block) = document else { return Ok(()) };
+        self.emit(EventKind::Block { what: block.what.clone(), reason: block.reason.clone(), lifted })
+    }
+
+    /// Deletes a document without checking its revision, when the thing that it belongs to is deleted.
+    pub(in crate::apply) fn forget_document(&mut self, id: &DocumentId) -> Result<(), StoreError> {
+        self.remove(DOCUMENTS, document_key(id))
+    }
+
+    fn check_document(&self, document: &Document) -> Result<(), OpError> {
+        match document {
+            Document::User(user) => {
+                if self.tables().robot(&user.name)?.is_some() {
+                    return Err(Refusal::RobotExists(user.name.clone()).into());
+                }
+                self.check_attached(&user.policies)
+            }
+            Document::Role(role) => self.check_attached(&role.policies),
+            Document::CacheRuleContent(CacheRuleContent { prefix, .. })
+            | Document::CacheRulePrefetch(CacheRulePrefetch { prefix, .. })
+                if self.rule(prefix)?.is_none() =>
+            {
+                Err(Refusal::NoRule(prefix.clone()).into())
+            }
+            Document::SecretPolicy(policy) if self.tables().secret(&policy.secret)?.is_none() => {
+                Err(Refusal::NoSecret(policy.secret.clone()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that every attached managed policy exists. A missing policy could no longer deny anything.
+    fn check_attached(&self, policies: &IdentityPolicies) -> Result<(), OpError> {
+        for name in policies.attached.iter().filter_map(|arn| ManagedPolicy::name_in(arn)) {
+            let id = DocumentId::of::<ManagedPolicy>(name);
+            if self.tables().document(&id)?.is_none() {
+                return Err(Refusal::NoDocument(id).into());
+            }
+        }
+        Ok(())
+    }
+
+    fn check_unused(&self, document: &Document) -> Result<(), OpError> {
+        let in_use = |by: String| OpError::from(Refusal::InUse { what: document.id(), by });
+        match document {
+            Document::ManagedPolicy(policy) => {
+                for family in [Family::User, Family::Role] {
+                    for record in self.tables().all_documents(family)? {
+                        let policies = match &record.document {
+                            Document::User(user) => &user.policies,
+                            Document::Role(role) => &role.policies,
+                            _ => continue,
+                        };
+                        let names = |arn: &String| ManagedPolicy::name_in(arn) == Some(&policy.name);
+                        if policies.attached.iter().any(names) {
+                            return Err(in_use(format!("attached to {}", record.document.id())));
+                        }
+                    }
+                }
+                Ok(())
+            }
+            Document::User(user) => {
+                let account_id = self.tables().settings()?.account_id;
+                match self.keys_of(&PrincipalArn(user.arn(&account_id)))?.first() {
+                    Some(key) => Err(in_use(format!("access key {}", key.id))),
+                    None => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes lifecycle previews that are more than a day old.
+    pub(in crate::apply) fn expire_previews(&mut self) -> Result<(), StoreError> {
+        for record in self.tables().all_documents(Family::LifecyclePreview)? {
+            if self.meta.time.since(record.created_at) >= PREVIEW_TTL {
+                self.forget_document(&record.document.id())?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::apply) fn record_key_uses(&mut self, uses: Vec<(String, KeyUse)>) -> Result<Outcome, OpError> {
+        if uses.len() > MAX_KEY_USES {
+            return Err(Refusal::Limit { what: "uses at once".into(), limit: MAX_KEY_USES as u64 }.into());
+        }
+        for (id, key_use) in uses {
+            let is_newer = self.tables().key_use(&id)?.is_none_or(|stored| stored.at < key_use.at);
+            if is_newer && self.tables().access_key(&id)?.is_some() {
+                self.put(KEY_USES, id.into_bytes(), &key_use)?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,197 @@
+//! Applies each operation at most once, however often it is sent. Retries by a node are recognised by operation id, and
+//! retries by a client by its idempotency key.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_base::{
+    NodeId, OpId, Timestamp, codec,
+    store::{StoreError, Table},
+};
+use flotilla_registry::{Refusal, access::PrincipalArn};
+
+use super::Applier;
+use crate::{
+    IdempotencyKey, Outcome, Reply,
+    format::{
+        IDEMPOTENCY, IDEMPOTENCY_BY_TIME, PROCESSES, REPLIES, corrupt, decode_row, empty_row, node_key, reply_key,
+        time_key,
+    },
+    records::{ProposerSession, StoredOutcome},
+};
+
+/// Maximum number of replies kept per proposing process. A proposer never has more operations in flight.
+const MAX_REPLIES: u64 = 1_024;
+
+/// How long the replies of an idle process are kept. After this long it no longer waits for any.
+const REPLIES_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long the outcome for an idempotency key is kept. AWS SDKs stop retrying much earlier.
+const OUTCOME_TTL: Duration = Duration::from_secs(15 * 60);
+
+/// Maximum number of stored idempotency outcomes. Only a flooding client reaches it, and the oldest outcomes, which are
+/// evicted, are then mostly its own.
+const MAX_OUTCOMES: u64 = 100_000;
+
+/// Rows read per page.
+const ROWS_PER_PAGE: usize = 256;
+
+/// Returns the key under which the outcome of a client's call is stored: a hash of the principal and its idempotency
+/// key.
+pub(super) fn key_hash(by: &PrincipalArn, key: &IdempotencyKey) -> [u8; 32] {
+    let bytes = codec::encode(1, &(by, key)).expect("serializing these types cannot fail");
+    blake3::hash(&bytes).into()
+}
+
+impl Applier<'_, '_> {
+    /// Returns the stored reply if operation `id` was already applied, or `StaleOperation` if it is too old to tell.
+    /// Returns `None` for a new operation, after dropping the replies below `acked_below`.
+    pub(super) fn previous_reply(&mut self, id: OpId, acked_below: u64) -> Result<Option<Reply>, StoreError> {
+        let fresh = ProposerSession { boot: id.boot, floor: 0, kept: 0, last_at: self.meta.time };
+        let mut process = match self.process(id.node)? {
+            None => fresh,
+            Some(process) if process.boot > id.boot => return Ok(Some(Err(Refusal::StaleOperation))),
+            Some(process) if process.boot < id.boot => {
+                self.raise_floor(id.node, process, None)?;
+                fresh
+            }
+            Some(process) => process,
+        };
+        if let Some(reply) = self.tables().row::<Reply>(REPLIES, &reply_key(id))? {
+            return Ok(Some(reply));
+        }
+        if id.seq < process.floor {
+            return Ok(Some(Err(Refusal::StaleOperation)));
+        }
+        // An operation cannot acknowledge its own reply, whatever `acked_below` says.
+        let acked_below = acked_below.min(id.seq);
+        if acked_below > process.floor {
+            process = self.raise_floor(id.node, process, Some(acked_below))?;
+        }
+        process.last_at = self.meta.time;
+        self.put(PROCESSES, node_key(id.node), &process)?;
+        Ok(None)
+    }
+
+    pub(super) fn store_reply(&mut self, id: OpId, reply: &Reply) -> Result<(), StoreError> {
+        let Some(mut process) = self.process(id.node)? else { return Ok(()) };
+        self.put(REPLIES, reply_key(id), reply)?;
+        process.kept = process.kept.saturating_add(1);
+        if process.kept > MAX_REPLIES {
+            let oldest = self.stored_sequence_numbers(id.node, &process)?.first().copied();
+            process = self.raise_floor(id.node, process, oldest.map(|seq| seq.saturating_add(1)))?;
+        }
+        self.put(PROCESSES, node_key(id.node), &process)
+    }
+
+    /// Deletes a process's replies below sequence number `to`, or all of them, and raises its `floor` so that those
+    /// operations cannot be applied again.
+    fn raise_floor(
+        &mut self,
+        node: NodeId,
+        mut process: ProposerSession,
+        to: Option<u64>,
+    ) -> Result<ProposerSession, StoreError> {
+        loop {
+            let kept = self.stored_sequence_numbers(node, &process)?;
+            let below: Vec<u64> = kept.iter().copied().filter(|seq| to.is_none_or(|to| *seq < to)).collect();
+            for seq in &below {
+                self.remove(REPLIES, reply_key(OpId { node, boot: process.boot, seq: *seq }))?;
+                process.kept = process.kept.saturating_sub(1);
+                process.floor = seq.saturating_add(1);
+            }
+            if below.is_empty() || below.len() < kept.len() {
+                process.floor = process.floor.max(to.unwrap_or_default());
+                return Ok(process);
+            }
+        }
+    }
+
+    /// Returns one page of the sequence numbers whose replies are stored. Starts at `floor`, to avoid scanning over
+    /// deleted rows.
+    fn stored_sequence_numbers(&self, node: NodeId, process: &ProposerSession) -> Result<Vec<u64>, StoreError> {
+        let mut prefix = reply_key(OpId { node, boot: process.boot, seq: 0 });
+        prefix.truncate(prefix.len() - size_of::<u64>());
+        let after = process.floor.checked_sub(1).map(u64::to_be_bytes);
+        let page =
+            self.tables().scan_prefix(REPLIES, &prefix, after.as_ref().map(<[u8; 8]>::as_slice), ROWS_PER_PAGE)?;
+        page.iter().map(|(seq, _)| read_number(REPLIES, seq)).collect()
+    }
+
+    /// Deletes the replies of at most one idle process, which is enough work for one batch.
+    pub(super) fn expire_replies(&mut self) -> Result<(), StoreError> {
+        let mut after: Option<Bytes> = None;
+        loop {
+            let page = self.tables().scan_prefix(PROCESSES, &[], after.as_deref(), ROWS_PER_PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(last.clone());
+            for (key, row) in &page {
+                let process: ProposerSession = decode_row(PROCESSES, row)?;
+                if process.kept > 0 && self.meta.time.since(process.last_at) >= REPLIES_TTL {
+                    return self.forget_replies(NodeId(read_number(PROCESSES, key)?));
+                }
+            }
+        }
+    }
+
+    /// Deletes all stored replies of a node's process.
+    pub(super) fn forget_replies(&mut self, node: NodeId) -> Result<(), StoreError> {
+        let Some(process) = self.process(node)? else { return Ok(()) };
+        let process = self.raise_floor(node, process, None)?;
+        self.put(PROCESSES, node_key(node), &process)
+    }
+
+    fn process(&self, node: NodeId) -> Result<Option<ProposerSession>, StoreError> {
+        self.tables().row(PROCESSES, &node_key(node))
+    }
+
+    /// Returns the outcome of the same call by the same principal, if it succeeded within the last 15 minutes.
+    pub(super) fn previous_outcome(&self, key_hash: Option<&[u8; 32]>) -> Result<Option<Outcome>, StoreError> {
+        let Some(key_hash) = key_hash else { return Ok(None) };
+        let kept = self.tables().row::<StoredOutcome>(IDEMPOTENCY, key_hash)?;
+        Ok(kept.filter(|kept| self.meta.time.since(kept.at) < OUTCOME_TTL).map(|kept| kept.outcome))
+    }
+
+    pub(super) fn store_outcome(&mut self, key_hash: Option<[u8; 32]>, outcome: &Outcome) -> Result<(), StoreError> {
+        let Some(key_hash) = key_hash else { return Ok(()) };
+        let at = self.meta.time;
+        match self.tables().row::<StoredOutcome>(IDEMPOTENCY, &key_hash)? {
+            Some(expired) => self.remove(IDEMPOTENCY_BY_TIME, time_key(expired.at, &key_hash))?,
+            None => self.counters.idempotency = self.counters.idempotency.saturating_add(1),
+        }
+        self.put(IDEMPOTENCY, key_hash.to_vec(), &StoredOutcome { at, outcome: outcome.clone() })?;
+        self.overlay.write(IDEMPOTENCY_BY_TIME, time_key(at, &key_hash), Some(empty_row()))?;
+        if self.counters.idempotency > MAX_OUTCOMES {
+            let oldest = self.tables().scan_prefix(IDEMPOTENCY_BY_TIME, &[], None, 1)?;
+            if let Some((key, _)) = oldest.first() {
+                self.forget_outcome(key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes up to `limit` expired outcomes, oldest first.
+    pub(super) fn expire_outcomes(&mut self, limit: usize) -> Result<(), StoreError> {
+        for (key, _) in self.tables().scan_prefix(IDEMPOTENCY_BY_TIME, &[], None, limit)? {
+            if self.meta.time.since(Timestamp(read_number(IDEMPOTENCY_BY_TIME, &key)?)) < OUTCOME_TTL {
+                break;
+            }
+            self.forget_outcome(&key)?;
+        }
+        Ok(())
+    }
+
+    fn forget_outcome(&mut self, time_key: &[u8]) -> Result<(), StoreError> {
+        let key_hash = time_key.get(8..).unwrap_or_default();
+        self.remove(IDEMPOTENCY, key_hash.to_vec())?;
+        self.remove(IDEMPOTENCY_BY_TIME, time_key.to_vec())?;
+        self.counters.idempotency = self.counters.idempotency.saturating_sub(1);
+        Ok(())
+    }
+}
+
+/// Reads the big-endian number at the start of a key.
+fn read_number(table: Table, key: &[u8]) -> Result<u64, StoreError> {
+    let number = key.first_chunk().ok_or_else(|| corrupt(table, "a key is too short for its number"))?;
+    Ok(u64::from_be_bytes(*number))
+}

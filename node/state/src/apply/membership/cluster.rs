@@ -1,0 +1,106 @@
+//! Cluster-wide operations: founding, the cluster version, node records, access keys and account settings.
+
+use flotilla_base::Epoch;
+use flotilla_registry::{NodeRecord, Refusal, RepositoryCreation, Settings, access::AccessKey};
+
+use crate::{
+    ClusterNode, Founding, Outcome,
+    apply::{Applier, OpError, check_level},
+    format::{ACCESS_KEYS, KEY_SETTINGS, NODES, SETTINGS, node_key},
+};
+
+const IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
+
+/// The account settings that can be stored, each with its allowed values.
+const ACCOUNT_SETTINGS: [(&str, [&str; 2]); 5] = [
+    // Whether a first pull through a rule needs the caller's permission to import (`CALLER`), or only the rule
+    // (`RULE`).
+    (IMPORT_PERMISSION, ["CALLER", "RULE"]),
+    (Settings::OFFLINE, ["ENABLED", "DISABLED"]),
+    ("BASIC_SCAN_TYPE_VERSION", ["AWS_NATIVE", "CLAIR"]),
+    ("REGISTRY_POLICY_SCOPE", ["V1", "V2"]),
+    ("BLOB_MOUNTING", ["ENABLED", "DISABLED"]),
+];
+
+impl Applier<'_, '_> {
+    pub(in crate::apply) fn found(&mut self, founding: Founding) -> Result<Outcome, OpError> {
+        if self.meta.cluster.is_some() {
+            return Err(Refusal::AlreadyFounded.into());
+        }
+        let Founding { cluster, account_id, home_region, node, root_key } = founding;
+        check_level(node.speaks, self.supported_level)?;
+        self.meta.cluster = Some(cluster);
+        self.meta.cluster_epoch = Epoch(1);
+        self.meta.ring_epoch = 1;
+        self.meta.cluster_version = node.speaks;
+        let settings = Settings { account_id, home_region, ..self.tables().settings()? };
+        self.put(SETTINGS, KEY_SETTINGS.to_vec(), &settings)?;
+        self.put_access_key(&root_key)?;
+        self.put_node(&node)
+    }
+
+    /// Raises the cluster version to `to`. Refused if any node that is neither removed nor lost does not support it.
+    pub(in crate::apply) fn raise_cluster_version(&mut self, to: u16) -> Result<Outcome, OpError> {
+        let nodes = self.tables().nodes()?;
+        if nodes.iter().any(|node| !node.state.is_gone() && node.speaks < to) {
+            return Err(Refusal::BadSetting("cluster_version".into()).into());
+        }
+        check_level(to, self.supported_level)?;
+        let had_strict_proofs = self.meta.has_strict_proofs();
+        self.meta.cluster_version = self.meta.cluster_version.max(to);
+        if !had_strict_proofs && self.meta.has_strict_proofs() {
+            self.drop_unproven_links()?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::apply) fn put_node(&mut self, node: &NodeRecord) -> Result<Outcome, OpError> {
+        let stored = self.tables().node(node.id)?;
+        if stored.as_ref().is_some_and(|stored| stored.state.is_gone() && !node.state.is_gone()) && self.has_rings() {
+            return Err(Refusal::NodeGone(node.id).into());
+        }
+        // The ring does not change for the founding node, which forms the initial ring, or below cluster version 3.
+        let is_founding = stored.is_none() && self.tables().nodes()?.is_empty();
+        if self.has_rings() && !is_founding {
+            let member = self.tables().member(node.id)?;
+            self.change_node(&ClusterNode { record: node.clone(), member })?;
+            return Ok(Outcome::Done);
+        }
+        self.put(NODES, node_key(node.id), node)?;
+        if node.state.is_gone() {
+            self.forget_replies(node.id)?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Returns whether node changes also update the ring. Programs below cluster version 3 do not do that.
+    fn has_rings(&self) -> bool {
+        self.meta.cluster_version >= 3
+    }
+
+    pub(in crate::apply) fn put_access_key(&mut self, key: &AccessKey) -> Result<Outcome, OpError> {
+        self.put(ACCESS_KEYS, key.id.clone().into_bytes(), key)?;
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::apply) fn put_account_setting(&mut self, name: String, value: String) -> Result<Outcome, OpError> {
+        let mut settings = self.tables().settings()?;
+        match (name.as_str(), value.as_str()) {
+            ("PULL_THROUGH_REPOSITORY_CREATION", "DEFAULTS") => {
+                settings.repository_creation = RepositoryCreation::Defaults;
+            }
+            ("PULL_THROUGH_REPOSITORY_CREATION", "TEMPLATE_REQUIRED") => {
+                settings.repository_creation = RepositoryCreation::TemplateRequired;
+            }
+            (IMPORT_PERMISSION | Settings::OFFLINE, _) if self.meta.cluster_version < 5 => {
+                return Err(Refusal::TooEarly.into());
+            }
+            (known, allowed) if ACCOUNT_SETTINGS.iter().any(|(n, v)| *n == known && v.contains(&allowed)) => {
+                settings.account_settings.insert(name, value);
+            }
+            _ => return Err(Refusal::BadSetting(name).into()),
+        }
+        self.put(SETTINGS, KEY_SETTINGS.to_vec(), &settings)?;
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,192 @@
+//! Changes to nodes after they have joined, and to the set of desired voters.
+//!
+//! A node goes from joining to active to draining to removed, and can become lost at any point before that. A lost or
+//! removed node never becomes active again.
+
+use std::collections::BTreeSet;
+
+use flotilla_base::{NodeId, Timestamp};
+use flotilla_placement::MAX_WEIGHT;
+use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
+
+use crate::{
+    ClusterNode, DesiredVoters, Outcome,
+    apply::{Applier, OpError},
+    format::{KEY_VOTERS, MEMBERS, NODES, VOTERS, node_key},
+};
+
+/// Maximum number of voters. A cluster has 1, 3 or 5, plus headroom while they change.
+const MAX_VOTERS: usize = 7;
+
+/// Maximum number of peer addresses of a node, and of its HTTP addresses.
+const MAX_ADDRESSES: usize = 16;
+const MAX_ADDRESS_BYTES: usize = 256;
+
+impl Applier<'_, '_> {
+    pub(in crate::apply) fn set_node_state(&mut self, id: NodeId, to: NodeState) -> Result<Outcome, OpError> {
+        use NodeState::{Active, Draining, Joining, Lost, Removed};
+        let record = self.tables().node(id)?.ok_or(Refusal::NoNode(id))?;
+        let from = record.state;
+        match (from, to) {
+            _ if from == to => return Ok(Outcome::Done),
+            (Joining, Active) | (Active, Draining) | (Joining | Active | Draining, Lost) => {}
+            (Joining | Active | Draining | Lost, Removed) => {}
+            _ => return Err(Refusal::NodeTransition { node: id, from, to }.into()),
+        }
+        let mut node = ClusterNode { record, member: self.tables().member(id)? };
+        node.record.state = to;
+        if to == Removed
+            && let Some(member) = &mut node.member
+        {
+            member.weight = 0;
+        }
+        self.change_node(&node)?;
+        Ok(Outcome::Done)
+    }
+
+    /// Writes a node's records, and updates the ring accordingly.
+    pub(in crate::apply) fn change_node(&mut self, node: &ClusterNode) -> Result<(), OpError> {
+        let ring = self.plan_ring_change(node)?;
+        self.put(NODES, node_key(node.id()), &node.record)?;
+        if let Some(member) = &node.member {
+            self.put(MEMBERS, node_key(node.id()), member)?;
+        }
+        self.change_ring(ring)?;
+        if node.record.state.is_gone() {
+            self.forget_replies(node.id())?;
+        }
+        Ok(())
+    }
+
+    pub(in crate::apply) fn set_maintenance(
+        &mut self,
+        id: NodeId,
+        until: Option<Timestamp>,
+    ) -> Result<Outcome, OpError> {
+        self.change_member(id, |member| member.maintenance_until = until)
+    }
+
+    pub(in crate::apply) fn set_weight(&mut self, id: NodeId, weight: u32) -> Result<Outcome, OpError> {
+        check_weight(weight)?;
+        self.change_member(id, |member| member.weight = weight)
+    }
+
+    pub(in crate::apply) fn put_certificate(
+        &mut self,
+        id: NodeId,
+        certificate: ([u8; 32], u64, u64, Timestamp),
+    ) -> Result<Outcome, OpError> {
+        let (spki, authority, serial, not_after) = certificate;
+        self.check_authority(authority)?;
+        self.present_node(id)?;
+        let nodes = self.tables().cluster_nodes()?;
+        let has_pin = |node: &&ClusterNode| node.member.as_ref().is_some_and(|member| member.spki == spki);
+        let other = nodes.values().filter(|node| !node.record.state.is_gone() && node.id() != id).find(has_pin);
+        if let Some(other) = other {
+            return Err(Refusal::NodeExists(other.id()).into());
+        }
+        self.change_member(id, |member| {
+            *member = Member { spki, authority, serial, certificate_not_after: not_after, ..member.clone() };
+        })
+    }
+
+    pub(in crate::apply) fn announce(
+        &mut self,
+        id: NodeId,
+        peer_addresses: Vec<String>,
+        http_addresses: Vec<String>,
+        speaks: u16,
+    ) -> Result<Outcome, OpError> {
+        check_addresses(&peer_addresses)?;
+        check_addresses(&http_addresses)?;
+        self.check_supported_level(speaks)?;
+        let record = NodeRecord { speaks, ..self.present_node(id)? };
+        let member = Member { peer_addresses, http_addresses, ..self.member_or_new(id)? };
+        self.put(NODES, node_key(id), &record)?;
+        self.put(MEMBERS, node_key(id), &member)?;
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::apply) fn set_desired_voters(
+        &mut self,
+        set: BTreeSet<NodeId>,
+        base_version: u64,
+    ) -> Result<Outcome, OpError> {
+        let stored = self.tables().desired_voters()?;
+        if stored.version != base_version {
+            return Err(Refusal::Moved.into());
+        }
+        if set.is_empty() || set.len() > MAX_VOTERS {
+            return Err(Refusal::BadSetting("voters".into()).into());
+        }
+        for id in &set {
+            match self.tables().node(*id)?.map(|record| record.state) {
+                // A lost node may stay a voter until another node can replace it.
+                Some(NodeState::Active | NodeState::Draining | NodeState::Lost) => {}
+                Some(NodeState::Removed) => return Err(Refusal::NodeGone(*id).into()),
+                Some(NodeState::Joining) | None => return Err(Refusal::NoNode(*id).into()),
+            }
+        }
+        let next = DesiredVoters { version: stored.version.saturating_add(1), set };
+        self.put(VOTERS, KEY_VOTERS.to_vec(), &next)?;
+        Ok(Outcome::Done)
+    }
+
+    fn change_member(&mut self, id: NodeId, change: impl FnOnce(&mut Member)) -> Result<Outcome, OpError> {
+        let record = self.present_node(id)?;
+        let mut member = self.member_or_new(id)?;
+        change(&mut member);
+        self.change_node(&ClusterNode { record, member: Some(member) })?;
+        Ok(Outcome::Done)
+    }
+
+    /// Returns the node's record. Refused if the node is unknown, removed or lost.
+    pub(in crate::apply) fn present_node(&self, id: NodeId) -> Result<NodeRecord, OpError> {
+        let record = self.tables().node(id)?.ok_or(Refusal::NoNode(id))?;
+        if record.state.is_gone() {
+            return Err(Refusal::NodeGone(id).into());
+        }
+        Ok(record)
+    }
+
+    /// Returns the node's member record, or the defaults for a founding node that has none yet.
+    pub(in crate::apply) fn member_or_new(&self, node: NodeId) -> Result<Member, OpError> {
+        let stored = self.tables().member(node)?;
+        Ok(stored.unwrap_or_else(|| Member {
+            node,
+            peer_addresses: Vec::new(),
+            http_addresses: Vec::new(),
+            spki: [0; 32],
+            authority: 0,
+            serial: 0,
+            certificate_not_after: Timestamp(0),
+            weight: 1,
+            dr: false,
+            maintenance_until: None,
+            placed: 0,
+        }))
+    }
+
+    /// Checks that a node supports the cluster's current version, so that it can apply the log.
+    pub(in crate::apply) fn check_supported_level(&self, speaks: u16) -> Result<(), Refusal> {
+        if speaks < self.meta.cluster_version {
+            return Err(Refusal::BadSetting("cluster_version".into()));
+        }
+        Ok(())
+    }
+}
+
+pub(in crate::apply) fn check_weight(weight: u32) -> Result<(), Refusal> {
+    if weight > MAX_WEIGHT {
+        return Err(Refusal::BadSetting("weight".into()));
+    }
+    Ok(())
+}
+
+pub(in crate::apply) fn check_addresses(addresses: &[String]) -> Result<(), Refusal> {
+    let is_valid = |address: &String| !address.is_empty() && address.len() <= MAX_ADDRESS_BYTES;
+    if addresses.len() > MAX_ADDRESSES || !addresses.iter().all(is_valid) {
+        return Err(Refusal::BadSetting("addresses".into()));
+    }
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! Applies a promotion, the first command of a new epoch, in which one node continues without the others
+//! (`docs/protocols.md#losing-the-majority`).
+
+use std::collections::BTreeSet;
+
+use flotilla_base::Epoch;
+use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
+
+use crate::{
+    ClusterNode, DesiredVoters, Outcome, Promotion,
+    apply::{Applier, OpError},
+    format::{KEY_PROMOTION, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
+};
+
+impl Applier<'_, '_> {
+    /// Makes the promoted node the only active node and voter. All others become lost, and may rejoin under new ids
+    /// with their recorded keys. An epoch has only one promotion (invariant 15). The promoted node's own state and
+    /// weight are not checked, because no other node could continue instead.
+    pub(in crate::apply) fn promote(&mut self, promotion: &Promotion) -> Result<Outcome, OpError> {
+        let next = Epoch(self.meta.cluster_epoch.0.saturating_add(1));
+        if self.meta.cluster != Some(promotion.cluster) || promotion.epoch != next {
+            return Err(Refusal::Moved.into());
+        }
+        let id = promotion.node;
+        let record = self.tables().node(id)?.ok_or(Refusal::NoNode(id))?;
+        let member = self.tables().member(id)?;
+        for other in self.tables().nodes()?.into_iter().filter(|node| node.id != id && !node.state.is_gone()) {
+            let lost = NodeRecord { state: NodeState::Lost, ..other };
+            self.put(NODES, node_key(lost.id), &lost)?;
+            self.forget_replies(lost.id)?;
+        }
+        let member = member.map(|member| Member { weight: member.weight.max(1), maintenance_until: None, ..member });
+        let survivor = ClusterNode { record: NodeRecord { state: NodeState::Active, ..record }, member };
+        self.put(NODES, node_key(id), &survivor.record)?;
+        if let Some(member) = &survivor.member {
+            self.put(MEMBERS, node_key(id), member)?;
+        }
+        self.reset_ring(&survivor)?;
+        let version = self.tables().desired_voters()?.version.saturating_add(1);
+        self.put(VOTERS, KEY_VOTERS.to_vec(), &DesiredVoters { version, set: BTreeSet::from([id]) })?;
+        self.put(META, KEY_PROMOTION.to_vec(), promotion)?;
+        self.meta.cluster_epoch = promotion.epoch;
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,98 @@
+//! Payloads of the operations on images, tags and blobs. They are part of the log format.
+
+use bytes::Bytes;
+use flotilla_base::{ByteLen, NodeId, Timestamp};
+use flotilla_oci::{Digest, MediaType, Name, Tag};
+use flotilla_registry::cache_rule::Origin;
+use serde::{Deserialize, Serialize};
+
+/// An image to import from an upstream. `apply` resolves the creation template itself, so the proposer's view of
+/// templates may be stale.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportImage {
+    pub repository: Name,
+    /// The repository's incarnation as read before the upstream was asked; `None` if the repository did not exist.
+    pub expect_incarnation: Option<u64>,
+    pub origin: Origin,
+    pub expect_rule_version: u64,
+    /// The tag to set, with its version as read before the upstream was asked.
+    pub tag: Option<TagUpdate>,
+    pub digest: Digest,
+    pub media_type: MediaType,
+    pub len: ByteLen,
+    /// The complete manifest; `None` if its parts are staged, or it is already stored under this digest.
+    pub bytes: Option<Bytes>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TagUpdate {
+    pub tag: Tag,
+    /// The version that the proposer read; 0 if the tag did not exist.
+    pub expect_version: u64,
+}
+
+/// Links a blob to a repository, because its bytes came through the repository's rule or its upstream confirmed it.
+/// Being listed in a manifest is not enough (invariant 6).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkBlob {
+    pub repository: Name,
+    /// The incarnation that the proposer read. If `None`, a missing repository is created from its template, as for an
+    /// import from `origin`.
+    pub expect_incarnation: Option<u64>,
+    pub origin: Option<Origin>,
+    pub digest: Digest,
+    pub size: ByteLen,
+    /// The nodes that have a complete copy.
+    pub copies: Vec<NodeId>,
+}
+
+/// Recent tag validations and image pulls, at most 4,096 of each.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageReport {
+    /// Repository, tag, tag version, and when the upstream confirmed it.
+    pub validated: Vec<(Name, Tag, u64, Timestamp)>,
+    /// Repository, manifest digest, and time of the last pull.
+    pub pulled: Vec<(Name, Digest, Timestamp)>,
+}
+
+/// A blob that a client uploaded, or mounted from another repository. It is kept for as long as anything refers to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushBlob {
+    pub repository: Name,
+    pub incarnation: u64,
+    pub digest: Digest,
+    pub size: ByteLen,
+    /// The region that must keep the blob.
+    pub home: String,
+    /// The nodes that have a complete copy.
+    pub copies: Vec<NodeId>,
+    /// The source repository of a mount. The blob must still be linked there.
+    pub from: Option<Name>,
+}
+
+/// A manifest that a client pushed. Everything that it refers to must be in the repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushImage {
+    pub repository: Name,
+    pub incarnation: u64,
+    pub tag: Option<Tag>,
+    pub digest: Digest,
+    pub media_type: MediaType,
+    pub len: ByteLen,
+    /// The manifest, as in [`ImportImage::bytes`].
+    pub bytes: Option<Bytes>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImageDeletion {
+    /// The deleted tags; empty if the image had none.
+    Deleted {
+        digest: Digest,
+        tags: Vec<Tag>,
+    },
+    NotFound,
+    TagDoesNotMatchDigest,
+    /// A manifest list in this repository still refers to the image.
+    ReferencedByList,
+    MissingDigestAndTag,
+}

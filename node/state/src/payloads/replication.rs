@@ -1,0 +1,168 @@
+//! Records of the replication of images to other regions, and the progress reports that update them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_base::Timestamp;
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{ReplicationFailure, document::Replication};
+use serde::{Deserialize, Serialize};
+
+use crate::ClusterNode;
+
+/// Maximum number of images in one replication operation. Each carries a name of up to 256 bytes.
+pub const MAX_REPLICATIONS: usize = 128;
+
+/// The replication state of one image for one region. An image that predates the replication rule has no record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicationRecord {
+    pub state: ReplicationState,
+    /// When the image was queued for the region.
+    pub wanted_at: Timestamp,
+    /// Number of attempts reported so far.
+    pub attempts: u32,
+    /// The earliest time for the next attempt.
+    pub retry_at: Timestamp,
+    /// The number of the backfill that is waiting for this image, if any.
+    pub backfill: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplicationState {
+    Waiting,
+    /// Every blob reached the required number of owners in the region. Blobs of cached images may have been evicted
+    /// since.
+    Complete,
+    /// The last attempt failed, and will be retried.
+    Failed(ReplicationFailure),
+}
+
+/// An entry in a region's replication queue. Entries sort oldest first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WaitingImage {
+    pub wanted_at: Timestamp,
+    pub repository: Name,
+    pub digest: Digest,
+}
+
+/// A node's report on replicating a queued image to its region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicationReport {
+    pub region: String,
+    /// The queue entry that the node read. The report is ignored if the image has been queued again since.
+    pub image: WaitingImage,
+    /// The repository's incarnation.
+    pub incarnation: u64,
+    pub outcome: ReplicationOutcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplicationOutcome {
+    Complete,
+    Failed(ReplicationFailure),
+    /// A transient delay: a node was unreachable, or the image is still being pulled.
+    NotYet,
+    /// No rule or backfill needs the image in the region any more. `apply` checks this again.
+    Unwanted,
+}
+
+/// Further children of a manifest list to replicate with it, although they predate the rule. Used when queueing them
+/// all with the list would have read too many manifests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedImages {
+    pub region: String,
+    /// The list's queue entry, as in [`ReplicationReport::image`].
+    pub list: WaitingImage,
+    /// The repository's incarnation.
+    pub incarnation: u64,
+    /// The children to queue, at most [`MAX_REPLICATIONS`].
+    pub images: Vec<Digest>,
+}
+
+/// An on-demand job that replicates existing images, which predate a rule, to a region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backfill {
+    /// The backfill's id. Later backfills have higher numbers.
+    pub number: u64,
+    pub region: String,
+    pub status: BackfillStatus,
+    pub started_at: Timestamp,
+    pub ended_at: Option<Timestamp>,
+    /// The scan cursor while preparing: everything up to this repository, or up to this image in it, has been scanned.
+    pub position: Option<(Name, Option<Digest>)>,
+    /// Number of images that the backfill queued. Images already replicated or queued are not counted.
+    pub total: u64,
+    pub completed: u64,
+    pub failed: u64,
+    pub failures: BTreeSet<ReplicationFailure>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackfillStatus {
+    /// The repositories are being scanned for images.
+    Preparing,
+    InProgress,
+    Stopping,
+    Complete,
+    /// None of the backfill's images could be replicated.
+    Failed,
+    Stopped,
+}
+
+/// One page of the images that a backfill's scan has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackfillPage {
+    pub number: u64,
+    /// The images to queue, at most [`MAX_REPLICATIONS`].
+    pub images: Vec<(Name, Digest)>,
+    /// The new [`Backfill::position`]; `None` if this is the last page.
+    pub position: Option<(Name, Option<Digest>)>,
+}
+
+impl ReplicationRecord {
+    pub fn is_waiting(&self) -> bool {
+        self.state != ReplicationState::Complete
+    }
+}
+
+impl Backfill {
+    pub fn is_finished(&self) -> bool {
+        self.ended_at.is_some()
+    }
+
+    /// Returns the backfill's final status, or `None` while it is preparing or has outstanding images.
+    pub(crate) fn final_status(&self) -> Option<BackfillStatus> {
+        let left = self.total.saturating_sub(self.completed).saturating_sub(self.failed);
+        match self.status {
+            _ if left > 0 => None,
+            BackfillStatus::InProgress if self.failed > 0 && self.completed == 0 => Some(BackfillStatus::Failed),
+            BackfillStatus::InProgress => Some(BackfillStatus::Complete),
+            BackfillStatus::Stopping => Some(BackfillStatus::Stopped),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the regions that should have the images of `repository`, or of any repository if `None`: those that a
+/// replication rule names, and the disaster recovery regions, which store everything.
+pub(crate) fn wanted_regions<'a>(
+    repository: Option<&Name>,
+    account_id: &str,
+    replication: Option<&Replication>,
+    nodes: impl Iterator<Item = &'a ClusterNode>,
+) -> BTreeSet<String> {
+    // A region is a disaster recovery region if all its nodes are marked as such.
+    let mut regions: BTreeMap<&str, bool> = BTreeMap::new();
+    for node in nodes {
+        let is_for_recovery = node.member.as_ref().is_some_and(|member| member.dr);
+        *regions.entry(&node.record.region).or_insert(true) &= is_for_recovery;
+    }
+    let for_recovery = regions.into_iter().filter(|(_, is_for_recovery)| *is_for_recovery);
+    let mut wanted: BTreeSet<String> = for_recovery.map(|(region, _)| region.to_owned()).collect();
+    let destinations = replication.into_iter().flat_map(|replication| match repository {
+        Some(repository) => replication.destinations_of(repository),
+        None => replication.rules.iter().flat_map(|rule| &rule.destinations).collect(),
+    });
+    let own = destinations.filter(|destination| destination.account_id == account_id);
+    wanted.extend(own.map(|destination| destination.region.clone()));
+    wanted
+}

@@ -1,0 +1,91 @@
+//! Deletes a blob in two phases (see `docs/protocols.md#deleting-a-blob`). First the blob is hidden, so that new
+//! lookups do not find it and cannot come to rely on it. The caller then checks that deletion is safe, and either
+//! removes the files or makes the blob visible again.
+
+use std::{collections::HashSet, sync::Arc};
+
+use flotilla_base::Timestamp;
+use flotilla_oci::Digest;
+
+use super::{BlobStore, StorageError, store::Inner};
+
+/// A complete blob that is hidden from lookups, pending deletion. Dropping this value makes the blob visible again.
+pub struct HiddenBlob {
+    inner: Arc<Inner>,
+    digest: Digest,
+    used_at: Timestamp,
+}
+
+impl BlobStore {
+    /// Replaces the set of retained blobs. They are never evicted, and garbage collection checks them with
+    /// [`BlobStore::is_retained`]. The set may include absent blobs, and is kept only in memory.
+    pub fn set_retained(&self, digests: HashSet<Digest>) {
+        self.0.table().retained = digests;
+    }
+
+    pub fn is_retained(&self, digest: &Digest) -> bool {
+        self.0.table().retained.contains(digest)
+    }
+
+    /// Hides a complete blob from lookups. Returns `None` if the blob is absent or already hidden.
+    ///
+    /// # Errors
+    /// [`StorageError::Pinned`] while the blob is being read, and [`StorageError::Busy`] while it is being written.
+    pub async fn hide(&self, digest: &Digest) -> Result<Option<HiddenBlob>, StorageError> {
+        let (inner, digest) = (self.0.clone(), *digest);
+        self.0.host.blocking.run(move || inner.hide(&digest)).await
+    }
+}
+
+impl HiddenBlob {
+    pub fn digest(&self) -> &Digest {
+        &self.digest
+    }
+
+    /// Returns approximately when the blob was completed or last reused. This is the file's modification time, so it
+    /// survives a restart.
+    pub fn used_at(&self) -> Timestamp {
+        self.used_at
+    }
+
+    /// Removes the blob's files. The removal is durable on return.
+    ///
+    /// # Errors
+    /// Fails on a disk error, in which case the blob becomes visible again.
+    pub async fn remove(self) -> Result<(), StorageError> {
+        let blocking = self.inner.host.blocking;
+        blocking.run(move || self.inner.remove(&self.digest)).await
+    }
+}
+
+impl Drop for HiddenBlob {
+    fn drop(&mut self) {
+        self.inner.table().hidden.remove(&self.digest);
+    }
+}
+
+impl Inner {
+    pub(super) fn is_hidden(&self, digest: &Digest) -> bool {
+        self.table().hidden.contains(digest)
+    }
+
+    /// Returns, for each digest in order, whether the blob may be evicted.
+    pub(super) fn may_be_evicted(&self, digests: &[Digest]) -> Vec<bool> {
+        let mut answers = self.evictable.evictable(digests);
+        let table = self.table();
+        for (answer, digest) in answers.iter_mut().zip(digests) {
+            *answer &= !table.retained.contains(digest);
+        }
+        answers
+    }
+
+    fn hide(self: &Arc<Self>, digest: &Digest) -> Result<Option<HiddenBlob>, StorageError> {
+        let _stripe = self.lock_stripe(digest);
+        let Ok(stat) = self.host.disk.stat(&self.layout.complete(digest).data) else { return Ok(None) };
+        let mut table = self.table();
+        self.check_idle(&table, digest)?;
+        let hidden = table.hidden.insert(*digest);
+        drop(table);
+        Ok(hidden.then(|| HiddenBlob { inner: self.clone(), digest: *digest, used_at: stat.modified }))
+    }
+}

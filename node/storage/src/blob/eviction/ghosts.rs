@@ -1,0 +1,81 @@
+//! The LRU's ghost list: recently requested blobs that are not stored, because they were evicted or were passed through
+//! for lack of space.
+
+use std::collections::{HashMap, VecDeque};
+
+use flotilla_oci::Digest;
+
+/// Maximum number of entries, which take less than 1 MiB. A cache of a few terabytes turns over about this many blobs a
+/// day.
+const CAPACITY: usize = 16_384;
+
+/// Records when each blob was first requested, or when it was last used before its eviction. Entries are keyed by the
+/// first eight bytes of the hash. A collision only causes a blob to be admitted one pull too early.
+#[derive(Default)]
+pub(in crate::blob) struct GhostList {
+    requested_s: HashMap<u64, u32>,
+    /// Keys in insertion order, oldest first. A key may already have been removed from `requested_s`. Such a stale key
+    /// only makes another entry expire early.
+    order: VecDeque<u64>,
+}
+
+fn key(digest: &Digest) -> u64 {
+    let mut head = [0; 8];
+    head.copy_from_slice(&digest.hash()[..8]);
+    u64::from_le_bytes(head)
+}
+
+impl GhostList {
+    pub(in crate::blob) fn requested_s(&self, digest: &Digest) -> Option<u32> {
+        self.requested_s.get(&key(digest)).copied()
+    }
+
+    /// Adds a blob unless it is already listed. The first time is kept, so that repeated requests do not postpone the
+    /// blob's admission.
+    pub(in crate::blob) fn add(&mut self, digest: &Digest, requested_s: u32) {
+        let key = key(digest);
+        if self.requested_s.contains_key(&key) {
+            return;
+        }
+        self.requested_s.insert(key, requested_s);
+        self.order.push_back(key);
+        while self.order.len() > CAPACITY
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.requested_s.remove(&oldest);
+        }
+    }
+
+    pub(in crate::blob) fn remove(&mut self, digest: &Digest) {
+        self.requested_s.remove(&key(digest));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn digest(n: u32) -> Digest {
+        let mut hash = [0; 32];
+        hash[..4].copy_from_slice(&n.to_le_bytes());
+        Digest::Sha256(hash)
+    }
+
+    #[test]
+    fn the_first_request_time_is_kept_and_the_oldest_entry_is_dropped() {
+        let mut ghosts = GhostList::default();
+        ghosts.add(&digest(0), 7);
+        ghosts.add(&digest(0), 9);
+        assert_eq!(ghosts.requested_s(&digest(0)), Some(7));
+        for n in 1..=CAPACITY as u32 {
+            ghosts.add(&digest(n), 10);
+        }
+        assert_eq!(ghosts.requested_s(&digest(0)), None);
+        assert_eq!(ghosts.requested_s(&digest(1)), Some(10));
+        for n in 0..3 * CAPACITY as u32 {
+            ghosts.add(&digest(n), 11);
+            ghosts.remove(&digest(n));
+        }
+        assert!(ghosts.order.len() <= CAPACITY && ghosts.requested_s.len() <= CAPACITY);
+    }
+}

@@ -1,0 +1,404 @@
+//! A segmented LRU index of the complete blobs, which decides the order of eviction.
+//!
+//! A new blob is on *probation*, and becomes *protected* on its second use. A **use** is the fill itself, or the
+//! opening of a reader. Reads within `window_s` of the last counted use belong to that use. The range requests of one
+//! pull, or a fleet that pulls one image at once, thus count as one use: a burst does not show that a blob will be
+//! needed again later.
+//!
+//! Invariant: a blob requested for the first time never displaces a protected blob. Only a repeat request can (see
+//! `ghosts`). If protected blobs exceed [`PROTECTED_PERCENT`] of the stored bytes, the least recently used ones return
+//! to probation, so that there is always room for new content.
+//!
+//! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 76 bytes per
+//! blob. Times are whole seconds on the store's LRU clock, but the order within each list is exact.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use flotilla_oci::{Algorithm, Digest};
+
+use super::ghosts::GhostList;
+
+/// Maximum share of the stored bytes that stays protected. It is enforced when room is needed.
+const PROTECTED_PERCENT: u64 = 80;
+/// Blobs completed or used within this many seconds are not evicted: a waiting client is about to open them.
+pub(in crate::blob) const MIN_EVICTION_AGE_S: u32 = 5;
+/// Maximum number of slots that one search examines per list, so that many pinned or recent blobs cannot stall a fill.
+const MAX_SCANNED_SLOTS: usize = 8_192;
+/// The slot index that marks the end of a list.
+const NONE: u32 = u32::MAX;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::blob) enum LruClass {
+    Probation,
+    Protected,
+    /// The blob could not be fetched again, so it is not evicted. It is checked again later.
+    Unevictable,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::blob) struct Victim {
+    pub(in crate::blob) digest: Digest,
+    pub(in crate::blob) len: u64,
+    pub(in crate::blob) class: LruClass,
+}
+
+/// A copy of one complete blob's entry in the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::blob) struct LruEntry {
+    /// The blob's slot number, which is unique while the blob is in the index.
+    pub(in crate::blob) slot: u32,
+    pub(in crate::blob) digest: Digest,
+    pub(in crate::blob) len: u64,
+    pub(in crate::blob) class: LruClass,
+    pub(in crate::blob) used_s: u32,
+}
+
+/// The number of bytes and of blobs that have to be evicted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::blob) struct Shortfall {
+    pub(in crate::blob) bytes: u64,
+    pub(in crate::blob) blobs: u64,
+}
+
+struct Slot {
+    /// The first 32 bytes of the hash. The second half of a SHA-512 hash is in `sha512_tails`.
+    head: [u8; 32],
+    len: u64,
+    older: u32,
+    newer: u32,
+    used_s: u32,
+    class: LruClass,
+    used_twice: bool,
+    is_sha512: bool,
+}
+
+#[derive(Clone, Copy)]
+struct List {
+    oldest: u32,
+    newest: u32,
+    bytes: u64,
+}
+
+pub(in crate::blob) struct SegmentedLru {
+    window_s: u32,
+    slots: Vec<Slot>,
+    free: Vec<u32>,
+    /// Slot numbers by the first eight bytes of the hash. If two blobs share those bytes, the second is not indexed and
+    /// is never evicted.
+    index: HashMap<[u8; 8], u32>,
+    sha512_tails: BTreeMap<u32, [u8; 32]>,
+    lists: [List; 3],
+    ghosts: GhostList,
+    /// The blobs removed while the startup scan is running, which its results must not add back. `None` once the scan
+    /// has finished.
+    removed_during_scan: Option<HashSet<Digest>>,
+}
+
+/// A blob found by the startup scan: its digest, its length, whether it was used twice, and the time of its last use.
+pub(in crate::blob) type ScannedBlob = (Digest, u64, bool, u32);
+
+impl Shortfall {
+    pub(in crate::blob) fn is_zero(self) -> bool {
+        self == Self::default()
+    }
+
+    pub(in crate::blob) fn is_met_by(self, bytes: u64, blobs: u64) -> bool {
+        bytes >= self.bytes && blobs >= self.blobs
+    }
+}
+
+fn hash_prefix(digest: &Digest) -> [u8; 8] {
+    let mut hash_prefix = [0; 8];
+    hash_prefix.copy_from_slice(&digest.hash()[..8]);
+    hash_prefix
+}
+
+impl SegmentedLru {
+    pub(in crate::blob) fn new(window_s: u32) -> Self {
+        Self {
+            window_s,
+            slots: Vec::new(),
+            free: Vec::new(),
+            index: HashMap::new(),
+            sha512_tails: BTreeMap::new(),
+            lists: [List { oldest: NONE, newest: NONE, bytes: 0 }; 3],
+            ghosts: GhostList::default(),
+            removed_during_scan: Some(HashSet::new()),
+        }
+    }
+
+    /// Adds blobs from the startup scan, which must be sorted from least to most recently used. They are placed at the
+    /// old end of their lists, because every existing entry was used more recently.
+    pub(in crate::blob) fn load(&mut self, found: &[ScannedBlob]) {
+        for (digest, len, used_twice, used_s) in found.iter().rev() {
+            // Skip a blob that was removed, and possibly stored again, after the scan saw it.
+            if self.removed_during_scan.as_ref().is_some_and(|removed_during_scan| removed_during_scan.contains(digest))
+            {
+                continue;
+            }
+            if let Some((at, class)) = self.add(digest, *len, *used_twice, *used_s) {
+                self.attach_oldest(at, class);
+            }
+        }
+    }
+
+    /// Records that all results of the startup scan have been loaded.
+    pub(in crate::blob) fn finish_loading(&mut self) {
+        self.removed_during_scan = None;
+    }
+
+    /// Adds a newly completed blob. It starts as protected if `used_twice` is set, meaning that it had been requested
+    /// before this fill.
+    pub(in crate::blob) fn insert_completed(&mut self, digest: &Digest, len: u64, used_twice: bool, now_s: u32) {
+        self.ghosts.remove(digest);
+        self.remove(digest);
+        self.insert(digest, len, used_twice, now_s);
+    }
+
+    /// Records that a reader was opened. Returns `None` if that does not count as a new use. Otherwise returns whether
+    /// to persist the use on disk, which is done for the second use and then at most once a minute.
+    pub(in crate::blob) fn record_use(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
+        let at = self.find(digest)?;
+        let slot = &mut self.slots[at as usize];
+        let since_s = now_s.saturating_sub(slot.used_s);
+        if since_s < self.window_s {
+            return None;
+        }
+        let first = !std::mem::replace(&mut slot.used_twice, true);
+        slot.used_s = now_s;
+        let class = if slot.class == LruClass::Unevictable { LruClass::Unevictable } else { LruClass::Protected };
+        self.detach(at);
+        self.attach_newest(at, class);
+        Some(first || since_s >= 60)
+    }
+
+    /// Returns the time of the blob's last counted use.
+    pub(in crate::blob) fn used_s(&self, digest: &Digest) -> Option<u32> {
+        self.find(digest).map(|at| self.slots[at as usize].used_s)
+    }
+
+    pub(in crate::blob) fn class(&self, digest: &Digest) -> Option<LruClass> {
+        self.find(digest).map(|at| self.slots[at as usize].class)
+    }
+
+    /// Returns the entries in at most `limit` slots starting at `from`, and the first slot of the next page (`None`
+    /// after the last page).
+    pub(in crate::blob) fn page(&self, from: usize, limit: usize) -> (Vec<LruEntry>, Option<usize>) {
+        let end = from.saturating_add(limit).min(self.slots.len());
+        let places = (from..end).filter_map(|at| Some((u32::try_from(at).ok()?, self.slots.get(at)?)));
+        let occupied = places.filter(|(at, slot)| self.index.get(&slot.head[..8]) == Some(at));
+        (occupied.map(|(at, slot)| self.entry_at(at, slot)).collect(), (end < self.slots.len()).then_some(end))
+    }
+
+    /// Returns whether any blob on probation is too recent to evict. May briefly stay `true` after such a blob was
+    /// removed.
+    pub(in crate::blob) fn has_recent_probation(&self, now_s: u32) -> bool {
+        let is_recent = |slot: &Slot| now_s.saturating_sub(slot.used_s) < MIN_EVICTION_AGE_S;
+        self.slots.iter().any(|slot| slot.class == LruClass::Probation && is_recent(slot))
+    }
+
+    pub(in crate::blob) fn entry(&self, digest: &Digest) -> Option<LruEntry> {
+        self.find(digest).map(|at| self.entry_at(at, &self.slots[at as usize]))
+    }
+
+    fn entry_at(&self, at: u32, slot: &Slot) -> LruEntry {
+        LruEntry { slot: at, digest: self.digest(at, slot), len: slot.len, class: slot.class, used_s: slot.used_s }
+    }
+
+    pub(in crate::blob) fn protected_bytes(&self) -> u64 {
+        self.lists[LruClass::Protected as usize].bytes
+    }
+
+    /// Returns whether this absent blob was already requested at least one reuse window ago.
+    pub(in crate::blob) fn is_repeat_request(&self, digest: &Digest, now_s: u32) -> bool {
+        self.ghosts.requested_s(digest).is_some_and(|requested_s| now_s.saturating_sub(requested_s) >= self.window_s)
+    }
+
+    /// Adds a blob that found no room to the ghost list.
+    pub(in crate::blob) fn record_rejected(&mut self, digest: &Digest, now_s: u32) {
+        self.ghosts.add(digest, now_s);
+    }
+
+    pub(in crate::blob) fn record_evicted(&mut self, digest: &Digest) {
+        if let Some(used_s) = self.used_s(digest) {
+            self.remove(digest);
+            self.ghosts.add(digest, used_s);
+        }
+    }
+
+    pub(in crate::blob) fn remove(&mut self, digest: &Digest) {
+        if let Some(removed_during_scan) = &mut self.removed_during_scan {
+            removed_during_scan.insert(*digest);
+        }
+        let Some(at) = self.find(digest) else { return };
+        self.detach(at);
+        self.index.remove(&hash_prefix(digest));
+        self.sha512_tails.remove(&at);
+        self.free.push(at);
+    }
+
+    /// Excludes a blob that could not be fetched again from eviction, until [`SegmentedLru::reconsider_unevictable`] is
+    /// called.
+    pub(in crate::blob) fn mark_unevictable(&mut self, digest: &Digest) {
+        if let Some(at) = self.find(digest) {
+            self.detach(at);
+            self.attach_newest(at, LruClass::Unevictable);
+        }
+    }
+
+    /// Returns all unevictable blobs to their original lists, as the first candidates for eviction.
+    pub(in crate::blob) fn reconsider_unevictable(&mut self) {
+        loop {
+            let at = self.lists[LruClass::Unevictable as usize].newest;
+            let Some(slot) = self.slots.get(at as usize) else { return };
+            let class = if slot.used_twice { LruClass::Protected } else { LruClass::Probation };
+            self.detach(at);
+            self.attach_oldest(at, class);
+        }
+    }
+
+    /// Returns victims in eviction order, and whether they are enough to meet `need`. Returns at most `limit` victims,
+    /// and skips `pinned` and recent blobs.
+    ///
+    /// Victims come from the probation list. Protected blobs are added only if `is_repeat_request` is set.
+    /// `stored_bytes` is the total size of all complete blobs.
+    pub(in crate::blob) fn victims(
+        &mut self,
+        need: Shortfall,
+        is_repeat_request: bool,
+        stored_bytes: u64,
+        pinned: &HashSet<Digest>,
+        now_s: u32,
+        limit: usize,
+    ) -> (Vec<Victim>, bool) {
+        self.demote(stored_bytes);
+        let (mut victims, mut bytes, mut blobs) = (Vec::new(), 0u64, 0u64);
+        let classes: &[LruClass] =
+            if is_repeat_request { &[LruClass::Probation, LruClass::Protected] } else { &[LruClass::Probation] };
+        for class in classes {
+            let mut at = self.lists[*class as usize].oldest;
+            for _ in 0..MAX_SCANNED_SLOTS {
+                if need.is_met_by(bytes, blobs) || victims.len() >= limit {
+                    break;
+                }
+                let Some(slot) = self.slots.get(at as usize) else { break };
+                let digest = self.digest(at, slot);
+                if now_s.saturating_sub(slot.used_s) >= MIN_EVICTION_AGE_S && !pinned.contains(&digest) {
+                    bytes = bytes.saturating_add(slot.len);
+                    blobs += 1;
+                    victims.push(Victim { digest, len: slot.len, class: *class });
+                }
+                at = slot.newer;
+            }
+        }
+        (victims, need.is_met_by(bytes, blobs))
+    }
+
+    /// Moves protected blobs back to probation, least recently used first, until they take at most
+    /// [`PROTECTED_PERCENT`] of `stored_bytes`.
+    pub(in crate::blob) fn demote(&mut self, stored_bytes: u64) {
+        let limit = stored_bytes / 100 * PROTECTED_PERCENT;
+        while self.protected_bytes() > limit {
+            let at = self.lists[LruClass::Protected as usize].oldest;
+            if at == NONE {
+                return;
+            }
+            self.detach(at);
+            self.attach_newest(at, LruClass::Probation);
+        }
+    }
+
+    fn insert(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) {
+        if let Some((at, class)) = self.add(digest, len, used_twice, used_s) {
+            self.attach_newest(at, class);
+        }
+    }
+
+    /// Allocates a slot for a blob, and returns it with the list that the caller must attach it to. Returns `None` if a
+    /// blob with the same first eight hash bytes is already indexed.
+    fn add(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) -> Option<(u32, LruClass)> {
+        let short = hash_prefix(digest);
+        if self.index.contains_key(&short) {
+            return None;
+        }
+        let hash = digest.hash();
+        let mut head = [0; 32];
+        head.copy_from_slice(&hash[..32]);
+        let class = if used_twice { LruClass::Protected } else { LruClass::Probation };
+        let is_sha512 = hash.len() > 32;
+        let slot = Slot { head, len, older: NONE, newer: NONE, used_s, class, used_twice, is_sha512 };
+        let at = match self.free.pop() {
+            Some(at) => {
+                self.slots[at as usize] = slot;
+                at
+            }
+            None => {
+                // A file system cannot hold four billion blobs, so this does not fail in practice.
+                let at = u32::try_from(self.slots.len()).ok()?;
+                self.slots.push(slot);
+                at
+            }
+        };
+        if is_sha512 {
+            let mut tail = [0; 32];
+            tail.copy_from_slice(&hash[32..64]);
+            self.sha512_tails.insert(at, tail);
+        }
+        self.index.insert(short, at);
+        Some((at, class))
+    }
+
+    fn find(&self, digest: &Digest) -> Option<u32> {
+        let at = *self.index.get(&hash_prefix(digest))?;
+        (self.digest(at, &self.slots[at as usize]) == *digest).then_some(at)
+    }
+
+    fn digest(&self, at: u32, slot: &Slot) -> Digest {
+        if !slot.is_sha512 {
+            return Digest::Sha256(slot.head);
+        }
+        let tail = self.sha512_tails.get(&at).copied().unwrap_or_default();
+        Digest::from_hash(Algorithm::Sha512, &[slot.head, tail].concat()).unwrap_or(Digest::Sha256(slot.head))
+    }
+
+    fn detach(&mut self, at: u32) {
+        let Slot { older, newer, len, class, .. } = self.slots[at as usize];
+        let list = &mut self.lists[class as usize];
+        list.bytes = list.bytes.saturating_sub(len);
+        match self.slots.get_mut(older as usize) {
+            Some(slot) => slot.newer = newer,
+            None => list.oldest = newer,
+        }
+        match self.slots.get_mut(newer as usize) {
+            Some(slot) => slot.older = older,
+            None => list.newest = older,
+        }
+    }
+
+    fn attach_newest(&mut self, at: u32, class: LruClass) {
+        let list = &mut self.lists[class as usize];
+        let older = std::mem::replace(&mut list.newest, at);
+        match self.slots.get_mut(older as usize) {
+            Some(slot) => slot.newer = at,
+            None => list.oldest = at,
+        }
+        let slot = &mut self.slots[at as usize];
+        list.bytes = list.bytes.saturating_add(slot.len);
+        (slot.older, slot.newer, slot.class) = (older, NONE, class);
+    }
+
+    fn attach_oldest(&mut self, at: u32, class: LruClass) {
+        let list = &mut self.lists[class as usize];
+        let newer = std::mem::replace(&mut list.oldest, at);
+        match self.slots.get_mut(newer as usize) {
+            Some(slot) => slot.older = at,
+            None => list.newest = at,
+        }
+        let slot = &mut self.slots[at as usize];
+        list.bytes = list.bytes.saturating_add(slot.len);
+        (slot.older, slot.newer, slot.class) = (NONE, newer, class);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,7 @@
+//! Detects and handles damaged blobs: piece hashes, block checksums, verification and quarantine.
+
+pub(super) mod block_checksums;
+pub(super) mod checksum;
+pub(super) mod damage;
+pub(super) mod pieces;
+pub(super) mod verify;

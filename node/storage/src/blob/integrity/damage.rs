@@ -1,0 +1,207 @@
+//! Handles damage on the disk. A damaged blob is quarantined, a missing blob is dropped from the index, and both are
+//! reported for repair. A lost outboard (the file of piece hashes) is rebuilt.
+
+use std::{io::ErrorKind, path::Path, sync::Arc};
+
+use flotilla_oci::Digest;
+use flotilla_runtime::{File, write_file};
+
+use super::pieces;
+use crate::blob::{
+    BlobStore, StorageError,
+    error::is_damage,
+    layout,
+    layout::{Paths, io_error},
+    open_blob::OpenBlob,
+    store::Inner,
+    write::resume,
+};
+
+/// Maximum number of damaged files kept for an operator to inspect. Beyond that, a new file replaces one whose blob has
+/// been repaired, or is deleted, so that a failing disk does not fill up with quarantined files.
+const MAX_QUARANTINED_BLOBS: u64 = 8;
+/// Maximum number of damaged digests queued for [`BlobStore::take_damaged`].
+const MAX_REPORTS: usize = 16_384;
+
+/// The blobs that were found damaged or missing since the last [`BlobStore::take_damaged`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct DamagedBlobs {
+    pub digests: Vec<Digest>,
+    /// Number of additional damaged blobs that did not fit into `digests`.
+    pub unlisted: u64,
+}
+
+impl BlobStore {
+    pub fn take_damaged(&self) -> DamagedBlobs {
+        std::mem::take(&mut self.0.damaged())
+    }
+
+    /// Waits until damage has been found. Only one task may wait. Cancel safe.
+    pub async fn damage_found(&self) {
+        self.0.damage_found.notified().await;
+    }
+}
+
+impl Inner {
+    /// Rebuilds a complete blob's outboard from its data and returns the piece hashes. If the data does not match the
+    /// digest, quarantines the blob and returns `None`. The caller must hold the blob's stripe lock.
+    pub(in crate::blob) fn rebuild_outboard(
+        &self,
+        digest: &Digest,
+        len: u64,
+        file: &dyn File,
+        paths: &Paths,
+    ) -> Result<Option<Vec<pieces::Hash>>, StorageError> {
+        let read = match resume::hash_prefix(file, digest, len, None) {
+            Ok(hashed) => (hashed.bytes == len && hashed.hash.matches(digest)).then_some(hashed.hashes),
+            Err(error) if is_damage(&error) => None,
+            Err(error) => return Err(io_error("read", &paths.data)(error)),
+        };
+        let Some(hashed) = read else {
+            // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
+            let _ = self.move_to_quarantine(digest, len, "outboard is damaged and bytes do not match the digest");
+            return Ok(None);
+        };
+        self.write_outboard(digest, &pieces::outboard(len, &hashed));
+        Ok(Some(hashed))
+    }
+
+    /// Replaces a complete blob's outboard, and only logs a failure. The caller must hold the blob's stripe lock.
+    pub(in crate::blob) fn write_outboard(&self, digest: &Digest, content: &[u8]) {
+        match write_file(&*self.host.disk, &self.layout.complete(digest).pieces, content) {
+            Ok(()) => tracing::info!(%digest, "rebuilt the outboard of a blob"),
+            // This is not fatal: the data is correct, and a read-only disk can still serve it.
+            Err(error) => tracing::warn!(%digest, %error, "failed to write the rebuilt outboard of a blob"),
+        }
+    }
+
+    /// Checks that a complete blob's file still exists and has the expected length, without reading it. If not, the
+    /// blob is treated as absent from then on. The caller must hold the blob's stripe lock.
+    pub(in crate::blob) fn check_file(&self, digest: &Digest) {
+        let open = self.table().get(digest).filter(|blob| blob.is_complete()).cloned();
+        let indexed = self.lru().entry(digest).map(|indexed| indexed.len);
+        let Some(len) = open.as_ref().map(|blob| blob.len).or(indexed) else { return };
+        let cause = match self.host.disk.stat(&self.layout.complete(digest).data) {
+            Ok(stat) if stat.len_bytes != len => "the length of its file has changed",
+            Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",
+            _ => return,
+        };
+        // Existing readers keep their open file, and fail only when they reach a damaged byte.
+        self.table().remove(digest);
+        // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
+        let _ = self.move_to_quarantine(digest, len, cause);
+    }
+
+    fn report_damage(&self, digest: &Digest) {
+        let mut damaged = self.damaged();
+        if damaged.digests.len() < MAX_REPORTS {
+            damaged.digests.push(*digest);
+        } else {
+            damaged.unlisted += 1;
+        }
+        self.damage_found.notify_one();
+    }
+
+    /// Returns whether the quarantine has room for one more file. If it is full, first tries to delete a file whose
+    /// blob has been repaired.
+    fn make_room_in_quarantine(&self) -> bool {
+        if self.space().quarantined < MAX_QUARANTINED_BLOBS {
+            return true;
+        }
+        let disk = &*self.host.disk;
+        let is_repaired = |path: &Path| layout::parse(path).is_some_and(|digest| self.lru().entry(&digest).is_some());
+        let repaired =
+            disk.list(&self.layout.quarantine()).unwrap_or_default().into_iter().find(|path| is_repaired(path));
+        let Some(stat) = repaired.and_then(|path| disk.stat(&path).ok().filter(|_| disk.remove(&path).is_ok())) else {
+            return false;
+        };
+        let mut space = self.space();
+        space.quarantined = space.quarantined.saturating_sub(1);
+        space.quarantined_bytes = space.quarantined_bytes.saturating_sub(stat.len_bytes);
+        true
+    }
+
+    /// Quarantines an open, complete blob that failed verification. Repeated calls for the same blob do nothing.
+    pub(in crate::blob) fn quarantine(&self, blob: &Arc<OpenBlob>, cause: &str) {
+        let _stripe = self.lock_stripe(&blob.digest);
+        // Move the file only if this is still the table's entry. A new, intact copy may have replaced it on disk.
+        let current = self.table().remove_if_current(blob);
+        if blob.fail(StorageError::Quarantined { digest: blob.digest }) && current {
+            // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
+            let _ = self.move_to_quarantine(&blob.digest, blob.len, cause);
+        }
+    }
+
+    /// Retries quarantining a blob that is marked as damaged, and returns whether it was marked. The caller must hold
+    /// the blob's stripe lock.
+    ///
+    /// # Errors
+    /// Fails if the file still cannot be moved.
+    pub(in crate::blob) fn retry_quarantine(&self, digest: &Digest) -> Result<bool, StorageError> {
+        let bad = self.table().damaged.get(digest).copied();
+        bad.map(|len| self.move_to_quarantine(digest, len, "found damaged before"))
+            .transpose()
+            .map(|done| done.is_some())
+    }
+
+    /// Moves a damaged blob's file to the quarantine folder, or deletes it if the quarantine is full, and reports the
+    /// damage. The caller must hold the blob's stripe lock.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be moved or deleted. The blob is then marked as damaged in the table.
+    pub(in crate::blob) fn move_to_quarantine(
+        &self,
+        digest: &Digest,
+        len: u64,
+        cause: &str,
+    ) -> Result<(), StorageError> {
+        let disk = &*self.host.disk;
+        let (from, to) = (self.layout.complete(digest), self.layout.quarantined(digest));
+        let earlier = disk.stat(&to).ok();
+        let found = disk.stat(&from.data).ok();
+        let keep = found.is_some() && (earlier.is_some() || self.make_room_in_quarantine());
+        let moved = if keep { disk.rename(&from.data, &to) } else { disk.remove(&from.data) };
+        // The file may have been deleted from outside the store.
+        let gone = disk.stat(&from.data).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        let kept = keep && moved.is_ok();
+        if let Err(error) = moved
+            && !gone
+        {
+            if self.table().damaged.insert(*digest, len).is_none() {
+                tracing::error!(%digest, cause, %error, "damaged blob could not be quarantined");
+                self.report_damage(digest);
+            }
+            return Err(io_error("quarantine", &from.data)(error));
+        }
+        let was_reported = self.table().damaged.remove(digest).is_some();
+        // Use the indexed length, because the file may have been truncated or extended since it was counted.
+        let counted_len = self.lru().entry(digest).map_or(len, |indexed| indexed.len);
+        self.lru().remove(digest);
+        if found.is_some() {
+            self.metrics.quarantined.inc();
+            tracing::warn!(%digest, cause, "damaged blob quarantined");
+        } else {
+            tracing::warn!(%digest, "the file of a blob is missing");
+        }
+        let shard = self.layout.shard(digest);
+        let cleanup =
+            layout::remove(disk, &from.pieces).and_then(|_| disk.sync_dir(&shard).map_err(io_error("sync", &shard)));
+        if let Err(error) = cleanup {
+            // If a power loss restores the file, the damage will be detected again.
+            tracing::warn!(%digest, %error, "failed to make the quarantine of a blob durable");
+        }
+        self.count_removed(digest, counted_len);
+        if !was_reported {
+            self.report_damage(digest);
+        }
+        let mut space = self.space();
+        if kept {
+            let replaced_bytes = earlier.map_or(0, |earlier| earlier.len_bytes);
+            space.quarantined += u64::from(earlier.is_none());
+            let bytes = found.map_or(len, |found| found.len_bytes);
+            space.quarantined_bytes = space.quarantined_bytes.saturating_sub(replaced_bytes).saturating_add(bytes);
+        }
+        space.report(&self.metrics);
+        Ok(())
+    }
+}

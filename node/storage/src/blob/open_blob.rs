@@ -1,0 +1,162 @@
+//! The in-memory state of an open blob, which is either being written or complete, and the pins that its readers hold.
+
+use std::sync::{
+    Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+    atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
+};
+
+use flotilla_oci::Digest;
+use flotilla_runtime::File;
+use tokio::sync::watch;
+
+use super::{
+    StorageError,
+    integrity::{block_checksums::BlockSums, pieces::Hash},
+    read::tail::Tail,
+};
+
+#[derive(Clone, Debug)]
+pub(super) enum Phase {
+    /// The blob is being written. Readers may read the first `readable` bytes, which exclude the last piece until the
+    /// digest has matched.
+    Growing {
+        readable: u64,
+    },
+    Complete,
+    /// The blob has failed, and its readers receive this error.
+    Failed(StorageError),
+}
+
+pub(super) struct OpenBlob {
+    pub(super) digest: Digest,
+    pub(super) len: u64,
+    /// The data file. The descriptor stays valid when the file is renamed on completion.
+    pub(super) file: Arc<dyn File>,
+    pub(super) phase: watch::Sender<Phase>,
+    /// The most recently written bytes, cached while the blob has a writer.
+    pub(super) tail: Tail,
+    /// The piece hashes. They are set before the phase becomes `Complete`.
+    pub(super) pieces: OnceLock<Vec<Hash>>,
+    sums: Mutex<BlockSums>,
+    /// A channel that closes when the writer and its workers can no longer touch the files. `None` for a blob that was
+    /// opened complete.
+    pub(super) writer_released: Option<watch::Receiver<()>>,
+    /// Number of pins. It rises only under the table's lock, or when an existing pin is cloned.
+    pins: AtomicUsize,
+    /// The table's lookup counter at the time of this blob's last lookup.
+    pub(super) last_lookup: AtomicU64,
+    /// The time of the last counted use, copied from the LRU index so that it can be checked without locking. 0 until
+    /// it is known.
+    pub(super) used_s: AtomicU32,
+}
+
+impl OpenBlob {
+    pub(super) fn growing(digest: Digest, len: u64, file: Arc<dyn File>, writer_released: watch::Receiver<()>) -> Self {
+        Self::new(digest, len, file, Phase::Growing { readable: 0 }, OnceLock::new(), Some(writer_released))
+    }
+
+    pub(super) fn complete(digest: Digest, len: u64, file: Arc<dyn File>, pieces: Vec<Hash>) -> Self {
+        Self::new(digest, len, file, Phase::Complete, OnceLock::from(pieces), None)
+    }
+
+    fn new(
+        digest: Digest,
+        len: u64,
+        file: Arc<dyn File>,
+        phase: Phase,
+        pieces: OnceLock<Vec<Hash>>,
+        writer_released: Option<watch::Receiver<()>>,
+    ) -> Self {
+        let (pins, last_lookup, used_s) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU32::new(0));
+        let (phase, tail) = (watch::Sender::new(phase), Tail::default());
+        Self {
+            digest,
+            len,
+            file,
+            phase,
+            tail,
+            pieces,
+            sums: Mutex::default(),
+            writer_released,
+            pins,
+            last_lookup,
+            used_s,
+        }
+    }
+
+    pub(super) fn sums(&self) -> MutexGuard<'_, BlockSums> {
+        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_pinned(&self) -> bool {
+        self.pins.load(Ordering::Acquire) > 0
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Complete)
+    }
+
+    pub(super) fn failure(&self) -> Option<StorageError> {
+        match &*self.phase.borrow() {
+            Phase::Failed(error) => Some(error.clone()),
+            Phase::Growing { .. } | Phase::Complete => None,
+        }
+    }
+
+    /// Returns how many bytes from the start can be read now.
+    pub(super) fn readable(&self) -> u64 {
+        match *self.phase.borrow() {
+            Phase::Growing { readable } => readable,
+            Phase::Complete => self.len,
+            Phase::Failed(_) => 0,
+        }
+    }
+
+    pub(super) fn set_readable(&self, bytes: u64) {
+        self.phase.send_if_modified(|phase| match phase {
+            Phase::Growing { readable } if *readable < bytes => {
+                *readable = bytes;
+                true
+            }
+            _ => false,
+        });
+    }
+
+    /// Fails all readers with `error`. If the blob has already failed, keeps the first error and returns `false`.
+    pub(super) fn fail(&self, error: StorageError) -> bool {
+        self.phase.send_if_modified(|phase| {
+            let first = !matches!(phase, Phase::Failed(_));
+            if first {
+                *phase = Phase::Failed(error);
+            }
+            first
+        })
+    }
+}
+
+/// Prevents a blob from being removed and its file from being closed.
+pub(super) struct Pin(Arc<OpenBlob>);
+
+impl Pin {
+    /// Pins `blob`. The caller must hold the table's lock or another pin of this blob.
+    pub(super) fn new(blob: &Arc<OpenBlob>) -> Self {
+        blob.pins.fetch_add(1, Ordering::Relaxed);
+        Self(blob.clone())
+    }
+
+    pub(super) fn blob(&self) -> &Arc<OpenBlob> {
+        &self.0
+    }
+}
+
+impl Clone for Pin {
+    fn clone(&self) -> Self {
+        Self::new(&self.0)
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        self.0.pins.fetch_sub(1, Ordering::Release);
+    }
+}

@@ -1,0 +1,117 @@
+//! Queries for replication, repair and garbage collection: which blobs this node stores, and whether there is spare
+//! room for another replica.
+
+use flotilla_base::ByteLen;
+use flotilla_oci::Digest;
+
+use super::{BlobLookup, BlobStore, StorageError, store::Inner};
+
+impl BlobStore {
+    /// Returns the complete blobs in at most `limit` slots of the index, starting at slot `from` (0 for the first
+    /// page). Also returns the start of the next page, or `None` after the last page.
+    ///
+    /// The blobs are unordered. A blob that exists throughout the iteration is returned once, and a blob completed
+    /// meanwhile may be missed. Does not access the disk.
+    pub fn digests_page(&self, from: usize, limit: usize) -> (Vec<Digest>, Option<usize>) {
+        let (entry, next) = self.0.lru().page(from, limit);
+        (entry.into_iter().map(|entry| entry.digest).collect(), next)
+    }
+
+    /// Like [`BlobStore::digests_page`], but also returns each blob's length.
+    pub fn sizes_page(&self, from: usize, limit: usize) -> (Vec<(Digest, ByteLen)>, Option<usize>) {
+        let (entry, next) = self.0.lru().page(from, limit);
+        (entry.into_iter().map(|entry| (entry.digest, ByteLen(entry.len))).collect(), next)
+    }
+
+    /// Returns a complete blob's length from the in-memory index, or `None` if the blob is absent or the startup scan
+    /// has not reached it. Does not access the disk.
+    pub fn indexed_len(&self, digest: &Digest) -> Option<ByteLen> {
+        self.0.lru().entry(digest).map(|entry| ByteLen(entry.len))
+    }
+
+    /// Returns how many bytes of a blob are available: its length if it is complete, or the readable prefix if it is
+    /// being written. Does not access the disk.
+    pub fn available_len(&self, digest: &Digest) -> ByteLen {
+        if let Some(entry) = self.0.lru().entry(digest) {
+            return ByteLen(entry.len);
+        }
+        let table = self.0.table();
+        ByteLen(table.get(digest).map_or(0, |blob| blob.readable()))
+    }
+
+    /// Returns whether the blob is complete on this node. Does not count as a use, and opens no file if the blob is in
+    /// the index.
+    ///
+    /// # Errors
+    /// Same as [`BlobStore::peek`].
+    pub async fn is_complete(&self, digest: &Digest) -> Result<bool, StorageError> {
+        let is_hidden = {
+            let table = self.0.table();
+            table.hidden.contains(digest) || table.damaged.contains_key(digest)
+        };
+        if !is_hidden && self.0.lru().class(digest).is_some() {
+            return Ok(true);
+        }
+        Ok(matches!(self.peek(digest).await?, BlobLookup::Complete(_)))
+    }
+
+    /// Returns the file length of each blob. The result is `None` for a blob that is not complete, is hidden for
+    /// deletion, is known to be damaged, or whose file cannot be examined. Calls `stat`, but opens no file and does not
+    /// count as a use.
+    pub async fn complete_lens(&self, digests: Vec<Digest>) -> Vec<Option<ByteLen>> {
+        let inner = self.0.clone();
+        let len_of = move |digest: &Digest| {
+            let stat = inner.host.disk.stat(&inner.layout.complete(digest).data).ok()?;
+            let table = inner.table();
+            (!table.hidden.contains(digest) && !table.damaged.contains_key(digest)).then_some(ByteLen(stat.len_bytes))
+        };
+        self.0.host.blocking.run(move || digests.iter().map(len_of).collect()).await
+    }
+
+    /// Updates a complete blob's modification time and returns its length, or returns `None` if the blob is absent.
+    /// This restarts the grace period, so that the blob is not garbage-collected before the caller has recorded a
+    /// reference to it.
+    ///
+    /// # Errors
+    /// [`StorageError::Busy`] if the blob is being written or is hidden for deletion.
+    pub async fn touch(&self, digest: &Digest) -> Result<Option<ByteLen>, StorageError> {
+        let (inner, digest) = (self.0.clone(), *digest);
+        let touch = move || {
+            let _stripe = inner.lock_stripe(&digest);
+            match inner.check_absent(&digest) {
+                Ok(()) => Ok(None),
+                Err(StorageError::AlreadyComplete { .. }) => Ok(inner.touch(&digest)),
+                Err(error) => Err(error),
+            }
+        };
+        self.0.host.blocking.run(touch).await
+    }
+
+    /// Returns whether a replica of `len` bytes fits into free space plus the space of evictable edge copies. Part of
+    /// the capacity is left free for client requests.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub async fn has_room_for_copy(&self, len: ByteLen) -> Result<bool, StorageError> {
+        let inner = self.0.clone();
+        let fits = move || {
+            let usage = inner.disk_usage()?;
+            let need = inner.space().shortfall_for_copy(&inner.config, usage, len.0);
+            Ok(inner.is_met_by_edge_copies(need))
+        };
+        self.0.host.blocking.run(fits).await
+    }
+}
+
+impl Inner {
+    /// Sets a complete blob's modification time to now and returns its length. The caller must hold the blob's stripe
+    /// lock.
+    pub(super) fn touch(&self, digest: &Digest) -> Option<ByteLen> {
+        let path = self.layout.complete(digest).data;
+        let len_bytes = self.host.disk.stat(&path).ok()?.len_bytes;
+        if let Err(error) = self.host.disk.set_modified(&path, self.host.clock.now()) {
+            tracing::debug!(%digest, %error, "failed to update the modification time of a blob");
+        }
+        Some(ByteLen(len_bytes))
+    }
+}

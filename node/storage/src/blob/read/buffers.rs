@@ -1,0 +1,240 @@
+//! Manages the memory of the chunks that readers return.
+//!
+//! Piece-sized buffers are pooled, because allocating a fresh mebibyte costs 256 page faults, which is slower than
+//! reading it. Large chunks are also charged to a shared budget, because a stalled client can hold its chunk
+//! indefinitely.
+
+use std::{
+    ops::Range,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use bytes::Bytes;
+
+use crate::blob::integrity::pieces::PIECE_BYTES;
+
+/// Largest chunk that is not charged to the budget. Every reader can make progress with chunks of this size, even when
+/// the budget is exhausted.
+pub(in crate::blob) const SMALL_BYTES: u64 = 32 << 10;
+/// Budget for all large chunks that clients hold or that were read ahead. It covers about sixty clients at full speed.
+/// More clients than that share the network anyway, and lose little by getting small chunks.
+const BUDGET_BYTES: usize = 128 << 20;
+/// Budget for the most recent bytes of all partial blobs, which are cached for readers that follow the writer.
+const TAILS_BYTES: usize = 32 << 20;
+/// Maximum number of idle buffers in the pool. A QUIC reader has about this many in flight, and returns them all at
+/// once.
+const IDLE_BUFFERS: usize = 24;
+/// Reads longer than this use a pooled buffer. Shorter reads allocate a buffer of their own length.
+const POOLED_FROM_BYTES: usize = 256 << 10;
+
+#[derive(Clone)]
+pub(in crate::blob) struct BufferPool(Arc<Shared>);
+
+struct Shared {
+    idle: Mutex<Vec<Vec<u8>>>,
+    chunks: Budget,
+    tails: Budget,
+}
+
+/// A shared count of the bytes that can still be reserved.
+#[derive(Clone)]
+struct Budget(Arc<AtomicUsize>);
+
+impl Budget {
+    fn of(bytes: usize) -> Self {
+        Self(Arc::new(AtomicUsize::new(bytes)))
+    }
+
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
+        taken.is_ok().then(|| Reservation { bytes, budget: self.clone() })
+    }
+}
+
+impl Default for BufferPool {
+    fn default() -> Self {
+        let (chunks, tails) = (Budget::of(BUDGET_BYTES), Budget::of(TAILS_BYTES));
+        Self(Arc::new(Shared { idle: Mutex::default(), chunks, tails }))
+    }
+}
+
+/// Bytes reserved from a [`Budget`]. Dropping the reservation returns them.
+pub(in crate::blob) struct Reservation {
+    bytes: usize,
+    budget: Budget,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.budget.0.fetch_add(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// Counts one reader's live chunks: those that its connection has not consumed yet, and the one that was read ahead.
+#[derive(Default)]
+pub(in crate::blob) struct ChunkCounter(Arc<AtomicUsize>);
+
+impl ChunkCounter {
+    pub(in crate::blob) fn count(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::blob) fn track(&self, reservation: Option<Reservation>) -> ChunkGuard {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        ChunkGuard { live_chunks: self.0.clone(), _reservation: reservation }
+    }
+}
+
+/// Lives as long as one chunk. Dropping it lowers the reader's chunk count and releases the chunk's reservation.
+pub(in crate::blob) struct ChunkGuard {
+    live_chunks: Arc<AtomicUsize>,
+    _reservation: Option<Reservation>,
+}
+
+impl Drop for ChunkGuard {
+    fn drop(&mut self) {
+        self.live_chunks.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl ChunkGuard {
+    /// Attaches this guard to shared `bytes`, so that they count as one of this reader's chunks.
+    pub(in crate::blob) fn attach_to(self, bytes: Bytes) -> Bytes {
+        struct GuardedBytes(Bytes, #[expect(dead_code, reason = "only held to be dropped with the bytes")] ChunkGuard);
+        impl AsRef<[u8]> for GuardedBytes {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Bytes::from_owner(GuardedBytes(bytes, self))
+    }
+}
+
+/// A read buffer. A pooled buffer returns to the pool when it, or the last `Bytes` that refers to it, is dropped.
+pub(in crate::blob) struct Buffer {
+    bytes: Vec<u8>,
+    part: Range<usize>,
+    pool: BufferPool,
+    guard: Option<ChunkGuard>,
+}
+
+impl BufferPool {
+    /// Reserves budget for a chunk of `len` bytes, where `len` exceeds [`SMALL_BYTES`]. Returns `None` if the budget is
+    /// exhausted.
+    pub(in crate::blob) fn reserve(&self, len: u64) -> Option<Reservation> {
+        let bytes = usize::try_from(len).ok()?;
+        let bytes = if bytes > POOLED_FROM_BYTES { PIECE_BYTES as usize } else { bytes };
+        self.0.chunks.reserve(bytes)
+    }
+
+    /// Reserves budget for caching `len` recently written bytes of a partial blob.
+    pub(in crate::blob) fn reserve_tail(&self, len: usize) -> Option<Reservation> {
+        self.0.tails.reserve(len)
+    }
+
+    /// Returns a buffer of `len` bytes with arbitrary content. `len` must not exceed one piece.
+    pub(in crate::blob) fn get(&self, len: usize) -> Buffer {
+        let pooled = len > POOLED_FROM_BYTES;
+        let mut bytes = pooled.then(|| self.idle().pop()).flatten().unwrap_or_default();
+        if bytes.len() < len {
+            bytes.resize(if pooled { len.max(PIECE_BYTES as usize) } else { len }, 0);
+        }
+        Buffer { bytes, part: 0..len, pool: self.clone(), guard: None }
+    }
+
+    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Vec<u8>>> {
+        self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Buffer {
+    pub(in crate::blob) fn as_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[self.part.clone()]
+    }
+
+    /// Converts the range `part` of this buffer into `Bytes`. `guard` is dropped with the last clone of the result.
+    pub(in crate::blob) fn into_bytes(mut self, part: Range<usize>, guard: ChunkGuard) -> Bytes {
+        if self.is_pooled() && part.len() <= POOLED_FROM_BYTES {
+            // Copy a short range, so that it does not keep a piece-sized buffer alive.
+            let mut short = self.pool.get(part.len());
+            short.as_mut().copy_from_slice(&self.bytes[part.clone()]);
+            return short.into_bytes(0..part.len(), guard);
+        }
+        self.part = part;
+        self.guard = Some(guard);
+        Bytes::from_owner(self)
+    }
+
+    fn is_pooled(&self) -> bool {
+        self.bytes.len() > POOLED_FROM_BYTES
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes[self.part.clone()]
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        if self.is_pooled() {
+            let mut idle = self.pool.idle();
+            if idle.len() < IDLE_BUFFERS {
+                idle.push(std::mem::take(&mut self.bytes));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chunk(buffers: &BufferPool, len: usize, byte: u8) -> Bytes {
+        let mut buffer = buffers.get(len);
+        buffer.as_mut().fill(byte);
+        buffer.into_bytes(0..len, ChunkCounter::default().track(None))
+    }
+
+    #[test]
+    fn buffers_are_reused_and_idle_ones_are_bounded() {
+        let buffers = BufferPool::default();
+        let first = chunk(&buffers, 1 << 20, 1);
+        let place = first.as_ptr();
+        let part = first.slice(10..20);
+        drop(first);
+        assert!(buffers.idle().is_empty(), "a slice keeps its buffer");
+        assert_eq!(part, [1; 10].as_slice());
+        drop(part);
+        let again = chunk(&buffers, 300 << 10, 2);
+        assert_eq!((again.as_ptr(), again.len()), (place, 300 << 10));
+        let many: Vec<_> = (0..2 * IDLE_BUFFERS).map(|_| chunk(&buffers, 1 << 20, 3)).collect();
+        drop(many);
+        assert_eq!(buffers.idle().len(), IDLE_BUFFERS);
+    }
+
+    #[test]
+    fn a_short_chunk_does_not_hold_a_whole_buffer() {
+        let buffers = BufferPool::default();
+        let mut buffer = buffers.get(1 << 20);
+        buffer.as_mut()[7] = 9;
+        let part = buffer.into_bytes(7..8, ChunkCounter::default().track(None));
+        assert_eq!((part.as_ref(), buffers.idle().len()), (&[9][..], 1));
+    }
+
+    #[test]
+    fn reservations_count_against_the_budget_until_dropped() {
+        let (buffers, out) = (BufferPool::default(), ChunkCounter::default());
+        let all: Vec<_> =
+            std::iter::from_fn(|| buffers.reserve(300 << 10)).map(|reservation| out.track(Some(reservation))).collect();
+        assert_eq!((all.len(), out.count()), (BUDGET_BYTES >> 20, BUDGET_BYTES >> 20));
+        assert!(buffers.reserve(SMALL_BYTES + 1).is_none());
+        drop(all);
+        assert_eq!(out.count(), 0);
+        assert!(buffers.reserve(1 << 20).is_some());
+    }
+}

@@ -1,0 +1,138 @@
+//! Commits an upload as a complete blob, in the same order as a fill (see `blob/store.rs`): sync the outboard and the
+//! data, rename them, then sync the folder. Concurrent uploads of the same blob leave one copy.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use flotilla_base::ByteLen;
+use flotilla_oci::{Algorithm, Digest};
+use tokio::time::Instant;
+
+use super::{
+    super::{
+        BlobStore, StorageError,
+        integrity::{pieces, pieces::Hash},
+        layout,
+        layout::{Paths, io_error},
+        open_blob::OpenBlob,
+        store::Inner,
+        write::resume,
+    },
+    UploadError, UploadId,
+    reservation::UploadReservation,
+    workers::UploadWorkers,
+};
+
+/// How long an upload waits for a fill or a deletion of the same blob to finish.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+struct UploadCommit {
+    inner: Arc<Inner>,
+    from: Paths,
+    workers: UploadWorkers,
+    digest: Digest,
+    hashes: Vec<Hash>,
+    reservation: Arc<Mutex<UploadReservation>>,
+}
+
+pub(super) async fn commit(
+    inner: &Arc<Inner>,
+    id: UploadId,
+    workers: UploadWorkers,
+    digest: Digest,
+    reservation: Arc<Mutex<UploadReservation>>,
+) -> Result<ByteLen, UploadError> {
+    let data = inner.upload_path(id);
+    let from = Paths { pieces: data.with_extension("pieces"), data };
+    let mut pending = UploadCommit { inner: inner.clone(), from, workers, digest, hashes: Vec::new(), reservation };
+    let blocking = inner.host.blocking;
+    pending = blocking.run(move || pending.check().map(|()| pending)).await?;
+    // If the blob is already stored, the upload is discarded. Verify the stored copy first, so that a damaged one is
+    // quarantined and replaced.
+    BlobStore(inner.clone()).verify(&digest).await?;
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        let outcome;
+        (outcome, pending) = blocking.run(move || (pending.try_commit(), pending)).await;
+        match outcome {
+            Err(UploadError::Busy) if Instant::now() < deadline => tokio::time::sleep(BUSY_POLL_INTERVAL).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+impl UploadCommit {
+    fn check(&mut self) -> Result<(), UploadError> {
+        let (sha256, hashes) = self.workers.finalize();
+        let matches = match self.digest.algorithm() {
+            Algorithm::Sha256 => self.digest.hash() == sha256.as_ref(),
+            // Only SHA-256 is computed during the upload, so SHA-512 needs a second pass over the file.
+            Algorithm::Sha512 => {
+                let hashed =
+                    resume::hash_prefix(&*self.workers.disk.file, &self.digest, self.workers.disk.offset, None)
+                        .map_err(io_error("read", &self.from.data))?;
+                hashed.bytes == self.workers.disk.offset && hashed.hash.matches(&self.digest)
+            }
+        };
+        self.hashes = hashes;
+        if matches { Ok(()) } else { Err(UploadError::Mismatch) }
+    }
+
+    fn try_commit(&self) -> Result<ByteLen, UploadError> {
+        let (inner, digest, len) = (&self.inner, &self.digest, self.workers.disk.offset);
+        if let Some(len) = self.touch_existing()? {
+            inner.remove_upload(&self.from.data, &self.reservation);
+            return Ok(len);
+        }
+        let disk = &*inner.host.disk;
+        let outboard = disk.create(&self.from.pieces).map_err(io_error("create", &self.from.pieces))?;
+        let content = pieces::outboard(len, &self.hashes);
+        let written = outboard.write_at(0, &content).and_then(|()| outboard.sync());
+        written.map_err(io_error("write", &self.from.pieces))?;
+        self.workers.disk.sync()?;
+        let stripe = inner.lock_stripe(digest);
+        match inner.check_absent(digest) {
+            Ok(()) => {}
+            Err(error) => {
+                drop(stripe);
+                layout::remove(disk, &self.from.pieces)?;
+                return match error {
+                    // Another writer has just completed the blob. The retry will find it.
+                    StorageError::AlreadyComplete { .. } => Err(UploadError::Busy),
+                    error => Err(error.into()),
+                };
+            }
+        }
+        inner.rename_into_place(&self.from, digest)?;
+        // The last write may have been long ago. Update the time, so that the garbage collector's grace period starts
+        // now.
+        let _ = disk.set_modified(&inner.layout.complete(digest).data, inner.host.clock.now());
+        let blob = Arc::new(OpenBlob::complete(*digest, len, self.workers.disk.file.clone(), self.hashes.clone()));
+        let mut sums = self.workers.disk.sums.clone();
+        sums.mark_hashed(inner.now_s());
+        *blob.sums() = sums;
+        inner.table().insert(blob.clone());
+        inner.release_upload_reservation(&self.reservation);
+        inner.count_added(digest, len);
+        if inner.space().idle_partials.remove(digest).is_some() {
+            // An interrupted fill's partial file of the same blob is no longer needed.
+            inner.discard(&inner.layout.partial(digest));
+        }
+        inner.record_completed(&blob, false);
+        drop(stripe);
+        inner.refresh_free();
+        Ok(ByteLen(len))
+    }
+
+    fn touch_existing(&self) -> Result<Option<ByteLen>, UploadError> {
+        let _stripe = self.inner.lock_stripe(&self.digest);
+        match self.inner.check_absent(&self.digest) {
+            Ok(()) => Ok(None),
+            Err(StorageError::AlreadyComplete { .. }) => Ok(self.inner.touch(&self.digest)),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

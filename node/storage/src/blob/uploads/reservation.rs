@@ -1,0 +1,91 @@
+//! Reserves space for uploads in the store's space accounting.
+
+use std::{
+    path::Path,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use super::{
+    super::{layout, store::Inner},
+    UploadError,
+};
+
+/// Maximum space reserved ahead of the bytes received.
+const MAX_RESERVE_AHEAD_BYTES: u64 = 64 << 20;
+
+/// The bytes reserved for an upload, and how many of them are accounted as written.
+#[derive(Clone, Copy, Default)]
+pub(super) struct UploadReservation {
+    pub(super) reserved: u64,
+    written: u64,
+}
+
+impl UploadReservation {
+    pub(super) fn of(len: u64) -> Self {
+        Self { reserved: len, written: len }
+    }
+
+    pub(super) fn lock(room: &Mutex<Self>) -> MutexGuard<'_, Self> {
+        room.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Inner {
+    /// Grows an upload's reservation to at least `wanted` bytes, of which `received` have arrived. Reserves extra space
+    /// ahead if there is enough.
+    pub(super) fn reserve_for_upload(
+        &self,
+        room: &Mutex<UploadReservation>,
+        received: u64,
+        wanted: u64,
+    ) -> Result<(), UploadError> {
+        let mut room = UploadReservation::lock(room);
+        let required = wanted.saturating_sub(room.reserved);
+        {
+            let mut space = self.space();
+            space.unwritten_bytes = space.unwritten_bytes.saturating_sub(received.saturating_sub(room.written));
+            room.written = received.max(room.written);
+        }
+        let ahead = required.max(received.min(MAX_RESERVE_AHEAD_BYTES));
+        let granted = if self.try_reserve(ahead)? {
+            ahead
+        } else if ahead > required && self.try_reserve(required)? {
+            required
+        } else {
+            self.warn_full();
+            return Err(UploadError::Full);
+        };
+        room.reserved = room.reserved.saturating_add(granted);
+        Ok(())
+    }
+
+    fn try_reserve(&self, len: u64) -> Result<bool, UploadError> {
+        // Pushed data has no other copy yet, so it may displace even protected cached blobs.
+        let room = self.make_room(None, len, true)?;
+        let mut space = self.space();
+        space.free_bytes = room.usage.free_bytes;
+        let fits = space.fits(&self.config, room.usage, len, 0);
+        if fits {
+            space.reserved_bytes = space.reserved_bytes.saturating_add(len);
+            space.unwritten_bytes = space.unwritten_bytes.saturating_add(len);
+        }
+        space.report(&self.metrics);
+        Ok(fits)
+    }
+
+    /// Releases an upload's reservation.
+    pub(super) fn release_upload_reservation(&self, room: &Mutex<UploadReservation>) {
+        let room = std::mem::take(&mut *UploadReservation::lock(room));
+        let mut space = self.space();
+        space.reserved_bytes = space.reserved_bytes.saturating_sub(room.reserved);
+        space.unwritten_bytes = space.unwritten_bytes.saturating_sub(room.reserved.saturating_sub(room.written));
+        space.report(&self.metrics);
+    }
+
+    pub(super) fn remove_upload(&self, path: &Path, room: &Mutex<UploadReservation>) {
+        if let Err(error) = layout::remove(&*self.host.disk, path) {
+            tracing::warn!(path = %path.display(), %error, "failed to delete an upload");
+        }
+        self.release_upload_reservation(room);
+    }
+}

@@ -1,0 +1,257 @@
+//! An upload session, and the handle that gives one request exclusive access to it.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex as Lock, PoisonError},
+};
+
+use bytes::Bytes;
+use flotilla_base::ByteLen;
+use flotilla_oci::Digest;
+use flotilla_runtime::{File, Host};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard, oneshot},
+    time::Instant,
+};
+
+use super::{
+    super::{StorageError, layout::io_error, store::Inner, write::work_queue::MAX_CHUNK_BYTES},
+    UploadError, UploadId,
+    reservation::UploadReservation,
+    workers::{UploadQueues, UploadWorkers},
+};
+
+pub(super) struct Session {
+    pub(super) state: Arc<Mutex<SessionState>>,
+    last_active: Lock<Instant>,
+}
+
+pub(super) struct SessionState {
+    /// The write and hash queues. `None` for a session from an earlier process that has not been resumed yet.
+    queues: Option<UploadQueues>,
+    /// Bytes accepted, including those that are still queued.
+    accepted_bytes: u64,
+    /// The space reserved for this upload.
+    reservation: Arc<Lock<UploadReservation>>,
+    /// Whether the upload is over: its file was deleted or became a blob.
+    ended: bool,
+}
+
+/// One request's exclusive access to an upload. Bytes that were accepted are written even if this is dropped.
+pub struct Upload {
+    inner: Arc<Inner>,
+    id: UploadId,
+    session: Arc<Session>,
+    state: OwnedMutexGuard<SessionState>,
+}
+
+impl Session {
+    pub(super) fn new(state: SessionState) -> Self {
+        Self { state: Arc::new(Mutex::new(state)), last_active: Lock::new(Instant::now()) }
+    }
+
+    pub(super) fn last_active(&self) -> Instant {
+        *self.last_active.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn touch(&self) {
+        *self.last_active.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+}
+
+impl SessionState {
+    pub(super) fn new(host: &Host, path: PathBuf, file: Arc<dyn File>) -> Self {
+        let queues = UploadQueues::new(host, UploadWorkers::new(host, file, path));
+        Self { queues: Some(queues), accepted_bytes: 0, reservation: Arc::default(), ended: false }
+    }
+
+    pub(super) fn recovered(len: u64) -> Self {
+        Self {
+            queues: None,
+            accepted_bytes: len,
+            reservation: Arc::new(Lock::new(UploadReservation::of(len))),
+            ended: false,
+        }
+    }
+}
+
+impl Upload {
+    pub(super) fn from_locked(
+        inner: Arc<Inner>,
+        id: UploadId,
+        session: Arc<Session>,
+        state: OwnedMutexGuard<SessionState>,
+    ) -> Self {
+        Self { inner, id, session, state }
+    }
+
+    pub(super) async fn open(
+        inner: Arc<Inner>,
+        id: UploadId,
+        session: Arc<Session>,
+        state: OwnedMutexGuard<SessionState>,
+    ) -> Result<Self, UploadError> {
+        session.touch();
+        let mut upload = Self::from_locked(inner, id, session, state);
+        if upload.state.ended {
+            return Err(UploadError::Unknown);
+        }
+        if upload.state.queues.is_none() {
+            upload.resume().await?;
+        }
+        upload.flush().await?;
+        Ok(upload)
+    }
+
+    /// Returns the number of bytes accepted so far.
+    pub fn len(&self) -> ByteLen {
+        ByteLen(self.state.accepted_bytes)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.state.accepted_bytes == 0
+    }
+
+    /// Appends bytes, waiting only until they fit into the bounded queues.
+    ///
+    /// # Errors
+    /// [`UploadError::Full`] or a disk error. The upload is then deleted.
+    pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), UploadError> {
+        self.reserve(bytes.len() as u64).await?;
+        while !bytes.is_empty() {
+            let part = bytes.split_to(bytes.len().min(MAX_CHUNK_BYTES));
+            let Some(queues) = &self.state.queues else { return Err(UploadError::Unknown) };
+            if let Err(error) = queues.wait_for_room().await {
+                return Err(self.fail(error).await);
+            }
+            let len = part.len() as u64;
+            queues.push(part.into());
+            self.state.accepted_bytes += len;
+        }
+        self.session.touch();
+        Ok(())
+    }
+
+    /// Makes all accepted bytes durable, and returns their number.
+    ///
+    /// # Errors
+    /// Same as [`Upload::write`].
+    pub async fn sync(&mut self) -> Result<ByteLen, UploadError> {
+        let work = self.flush().await?;
+        let synced = self.inner.host.blocking.run(move || work.disk.sync()).await;
+        match synced {
+            Ok(()) => Ok(self.len()),
+            // After a failed sync the kernel does not write those pages again, so the upload cannot be trusted.
+            Err(error) => Err(self.fail(error).await),
+        }
+    }
+
+    /// Commits the upload as the blob `digest`, and returns its length. If that blob is already stored, the upload is
+    /// discarded. Runs to completion even if the future is dropped.
+    ///
+    /// # Errors
+    /// - [`UploadError::Mismatch`], [`UploadError::Full`] or a disk error: the upload is deleted.
+    /// - [`UploadError::Busy`]: the upload is kept.
+    pub async fn publish(mut self, digest: &Digest) -> Result<ByteLen, UploadError> {
+        let (sender, receiver) = oneshot::channel();
+        let (tasks, digest) = (self.inner.host.tasks.clone(), *digest);
+        tasks.spawn("upload publish", async move {
+            // The caller may have stopped waiting.
+            let _ = sender.send(self.commit(&digest).await);
+        });
+        receiver.await.unwrap_or(Err(UploadError::Unknown))
+    }
+
+    async fn commit(&mut self, digest: &Digest) -> Result<ByteLen, UploadError> {
+        let work = self.flush().await?;
+        let outcome = super::commit::commit(&self.inner, self.id, work, *digest, self.state.reservation.clone()).await;
+        match &outcome {
+            Ok(_) => {
+                self.state.ended = true;
+                self.state.queues = None;
+                self.inner.forget_upload(self.id);
+            }
+            Err(UploadError::Busy) => {}
+            Err(_) => self.remove().await,
+        }
+        outcome
+    }
+
+    /// Deletes the upload.
+    pub async fn cancel(mut self) {
+        self.remove().await;
+    }
+
+    pub(super) async fn remove(&mut self) {
+        if std::mem::replace(&mut self.state.ended, true) {
+            return;
+        }
+        if let Some(queues) = self.state.queues.take() {
+            // A write that is still in flight goes to an unlinked file, which is harmless.
+            queues.close();
+        }
+        self.inner.forget_upload(self.id);
+        let (inner, path, reservation) =
+            (self.inner.clone(), self.inner.upload_path(self.id), self.state.reservation.clone());
+        self.inner.host.blocking.run(move || inner.remove_upload(&path, &reservation)).await;
+    }
+
+    async fn fail(&mut self, error: StorageError) -> UploadError {
+        self.remove().await;
+        let error = UploadError::from(error);
+        if !matches!(error, UploadError::Full) {
+            tracing::warn!(%error, "an upload failed");
+        }
+        error
+    }
+
+    /// Waits until all queued bytes are written and hashed, and returns a copy of the workers' state.
+    async fn flush(&mut self) -> Result<UploadWorkers, UploadError> {
+        let Some(old) = &self.state.queues else { return Err(UploadError::Unknown) };
+        match old.finish().await {
+            Ok(work) => {
+                // There is no await between taking the workers out and putting them into new queues, so cancellation
+                // cannot lose them.
+                self.state.accepted_bytes = work.disk.offset;
+                self.state.queues = Some(UploadQueues::new(&self.inner.host, work.clone()));
+                Ok(work)
+            }
+            Err(error) => Err(self.fail(error).await),
+        }
+    }
+
+    async fn resume(&mut self) -> Result<(), UploadError> {
+        let (inner, path) = (self.inner.clone(), self.inner.upload_path(self.id));
+        let taken = self.inner.host.blocking.run(move || {
+            let file = inner.host.disk.open(&path).map_err(io_error("open", &path))?;
+            UploadWorkers::resume(&inner.host, file, &path)
+        });
+        match taken.await {
+            Ok(work) => {
+                self.state.queues = Some(UploadQueues::new(&self.inner.host, work));
+                Ok(())
+            }
+            Err(error) => Err(self.fail(error).await),
+        }
+    }
+
+    async fn reserve(&mut self, more: u64) -> Result<(), UploadError> {
+        let (taken, reservation) = (self.state.accepted_bytes, self.state.reservation.clone());
+        let wanted = taken.saturating_add(more);
+        if wanted <= UploadReservation::lock(&reservation).reserved {
+            return Ok(());
+        }
+        let inner = self.inner.clone();
+        let outcome = self.inner.host.blocking.run(move || inner.reserve_for_upload(&reservation, taken, wanted)).await;
+        if outcome.is_err() {
+            self.remove().await;
+        }
+        outcome
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.session.touch();
+    }
+}

@@ -1,0 +1,135 @@
+//! Starts writing a blob: reserves space, opens the partial file, and resumes from the bytes that an earlier writer
+//! left.
+
+use std::sync::Arc;
+
+use flotilla_oci::Digest;
+use tokio::sync::watch;
+
+use super::{resume, writer::WriteGuard};
+use crate::blob::{
+    PartialWriter, StorageError,
+    layout::{Paths, io_error},
+    open_blob::OpenBlob,
+    store::Inner,
+};
+
+impl Inner {
+    /// Makes room for the blob, reserves its length, and returns a writer that resumes any earlier partial file.
+    pub(in crate::blob) fn begin(self: &Arc<Self>, digest: Digest, len: u64) -> Result<PartialWriter, StorageError> {
+        {
+            let _stripe = self.lock_stripe(&digest);
+            self.check_absent(&digest)?;
+        }
+        let is_repeat_request = self.lru().is_repeat_request(&digest, self.lru_now_s());
+        let room = self.make_room(Some(&digest), len, is_repeat_request)?;
+        let usage = room.usage;
+        let stripe = self.lock_stripe(&digest);
+        self.check_absent(&digest)?;
+        let paths = self.layout.partial(&digest);
+        let earlier_partial = {
+            let mut space = self.space();
+            space.free_bytes = usage.free_bytes;
+            let existing_bytes = space.idle_partials.get(&digest).copied();
+            if !space.fits(&self.config, usage, len, existing_bytes.unwrap_or(0)) {
+                drop(space);
+                self.record_no_room(&digest, len, room.refused);
+                return Err(StorageError::Full { digest });
+            }
+            space.reserved_bytes = space.reserved_bytes.saturating_add(len);
+            space.unwritten_bytes = space.unwritten_bytes.saturating_add(len);
+            space.idle_partials.remove(&digest)
+        };
+        drop(room);
+        let opened = self.open_partial(&paths, earlier_partial.is_some());
+        let (data, journal, content) = match opened {
+            Ok(opened) => opened,
+            Err(error) => {
+                let mut space = self.space();
+                space.reserved_bytes = space.reserved_bytes.saturating_sub(len);
+                space.unwritten_bytes = space.unwritten_bytes.saturating_sub(len);
+                match earlier_partial {
+                    // The earlier partial file stays idle, so that it can be resumed or evicted later.
+                    Some(existing_bytes) => drop(space.idle_partials.insert(digest, existing_bytes)),
+                    None => {
+                        drop(space);
+                        self.discard(&paths);
+                    }
+                }
+                if error.is_disk_full() {
+                    self.warn_full();
+                    return Err(StorageError::Full { digest });
+                }
+                return Err(error);
+            }
+        };
+        let (release_sender, writer_released) = watch::channel(());
+        let blob = Arc::new(OpenBlob::growing(digest, len, data, writer_released));
+        self.table().insert(blob.clone());
+        let write_guard =
+            Arc::new(WriteGuard::new(self.clone(), blob.clone(), paths, journal, is_repeat_request, release_sender));
+        drop(stripe);
+        // From here on, dropping the write guard releases the reserved space on every path.
+        let prefix =
+            resume::recover_prefix(&*blob.file, &*write_guard.journal, &write_guard.paths, &digest, len, &content);
+        let prefix = prefix.map_err(|error| write_guard.fail_and_discard(error))?;
+        *blob.sums() = prefix.sums;
+        write_guard.record_written(prefix.bytes, prefix.bytes);
+        self.space().report(&self.metrics);
+        Ok(PartialWriter::new(write_guard, prefix.hash, prefix.bytes, prefix.hashes))
+    }
+
+    #[expect(clippy::type_complexity, reason = "the only caller destructures the tuple at once")]
+    fn open_partial(
+        &self,
+        paths: &Paths,
+        earlier_partial: bool,
+    ) -> Result<(Arc<dyn flotilla_runtime::File>, Arc<dyn flotilla_runtime::File>, Vec<u8>), StorageError> {
+        let disk = &*self.host.disk;
+        if earlier_partial
+            && let Some(content) = resume::read_pieces(disk, paths)?
+            && let (Ok(data), Ok(journal)) = (disk.open(&paths.data), disk.open(&paths.pieces))
+        {
+            return Ok((data, journal, content));
+        }
+        let data = disk.create(&paths.data).map_err(io_error("create", &paths.data))?;
+        let journal = disk.create(&paths.pieces).map_err(io_error("create", &paths.pieces))?;
+        let folder = self.layout.partials();
+        // Sync the directory entries, so that data synced in the background can be resumed after a power loss.
+        disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
+        Ok((data, journal, Vec::new()))
+    }
+
+    /// Checks that the blob is absent and may be written. The caller must hold the blob's stripe lock.
+    ///
+    /// # Errors
+    /// Fails if the blob is already complete, is being written, or is hidden for deletion.
+    pub(in crate::blob) fn check_absent(&self, digest: &Digest) -> Result<(), StorageError> {
+        let digest = *digest;
+        if self.is_hidden(&digest) {
+            return Err(StorageError::Busy { digest });
+        }
+        self.check_file(&digest);
+        match self.table().get(&digest) {
+            Some(blob) if blob.is_complete() => return Err(StorageError::AlreadyComplete { digest }),
+            Some(blob) if blob.writer_released.is_some() => return Err(StorageError::Busy { digest }),
+            _ => {}
+        }
+        self.retry_quarantine(&digest)?;
+        match self.host.disk.stat(&self.layout.complete(&digest).data) {
+            Ok(_) => Err(StorageError::AlreadyComplete { digest }),
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn record_no_room(&self, digest: &Digest, len: u64, refused: bool) {
+        if len <= self.config.max_bytes.0 {
+            self.lru().record_rejected(digest, self.lru_now_s());
+        }
+        if refused {
+            self.metrics.admission_refused.inc();
+        } else {
+            self.warn_full();
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Resumes a partial file left by an earlier writer. Only bytes that are hashed again and match the journal are kept.
+
+use flotilla_oci::Digest;
+use flotilla_runtime::{Disk, File, read_file};
+
+use super::writer::HashWorker;
+use crate::blob::{
+    StorageError,
+    error::is_damage,
+    integrity::{
+        block_checksums::BlockSums,
+        pieces,
+        pieces::{HASH_BYTES, HEADER_BYTES, Hash, PIECE_BYTES, PieceHasher},
+    },
+    layout::{Paths, io_error},
+};
+
+/// The verified prefix of a file, with the hash state needed to continue after it.
+pub(in crate::blob) struct Prefix {
+    pub(in crate::blob) bytes: u64,
+    pub(in crate::blob) hashes: Vec<Hash>,
+    pub(in crate::blob) hash: HashWorker,
+    pub(in crate::blob) sums: BlockSums,
+}
+
+/// Maximum size of an outboard or journal that is read. It corresponds to a blob of 16 TiB.
+const JOURNAL_LIMIT_BYTES: u64 = 512 << 20;
+
+/// Reads from `offset` until `into` is full or the file ends, and returns the number of bytes read.
+pub(in crate::blob) fn read_at(file: &dyn File, offset: u64, into: &mut [u8]) -> std::io::Result<usize> {
+    let mut filled = 0;
+    while filled < into.len() {
+        match file.read_at(offset + filled as u64, &mut into[filled..])? {
+            0 => break,
+            read => filled += read,
+        }
+    }
+    Ok(filled)
+}
+
+/// Hashes `file` piece by piece, until the file ends or a piece differs from `expected`.
+///
+/// # Errors
+/// Fails on a disk error.
+pub(in crate::blob) fn hash_prefix(
+    file: &dyn File,
+    digest: &Digest,
+    len: u64,
+    expected: Option<&[Hash]>,
+) -> std::io::Result<Prefix> {
+    let hash = HashWorker::new(digest.algorithm());
+    let mut prefix = Prefix { bytes: 0, hashes: Vec::new(), hash, sums: BlockSums::default() };
+    let mut buffer = vec![0; PIECE_BYTES.min(len) as usize];
+    while prefix.bytes < len {
+        let piece = &mut buffer[..(pieces::end_of(prefix.bytes, len) - prefix.bytes) as usize];
+        if read_at(file, prefix.bytes, piece)? < piece.len() {
+            break;
+        }
+        let Some(hash) = PieceHasher::hash_piece(prefix.bytes, len, piece) else { break };
+        if expected.is_some_and(|expected| expected.get(prefix.hashes.len()) != Some(&hash)) {
+            break;
+        }
+        prefix.hash.0.update(piece);
+        prefix.hashes.push(hash);
+        prefix.sums.append(prefix.bytes, piece);
+        prefix.bytes += piece.len() as u64;
+    }
+    Ok(prefix)
+}
+
+/// Reads an outboard or a journal. Returns `None` if the file is missing or unreadable because of damage, in which case
+/// the caller recreates it.
+///
+/// # Errors
+/// Fails on any other disk error.
+pub(in crate::blob) fn read_pieces(disk: &dyn Disk, paths: &Paths) -> Result<Option<Vec<u8>>, StorageError> {
+    match read_file(disk, &paths.pieces, JOURNAL_LIMIT_BYTES) {
+        Err(error) if is_damage(&error) => {
+            tracing::warn!(path = %paths.pieces.display(), %error, "failed to read the piece hashes of a blob");
+            Ok(None)
+        }
+        read => read.map_err(io_error("read", &paths.pieces)),
+    }
+}
+
+/// Verifies the partial file `data` against the journal `content`, and truncates both files to the prefix that matches.
+///
+/// # Errors
+/// Fails on a disk error.
+pub(in crate::blob) fn recover_prefix(
+    data: &dyn File,
+    journal: &dyn File,
+    paths: &Paths,
+    digest: &Digest,
+    len: u64,
+    content: &[u8],
+) -> Result<Prefix, StorageError> {
+    let expected = pieces::parse_journal(content, len).unwrap_or_default();
+    let prefix = hash_prefix(data, digest, len, Some(&expected)).map_err(io_error("read", &paths.data))?;
+    data.set_len(prefix.bytes).map_err(io_error("cut", &paths.data))?;
+    let journal_bytes = HEADER_BYTES + prefix.hashes.len() * HASH_BYTES;
+    let cut = journal.write_at(0, &pieces::header(len, None)).and_then(|()| journal.set_len(journal_bytes as u64));
+    cut.map_err(io_error("cut", &paths.pieces))?;
+    Ok(prefix)
+}

@@ -1,0 +1,402 @@
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use aws_lc_rs::digest;
+use bytes::Bytes;
+use flotilla_base::ByteLen;
+use flotilla_oci::{Algorithm, Digest};
+use flotilla_runtime::{Blocking, File};
+use tokio::sync::watch;
+
+use super::{
+    background_sync::{BackgroundSync, SYNC_INTERVAL_BYTES},
+    resume::read_at,
+    work_queue::{MAX_CHUNK_BYTES, WorkQueue, Worker},
+};
+use crate::blob::{
+    BlobReader, StorageError,
+    integrity::{
+        pieces,
+        pieces::{BlobChunk, HASH_BYTES, HEADER_BYTES, Hash, PieceHasher},
+    },
+    layout::{Paths, io_error},
+    open_blob::{OpenBlob, Pin},
+    store::Inner,
+};
+
+/// The single writer of a partial blob. Dropping it fails the blob's readers, but keeps the bytes on disk so that the
+/// next writer can resume.
+pub struct PartialWriter {
+    pub(in crate::blob) write_guard: Arc<WriteGuard>,
+    pub(in crate::blob) disk: WorkQueue<DiskWorker>,
+    pub(in crate::blob) hash: WorkQueue<HashWorker>,
+    /// Bytes accepted so far, including those resumed from an earlier writer.
+    accepted_bytes: u64,
+    /// The expected BLAKE3 hash of the blob. If set, the blob is verified against this instead of its digest.
+    pub(in crate::blob) root: Option<Hash>,
+    pub(in crate::blob) finished: bool,
+}
+
+/// Exclusive access to a partial blob's files, shared by the writer and its workers. When the last of them drops it,
+/// the reserved space is released and another writer may start.
+pub(in crate::blob) struct WriteGuard {
+    pub(in crate::blob) inner: Arc<Inner>,
+    pub(in crate::blob) blob: Arc<OpenBlob>,
+    pub(in crate::blob) paths: Paths,
+    pub(in crate::blob) journal: Arc<dyn File>,
+    /// Whether the blob had already been requested before the request that started this fill.
+    pub(in crate::blob) is_repeat_request: bool,
+    background_sync: BackgroundSync,
+    pub(in crate::blob) progress: Mutex<WriteProgress>,
+    _release_sender: watch::Sender<()>,
+}
+
+/// The state that a write guard needs to update the space accounting when it is dropped.
+#[derive(Default)]
+pub(in crate::blob) struct WriteProgress {
+    pub(in crate::blob) written: u64,
+    /// Whether the partial files no longer exist, because they were deleted or became the complete blob.
+    pub(in crate::blob) files_released: bool,
+}
+
+/// The worker that writes chunks to the data file, and piece hashes to the journal.
+pub(in crate::blob) struct DiskWorker {
+    write_guard: Arc<WriteGuard>,
+    hasher: PieceHasher,
+    offset: u64,
+    pub(in crate::blob) hashes: Vec<Hash>,
+    synced: u64,
+}
+
+/// The worker that computes the blob's digest.
+#[derive(Clone)]
+pub(in crate::blob) struct HashWorker(pub(in crate::blob) digest::Context);
+
+impl Worker for HashWorker {
+    fn process(&mut self, part: &BlobChunk) -> Result<(), StorageError> {
+        self.0.update(part.bytes());
+        Ok(())
+    }
+}
+
+impl HashWorker {
+    pub(in crate::blob) fn new(algorithm: Algorithm) -> Self {
+        Self(digest::Context::new(match algorithm {
+            Algorithm::Sha256 => &digest::SHA256,
+            Algorithm::Sha512 => &digest::SHA512,
+        }))
+    }
+
+    pub(in crate::blob) fn matches(self, digest: &Digest) -> bool {
+        digest.hash() == self.0.finish().as_ref()
+    }
+}
+
+impl Worker for DiskWorker {
+    fn process(&mut self, part: &BlobChunk) -> Result<(), StorageError> {
+        let write_guard = self.write_guard.clone();
+        self.write(&write_guard, part).map_err(|error| write_guard.fail_and_discard(error))
+    }
+}
+
+impl DiskWorker {
+    pub(in crate::blob) fn new(write_guard: Arc<WriteGuard>, offset: u64, hashes: Vec<Hash>) -> Self {
+        let hasher = PieceHasher::new(offset, write_guard.blob.len);
+        Self { write_guard, hasher, offset, hashes, synced: offset }
+    }
+
+    fn write(&mut self, write_guard: &Arc<WriteGuard>, part: &BlobChunk) -> Result<(), StorageError> {
+        let (blob, bytes) = (&write_guard.blob, part.bytes());
+        blob.file.write_at(self.offset, bytes).map_err(io_error("write", &write_guard.paths.data))?;
+        blob.sums().append(self.offset, bytes);
+        if blob.is_pinned() {
+            blob.tail.push(self.offset, bytes, &write_guard.inner.buffers);
+        }
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let end = pieces::end_of(self.offset, blob.len);
+            let room = usize::try_from(end - self.offset).unwrap_or(usize::MAX);
+            let (piece, after) = rest.split_at(rest.len().min(room));
+            let hash = self.hash_piece(write_guard, part, piece, end)?;
+            self.offset += piece.len() as u64;
+            rest = after;
+            if let Some(hash) = hash {
+                let at = HEADER_BYTES + self.hashes.len() * HASH_BYTES;
+                self.hashes.push(hash);
+                write_guard.journal.write_at(at as u64, &hash).map_err(io_error("write", &write_guard.paths.pieces))?;
+            }
+        }
+        blob.set_readable(self.offset.min(held_back_from(blob.len)));
+        write_guard.record_written(self.offset, bytes.len() as u64);
+        let is_due = self.offset - self.synced >= SYNC_INTERVAL_BYTES && self.offset < blob.len;
+        if is_due && write_guard.background_sync.try_schedule() {
+            self.synced = self.offset;
+            // Use a weak reference, so that abandoning the blob does not have to wait for a sync that has not started.
+            let (host, weak) = (&write_guard.inner.host, Arc::downgrade(write_guard));
+            let blocking = host.blocking;
+            let syncing = move || {
+                if let Some(write_guard) = weak.upgrade() {
+                    // The error is remembered, and the final sync reports it.
+                    let _ = write_guard.sync();
+                }
+            };
+            host.tasks.spawn("blob sync", async move { blocking.run(syncing).await });
+        }
+        Ok(())
+    }
+
+    /// Hashes `bytes` of the piece that ends at `end`, and returns the piece's hash if they complete it. If `part`
+    /// already carries a verified hash, that is reused instead.
+    fn hash_piece(
+        &mut self,
+        write_guard: &WriteGuard,
+        part: &BlobChunk,
+        bytes: &[u8],
+        end: u64,
+    ) -> Result<Option<Hash>, StorageError> {
+        let begin = self.offset - self.offset % pieces::PIECE_BYTES;
+        if let Some(hash) = part.hash_at(self.offset)
+            && self.hasher.offset() == begin
+        {
+            let is_last = self.offset + bytes.len() as u64 == end;
+            if is_last {
+                self.hasher = PieceHasher::new(end, write_guard.blob.len);
+            }
+            return Ok(is_last.then_some(hash));
+        }
+        // Earlier bytes of this piece were skipped because they came with a verified hash. These bytes have none, so
+        // read the skipped bytes back and hash them.
+        let unhashed = usize::try_from(self.offset - self.hasher.offset()).unwrap_or(usize::MAX);
+        if unhashed > 0 {
+            let mut before = vec![0; unhashed];
+            let read = read_at(&*write_guard.blob.file, self.hasher.offset(), &mut before);
+            let read = read.map_err(io_error("read", &write_guard.paths.data))?;
+            self.hasher.update(&before[..read]);
+        }
+        Ok(self.hasher.update(bytes))
+    }
+
+    pub(in crate::blob) fn offset(&self) -> u64 {
+        self.offset
+    }
+}
+
+/// Returns the offset of the last piece, which is withheld from readers until the digest has matched.
+pub(in crate::blob) fn held_back_from(len: u64) -> u64 {
+    pieces::count(len).saturating_sub(1).saturating_mul(pieces::PIECE_BYTES)
+}
+
+impl WriteGuard {
+    pub(in crate::blob) fn new(
+        inner: Arc<Inner>,
+        blob: Arc<OpenBlob>,
+        paths: Paths,
+        journal: Arc<dyn File>,
+        is_repeat_request: bool,
+        release_sender: watch::Sender<()>,
+    ) -> Self {
+        let (background_sync, progress) = (BackgroundSync::default(), Mutex::default());
+        Self {
+            inner,
+            blob,
+            paths,
+            journal,
+            is_repeat_request,
+            background_sync,
+            progress,
+            _release_sender: release_sender,
+        }
+    }
+
+    pub(in crate::blob) fn progress(&self) -> MutexGuard<'_, WriteProgress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the file has `total` bytes, of which `new` were added since the last call.
+    pub(in crate::blob) fn record_written(&self, total: u64, new: u64) {
+        self.progress().written = total;
+        let mut space = self.inner.space();
+        space.unwritten_bytes = space.unwritten_bytes.saturating_sub(new);
+    }
+
+    /// Syncs the data file, then the journal.
+    ///
+    /// # Errors
+    /// Fails if this sync or an earlier background sync failed.
+    pub(in crate::blob) fn sync(&self) -> Result<(), StorageError> {
+        self.background_sync.run(|| {
+            self.blob.file.sync().map_err(io_error("sync", &self.paths.data))?;
+            self.journal.sync().map_err(io_error("sync", &self.paths.pieces))
+        })
+    }
+
+    /// Fails the readers with `error` and deletes the partial files. Returns the error, with a full disk converted to
+    /// [`StorageError::Full`]. Blocks.
+    pub(in crate::blob) fn fail_and_discard(&self, error: StorageError) -> StorageError {
+        let full = error.is_disk_full();
+        let error = if full { StorageError::Full { digest: self.blob.digest } } else { error };
+        if full {
+            self.inner.warn_full();
+        }
+        self.blob.fail(error.clone());
+        let mut progress = self.progress();
+        if !progress.files_released {
+            progress.files_released = true;
+            self.inner.discard(&self.paths);
+        }
+        error
+    }
+}
+
+impl Drop for WriteGuard {
+    fn drop(&mut self) {
+        let progress = std::mem::take(self.progress.get_mut().unwrap_or_else(PoisonError::into_inner));
+        self.blob.tail.clear();
+        let mut space = self.inner.space();
+        space.reserved_bytes = space.reserved_bytes.saturating_sub(self.blob.len);
+        space.unwritten_bytes = space.unwritten_bytes.saturating_sub(self.blob.len.saturating_sub(progress.written));
+        if !progress.files_released {
+            space.idle_partials.insert(self.blob.digest, progress.written);
+        }
+        space.report(&self.inner.metrics);
+        drop(space);
+        self.inner.release_writer(&self.blob);
+    }
+}
+
+impl PartialWriter {
+    pub(in crate::blob) fn new(
+        write_guard: Arc<WriteGuard>,
+        hash: HashWorker,
+        resumed: u64,
+        hashes: Vec<Hash>,
+    ) -> Self {
+        let host = &write_guard.inner.host;
+        let panic_error = StorageError::Abandoned { digest: write_guard.blob.digest };
+        write_guard.blob.set_readable(resumed.min(held_back_from(write_guard.blob.len)));
+        Self {
+            disk: WorkQueue::new(
+                host.clone(),
+                DiskWorker::new(write_guard.clone(), resumed, hashes),
+                panic_error.clone(),
+            ),
+            hash: WorkQueue::new(host.clone(), hash, panic_error),
+            write_guard,
+            accepted_bytes: resumed,
+            root: None,
+            finished: false,
+        }
+    }
+
+    /// Returns the offset of the first missing byte, where an interrupted fill resumes.
+    pub fn resume_at(&self) -> u64 {
+        self.accepted_bytes
+    }
+
+    /// Returns the announced length of the complete blob.
+    pub fn len(&self) -> ByteLen {
+        ByteLen(self.write_guard.blob.len)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.write_guard.blob.len == 0
+    }
+
+    pub fn reader(&self) -> BlobReader {
+        // Pinning without the table's lock is safe, because the entry stays in the table while the write guard exists.
+        BlobReader::new(self.write_guard.inner.clone(), Pin::new(&self.write_guard.blob))
+    }
+
+    /// Verifies the blob against the BLAKE3 hash `root` instead of computing its digest. The node that recorded `root`
+    /// must have checked the same bytes against the digest.
+    pub fn verify_by_root(&mut self, root: [u8; 32]) {
+        self.root = Some(root);
+    }
+
+    /// Appends bytes, waiting only until they fit into the bounded queues. Readers see them shortly afterwards. If the
+    /// future is cancelled, [`PartialWriter::resume_at`] tells how many bytes were accepted.
+    ///
+    /// # Errors
+    /// [`StorageError::TooLong`], [`StorageError::Full`] or [`StorageError::Io`]. The partial file is then deleted and
+    /// the readers fail.
+    pub async fn write(&mut self, bytes: Bytes) -> Result<(), StorageError> {
+        self.write_chunk(bytes.into()).await
+    }
+
+    /// Like [`PartialWriter::write`], for a chunk that may already have been verified against its piece hash.
+    ///
+    /// # Errors
+    /// Same as [`PartialWriter::write`].
+    pub async fn write_chunk(&mut self, mut part: BlobChunk) -> Result<(), StorageError> {
+        let blob = &self.write_guard.blob;
+        if part.bytes().len() as u64 > blob.len.saturating_sub(self.accepted_bytes) {
+            let error = StorageError::TooLong { digest: blob.digest, len: self.len() };
+            return Err(self.fail_and_discard(error).await);
+        }
+        while !part.bytes().is_empty() {
+            self.disk.wait_for_room().await?;
+            if self.root.is_none() {
+                self.hash.wait_for_room().await?;
+            }
+            // There is no await below, so cancellation cannot leave the chunk in only one of the queues.
+            let part = part.split_to(part.bytes().len().min(MAX_CHUNK_BYTES));
+            self.accepted_bytes += part.bytes().len() as u64;
+            if self.root.is_none() {
+                self.hash.push(part.clone());
+            }
+            self.disk.push(part);
+        }
+        Ok(())
+    }
+
+    /// Completes the blob if its length and digest match (or its BLAKE3 hash, see [`PartialWriter::verify_by_root`]).
+    /// Runs to completion even if the future is dropped.
+    ///
+    /// # Errors
+    /// - [`StorageError::Mismatch`]: the partial file is deleted and the readers fail.
+    /// - [`StorageError::Incomplete`]: the partial file is kept.
+    pub async fn publish(self) -> Result<BlobReader, StorageError> {
+        let digest = self.write_guard.blob.digest;
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let tasks = self.write_guard.inner.host.tasks.clone();
+        tasks.spawn("blob publish", async move {
+            // The caller may have stopped waiting.
+            let _ = sender.send(self.verify_and_commit().await);
+        });
+        receiver.await.unwrap_or(Err(StorageError::Abandoned { digest }))
+    }
+
+    /// Stops writing and syncs the bytes written so far, so that a later [`BlobStore::begin`](crate::BlobStore::begin)
+    /// can resume from them even after a power loss.
+    pub async fn abandon(self) {
+        if let Ok(work) = self.disk.finish().await {
+            let outcome = self.blocking().run(move || work.write_guard.sync()).await;
+            if let Err(error) = outcome {
+                tracing::debug!(%error, "failed to sync a partial blob");
+            }
+        }
+    }
+
+    /// Fails the readers and deletes the partial file, so that no later writer resumes from these bytes.
+    pub async fn discard(self) {
+        self.fail_and_discard(StorageError::Abandoned { digest: self.write_guard.blob.digest }).await;
+    }
+
+    pub(in crate::blob) fn blocking(&self) -> Blocking {
+        self.write_guard.inner.host.blocking
+    }
+
+    pub(in crate::blob) async fn fail_and_discard(&self, error: StorageError) -> StorageError {
+        let write_guard = self.write_guard.clone();
+        self.blocking().run(move || write_guard.fail_and_discard(error)).await
+    }
+}
+
+impl Drop for PartialWriter {
+    fn drop(&mut self) {
+        if !self.finished {
+            self.write_guard.blob.fail(StorageError::Abandoned { digest: self.write_guard.blob.digest });
+        }
+        self.disk.close();
+        self.hash.close();
+    }
+}

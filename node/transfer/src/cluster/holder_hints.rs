@@ -1,0 +1,109 @@
+//! Locates blobs before they are requested. A client that fetches a manifest will request its blobs next, so this node
+//! asks each other node about all of them in one request while the client is still reading.
+//!
+//! Invariant: the result is only a hint, used once, for which node to try first. If that node no longer has the blob,
+//! it says so and the normal lookup follows.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::NodeId;
+use flotilla_oci::Digest;
+use flotilla_runtime::TtlCache;
+use tokio::sync::Semaphore;
+
+use super::{
+    Cluster, SurveyScope,
+    protocol::{Holding, MAX_HAVE_DIGESTS},
+};
+use crate::{Transfer, cluster::have::Holder};
+
+/// How long a hint is kept. This covers the time from a manifest to its last blob, for a client that pulls a few blobs
+/// at a time.
+const HINT_TTL: Duration = Duration::from_secs(60);
+const MAX_HINTS: usize = 16_384;
+
+/// Maximum number of manifests whose blobs are being located at once. The blobs of further manifests are located on
+/// demand.
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
+
+#[derive(Clone)]
+pub(crate) struct HolderHints {
+    holders: Arc<TtlCache<Digest, NodeId>>,
+    lookups: Arc<Semaphore>,
+}
+
+impl Default for HolderHints {
+    fn default() -> Self {
+        Self { holders: Arc::new(TtlCache::new(MAX_HINTS)), lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)) }
+    }
+}
+
+impl Cluster {
+    /// Removes and returns the hint for a blob: the nearest node that recently had the complete blob. Returns `None` if
+    /// that node is suspect.
+    pub(crate) fn take_hint(&self, digest: &Digest) -> Option<NodeId> {
+        let holder = self.hints.holders.get(digest)?;
+        self.hints.holders.remove(digest);
+        (!self.is_suspect(holder)).then_some(holder)
+    }
+
+    /// Like [`Cluster::take_hint`], but only if the hinted node is in this region. Only the region head copies from
+    /// another region, so that the blob crosses the link once.
+    pub(crate) fn take_hint_in_region(&self, digest: &Digest) -> Option<NodeId> {
+        let holder = self.hints.holders.get(digest)?;
+        if self.is_in_region(holder) { self.take_hint(digest) } else { None }
+    }
+
+    /// Records the hint that `holder` has the complete blob.
+    pub(crate) fn add_hint(&self, digest: &Digest, holder: NodeId) {
+        self.hints.holders.put(*digest, holder, HINT_TTL);
+    }
+
+    /// Like [`Cluster::holders`], but returns only the hinted node if there is a hint.
+    pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
+        match self.take_hint(digest) {
+            // The length and root are placeholders. The real values arrive with the node's response.
+            Some(node) => {
+                vec![Holder { node, held: Holding::Complete { len: flotilla_base::ByteLen(0), root: [0; 32] } }]
+            }
+            None => self.holders(digest).await,
+        }
+    }
+
+    async fn collect_hints(&self, digests: &[Digest]) {
+        for (digest, surveyed) in digests.iter().zip(self.survey(digests, SurveyScope::ReadSet).await) {
+            if let Some(nearest) = surveyed.holders.first() {
+                self.add_hint(digest, *nearest);
+            }
+        }
+    }
+}
+
+impl Transfer {
+    /// Starts a background lookup of the nodes that store these blobs, because a client is about to request them. Blobs
+    /// stored on this node are skipped. Returns immediately. A blob that is not located in time gets the normal lookup.
+    pub fn locate_in_background(&self, digests: impl FnOnce() -> Vec<Digest>) {
+        let core = self.core.clone();
+        if core.cluster.is_alone() || core.host.tasks.drain().is_begun() {
+            return;
+        }
+        let Ok(permit) = core.cluster.hints.lookups.clone().try_acquire_owned() else { return };
+        let digests = digests();
+        if digests.is_empty() {
+            return;
+        }
+        self.core.host.tasks.spawn("look ahead", async move {
+            let _permit = permit;
+            let mut missing = Vec::new();
+            for digest in digests.into_iter().take(MAX_HAVE_DIGESTS) {
+                // Disk errors are ignored here. They are reported when the blob is requested.
+                if !core.blobs.is_complete(&digest).await.unwrap_or(true) {
+                    missing.push(digest);
+                }
+            }
+            if !missing.is_empty() {
+                core.cluster.collect_hints(&missing).await;
+            }
+        });
+    }
+}

@@ -1,0 +1,219 @@
+//! The member's side of a lease: an in-memory table of the leases that this node has granted. The table is neither
+//! stored nor replicated, and callers pass in the current time. See `docs/protocols.md#fills`.
+//!
+//! Invariants:
+//! - Each key has at most one lease at a time.
+//! - A claim id that was released or has expired is not granted again while messages with it could still be in flight.
+//! - After this node starts, or becomes a member for a key, it grants no new lease for [`WARM_UP`]. An earlier grant by
+//!   this node or by the previous member may still be valid.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    time::Duration,
+};
+
+use flotilla_base::NodeId;
+use flotilla_placement::ClusterMap;
+use tokio::time::Instant;
+
+use super::{
+    protocol::{ClaimAnswer, ClaimId, ClaimRequest, ReleaseRequest},
+    ring_key,
+};
+use crate::LeaseKey;
+
+/// How long a grant lasts, counted from when the member receives the claim. The holder counts
+/// [`super::lease::HOLDER_VALIDITY`] from when it sent the claim, so the two clocks may differ in speed by a tenth.
+pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
+pub(crate) const WARM_UP: Duration = LEASE_TTL;
+
+/// How long a key's last holder and expired claim ids are remembered. This is longer than any message stays in flight.
+const HISTORY_TTL: Duration = Duration::from_secs(60);
+/// Maximum number of expired claim ids remembered per key.
+const MAX_EXPIRED_IDS: usize = 4;
+/// Maximum number of keys in the table (about 10 MiB).
+const MAX_KEYS: usize = 65_536;
+
+/// The leases that this node has granted as a member, by key.
+pub(crate) struct LeaseTable {
+    me: NodeId,
+    started: Instant,
+    map: ClusterMap,
+    /// Recently replaced cluster maps, each with the time when it was replaced.
+    previous_maps: VecDeque<(ClusterMap, Instant)>,
+    slots: HashMap<LeaseKey, Slot>,
+    sweep_at: usize,
+    rules: LeaseRules,
+}
+
+/// Safety rules that the simulator can switch off, to check that it detects the resulting bugs.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaseRules {
+    pub warm_up: bool,
+    pub unique_ids: bool,
+}
+
+struct Slot {
+    held: Option<(ClaimId, Instant)>,
+    /// The node that last finished the work for this key, and until when it is reported to new holders.
+    last_holder: Option<(NodeId, Instant)>,
+    expired_ids: VecDeque<ClaimId>,
+    keep_until: Instant,
+}
+
+impl Slot {
+    /// Expires the lease, the last holder and the remembered claim ids if their time is over.
+    fn expire(&mut self, now: Instant) {
+        if let Some((fill_id, expires)) = self.held
+            && expires <= now
+        {
+            self.retire_id(fill_id, now);
+        }
+        self.last_holder = self.last_holder.filter(|(_, until)| *until > now);
+        if self.held.is_none() && self.keep_until <= now {
+            self.expired_ids.clear();
+        }
+    }
+
+    fn retire_id(&mut self, fill_id: ClaimId, now: Instant) {
+        if self.held.is_some_and(|(held, _)| held == fill_id) {
+            self.held = None;
+        }
+        if !self.expired_ids.contains(&fill_id) {
+            if self.expired_ids.len() >= MAX_EXPIRED_IDS {
+                self.expired_ids.pop_front();
+            }
+            self.expired_ids.push_back(fill_id);
+        }
+        self.keep_until = now + HISTORY_TTL;
+    }
+
+    fn last_holder(&self) -> Option<NodeId> {
+        self.last_holder.map(|(node, _)| node)
+    }
+
+    fn is_removable(&self, now: Instant) -> bool {
+        self.held.is_none() && self.keep_until <= now
+    }
+}
+
+impl LeaseTable {
+    pub(crate) fn new(me: NodeId, now: Instant, map: ClusterMap) -> Self {
+        let rules = LeaseRules { warm_up: true, unique_ids: true };
+        Self { me, started: now, map, previous_maps: VecDeque::new(), slots: HashMap::new(), sweep_at: 1_024, rules }
+    }
+
+    #[cfg(any(test, feature = "test-support"))]
+    pub(crate) fn set_rules(&mut self, rules: LeaseRules) {
+        self.rules = rules;
+    }
+
+    pub(crate) fn rules(&self) -> LeaseRules {
+        self.rules
+    }
+
+    /// Returns the number of granted leases that have not expired.
+    #[cfg(any(test, feature = "test-support"))]
+    pub(crate) fn active_leases(&self, now: Instant) -> usize {
+        self.slots.values().filter(|slot| slot.held.is_some_and(|(_, expires)| expires > now)).count()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn keys(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Updates the table's ring. Call this soon after a ring change: the warm-up starts at the call, so a late call
+    /// prolongs it.
+    pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
+        if map.epoch() == self.map.epoch() {
+            return;
+        }
+        let former = std::mem::replace(&mut self.map, map.clone());
+        self.previous_maps.push_back((former, now));
+        self.previous_maps.retain(|(_, replaced)| now.saturating_duration_since(*replaced) < WARM_UP);
+    }
+
+    pub(crate) fn claim(&mut self, claim: &ClaimRequest, now: Instant) -> ClaimAnswer {
+        let epoch = self.map.epoch();
+        if claim.epoch < epoch {
+            return ClaimAnswer::Stale { epoch };
+        }
+        if claim.epoch > epoch {
+            return ClaimAnswer::Behind;
+        }
+        if !is_member(&self.map, self.me, &claim.key) {
+            return ClaimAnswer::NotMember;
+        }
+        let is_warming_up = !claim.renew && self.rules.warm_up && self.is_warming_up(&claim.key, now);
+        if let Some(slot) = self.slots.get_mut(&claim.key) {
+            slot.expire(now);
+            match slot.held {
+                // This earlier grant never reached a majority. The members that refused it are no longer asked, so
+                // repeating it could create one.
+                Some((held, _)) if held == claim.fill_id && is_warming_up => return ClaimAnswer::WarmingUp,
+                Some((held, _)) if held == claim.fill_id => {
+                    slot.held = Some((held, now + LEASE_TTL));
+                    return ClaimAnswer::Ok { last_holder: slot.last_holder() };
+                }
+                Some((held, _)) => return ClaimAnswer::HeldBy { fill_id: held },
+                None if self.rules.unique_ids && slot.expired_ids.contains(&claim.fill_id) => {
+                    return ClaimAnswer::IdExpired;
+                }
+                None => {}
+            }
+        }
+        if is_warming_up {
+            return ClaimAnswer::WarmingUp;
+        }
+        let Some(slot) = self.slot(&claim.key, now) else { return ClaimAnswer::Full };
+        slot.held = Some((claim.fill_id, now + LEASE_TTL));
+        ClaimAnswer::Ok { last_holder: slot.last_holder() }
+    }
+
+    /// Releases a lease. The release may arrive before its claim, so the claim id is marked as expired either way.
+    pub(crate) fn release(&mut self, release: &ReleaseRequest, now: Instant) {
+        let Some(slot) = self.slot(&release.key, now) else { return };
+        slot.expire(now);
+        slot.retire_id(release.fill_id, now);
+        if release.done {
+            slot.last_holder = Some((release.fill_id.node, now + HISTORY_TTL));
+        }
+    }
+
+    fn is_warming_up(&self, key: &LeaseKey, now: Instant) -> bool {
+        let is_recent = |since: Instant| now.saturating_duration_since(since) < WARM_UP;
+        // A single node needs no warm-up after a start: its earlier grants were to its own previous process.
+        let alone = self.map.nodes().len() <= 1;
+        let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
+        // The warm-up also applies when the group of members shrinks, because the former members may have granted the
+        // lease.
+        let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
+        let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
+        became || (is_recent(self.started) && !alone)
+    }
+
+    fn slot(&mut self, key: &LeaseKey, now: Instant) -> Option<&mut Slot> {
+        if !self.slots.contains_key(key) {
+            if self.slots.len() >= self.sweep_at {
+                self.slots.retain(|_, slot| {
+                    slot.expire(now);
+                    !slot.is_removable(now)
+                });
+                self.sweep_at = (self.slots.len() * 2).clamp(1_024, MAX_KEYS);
+            }
+            if self.slots.len() >= MAX_KEYS {
+                return None;
+            }
+        }
+        let new = || Slot { held: None, last_holder: None, expired_ids: VecDeque::new(), keep_until: now };
+        Some(self.slots.entry(key.clone()).or_insert_with(new))
+    }
+}
+
+/// Returns whether `node` is a member of the lease for `key`. Before the cluster is founded, each node decides for
+/// itself.
+fn is_member(map: &ClusterMap, node: NodeId, key: &LeaseKey) -> bool {
+    let members = map.lease_members(ring_key(key), None);
+    members.is_empty() || members.contains(node)
+}

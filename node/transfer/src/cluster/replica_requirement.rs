@@ -1,0 +1,180 @@
+//! Pure functions that decide which regions must store replicas of a blob.
+//!
+//! Invariant: a durable blob is required on at least two nodes, if the cluster has two. If the blob's home regions have
+//! fewer nodes, every region must store it.
+
+use flotilla_base::NodeId;
+use flotilla_oci::Digest;
+use flotilla_placement::ClusterMap;
+use flotilla_state::{BlobRecord, Placement};
+
+use super::blob_key;
+
+/// Number of replicas of a durable blob in each region that must store it, if the region has that many nodes.
+pub const DURABLE_COPIES: usize = 3;
+
+/// Minimum number of nodes in a blob's home regions. With fewer, losing one node could lose the blob.
+const MIN_HOME_NODES: usize = 2;
+
+/// The obligation of a region's owners to store a blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaRequirement {
+    /// The blob is durable and this region must store it. These replicas are never evicted.
+    Durable,
+    /// The region is for disaster recovery, so it stores every blob of the cluster while it has room.
+    DisasterRecovery,
+    /// The region stores the blob only after one of its clients requested it. These copies can be evicted, because the
+    /// blob can be fetched again.
+    Cached,
+}
+
+/// Returns the obligation of `region` to store the blob that `record` describes.
+pub fn replica_requirement(map: &ClusterMap, region: &str, record: &BlobRecord) -> ReplicaRequirement {
+    let is_for_recovery = is_recovery_region(map, region);
+    if record.is_durable() && (is_for_recovery || is_home(map, region, record)) {
+        ReplicaRequirement::Durable
+    } else if is_for_recovery {
+        ReplicaRequirement::DisasterRecovery
+    } else {
+        ReplicaRequirement::Cached
+    }
+}
+
+/// Returns whether all nodes on the region's ring are disaster recovery nodes.
+pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
+    let sharing = map.ring_members(region);
+    !sharing.is_empty() && sharing.iter().all(|node| node.dr)
+}
+
+/// Returns the blob's keepers: its owners in every region that must store it durably.
+pub fn keepers(map: &ClusterMap, digest: &Digest, record: &BlobRecord) -> Vec<NodeId> {
+    let regions =
+        map.regions().filter(|region| replica_requirement(map, region, record) == ReplicaRequirement::Durable);
+    regions.flat_map(|region| map.owners(region, blob_key(digest), DURABLE_COPIES).as_slice().to_vec()).collect()
+}
+
+/// Returns whether other regions store this durable blob, so that the copy on `node` can be treated as a cached one.
+///
+/// This is never the case while a ring change is unsettled. The new owners may have just joined a region that was lost,
+/// and the only copies may still be in the region that stood in for it.
+pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
+    let region = map.region_of(node).unwrap_or_default();
+    map.is_settled()
+        && record.placement == Placement::Placed
+        && replica_requirement(map, region, record) != ReplicaRequirement::Durable
+}
+
+/// Returns whether `region` is a home of the blob, or must stand in for homes that have too few nodes. If the record
+/// names no homes, the regions of its recorded copies are the homes.
+fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
+    let homes: Vec<&str> = match &record.placement {
+        _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),
+        Placement::Copies(copies) => copies.iter().filter_map(|node| map.region_of(*node)).collect(),
+        Placement::Cached | Placement::Placed => Vec::new(),
+    };
+    let keeping = map.nodes().iter().filter(|node| node.weight > 0 && homes.contains(&node.region.as_str()));
+    homes.contains(&region) || keeping.count() < MIN_HOME_NODES
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_base::ByteLen;
+    use flotilla_placement::RingNode;
+
+    use super::*;
+
+    /// Node ids and their regions: two nodes each in `a`, `b` and `dr`, and one in `c`.
+    const NODES: [(u64, &str); 7] = [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c"), (6, "dr"), (7, "dr")];
+
+    fn map_without(gone: &[u64]) -> ClusterMap {
+        ClusterMap::new(vec![(1, ring_without(gone))])
+    }
+
+    fn ring_without(gone: &[u64]) -> Vec<RingNode> {
+        let node = |(id, region): (u64, &str)| RingNode {
+            id: NodeId(id),
+            region: region.to_owned(),
+            zone: format!("z{id}"),
+            weight: u32::from(!gone.contains(&id)),
+            dr: region == "dr",
+        };
+        NODES.into_iter().map(node).collect()
+    }
+
+    fn cached() -> BlobRecord {
+        BlobRecord {
+            size: Some(ByteLen(1)),
+            links: 1,
+            cached_references: 1,
+            pushed_references: 0,
+            homes: Vec::new(),
+            unreferenced_since: None,
+            condemned: false,
+            placement: Placement::Cached,
+        }
+    }
+
+    fn pushed_to(homes: &[&str]) -> BlobRecord {
+        let homes = homes.iter().map(|home| (*home).to_owned()).collect();
+        BlobRecord { pushed_references: 1, homes, placement: Placement::Placed, ..cached() }
+    }
+
+    /// Returns the replica requirements of the regions `a`, `b`, `c` and `dr`, in that order.
+    fn requirements_by_region(map: &ClusterMap, record: &BlobRecord) -> [ReplicaRequirement; 4] {
+        ["a", "b", "c", "dr"].map(|region| replica_requirement(map, region, record))
+    }
+
+    #[test]
+    fn home_regions_keep_their_durable_blobs_and_a_recovery_region_keeps_all_blobs() {
+        use ReplicaRequirement::{Cached, DisasterRecovery, Durable};
+        let map = map_without(&[]);
+        assert_eq!(requirements_by_region(&map, &cached()), [Cached, Cached, Cached, DisasterRecovery]);
+        assert_eq!(requirements_by_region(&map, &pushed_to(&["a"])), [Durable, Cached, Cached, Durable]);
+        assert_eq!(requirements_by_region(&map, &pushed_to(&["a", "c"])), [Durable, Cached, Durable, Durable]);
+        let acknowledged = BlobRecord { placement: Placement::Copies(vec![NodeId(3), NodeId(4)]), ..cached() };
+        assert_eq!(
+            requirements_by_region(&map, &acknowledged),
+            [Cached, Durable, Cached, Durable],
+            "no home is named: where it lies"
+        );
+    }
+
+    #[test]
+    fn all_regions_keep_a_blob_whose_homes_have_fewer_than_two_nodes() {
+        let all = [ReplicaRequirement::Durable; 4];
+        assert_eq!(requirements_by_region(&map_without(&[]), &pushed_to(&["c"])), all, "one node");
+        assert_eq!(requirements_by_region(&map_without(&[2]), &pushed_to(&["a"])), all, "one node is left");
+        assert_eq!(requirements_by_region(&map_without(&[]), &pushed_to(&["gone"])), all);
+        assert_eq!(requirements_by_region(&map_without(&[]), &pushed_to(&[])), all, "nobody knows where");
+        let two = [
+            ReplicaRequirement::Durable,
+            ReplicaRequirement::Cached,
+            ReplicaRequirement::Durable,
+            ReplicaRequirement::Durable,
+        ];
+        assert_eq!(requirements_by_region(&map_without(&[2]), &pushed_to(&["a", "c"])), two);
+    }
+
+    #[test]
+    fn a_pushed_blob_counts_as_cached_only_if_other_regions_keep_it() {
+        let map = map_without(&[]);
+        let on = |node, record: &BlobRecord| is_kept_elsewhere(&map, NodeId(node), record);
+        let pushed = pushed_to(&["a"]);
+        assert_eq!([1, 3, 5, 6].map(|node| on(node, &pushed)), [false, true, true, false]);
+        let under_way = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(2)]), ..pushed.clone() };
+        assert!(!on(3, &under_way), "its keepers may not have it yet");
+        let mut keepers = keepers(&map, &Digest::Sha256([3; 32]), &pushed);
+        keepers.sort_unstable();
+        assert_eq!(keepers, [1, 2, 6, 7].map(NodeId));
+    }
+
+    #[test]
+    fn copies_kept_for_a_lost_region_stay_until_its_new_ring_has_settled() {
+        let (lost, again) = (ring_without(&[1, 2]), ring_without(&[]));
+        let pushed = pushed_to(&["a"]);
+        let may_go = |epochs| is_kept_elsewhere(&ClusterMap::new(epochs), NodeId(3), &pushed);
+        assert!(!may_go(vec![(1, lost.clone())]), "it is one of those that keep it");
+        assert!(!may_go(vec![(1, lost), (2, again.clone())]), "nobody says that the new ones have it");
+        assert!(may_go(vec![(2, again)]));
+    }
+}

@@ -1,0 +1,49 @@
+//! Finds the origin from which an untrusted host is currently sending a blob, so that the host's other repositories can
+//! follow that fill.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::NodeId;
+use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_registry::cache_rule::Origin;
+use flotilla_runtime::ByteStream;
+
+use crate::Transfer;
+
+/// Asks for the untrusted origin that the node's fill of a blob is bound to. Nodes below level 6 do not know this message.
+pub(crate) struct FillOrigin;
+
+impl Protocol for FillOrigin {
+    const KIND: Kind = Kind(0x0208);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(1);
+    const AFTER_SEEN: bool = false;
+    type Request = Digest;
+    type Response = Option<Origin>;
+}
+
+impl Serve<FillOrigin> for Transfer {
+    async fn serve(self: Arc<Self>, _: Peer, digest: Digest, _: ByteStream) -> Result<Answer<Option<Origin>>, Fault> {
+        Ok(Answer::head(self.local_fill_origin(&digest)))
+    }
+}
+
+impl Transfer {
+    /// Returns the origin from which this node, or else `other`, is filling the blob, provided that it is on the same
+    /// host as `origin`. If `other` is `None`, the region head is asked.
+    pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
+        let cluster = &self.core.cluster;
+        let other =
+            other.or_else(|| cluster.region_head(digest, &[])).filter(|_| cluster.view.load().meta.has_strict_proofs());
+        let found = match self.local_fill_origin(digest) {
+            Some(found) => found,
+            None => cluster.peers.call::<FillOrigin>(other?, digest).await.ok()?.head?,
+        };
+        self.core.are_on_host_of(std::slice::from_ref(origin), &found).then_some(found)
+    }
+
+    fn local_fill_origin(&self, digest: &Digest) -> Option<Origin> {
+        self.core.fill_of(digest)?.bound_origin.clone()
+    }
+}

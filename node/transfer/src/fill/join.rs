@@ -1,0 +1,147 @@
+//! Joins the running fill of a blob, or starts a new one.
+
+use std::sync::Arc;
+
+use flotilla_base::ByteLen;
+use flotilla_oci::Digest;
+use flotilla_registry::cache_rule::Origin;
+use flotilla_runtime::Flight;
+use flotilla_upstream::{Priority, SharedPriority};
+use tokio::sync::watch;
+
+use crate::{
+    BlobRequest, Transfer, TransferError,
+    fill::{Fill, Follower, task, task::FillRole},
+};
+
+/// Maximum number of concurrent fills. Each holds a few buffers and an open file. Further requests are told to retry.
+const MAX_FILLS: usize = 256;
+
+/// An anonymous caller cannot start a fill while this many are running. The remaining slots are for authenticated
+/// callers.
+pub(crate) const MAX_ANONYMOUS_FILLS: usize = MAX_FILLS / 4 * 3;
+/// Maximum number of concurrent fills per upstream, so that a stalled upstream does not block the others. A quarter of
+/// these slots is also reserved for authenticated callers.
+pub(crate) const MAX_FILLS_PER_UPSTREAM: usize = MAX_FILLS / 2;
+
+/// A request for a blob, from a local client or from another node.
+pub(crate) struct FillRequest<'a> {
+    pub digest: Digest,
+    pub len: Option<ByteLen>,
+    pub origins: &'a [Origin],
+    pub class: Priority,
+    /// The untrusted origin that the bytes must come from, if any.
+    pub bound_origin: Option<&'a Origin>,
+    /// This node's role in the fill, if this request starts it.
+    pub role: FillRole,
+    /// A rate limit in bytes per second, for a copy that no client is waiting for.
+    pub rate_limit: Option<ByteLen>,
+}
+
+/// The result of joining a fill. The fill may not have reached any source yet.
+pub(crate) struct JoinedFill {
+    pub follow: Follower,
+    /// Whether this request started the fill.
+    pub started: bool,
+    /// A channel that closes when the fill's task ends, for whatever reason.
+    pub flight: watch::Receiver<Option<Arc<Fill>>>,
+}
+
+impl Transfer {
+    /// Joins or starts a fill for a client of this node.
+    pub(crate) async fn join(
+        &self,
+        wanted: &BlobRequest,
+        bound_origin: Option<&Origin>,
+        turn: Option<&SharedPriority>,
+    ) -> Result<Option<JoinedFill>, TransferError> {
+        let request = FillRequest {
+            digest: wanted.digest,
+            len: wanted.len,
+            origins: wanted.origin.as_slice(),
+            class: wanted.class,
+            bound_origin,
+            role: FillRole::Requester,
+            rate_limit: None,
+        };
+        self.join_or_start(&request, turn).await
+    }
+
+    /// Joins the blob's fill, or starts one. Returns `None` if the existing fill was just ending, in which case the
+    /// caller should retry.
+    pub(crate) async fn join_or_start(
+        &self,
+        request: &FillRequest<'_>,
+        turn: Option<&SharedPriority>,
+    ) -> Result<Option<JoinedFill>, TransferError> {
+        let core = &self.core;
+        let class = turn.map_or(request.class, SharedPriority::priority);
+        match core.fills.claim(request.digest) {
+            Flight::Lead(lead) => {
+                if request.origins.is_empty() && core.cluster.is_alone() {
+                    return Err(TransferError::NotFound(request.digest));
+                }
+                if core.host.tasks.drain().is_begun() {
+                    return Err(TransferError::Stopping);
+                }
+                let limit = if class <= Priority::Anonymous { MAX_ANONYMOUS_FILLS } else { MAX_FILLS };
+                if core.fills.len() > limit {
+                    return Err(TransferError::Busy);
+                }
+                let share = match request.origins.first().and_then(|origin| core.fetch.upstream_host(origin)) {
+                    Some(site) => Some(core.fill_quotas.try_acquire(site.host, class).ok_or(TransferError::Busy)?),
+                    None => None,
+                };
+                let fill = Arc::new(
+                    Fill::new(request.digest, request.len, request.bound_origin.cloned())
+                        .rate_limit(request.rate_limit),
+                );
+                lead.publish(fill.clone());
+                let flight = lead.follow();
+                let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone()) else {
+                    return Ok(None);
+                };
+                // Read the priority again now that the fill is published. Any later increase reaches the fill through
+                // `raise_priority`.
+                fill.raise_priority(turn.map_or(request.class, SharedPriority::priority));
+                core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
+                Ok(Some(JoinedFill { follow, started: true, flight }))
+            }
+            Flight::Follow(mut flight) => {
+                let fill = match flight.wait_for(Option::is_some).await {
+                    Ok(fill) => fill.clone(),
+                    Err(_) => return Ok(None),
+                };
+                if request.bound_origin.is_none()
+                    && let Some(fill) = &fill
+                    && fill
+                        .bound_origin
+                        .as_ref()
+                        .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
+                {
+                    // An untrusted host's bytes serve only that host's repositories until they have matched the digest.
+                    if request.origins.is_empty() && core.cluster.is_alone() {
+                        return Err(TransferError::Busy);
+                    }
+                    if core.host.tasks.drain().is_begun() {
+                        return Err(TransferError::Stopping);
+                    }
+                    fill.preempt();
+                    while flight.changed().await.is_ok() {}
+                    return Ok(None);
+                }
+                let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
+                if let Some(follow) = fill.and_then(attach) {
+                    // If the fill is rate-limited and this request is not, restart the download at full speed.
+                    let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
+                    if request.role == FillRole::Fetcher || is_throttled {
+                        follow.fill().take_over();
+                    }
+                    return Ok(Some(JoinedFill { follow, started: false, flight }));
+                }
+                while flight.changed().await.is_ok() {}
+                Ok(None)
+            }
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! The task that runs one fill: it chooses sources, writes their bytes to the store and publishes the blob. See
+//! `docs/protocols.md#fills`.
+//!
+//! Invariant: a node only waits for another node's growing blob if that node is closer to an upstream. A requester
+//! waits for its region head, the head waits for the lease holder, and the lease holder waits only for its upstream.
+
+mod choose_source;
+mod read_source;
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_placement::Owners;
+use flotilla_runtime::Lead;
+use flotilla_storage::{BlobReader, PartialWriter, StorageError};
+use prometheus_client::metrics::gauge::Gauge;
+
+use crate::{
+    LeaseGuard, TransferError,
+    cluster::{have::Holder, protocol::WantMode},
+    core::{Core, Source},
+    fill::{Fill, FillStage, StopReason},
+    metrics::PassThroughReason,
+    origins::limits::FillSlot,
+};
+
+/// If the blob's length is known, response headers are sent after this long even if no source has answered (invariant
+/// 11).
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The minimum an origin must send per [`PROGRESS_WINDOW`], including the wait for its headers. A slower origin is
+/// replaced by an untried one, so that a client is not held up by another client's upstream.
+const MIN_PROGRESS: ByteLen = ByteLen::kib(320);
+const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
+
+/// The delay before retrying after the lease holder sent nothing.
+const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// Maximum number of times that a fill for an untrusted origin asks other nodes for that origin's bytes.
+const MAX_RELAYS: usize = 3;
+
+/// How long other nodes may copy a blob after an untrusted origin has sent it. The link is recorded long before this
+/// ends.
+const DELIVERED_TTL: Duration = Duration::from_secs(60);
+
+/// Maximum number of nodes that may send corrupt bytes before the fill fails.
+const MAX_CORRUPT_PEERS: usize = 4;
+
+/// This node starts no replica copies while this many fills are running. The remaining fill slots are for clients.
+pub(crate) const MAX_FILLS_FOR_REPLICAS: usize = 128;
+
+/// Runs one fill to its end and reports the result to its followers.
+pub(crate) async fn run(
+    core: Arc<Core>,
+    fill: Arc<Fill>,
+    lead: Lead<flotilla_oci::Digest, Arc<Fill>>,
+    role: FillRole,
+    _quota: Option<FillSlot>,
+) {
+    let _in_flight = InFlight::count(&core.metrics.in_flight);
+    let (stage, result) = match FillTask::new(&core, &fill, role).run().await {
+        Ok(()) => (FillStage::Complete, "sealed"),
+        Err(FillError::PassThrough(reason)) => (FillStage::PassThrough(reason), "passed"),
+        Err(FillError::Stop(StopReason::Paused)) => (FillStage::Paused, "paused"),
+        Err(FillError::Stop(StopReason::Draining)) => (FillStage::Failed(Some(TransferError::Stopping)), "stopped"),
+        Err(FillError::Exhausted) => (FillStage::Failed(None), "failed"),
+        Err(FillError::Failed(error)) => (FillStage::Failed(Some(error)), "failed"),
+    };
+    core.metrics.record_fill_end(result);
+    tracing::debug!(digest = %fill.digest, result, "fill ended");
+    fill.end(stage);
+    drop(lead);
+}
+
+struct InFlight(Gauge);
+
+impl InFlight {
+    fn count(gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+/// The reason why a fill ended without storing the blob.
+enum FillError {
+    PassThrough(PassThroughReason),
+    Stop(StopReason),
+    /// Every source has failed. Each follower gets the error of its own origin.
+    Exhausted,
+    Failed(TransferError),
+}
+
+/// This node's role in a fill, which determines where the fill gets its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FillRole {
+    /// This node owns the blob and copies it from the given node, which sent an `Attach` notification.
+    Attached(NodeId),
+    /// This node lacks its replica and copies it from the given nodes, which have the complete blob. It contacts no
+    /// upstream unless a client joins.
+    Replica(Owners),
+    /// This node requests the blob from its region head.
+    Requester,
+    /// This node fetches the blob itself, from any node that has it or from an upstream.
+    Fetcher,
+}
+
+/// The source to read from next.
+#[derive(Clone, Debug)]
+struct NextSource {
+    source: Source,
+    /// How to request the blob. Only used if the source is a node.
+    mode: WantMode,
+}
+
+/// The state of the task that runs one fill.
+struct FillTask<'a> {
+    core: &'a Arc<Core>,
+    fill: &'a Arc<Fill>,
+    role: FillRole,
+    /// Nodes that failed to serve the blob, and are skipped when choosing the region head.
+    avoid: Vec<NodeId>,
+    /// Nodes that sent corrupt bytes.
+    corrupt_peers: Vec<NodeId>,
+    /// Nodes that have some or all of the blob, in the order in which to try them.
+    holders: Vec<Holder>,
+    /// Nodes that were already asked for their complete copy without holding the lease. Each is asked only once.
+    tried_without_lease: Vec<NodeId>,
+    /// Whether a region head has reported that the origins failed.
+    head_reported_failure: bool,
+    /// Whether the lookup of holders has been repeated as a last resort.
+    lookup_repeated: bool,
+    /// The nodes of [`FillRole::Replica`] that have not been tried yet.
+    replicas: Vec<NodeId>,
+    lease: Option<Box<dyn LeaseGuard>>,
+    /// The sources that have contributed bytes to the partial file.
+    suppliers: Vec<Source>,
+    /// Whether to ignore other nodes' partial copies. Set after bytes from several sources failed the digest check.
+    complete_copies_only: bool,
+    header_timer: Pin<Box<tokio::time::Sleep>>,
+    header_timer_pending: bool,
+    owners_notified: bool,
+    /// Requests with [`WantMode::FromOrigin`] that count towards [`MAX_RELAYS`].
+    relays: usize,
+}
+
+/// How reading from one source ended.
+enum ReadOutcome {
+    Finished,
+    /// The source stopped early. The next source continues at the same offset.
+    Incomplete,
+    /// Another writer has completed the blob.
+    AlreadyComplete,
+}
+
+impl<'a> FillTask<'a> {
+    fn new(core: &'a Arc<Core>, fill: &'a Arc<Fill>, role: FillRole) -> Self {
+        let replicas = match role {
+            FillRole::Replica(holders) => holders.as_slice().to_vec(),
+            _ => Vec::new(),
+        };
+        // Below level 6, no other node can fetch from an untrusted origin on this node's behalf.
+        let must_fetch = fill.bound_origin.is_some() && !core.cluster.view.load().meta.has_strict_proofs();
+        Self {
+            core,
+            fill,
+            replicas,
+            role: if must_fetch { FillRole::Fetcher } else { role },
+            avoid: Vec::new(),
+            corrupt_peers: Vec::new(),
+            holders: Vec::new(),
+            tried_without_lease: Vec::new(),
+            head_reported_failure: false,
+            lookup_repeated: false,
+            lease: None,
+            suppliers: Vec::new(),
+            complete_copies_only: false,
+            header_timer: Box::pin(tokio::time::sleep(HEADER_TIMEOUT)),
+            header_timer_pending: true,
+            owners_notified: false,
+            relays: 0,
+        }
+    }
+
+    async fn run(mut self) -> Result<(), FillError> {
+        let mut stopped = std::pin::pin!(self.fill.stopped(self.core.host.tasks.drain()));
+        let mut writer = None;
+        let ended = self.fetch(&mut writer, stopped.as_mut()).await;
+        match writer {
+            // Discard unverified bytes from an untrusted origin, so that no other fill continues from them.
+            Some(writer) if self.fill.bound_origin.is_some() => writer.discard().await,
+            // Keep the partial file, whatever went wrong, so that the next fill can continue from it.
+            Some(writer) => writer.abandon().await,
+            None => {}
+        }
+        ended
+    }
+
+    /// Reads from sources until the blob is complete. If a writer is left in `writer`, it is intact and the caller must
+    /// close it.
+    async fn fetch(
+        &mut self,
+        writer: &mut Option<PartialWriter>,
+        mut stopped: Pin<&mut impl Future<Output = StopReason>>,
+    ) -> Result<(), FillError> {
+        let mut refetched = false;
+        loop {
+            let resume_at = writer.as_ref().map_or(0, PartialWriter::resume_at);
+            let step = self.next_source(writer.is_some(), resume_at, stopped.as_mut()).await?;
+            if writer.is_none()
+                && let Some(len) = self.fill.len
+            {
+                let Some(begun) = self.open_writer(len).await? else { return Ok(()) };
+                *writer = Some(begun);
+                if !self.header_timer_pending {
+                    self.fill.set_stage(FillStage::Streaming);
+                }
+            }
+            let outcome = match writer {
+                Some(writer) if writer.resume_at() == writer.len().0 => ReadOutcome::Finished,
+                _ => self.read_source(&step, writer, stopped.as_mut()).await?,
+            };
+            match outcome {
+                ReadOutcome::Finished => {}
+                ReadOutcome::Incomplete => continue,
+                ReadOutcome::AlreadyComplete => return Ok(()),
+            }
+            let Some(finished) = writer.take() else { continue };
+            match finished.publish().await {
+                Ok(reader) => {
+                    self.on_complete(&reader);
+                    return Ok(());
+                }
+                // With several sources it is unknown which one sent corrupt bytes. Fetch the blob once more, from a
+                // single source.
+                Err(StorageError::Mismatch { .. }) if self.suppliers.len() > 1 && !refetched => {
+                    (refetched, self.complete_copies_only) = (true, true);
+                    self.suppliers.clear();
+                    self.core.metrics.duplicates.inc();
+                    tracing::warn!(digest = %self.fill.digest, "bytes from several sources do not match the digest, fetching again");
+                }
+                Err(error @ StorageError::Mismatch { .. }) => self.on_mismatch(error.into())?,
+                Err(error) => return Err(self.on_store_error(error)),
+            }
+        }
+    }
+
+    /// Announces the completed blob to the lease, the replicated state and the other owners.
+    fn on_complete(&mut self, reader: &BlobReader) {
+        if let Some(origin) = &self.fill.bound_origin {
+            self.core.delivered.put((self.fill.digest, origin.clone()), (), DELIVERED_TTL);
+        }
+        if let Some(lease) = &self.lease {
+            lease.mark_done();
+        }
+        let from_upstream = self.suppliers.iter().any(|source| matches!(source, Source::Origin(_)));
+        if from_upstream
+            && !self.core.cluster.is_alone()
+            && let Some(root) = reader.root()
+        {
+            self.core.records.record_root(&self.fill.digest, root);
+        }
+        if self.role == FillRole::Fetcher {
+            self.notify_owners(reader.len());
+        }
+    }
+
+    /// Asks the region's other owners to copy the blob from this node. Does nothing after the first call.
+    fn notify_owners(&mut self, len: ByteLen) {
+        if !std::mem::replace(&mut self.owners_notified, true) {
+            self.core.cluster.notify_owners(&self.fill.digest, len);
+        }
+    }
+
+    /// Handles a digest mismatch by blaming the sources of the bytes. Returns `Ok` if the fill can try again, which
+    /// requires that no origin was among them.
+    fn on_mismatch(&mut self, error: TransferError) -> Result<(), FillError> {
+        tracing::warn!(digest = %self.fill.digest, suppliers = ?self.suppliers, "discarded a blob that does not match its digest");
+        let mut of_origin = false;
+        for supplier in std::mem::take(&mut self.suppliers) {
+            match supplier {
+                Source::Origin(origin) => {
+                    of_origin = true;
+                    self.core.failures.remember(&self.fill.digest, &origin, &error);
+                    self.fill.mark_failed(&origin, error.clone());
+                }
+                Source::Peer(node) => self.blame(node),
+                Source::Disk => {}
+            }
+        }
+        if of_origin { Err(FillError::Exhausted) } else { self.check_corrupt_limit(error) }
+    }
+
+    fn blame(&mut self, node: NodeId) {
+        self.core.metrics.wrong_peers.inc();
+        if !self.corrupt_peers.contains(&node) {
+            self.corrupt_peers.push(node);
+        }
+        self.holders.retain(|holder| holder.node != node);
+        self.replicas.retain(|holder| *holder != node);
+        self.avoid_node(node);
+    }
+
+    fn check_corrupt_limit(&self, error: TransferError) -> Result<(), FillError> {
+        if self.corrupt_peers.len() > MAX_CORRUPT_PEERS { Err(FillError::Failed(error)) } else { Ok(()) }
+    }
+
+    fn avoid_node(&mut self, node: NodeId) {
+        if !self.avoid.contains(&node) {
+            self.avoid.push(node);
+        }
+    }
+
+    /// Opens the partial file for writing. Returns `None` if the blob is already complete.
+    async fn open_writer(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, FillError> {
+        match self.core.blobs.begin(&self.fill.digest, len).await {
+            Ok(writer) if writer.resume_at() > 0 && self.fill.bound_origin.is_some() => {
+                writer.abandon().await;
+                Err(FillError::PassThrough(PassThroughReason::Unproven))
+            }
+            Ok(writer) => {
+                if writer.resume_at() > 0 {
+                    self.suppliers.push(Source::Disk);
+                }
+                Ok(Some(writer))
+            }
+            // The blob was completed meanwhile from another source, so it proves nothing about this origin.
+            Err(StorageError::AlreadyComplete { .. }) if self.fill.bound_origin.is_some() => {
+                Err(FillError::PassThrough(PassThroughReason::Unproven))
+            }
+            Err(StorageError::AlreadyComplete { .. }) => Ok(None),
+            Err(error) => Err(self.on_store_error(error)),
+        }
+    }
+
+    fn on_store_error(&self, error: StorageError) -> FillError {
+        match error {
+            StorageError::Full { .. } => {
+                // The store has already logged a rate-limited warning.
+                tracing::debug!(digest = %self.fill.digest, "no room to store the blob, passing it through");
+                FillError::PassThrough(PassThroughReason::DiskFull)
+            }
+            // The upstream is still reachable, so readers of the partial file can continue from there.
+            error @ StorageError::Io { .. } => {
+                tracing::error!(digest = %self.fill.digest, error = %error, "disk error during a fill, passing the blob through");
+                FillError::PassThrough(PassThroughReason::DiskFailed)
+            }
+            error => {
+                tracing::error!(digest = %self.fill.digest, error = %error, "blob store error during a fill");
+                FillError::Failed(error.into())
+            }
+        }
+    }
+}

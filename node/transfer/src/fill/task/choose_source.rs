@@ -1,0 +1,216 @@
+//! Chooses the source of a fill's next bytes.
+
+use std::{cmp::Ordering, pin::Pin};
+
+use flotilla_base::{ByteLen, NodeId};
+
+use super::{FillError, FillRole, FillTask, LEASE_RETRY_DELAY, MAX_RELAYS, NextSource};
+use crate::{
+    HeldBy, LeaseKey,
+    cluster::{
+        have::Holder,
+        protocol::{Holding, WantMode},
+    },
+    core::Source,
+    fill::{FillLeaseStatus, FillStage, StopReason},
+    metrics::PassThroughReason,
+};
+
+impl FillTask<'_> {
+    /// Returns the next source for the bytes from `resume_at` on. `has_writer` says whether the partial file is open.
+    pub(super) async fn next_source(
+        &mut self,
+        has_writer: bool,
+        resume_at: u64,
+        mut stopped: Pin<&mut impl Future<Output = StopReason>>,
+    ) -> Result<NextSource, FillError> {
+        let (core, fill) = (self.core.clone(), self.fill.clone());
+        let peer = |node, mode| Ok(NextSource { source: Source::Peer(node), mode });
+        let follow_peer = |node, mode| {
+            fill.set_lease_status(FillLeaseStatus::Follower);
+            peer(node, mode)
+        };
+        // Fetch the blob here if another node relies on this fill, or if it already has bytes from an untrusted origin.
+        // Another node may not copy those bytes and would start over.
+        if fill.taken_over() || (fill.bound_origin.is_some() && resume_at > 0) {
+            self.role = FillRole::Fetcher;
+        }
+        match self.role {
+            FillRole::Attached(node) if !self.avoid.contains(&node) => return follow_peer(node, WantMode::Follow),
+            FillRole::Attached(_) if !fill.has_origins() => return Err(FillError::Exhausted),
+            FillRole::Replica(_) if !self.replicas.is_empty() => {
+                return follow_peer(self.replicas.remove(0), WantMode::Copy);
+            }
+            FillRole::Replica(_) if !fill.has_origins() => return Err(FillError::Exhausted),
+            FillRole::Attached(_) | FillRole::Replica(_) => self.role = FillRole::Requester,
+            FillRole::Requester | FillRole::Fetcher => {}
+        }
+        if self.role == FillRole::Requester {
+            // A cached origin failure does not mean that no node has the blob, so only give up after a region head has
+            // answered.
+            if self.head_reported_failure && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
+                return Err(FillError::Exhausted);
+            }
+            // Prefer a node that is known to have the complete blob. The region head would first have to look for one.
+            if fill.bound_origin.is_none()
+                && let Some(holder) =
+                    core.cluster.take_hint_in_region(&fill.digest).filter(|node| !self.corrupt_peers.contains(node))
+            {
+                return follow_peer(holder, WantMode::Copy);
+            }
+            match core.cluster.region_head(&fill.digest, &self.avoid) {
+                Some(head) if fill.bound_origin.is_some() => return follow_peer(head, WantMode::LeadFromOrigin),
+                Some(head) => return follow_peer(head, WantMode::Lead),
+                None => self.role = FillRole::Fetcher,
+            }
+        }
+        while !self.lease.as_ref().is_some_and(|lease| lease.is_valid()) {
+            let Some(holder) = self.claim_or_find_holder(has_writer, stopped.as_mut()).await? else { break };
+            if fill.bound_origin.is_some() {
+                return self.relay(holder).ok_or(FillError::PassThrough(PassThroughReason::Unproven));
+            }
+            if !self.corrupt_peers.contains(&holder) {
+                return peer(holder, WantMode::Copy);
+            }
+            // The lease holder has sent corrupt bytes before. Wait and try for the lease again.
+            tokio::time::sleep(LEASE_RETRY_DELAY).await;
+        }
+        loop {
+            while !self.holders.is_empty() {
+                let holder = self.holders.remove(0);
+                if holder.is_complete() || (!self.complete_copies_only && holder.prefix_len() > resume_at) {
+                    return peer(holder.node, WantMode::Copy);
+                }
+            }
+            // The previous lease holder has the blob, but may have been too busy to answer. Ask again before fetching
+            // from the upstream a second time.
+            let last = self.lease.as_ref().and_then(|lease| lease.last_holder());
+            let last = last.filter(|node| !core.cluster.is_suspect(*node) && !self.corrupt_peers.contains(node));
+            // For an untrusted origin, the previous lease holder can help only if it got the bytes from that origin.
+            if let Some(node) = last.filter(|node| fill.bound_origin.is_some() && !self.avoid.contains(node))
+                && let Some(step) = self.relay(node)
+            {
+                return Ok(step);
+            }
+            let is_busy = last.is_some() && fill.bound_origin.is_none();
+            if !is_busy || self.lookup_repeated {
+                if let Some(origin) = fill.usable_origin(&core.failures) {
+                    return Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead });
+                }
+            } else {
+                tokio::time::sleep(LEASE_RETRY_DELAY).await;
+            }
+            if fill.bound_origin.is_some() || std::mem::replace(&mut self.lookup_repeated, true) {
+                break;
+            }
+            // Repeat the lookup, because a holder may have been too busy to answer the first time (invariant 13).
+            self.holders = tokio::select! {
+                biased;
+                stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
+                holders = core.cluster.holders(&fill.digest) => holders,
+            };
+            self.holders.retain(|holder| !self.corrupt_peers.contains(&holder.node));
+        }
+        let origin = fill.next_origin(&core.failures).ok_or(FillError::Exhausted)?;
+        Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead })
+    }
+
+    /// Returns the request for an untrusted origin's bytes from `node`, or `None` if this fill may not make such a
+    /// request.
+    fn relay(&mut self, node: NodeId) -> Option<NextSource> {
+        let is_supported = self.core.cluster.view.load().meta.has_strict_proofs();
+        self.relays += 1;
+        let is_allowed = is_supported && self.relays <= MAX_RELAYS && !self.corrupt_peers.contains(&node);
+        is_allowed.then_some(NextSource { source: Source::Peer(node), mode: WantMode::FromOrigin })
+    }
+
+    /// Claims the lease and looks up the blob's holders concurrently. Returns the node to copy from if a node has the
+    /// complete blob or holds the lease. Returns `None` if this node got the lease.
+    async fn claim_or_find_holder(
+        &mut self,
+        has_writer: bool,
+        mut stopped: Pin<&mut impl Future<Output = StopReason>>,
+    ) -> Result<Option<NodeId>, FillError> {
+        // Release the previous lease first. An expired lease is never resumed.
+        self.lease = None;
+        self.fill.set_lease_status(FillLeaseStatus::Undecided);
+        let core = self.core.clone();
+        let (key, only) = (LeaseKey::Fill(self.fill.digest), self.fill.bound_origin.is_some());
+        let excluded = [self.corrupt_peers.as_slice(), &self.tried_without_lease].concat();
+        let complete_holder = |holders: &[Holder]| {
+            let complete_holder =
+                holders.iter().find(|holder| holder.is_complete() && !excluded.contains(&holder.node));
+            complete_holder.map(|holder| holder.node)
+        };
+        let holders = async {
+            match only {
+                true => Vec::new(),
+                false => core.cluster.likely_holders(&self.fill.digest).await,
+            }
+        };
+        let deciding = async {
+            let (mut claim, mut holders) = (core.lease.claim(&key), std::pin::pin!(holders));
+            tokio::select! {
+                biased;
+                holders = &mut holders => match complete_holder(&holders) {
+                    // Copying a complete blob involves no upstream, so it needs no lease.
+                    Some(_) => (None, holders),
+                    None => (Some(claim.await), holders),
+                },
+                claimed = &mut claim => (Some(claimed), holders.await),
+            }
+        };
+        let mut deciding = std::pin::pin!(deciding);
+        let (claimed, holders) = loop {
+            tokio::select! {
+                biased;
+                stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
+                decided = &mut deciding => break decided,
+                () = &mut self.header_timer, if self.header_timer_pending => {
+                    self.header_timer_pending = false;
+                    if has_writer {
+                        self.fill.set_stage(FillStage::Streaming);
+                    }
+                }
+            }
+        };
+        let complete_holder = complete_holder(&holders);
+        self.holders = holders;
+        if !only {
+            for (node, prefix) in self.fill.offers() {
+                if !self.holders.iter().any(|holder| holder.node == node) {
+                    self.holders.push(Holder { node, held: Holding::Partial { prefix, has_lease: false } });
+                }
+            }
+        }
+        self.holders.retain(|holder| !self.corrupt_peers.contains(&holder.node));
+        match claimed {
+            Some(Ok(lease)) => {
+                // The previous lease holder may have completed the blob after answering the lookup, so try it first.
+                let last =
+                    lease.last_holder().filter(|node| *node != core.cluster.node && !self.corrupt_peers.contains(node));
+                if let Some(node) = last.filter(|_| !only)
+                    && !self.holders.iter().any(Holder::is_complete)
+                {
+                    let held = Holding::Complete { len: ByteLen(0), root: [0; 32] };
+                    self.holders.retain(|holder| holder.node != node);
+                    self.holders.insert(0, Holder { node, held });
+                }
+                // Sort complete copies first, then partial copies from longest to shortest.
+                let rank = |holder: &Holder| (!holder.is_complete(), std::cmp::Reverse(holder.prefix_len()));
+                self.holders.sort_by(|a, b| match (a.is_complete(), b.is_complete()) {
+                    (true, true) => Ordering::Equal,
+                    _ => rank(a).cmp(&rank(b)),
+                });
+                self.lease = Some(lease);
+                self.fill.set_lease_status(FillLeaseStatus::Holder);
+                Ok(None)
+            }
+            held => {
+                self.fill.set_lease_status(FillLeaseStatus::Follower);
+                self.tried_without_lease.extend(complete_holder);
+                Ok(complete_holder.or(held.and_then(Result::err).map(|HeldBy(node)| node)))
+            }
+        }
+    }
+}

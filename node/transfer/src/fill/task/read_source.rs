@@ -1,0 +1,311 @@
+//! Reads from one source into the partial file, until the source ends or fails.
+
+use std::{pin::Pin, sync::Arc};
+
+use flotilla_base::ByteLen;
+use flotilla_storage::PartialWriter;
+use flotilla_upstream::{Download, Priority};
+use tokio::time::Instant;
+
+use super::{FillError, FillRole, FillTask, LEASE_RETRY_DELAY, MIN_PROGRESS, NextSource, PROGRESS_WINDOW, ReadOutcome};
+use crate::{
+    Supplier, TransferError,
+    cluster::{
+        have::Holder,
+        protocol::{Holding, MAX_ORIGINS, WantMode, WantRequest},
+        want::PeerDownloadError,
+    },
+    core::{Core, Source},
+    fill::{
+        Fill, FillStage, StopReason,
+        source_body::{SourceBodyError, SourceDownload},
+    },
+};
+
+impl FillTask<'_> {
+    /// Appends the bytes from the step's source to the partial file, which is opened if necessary.
+    pub(super) async fn read_source(
+        &mut self,
+        step: &NextSource,
+        writer: &mut Option<PartialWriter>,
+        mut stopped: Pin<&mut impl Future<Output = StopReason>>,
+    ) -> Result<ReadOutcome, FillError> {
+        let source = &step.source;
+        self.fill.set_supplier(self.supplier(source));
+        let from = writer.as_ref().map_or(0, PartialWriter::resume_at);
+        let mut windows = tokio::time::interval_at(Instant::now() + PROGRESS_WINDOW, PROGRESS_WINDOW);
+        let fill = self.fill.clone();
+        let mut takeover = std::pin::pin!(fill.wait_for_takeover());
+        let opened = {
+            let core = self.core.clone();
+            let len = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
+            // The other node only knows the priority in the request. If a client joins this prefetch, repeat the
+            // request so that the client does not wait in that node's prefetch queue.
+            let is_prefetch = fill.class() == Priority::Background && matches!(source, Source::Peer(_));
+            let mut opening = std::pin::pin!(open(&core, &fill, step, len, from));
+            loop {
+                tokio::select! {
+                    biased;
+                    stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
+                    () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(ReadOutcome::Incomplete),
+                    opened = &mut opening => break opened,
+                    () = fill.wait_for_client(), if is_prefetch => return Ok(self.retry_same_source(step)),
+                    _ = windows.tick() => if self.try_demote_slow(source) {
+                        return Ok(ReadOutcome::Incomplete);
+                    },
+                    () = &mut self.header_timer, if self.header_timer_pending => {
+                        self.header_timer_pending = false;
+                        if writer.is_some() {
+                            self.fill.set_stage(FillStage::Streaming);
+                        }
+                    }
+                }
+            }
+        };
+        let supply = match opened {
+            Ok(supply) => supply,
+            Err(failure) => {
+                self.source_failed(step, failure);
+                if matches!(source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
+                    // The lease holder may not have started its fill yet, so pause before retrying.
+                    tokio::time::sleep(LEASE_RETRY_DELAY).await;
+                }
+                return Ok(ReadOutcome::Incomplete);
+            }
+        };
+        let known = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
+        if known.is_some_and(|len| len != supply.len()) {
+            match source {
+                Source::Peer(node) => self.blame(*node),
+                _ => self.source_failed(step, SourceFailure::Origin(TransferError::length_mismatch(&label(source)))),
+            }
+            self.check_corrupt_limit(TransferError::Mismatch(self.fill.digest))?;
+            return Ok(ReadOutcome::Incomplete);
+        }
+        let len = supply.len();
+        // The origin has confirmed that it has the blob. Record that even if there is no room to store it.
+        if let Source::Origin(origin) = source {
+            self.fill.mark_confirmed(origin);
+        }
+        let partial = match writer {
+            Some(partial) => partial,
+            None => match self.open_writer(len).await {
+                Ok(Some(begun)) => writer.insert(begun),
+                Ok(None) => return Ok(ReadOutcome::AlreadyComplete),
+                Err(FillError::PassThrough(reason)) => {
+                    match (source, supply, &self.fill.bound_origin) {
+                        (Source::Origin(origin), SourceDownload::Origin(download), _) => {
+                            self.fill.put_unstored_download(origin, download)
+                        }
+                        // The other node sends that origin's own bytes, so they also prove that the origin has the
+                        // blob.
+                        (_, SourceDownload::Peer(remote), Some(only)) => {
+                            self.fill.put_unstored_download(only, Download { len, body: remote.body.into_stream() });
+                        }
+                        _ => {}
+                    }
+                    return Err(FillError::PassThrough(reason));
+                }
+                Err(cut) => return Err(cut),
+            },
+        };
+        self.fill.set_stage(FillStage::Streaming);
+        if self.role == FillRole::Fetcher && self.fill.bound_origin.is_none() {
+            self.notify_owners(len);
+        }
+        if partial.resume_at() != from {
+            // An earlier fill left a partial file. Request only the rest from the same source.
+            return Ok(if partial.resume_at() == partial.len().0 {
+                ReadOutcome::Finished
+            } else {
+                self.retry_same_source(step)
+            });
+        }
+        if !self.suppliers.contains(source) {
+            self.suppliers.push(source.clone());
+        }
+        // An edge copy is verified against the recorded BLAKE3 root alone. An owner checks the digest, because other
+        // nodes trust its copy.
+        if let Some(root) = supply.root()
+            && !self.core.cluster.is_owner(&self.fill.digest)
+        {
+            partial.verify_by_root(root);
+        }
+        let mut pump = supply.into_body();
+        let mut window_from = from;
+        while partial.resume_at() < partial.len().0 {
+            let part = tokio::select! {
+                biased;
+                stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
+                () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(ReadOutcome::Incomplete),
+                _ = windows.tick() => {
+                    let slow = partial.resume_at() - window_from < MIN_PROGRESS.0 && self.try_demote_slow(source);
+                    if slow || !self.may_continue(source) {
+                        return Ok(ReadOutcome::Incomplete);
+                    }
+                    window_from = partial.resume_at();
+                    continue;
+                }
+                part = pump.next_part() => part,
+            };
+            let failure = match part {
+                Some(Ok(part)) => match partial.write_chunk(part).await {
+                    Ok(()) if self.may_continue(source) => continue,
+                    Ok(()) => return Ok(ReadOutcome::Incomplete),
+                    Err(error) => {
+                        // After an error the writer is unusable and its partial file has been deleted.
+                        *writer = None;
+                        return match TransferError::from(error.clone()) {
+                            error @ TransferError::Mismatch(_) => {
+                                self.on_mismatch(error).map(|()| ReadOutcome::Incomplete)
+                            }
+                            _ => Err(self.on_store_error(error)),
+                        };
+                    }
+                },
+                Some(Err(SourceBodyError::Peer(cut))) => SourceFailure::Peer(cut),
+                Some(Err(SourceBodyError::Origin(error))) => {
+                    SourceFailure::Origin(TransferError::from_body(&self.fill.digest, &label(source), error))
+                }
+                None => match source {
+                    Source::Peer(node) => SourceFailure::Peer(PeerDownloadError::Lost { node: *node, source: None }),
+                    _ => SourceFailure::Origin(TransferError::short_body(&label(source))),
+                },
+            };
+            self.source_failed(step, failure);
+            self.check_corrupt_limit(TransferError::Mismatch(self.fill.digest))?;
+            return Ok(ReadOutcome::Incomplete);
+        }
+        Ok(ReadOutcome::Finished)
+    }
+
+    fn supplier(&self, source: &Source) -> Supplier {
+        match source {
+            Source::Peer(node) if self.core.cluster.is_in_region(*node) => Supplier::Node,
+            Source::Peer(_) => Supplier::Region,
+            Source::Origin(_) | Source::Disk => Supplier::Upstream,
+        }
+    }
+
+    /// Arranges for the same source to be chosen again next.
+    fn retry_same_source(&mut self, step: &NextSource) -> ReadOutcome {
+        if let (Source::Peer(node), WantMode::Copy) = (&step.source, step.mode) {
+            match self.role {
+                FillRole::Replica(_) => self.replicas.insert(0, *node),
+                _ if self.lease.is_some() => {
+                    let held = Holding::Complete { len: ByteLen(0), root: [0; 32] };
+                    self.holders.insert(0, Holder { node: *node, held });
+                }
+                _ => self.tried_without_lease.retain(|copied| copied != node),
+            }
+        }
+        ReadOutcome::Incomplete
+    }
+
+    fn try_demote_slow(&self, slow: &Source) -> bool {
+        let demoted = matches!(slow, Source::Origin(origin) if self.fill.demote_slow(origin));
+        if demoted {
+            tracing::debug!(digest = %self.fill.digest, source = ?slow, "switching from a slow origin to an untried one");
+        }
+        demoted
+    }
+
+    fn may_continue(&self, source: &Source) -> bool {
+        !matches!(source, Source::Origin(_)) || self.lease.as_ref().is_some_and(|lease| lease.is_valid())
+    }
+
+    fn source_failed(&mut self, step: &NextSource, failure: SourceFailure) {
+        let digest = self.fill.digest;
+        match failure {
+            SourceFailure::Origin(error) => {
+                tracing::debug!(%digest, source = ?step.source, %error, "an origin failed during a fill");
+                if let Source::Origin(origin) = &step.source {
+                    self.core.failures.remember(&digest, origin, &error);
+                    self.fill.mark_failed(origin, error);
+                }
+            }
+            SourceFailure::Peer(cut) => {
+                tracing::debug!(%digest, source = ?step.source, error = %cut, "a download from another node failed during a fill");
+                let Source::Peer(node) = step.source else { return };
+                if matches!(cut, PeerDownloadError::Lost { .. }) {
+                    self.core.metrics.lost_peers.inc();
+                    // This attempt does not count towards the limit. Giving up would abort the readers, and a dead
+                    // node's lease expires soon.
+                    if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), FillStage::Streaming)
+                    {
+                        self.relays = self.relays.saturating_sub(1);
+                    }
+                }
+                match cut {
+                    PeerDownloadError::WrongBytes(_) => {
+                        tracing::warn!(%digest, %node, "a node sent corrupt bytes, avoiding it for this blob");
+                        self.blame(node);
+                    }
+                    PeerDownloadError::Failed { reasons, .. } if step.mode.is_lead() => {
+                        self.head_reported_failure = true;
+                        for (origin, reason) in reasons {
+                            let error = reason.into_error(&digest, &origin);
+                            self.core.failures.remember(&digest, &origin, &error);
+                            self.fill.mark_failed(&origin, error);
+                        }
+                        if !self.fill.has_origins() || self.fill.next_origin(&self.core.failures).is_some() {
+                            self.avoid_node(node);
+                        }
+                    }
+                    _ if step.mode != WantMode::Copy => self.avoid_node(node),
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+/// The reason why a source stopped sending.
+enum SourceFailure {
+    Origin(TransferError),
+    Peer(PeerDownloadError),
+}
+
+async fn open(
+    core: &Arc<Core>,
+    fill: &Fill,
+    step: &NextSource,
+    len: Option<ByteLen>,
+    from: u64,
+) -> Result<SourceDownload, SourceFailure> {
+    match &step.source {
+        Source::Disk => Err(SourceFailure::Origin(TransferError::NotFound(fill.digest))),
+        Source::Peer(node) => {
+            let mut origins = fill.origins(MAX_ORIGINS);
+            if step.mode.is_lead() {
+                // Do not retry a recently failed origin through another node. That node may still have the blob itself.
+                origins.retain(|origin| core.failures.get(&fill.digest, origin).is_none());
+            }
+            let mode = match fill.rate() {
+                Some(bytes_per_second) if step.mode == WantMode::Copy => WantMode::CopySlowly { bytes_per_second },
+                _ => step.mode,
+            };
+            let (digest, class, seen) = (fill.digest, fill.class(), core.cluster.applied());
+            let request = WantRequest { digest, len, origins, class, from, mode, seen };
+            let remote = core.cluster.want(*node, &request).await.map_err(SourceFailure::Peer)?;
+            for at in &remote.head.confirmed_origins {
+                if let Some(origin) = request.origins.get(usize::from(*at)) {
+                    fill.mark_confirmed(origin);
+                }
+            }
+            Ok(SourceDownload::Peer(Box::new(remote)))
+        }
+        Source::Origin(origin) => {
+            let result = core.open_origin(origin, &fill.digest, from, fill.turn()).await;
+            result.map(SourceDownload::Origin).map_err(SourceFailure::Origin)
+        }
+    }
+}
+
+fn label(source: &Source) -> String {
+    match source {
+        Source::Disk => "disk".to_owned(),
+        Source::Peer(node) => node.to_string(),
+        Source::Origin(origin) => origin.rule.as_str().to_owned(),
+    }
+}

@@ -1,0 +1,71 @@
+use flotilla_oci::Digest;
+use flotilla_registry::cache_rule::Origin;
+use flotilla_runtime::BoxFuture;
+use flotilla_upstream::{Download, SharedPriority};
+
+use crate::{Origins, Proof, TransferError, origins::limits::UpstreamHost};
+
+/// The data plane's interface to origins. Tests replace it with a scripted implementation.
+pub trait Fetch: Send + Sync + 'static {
+    /// Starts downloading a blob at offset `from`. `turn` determines the request's place in the upstream's queue.
+    fn open<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        from: u64,
+        turn: SharedPriority,
+    ) -> BoxFuture<'a, Result<Download, TransferError>>;
+
+    fn prove<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        turn: SharedPriority,
+    ) -> BoxFuture<'a, Result<Proof, TransferError>>;
+
+    /// Returns whether the origin's claim to have a blob is believed without downloading the bytes.
+    fn is_trusted(&self, origin: &Origin) -> bool;
+
+    /// Returns the origin's upstream host, or `None` if the origin cannot be resolved. `open` reports the reason.
+    fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost>;
+}
+
+impl Fetch for Origins {
+    fn open<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        from: u64,
+        turn: SharedPriority,
+    ) -> BoxFuture<'a, Result<Download, TransferError>> {
+        Box::pin(async move {
+            let resolved = self.resolve(origin).map_err(TransferError::Origin)?;
+            let opened = resolved.upstream.with_priority(turn).blob(&resolved.name, digest, from).await;
+            opened.map_err(|error| TransferError::from_upstream(digest, error))
+        })
+    }
+
+    fn prove<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        turn: SharedPriority,
+    ) -> BoxFuture<'a, Result<Proof, TransferError>> {
+        Box::pin(async move {
+            let resolved = self.resolve(origin).map_err(TransferError::Origin)?;
+            let head = resolved.upstream.with_priority(turn).blob_head(&resolved.name, digest).await;
+            let head = head.map_err(|error| TransferError::from_upstream(digest, error))?;
+            Ok(Proof { len: head.len, trusted: resolved.trust_head })
+        })
+    }
+
+    fn is_trusted(&self, origin: &Origin) -> bool {
+        self.resolve(origin).is_ok_and(|resolved| resolved.trust_head)
+    }
+
+    fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost> {
+        let resolved = self.resolve(origin).ok()?;
+        // The other half of the upstream's slots is reserved for fills, which slow clients cannot hold up.
+        Some(UpstreamHost { max_pass_through: resolved.upstream.max_concurrent_blobs() / 2, host: resolved.host })
+    }
+}

@@ -1,0 +1,10 @@
+//! Manages the replicas of blobs: copying them between nodes, reaching the write quorum of a push, counting and
+//! verifying copies, and deciding which copies may be evicted.
+
+pub(crate) mod census;
+pub(crate) mod copy;
+pub(crate) mod disaster_recovery;
+pub(crate) mod eviction_policy;
+pub(crate) mod handover;
+pub(crate) mod holdings;
+pub(crate) mod write_quorum;

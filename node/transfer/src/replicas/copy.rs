@@ -1,0 +1,212 @@
+//! Lets an owner locate and copy its replicas, independently of client pulls. Only other nodes are contacted, never an
+//! upstream.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use flotilla_storage::{BlobStore, StorageError};
+use flotilla_upstream::Priority;
+
+use crate::{
+    SurveyResult, Transfer, TransferError,
+    cluster::SurveyScope,
+    fill::{
+        FillStage,
+        join::FillRequest,
+        task::{FillRole, MAX_FILLS_FOR_REPLICAS},
+    },
+    transfer::MAX_JOIN_ATTEMPTS,
+};
+
+impl Transfer {
+    /// Returns the other nodes that have each blob completely, in the order of `digests`. Asks the nodes that may have
+    /// the blob according to the rings in effect, and the nodes named in its record. Cancel safe.
+    pub async fn survey(&self, digests: &[Digest]) -> Vec<SurveyResult> {
+        self.core.cluster.survey(digests, SurveyScope::ReadSet).await
+    }
+
+    /// Like [`Transfer::survey`], but asks only the nodes of this region.
+    pub async fn survey_region(&self, digests: &[Digest]) -> Vec<SurveyResult> {
+        self.core.cluster.survey(digests, SurveyScope::LocalRegion).await
+    }
+
+    /// Like [`Transfer::survey`], but asks every node, since any node may have an edge copy.
+    pub async fn survey_all_nodes(&self, digests: &[Digest]) -> Vec<SurveyResult> {
+        self.core.cluster.survey(digests, SurveyScope::AllNodes).await
+    }
+
+    /// Returns the blobs that are complete neither on this node nor on any node that [`Transfer::survey`] asks.
+    ///
+    /// # Errors
+    /// [`TransferError::Storage`] if the local store fails.
+    pub async fn stored_nowhere(&self, digests: BTreeSet<Digest>) -> Result<BTreeSet<Digest>, TransferError> {
+        let mut not_here = Vec::new();
+        for digest in digests {
+            if !self.holds(&digest).await? {
+                not_here.push(digest);
+            }
+        }
+        let surveyed = self.survey(&not_here).await;
+        let nowhere = not_here.into_iter().zip(surveyed).filter(|(_, surveyed)| surveyed.holders.is_empty());
+        Ok(nowhere.map(|(digest, _)| digest).collect())
+    }
+
+    /// Returns whether it is certain that no node has the blob: all have answered, and none has a copy. Cancel safe.
+    pub async fn is_missing_everywhere(&self, digest: &Digest) -> bool {
+        // Try the normal lookup first, because it returns as soon as a node in this region has the blob.
+        if self.holds(digest).await.unwrap_or(true) || !self.core.cluster.holders(digest).await.is_empty() {
+            return false;
+        }
+        self.survey_all_nodes(&[*digest]).await.iter().all(|found| found.is_complete && found.holders.is_empty())
+    }
+
+    /// Waits until a suspect node answers again.
+    pub async fn wait_for_node_recovery(&self) {
+        let mut health = self.core.cluster.health.clone();
+        let mut now = health.load();
+        while let Some(next) = health.changed().await {
+            if now.iter().any(|(node, peer)| peer.suspect && !next.is_suspect(node)) {
+                return;
+            }
+            now = next;
+        }
+        std::future::pending::<()>().await;
+    }
+
+    /// Returns this node's blob store.
+    pub fn blobs(&self) -> &BlobStore {
+        &self.core.blobs
+    }
+
+    /// Returns whether the complete blob is stored on this node. This is cheap and does not count as a use of the blob.
+    ///
+    /// # Errors
+    /// [`TransferError::Storage`] if the local store fails.
+    pub async fn holds(&self, digest: &Digest) -> Result<bool, TransferError> {
+        Ok(self.core.blobs.is_complete(digest).await?)
+    }
+
+    /// Returns whether a replica of `len` bytes fits on this node without evicting blobs that clients rely on.
+    ///
+    /// # Errors
+    /// [`TransferError::Storage`] if the local store fails.
+    pub async fn has_room_for_copy(&self, len: ByteLen) -> Result<bool, TransferError> {
+        Ok(self.core.blobs.has_room_for_copy(len).await?)
+    }
+
+    /// Copies the blob from one of `holders`, tried in order, or waits for its running fill. Returns when the blob is
+    /// complete on this node. Cancel safe.
+    ///
+    /// If only other regions have the blob, it is fetched through this region's head. It then crosses the link between
+    /// regions only once, however many nodes here need it.
+    ///
+    /// # Errors
+    /// [`TransferError::NotFound`] if no holder sent the blob. If there is no room, [`TransferError::is_disk_full`] is
+    /// true for the error.
+    pub async fn replicate(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> Result<(), TransferError> {
+        let cluster = &self.core.cluster;
+        if let Some(nearest) = holders.first()
+            && !holders.iter().any(|holder| cluster.is_in_region(*holder))
+        {
+            cluster.add_hint(digest, *nearest);
+            match self.copy_blob(digest, Some(len), FillRole::Requester, false, None).await {
+                // The region head only asks the nodes that the rings name, which may not include these holders. Try
+                // them directly.
+                Err(TransferError::NotFound(_)) => {}
+                taken => return taken,
+            }
+        }
+        self.copy_from_holders(digest, len, holders, false, None).await
+    }
+
+    /// Like [`Transfer::replicate`], but copies directly from `holders`, even in another region. With `with_owners`,
+    /// this region's other owners copy the blob from this node at the same time. `rate_limit` applies, in bytes per
+    /// second, while no client is waiting.
+    pub(crate) async fn copy_from_holders(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+        holders: &[NodeId],
+        with_owners: bool,
+        rate_limit: Option<ByteLen>,
+    ) -> Result<(), TransferError> {
+        let role = FillRole::Replica(holders.iter().copied().collect());
+        self.copy_blob(digest, Some(len), role, with_owners, rate_limit).await
+    }
+
+    /// Copies a blob that may have no record, such as one from a push that a forced promotion discarded, and restarts
+    /// its grace period. Returns its length, or `None` if no reachable node has it. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`Transfer::replicate`].
+    pub async fn copy_unrecorded(&self, digest: &Digest) -> Result<Option<ByteLen>, TransferError> {
+        if !self.holds(digest).await? {
+            let surveyed = self.survey_all_nodes(&[*digest]).await.pop();
+            let holders = surveyed.map(|surveyed| surveyed.holders).unwrap_or_default();
+            if holders.is_empty() {
+                return Ok(None);
+            }
+            self.copy_blob(digest, None, FillRole::Replica(holders.into_iter().collect()), false, None).await?;
+        }
+        Ok(self.core.blobs.touch(digest).await?)
+    }
+
+    /// Copies a blob with a fill that has no origin, so no upstream is contacted. The fill is a separate task and
+    /// continues for a while if this future is dropped.
+    async fn copy_blob(
+        &self,
+        digest: &Digest,
+        len: Option<ByteLen>,
+        role: FillRole,
+        with_owners: bool,
+        rate_limit: Option<ByteLen>,
+    ) -> Result<(), TransferError> {
+        let core = &self.core;
+        for _ in 0..MAX_JOIN_ATTEMPTS {
+            if self.holds(digest).await? {
+                return Ok(());
+            }
+            if let Some(mut flight) = core.fills.follow(digest)
+                && core.fill_of(digest).is_some_and(|fill| fill.bound_origin.is_some())
+            {
+                // The running fill is bound to an untrusted origin. A replica copy does not preempt it, so wait for it
+                // to end.
+                while flight.changed().await.is_ok() {}
+                continue;
+            }
+            if core.fills.len() >= MAX_FILLS_FOR_REPLICAS {
+                return Err(TransferError::Busy);
+            }
+            let ask = FillRequest {
+                digest: *digest,
+                len,
+                origins: &[],
+                class: Priority::Anonymous,
+                bound_origin: None,
+                role,
+                rate_limit,
+            };
+            let Some(mut joined) = self.join_or_start(&ask, None).await? else { continue };
+            if joined.started
+                && with_owners
+                && let Some(len) = len
+            {
+                core.cluster.notify_owners(digest, len);
+            }
+            while joined.flight.changed().await.is_ok() {}
+            let stage = joined.follow.fill().stage().borrow().clone();
+            match stage {
+                FillStage::Complete => return Ok(()),
+                FillStage::PassThrough(_) => {
+                    return Err(TransferError::Storage(Arc::new(StorageError::Full { digest: *digest })));
+                }
+                FillStage::Failed(Some(error)) => return Err(error),
+                FillStage::Failed(None) if joined.started => return Err(TransferError::NotFound(*digest)),
+                // The fill belonged to another request and used that request's sources. Try again.
+                FillStage::Failed(None) | FillStage::Paused | FillStage::Deciding | FillStage::Streaming => {}
+            }
+        }
+        Err(TransferError::Busy)
+    }
+}

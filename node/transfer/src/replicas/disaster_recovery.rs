@@ -1,0 +1,85 @@
+//! Copies pushed blobs to the disaster recovery regions before the push is acknowledged (`dr.sync`). Without this,
+//! those regions copy the blobs on their own some time later.
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
+use crate::{
+    COPIES, StoreOutcome, Transfer, blob_key,
+    cluster::{MAX_CANDIDATES, replica_requirement::is_recovery_region},
+};
+
+/// Maximum number of concurrent copies for one push.
+const MAX_CONCURRENT_COPIES: usize = 4;
+
+/// A blob that one region must store.
+struct RegionCopy {
+    region: String,
+    digest: Digest,
+    len: ByteLen,
+    /// The nodes that have the blob, in any region.
+    holders: Vec<NodeId>,
+}
+
+impl Transfer {
+    /// Copies these blobs until two nodes in each disaster recovery region have them, or one node if the region has
+    /// only one. Returns whether that succeeded. Cancel safe: running copies continue for a while.
+    pub async fn sync_regions(&self, blobs: &[(Digest, ByteLen)]) -> bool {
+        let cluster = &self.core.cluster;
+        let nodes = cluster.nodes();
+        let regions: Vec<&str> = nodes.map.regions().filter(|region| is_recovery_region(&nodes.map, region)).collect();
+        if regions.is_empty() {
+            return true;
+        }
+        let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+        let mut copy_jobs = Vec::new();
+        for ((digest, len), surveyed) in blobs.iter().zip(self.survey(&digests).await) {
+            let mut holders = surveyed.holders;
+            if self.holds(digest).await.unwrap_or(false) {
+                holders.push(cluster.node);
+            }
+            copy_jobs.extend(regions.iter().map(|region| RegionCopy {
+                region: (*region).to_owned(),
+                digest: *digest,
+                len: *len,
+                holders: holders.clone(),
+            }));
+        }
+        for batch in copy_jobs.chunks(MAX_CONCURRENT_COPIES) {
+            let mut in_flight: FuturesUnordered<_> =
+                batch.iter().map(|copy_jobs| self.copy_to_region(copy_jobs)).collect();
+            while let Some(is_there) = in_flight.next().await {
+                if !is_there {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Copies one blob to one region. The second node copies from the first, so the blob crosses the link between
+    /// regions only once.
+    async fn copy_to_region(&self, copy_jobs: &RegionCopy) -> bool {
+        let RegionCopy { region, digest, len, holders } = copy_jobs;
+        let cluster = &self.core.cluster;
+        let nodes = cluster.nodes();
+        let copies = nodes.map.copies(region, COPIES);
+        let is_there = |node: &NodeId| nodes.map.region_of(*node) == Some(region.as_str());
+        let (mut in_region, elsewhere): (Vec<NodeId>, Vec<NodeId>) = holders.iter().copied().partition(is_there);
+        // Suspect nodes are skipped. An owner that is down copies the blob itself when it returns.
+        for node in nodes.map.candidates(region, blob_key(digest), MAX_CANDIDATES).iter() {
+            if in_region.len() >= copies {
+                break;
+            }
+            if in_region.contains(&node) || cluster.is_suspect(node) {
+                continue;
+            }
+            let sources = if in_region.is_empty() { &elsewhere } else { &in_region };
+            if self.store_on(node, digest, *len, sources).await == StoreOutcome::Stored {
+                in_region.push(node);
+            }
+        }
+        in_region.len() >= copies
+    }
+}

@@ -1,0 +1,161 @@
+use std::sync::{Arc, Mutex, PoisonError};
+
+use flotilla_base::{NodeId, store::StoreError};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{NodeState, Settings, cache_rule::CacheRules, document::Documents};
+use flotilla_runtime::Published;
+use flotilla_state::View;
+use flotilla_storage::Evictable;
+
+use crate::{
+    Handovers,
+    cluster::{COPIES, blob_key, replica_requirement::is_kept_elsewhere},
+};
+
+/// Decides from the replicated state which blobs may be evicted, which are the blobs that could be fetched again. A
+/// durable blob qualifies if other regions store it and have verified their copies. A cached blob qualifies unless it
+/// is linked to a repository without an upstream.
+///
+/// Links to cached blobs are only created through a cache rule. A linked repository therefore only loses its upstream
+/// when its rule is deleted, goes offline or filters it out. The list of such repositories is cached until the rules,
+/// documents or settings change.
+pub struct EvictionPolicy {
+    view: Published<View>,
+    /// The node whose disk this policy governs. Blobs that the ring assigns to other nodes are edge copies there.
+    node: Option<NodeId>,
+    without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
+    handovers: Arc<Handovers>,
+    /// Whether the node has caught up with the log since it started. `None` if there is no cluster to catch up with.
+    caught_up: Option<Published<bool>>,
+}
+
+/// The cached list of repositories that have no upstream, with the inputs that it was computed from.
+#[derive(Clone)]
+struct RepositoriesWithoutUpstream {
+    rules: Arc<CacheRules>,
+    documents: Arc<Documents>,
+    settings: Arc<Settings>,
+    repositories: Arc<[Name]>,
+}
+
+impl RepositoriesWithoutUpstream {
+    fn is_current_for(&self, view: &View) -> bool {
+        Arc::ptr_eq(&self.rules, &view.rules)
+            && Arc::ptr_eq(&self.documents, &view.documents)
+            && Arc::ptr_eq(&self.settings, &view.settings)
+    }
+}
+
+/// Number of repositories read per page.
+const PAGE_SIZE: usize = 1_000;
+
+impl EvictionPolicy {
+    pub fn new(view: Published<View>) -> Self {
+        Self { view, node: None, without_upstream: Mutex::default(), handovers: Arc::default(), caught_up: None }
+    }
+
+    /// Sets the node whose disk is governed. Blobs that it does not own are evicted first, and nothing is evicted until
+    /// it has joined.
+    #[must_use]
+    pub fn for_node(self, node: NodeId) -> Self {
+        Self { node: Some(node), ..self }
+    }
+
+    /// Keeps blobs without a record until the node has caught up: they may have been pushed just before it stopped.
+    #[must_use]
+    pub fn with_caught_up(self, caught_up: Published<bool>) -> Self {
+        Self { caught_up: Some(caught_up), ..self }
+    }
+
+    /// Returns what [`crate::Transfer::confirm_handovers`] needs. Without that task no pushed blob is evicted.
+    pub fn handovers(&self) -> Arc<Handovers> {
+        self.handovers.clone()
+    }
+
+    fn without_upstream(&self, view: &View) -> Result<Arc<[Name]>, StoreError> {
+        let mut without_upstream = self.without_upstream.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = without_upstream.as_ref().filter(|known| known.is_current_for(view)) {
+            return Ok(known.repositories.clone());
+        }
+        let mut repositories = Vec::new();
+        let mut after: Option<Name> = None;
+        loop {
+            let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            let names = page.into_iter().map(|repository| repository.name);
+            repositories.extend(names.filter(|name| !has_upstream(view, name)));
+        }
+        let repositories: Arc<[Name]> = repositories.into();
+        *without_upstream = Some(RepositoriesWithoutUpstream {
+            rules: view.rules.clone(),
+            documents: view.documents.clone(),
+            settings: view.settings.clone(),
+            repositories: repositories.clone(),
+        });
+        Ok(repositories)
+    }
+
+    fn is_evictable(
+        &self,
+        view: &View,
+        without_upstream: &[Name],
+        is_current: bool,
+        digest: &Digest,
+    ) -> Result<bool, StoreError> {
+        let tables = view.tables();
+        let Some(record) = tables.blob(digest)? else { return Ok(is_current) };
+        if record.is_durable() {
+            let is_elsewhere = self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record));
+            return Ok(is_elsewhere && self.handovers.is_confirmed(digest));
+        }
+        if record.links == 0 || view.settings.is_offline() {
+            return Ok(record.links == 0 && is_current);
+        }
+        for repository in without_upstream {
+            if tables.link(repository, digest)?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn has_upstream(view: &View, repository: &Name) -> bool {
+    let origin = view.rules.resolve(repository).origin;
+    origin.is_some_and(|origin| view.rules.options(&origin.rule).admits(&origin.name) && !view.is_offline(&origin.rule))
+}
+
+impl Evictable for EvictionPolicy {
+    fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
+        let is_current = self.caught_up.as_ref().is_none_or(|caught_up| *caught_up.load());
+        let view = self.view.load();
+        // Evict nothing while the node is joining. A returning node has missing or outdated records at first, and may
+        // have blobs that the owners lack.
+        let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
+        if !self.node.is_none_or(has_joined) {
+            return vec![false; digests.len()];
+        }
+        let answers = self.without_upstream(&view).and_then(|without_upstream| {
+            digests
+                .iter()
+                .map(|digest| self.is_evictable(&view, &without_upstream, is_current, digest))
+                .collect::<Result<_, _>>()
+        });
+        answers.unwrap_or_else(|error| {
+            tracing::error!(error = %error, "failed to read the replicated state, evicting nothing");
+            vec![false; digests.len()]
+        })
+    }
+
+    fn is_deciding(&self) -> bool {
+        self.handovers.is_busy()
+    }
+
+    fn edge_copies(&self, digests: &[Digest]) -> Option<Vec<bool>> {
+        let (view, node) = (self.view.load(), self.node?);
+        let map = &view.cluster.map;
+        let spare = |digest: &Digest| !map.is_owner(node, blob_key(digest), COPIES);
+        (map.nodes().len() > 1).then(|| digests.iter().map(spare).collect())
+    }
+}

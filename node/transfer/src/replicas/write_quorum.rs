@@ -1,0 +1,254 @@
+//! The write quorum of a push: a blob must be on the disks of two nodes before the push is acknowledged. The blob's
+//! other owners copy it as soon as it is recorded.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_registry::NodeState;
+use flotilla_runtime::ByteStream;
+use flotilla_state::ClusterNode;
+use flotilla_storage::{BlobLookup, StorageError};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Transfer, TransferError,
+    cluster::{MAX_CANDIDATES, blob_key},
+};
+
+/// Number of nodes that must store a pushed blob before the push is acknowledged.
+const WRITE_QUORUM: usize = 2;
+/// Maximum number of nodes that are asked, one after another, to store a copy.
+const MAX_NODES_TRIED: usize = 4;
+/// How long a new copy is kept open. An open blob is not evicted, which gives the requester time to record it.
+const PIN_DURATION: Duration = Duration::from_secs(10);
+
+/// The result of asking a node to store a blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreOutcome {
+    /// The node has the complete blob.
+    Stored,
+    Full,
+    /// No holder sent the blob, or the node could not write it.
+    Failed,
+    /// The node did not answer, so it may or may not have the blob.
+    Unreachable,
+}
+
+/// Request to copy a blob. The response is sent when the copy is complete. Also used to distribute an image before it
+/// is pulled.
+struct StoreCopy;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct StoreCopyRequest {
+    digest: Digest,
+    len: ByteLen,
+    holders: Vec<NodeId>,
+    /// Whether the region's other owners should get the blob too. If it comes from another region, they copy it while
+    /// it arrives, so all finish together.
+    with_owners: bool,
+    /// A rate limit in bytes per second, for a copy that no client is waiting for.
+    rate_limit: Option<ByteLen>,
+}
+
+impl Protocol for StoreCopy {
+    const KIND: Kind = Kind(0x0206);
+    const CLASS: Class = Class::Control;
+    /// Long enough for a large blob limited by `replication.bandwidth`. After a timeout the blob would take a second
+    /// turn on the link. If the node dies, the call fails immediately.
+    const DEADLINE: Duration = Duration::from_secs(24 * 3_600);
+    const AFTER_SEEN: bool = false;
+    type Request = StoreCopyRequest;
+    /// Whether the node has the blob now.
+    type Response = bool;
+}
+
+impl Transfer {
+    /// Ensures that two nodes, including this one, store the complete blob, and returns the nodes that do. One node is
+    /// enough if there are no others, or if all others are still joining. Returns `None` if no other node could store a
+    /// copy. Cancel safe: running copies may continue.
+    ///
+    /// # Errors
+    /// [`TransferError::NotFound`] if no node has the blob, or the local store's error.
+    pub async fn reach_write_quorum(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+    ) -> Result<Option<Vec<NodeId>>, TransferError> {
+        let cluster = &self.core.cluster;
+        let from = |holders: &[NodeId]| {
+            let holders = holders.to_vec();
+            StoreCopyRequest { digest: *digest, len, holders, with_owners: false, rate_limit: None }
+        };
+        let mut others = Vec::new();
+        if !self.store_locally(&from(&[])).await? {
+            others = self.survey(&[*digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
+            if !self.store_locally(&from(&others)).await? {
+                return Err(TransferError::NotFound(*digest));
+            }
+        }
+        let mut copies = vec![cluster.node];
+        if cluster.is_alone() {
+            return Ok(Some(copies));
+        }
+        for node in cluster.other_candidates(digest).into_iter().chain(self.remote_nodes()) {
+            if !others.contains(&node) {
+                others.push(node);
+            }
+        }
+        let request = from(&[cluster.node]);
+        // A draining node may be removed at any moment together with its copy, so try for one extra copy.
+        let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
+        for node in others.into_iter().filter(|node| !cluster.is_suspect(*node)).take(MAX_NODES_TRIED) {
+            if self.request_copy(node, &request).await == StoreOutcome::Stored {
+                copies.push(node);
+            }
+            if copies.len() >= WRITE_QUORUM + usize::from(is_draining) {
+                break;
+            }
+        }
+        if copies.len() >= WRITE_QUORUM {
+            self.verify_remaining(*digest, &copies);
+            return Ok(Some(copies));
+        }
+        let nodes = cluster.nodes();
+        let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
+        let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
+        Ok(is_only_one.then_some(copies))
+    }
+
+    /// Asks an owner, which may be this node, to copy a blob from the first of `holders` that sends it. If the blob
+    /// comes from another region, the owner notifies its region's other owners, which copy it too. A started copy
+    /// continues for a while if this future is dropped.
+    pub async fn store_on(&self, node: NodeId, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> StoreOutcome {
+        let holders = holders.to_vec();
+        self.request_copy(
+            node,
+            &StoreCopyRequest { digest: *digest, len, holders, with_owners: true, rate_limit: None },
+        )
+        .await
+    }
+
+    /// Like [`Transfer::store_on`], but limited to `bytes_per_second` until a client waits for the blob. The other
+    /// owners are not notified: they would not know about the limit, and would serve their own clients just as slowly.
+    pub async fn store_throttled_on(
+        &self,
+        node: NodeId,
+        digest: &Digest,
+        len: ByteLen,
+        holders: &[NodeId],
+        bytes_per_second: ByteLen,
+    ) -> StoreOutcome {
+        let (holders, rate_limit) = (holders.to_vec(), Some(bytes_per_second));
+        self.request_copy(node, &StoreCopyRequest { digest: *digest, len, holders, with_owners: false, rate_limit })
+            .await
+    }
+
+    async fn request_copy(&self, node: NodeId, request: &StoreCopyRequest) -> StoreOutcome {
+        let (cluster, digest) = (&self.core.cluster, &request.digest);
+        if node == cluster.node {
+            return match self.store_locally(request).await {
+                Ok(true) => StoreOutcome::Stored,
+                Ok(false) => StoreOutcome::Failed,
+                Err(error) if error.is_disk_full() => StoreOutcome::Full,
+                Err(error) => {
+                    tracing::info!(%digest, %error, "failed to store a copy of a blob on this node");
+                    StoreOutcome::Failed
+                }
+            };
+        }
+        match cluster.peers.call::<StoreCopy>(node, request).await {
+            Ok(Answer { head: true, .. }) => StoreOutcome::Stored,
+            Ok(_) => StoreOutcome::Failed,
+            Err(error) => {
+                tracing::info!(%node, %digest, %error, "failed to store a copy of a blob on another node");
+                match error.fault() {
+                    Some(FaultKind::Full) => StoreOutcome::Full,
+                    Some(_) => StoreOutcome::Failed,
+                    None => StoreOutcome::Unreachable,
+                }
+            }
+        }
+    }
+
+    /// Returns whether this node is responsible for once-per-region work on `digest`. That is the first node in the
+    /// region's ring order that is not suspect.
+    pub fn leads_region(&self, digest: &Digest) -> bool {
+        let cluster = &self.core.cluster;
+        let nodes = cluster.nodes();
+        let candidates = nodes.map.candidates(cluster.region(&nodes.map), blob_key(digest), MAX_CANDIDATES);
+        candidates.iter().find(|node| !cluster.is_suspect(*node)) == Some(cluster.node)
+    }
+
+    /// Returns whether this node is currently the region head for the blob, which fetches it for the region's other
+    /// nodes. That is the first candidate that is alive and accepts fills.
+    pub fn is_region_head(&self, digest: &Digest) -> bool {
+        self.core.cluster.region_head(digest, &[]).is_none()
+    }
+
+    /// Ensures that the complete blob is stored on this node and restarts its grace period, copying it from the holders
+    /// if necessary. Returns whether the blob is stored.
+    async fn store_locally(&self, request: &StoreCopyRequest) -> Result<bool, TransferError> {
+        let StoreCopyRequest { digest, len, holders, with_owners, rate_limit } = request;
+        let blobs = &self.core.blobs;
+        let kept = match blobs.touch(digest).await {
+            // The blob is being written or deleted. The copy below waits for either to finish.
+            Err(StorageError::Busy { .. }) => None,
+            kept => kept?,
+        };
+        if kept.is_none() {
+            if holders.is_empty() {
+                return Ok(false);
+            }
+            let is_cross_region = !holders.iter().any(|holder| self.core.cluster.is_in_region(*holder));
+            self.copy_from_holders(digest, *len, holders, *with_owners && is_cross_region, *rate_limit).await?;
+            if blobs.touch(digest).await?.is_none() {
+                return Ok(false);
+            }
+        }
+        if let BlobLookup::Complete(reader) = blobs.peek(digest).await? {
+            if let Some(root) = reader.root() {
+                self.core.records.record_root(digest, root);
+            }
+            let drain = self.core.host.tasks.drain();
+            self.core.host.tasks.spawn("pushed blob", async move {
+                let _held = reader;
+                tokio::select! {
+                    () = drain.begun() => {}
+                    () = tokio::time::sleep(PIN_DURATION) => {}
+                }
+            });
+        }
+        Ok(true)
+    }
+
+    /// Returns the nodes of other regions, nearest first.
+    fn remote_nodes(&self) -> Vec<NodeId> {
+        let cluster = &self.core.cluster;
+        let (nodes, health) = (cluster.nodes(), cluster.health.load());
+        let all = nodes.map.nodes().iter().map(|node| node.id);
+        let mut elsewhere: Vec<NodeId> = all.filter(|node| !cluster.is_in_region(*node)).collect();
+        elsewhere.sort_by_key(|node| (health.rtt(*node), *node));
+        elsewhere
+    }
+
+    pub(crate) fn mount_store_copy(self: &Arc<Self>, router: flotilla_peer::Router) -> flotilla_peer::Router {
+        router.mount::<StoreCopy>(self)
+    }
+}
+
+impl Serve<StoreCopy> for Transfer {
+    async fn serve(self: Arc<Self>, _: Peer, request: StoreCopyRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        // The requester will rely on an existing copy, so verify it first. A damaged copy is quarantined here and
+        // copied again below.
+        self.core.blobs.verify(&request.digest).await.map_err(|error| Fault::failed(&error))?;
+        match self.store_locally(&request).await {
+            Ok(kept) => Ok(Answer::head(kept)),
+            Err(error) => {
+                let kind = if error.is_disk_full() { FaultKind::Full } else { FaultKind::Failed };
+                Err(Fault::new(kind, error.to_string()))
+            }
+        }
+    }
+}

@@ -1,0 +1,43 @@
+use flotilla_aws::sigv4::Credentials;
+use flotilla_base::Secret;
+
+use crate::upstreams::AccountKey;
+
+/// An upstream host together with the credential used there. Each account has its own client and tokens.
+#[derive(Clone, Debug)]
+pub struct Account {
+    /// The upstream's canonical host, with a port unless it is the scheme's default: `registry-1.docker.io`,
+    /// `registry.example:5000`.
+    pub host: String,
+    /// `None` pulls anonymously.
+    pub credential: Option<Credential>,
+}
+
+impl Account {
+    /// Returns whether both accounts use the same client.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        AccountKey::of(self) == AccountKey::of(other)
+    }
+}
+
+/// A credential for an upstream.
+#[derive(Clone, Debug)]
+pub enum Credential {
+    /// A user and a password, or a user and an access token.
+    Password { username: String, secret: Secret },
+    /// AWS keys that sign requests for an Amazon ECR password. The secret key never leaves this node.
+    Aws(Credentials),
+}
+
+impl Credential {
+    /// Returns the user name or access key id, and the secrets that go with it.
+    pub(crate) fn parts(&self) -> (&str, Vec<&Secret>) {
+        match self {
+            Self::Password { username, secret } => (username, vec![secret]),
+            Self::Aws(keys) => {
+                let secrets = [Some(&keys.secret_access_key), keys.session_token.as_ref()];
+                (&keys.access_key_id, secrets.into_iter().flatten().collect())
+            }
+        }
+    }
+}

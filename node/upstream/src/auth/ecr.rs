@@ -1,0 +1,174 @@
+//! Amazon ECR as an upstream. A signed `GetAuthorizationToken` call returns the password, which is cached like any
+//! token: fetched once at a time, used for 80 % of its lifetime, and dropped when it is rejected.
+
+use flotilla_aws::{
+    ErrorBody, Operation,
+    ecr::{GetAuthorizationToken, GetAuthorizationTokenInput, GetAuthorizationTokenOutput},
+    json,
+    sigv4::{Credentials, sign},
+};
+use flotilla_base::{ByteLen, Timestamp};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use url::Url;
+
+use crate::{
+    AuthFailure, HttpError, UpstreamError,
+    auth::tokens::{GrantedToken, Token, TokenKey},
+    net::{
+        destinations::NamedBy,
+        http_client::{OutgoingRequest, UpstreamResponse},
+        origin::Origin,
+    },
+    requests::headers,
+    session::Session,
+};
+
+/// Maximum size of the reply. A password is a few KiB.
+const REPLY_LIMIT: ByteLen = ByteLen::kib(64);
+const HOST_SUFFIX: &str = ".amazonaws.com";
+/// The signing region if the host name contains none, as with an endpoint that the operator configured.
+const DEFAULT_REGION: &str = "us-east-1";
+
+/// The ECR API endpoint that issues a registry's passwords.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EcrEndpoint {
+    pub(crate) url: Url,
+    pub(crate) origin: Origin,
+    pub(crate) region: String,
+}
+
+impl EcrEndpoint {
+    /// Returns the configured endpoint, or the default one for `<account>.dkr.ecr.<region>.amazonaws.com`. Returns
+    /// `None` for any other host.
+    pub(crate) fn of(host: &str, configured: Option<&Url>) -> Option<Self> {
+        let region = region(host);
+        let url = match (configured, region) {
+            (Some(url), _) => url.clone(),
+            (None, Some(region)) => Url::parse(&format!("https://api.ecr.{region}{HOST_SUFFIX}/")).ok()?,
+            (None, None) => return None,
+        };
+        let origin = Origin::of(&url)?;
+        Some(Self { url, origin, region: region.unwrap_or(DEFAULT_REGION).to_owned() })
+    }
+}
+
+fn region(host: &str) -> Option<&str> {
+    let mut labels = host.strip_suffix(HOST_SUFFIX)?.split('.');
+    let account = labels.next()?;
+    let twelve_digits = account.len() == 12 && account.bytes().all(|c| c.is_ascii_digit());
+    let (registry, service, region) = (labels.next()?, labels.next()?, labels.next()?);
+    let plain = !region.is_empty() && region.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-');
+    (twelve_digits && registry == "dkr" && service == "ecr" && plain && labels.next().is_none()).then_some(region)
+}
+
+impl Session {
+    /// Returns the registry's password as an `Authorization` header value, from the cache or from ECR.
+    pub(crate) async fn ecr_password(&self, keys: &Credentials) -> Result<(TokenKey, GrantedToken), UpstreamError> {
+        let refused = UpstreamError::Unauthorized { host: self.site.name.clone(), reason: AuthFailure::NotEcr };
+        let endpoint = self.site.ecr.as_ref().ok_or(refused)?;
+        let service = Some(GetAuthorizationToken::SERVICE.signing_name().to_owned());
+        let key =
+            TokenKey { account: self.number(), anonymous: false, realm: endpoint.url.clone(), service, scope: None };
+        let granted = self.with_token_timeout(
+            &endpoint.origin,
+            self.shared.tokens.get(&key, || Box::pin(self.fetch_ecr_password(keys, endpoint))),
+        );
+        granted.await.map(|granted| (key.clone(), granted))
+    }
+
+    async fn fetch_ecr_password(&self, keys: &Credentials, endpoint: &EcrEndpoint) -> Result<Token, UpstreamError> {
+        let host = || self.site.name.clone();
+        let malformed = |reason| UpstreamError::Malformed { host: self.site.name.clone(), reason };
+        let unusable = || self.failed(HttpError::Url { target: endpoint.origin.to_string().into() });
+        let body = json::encode(&GetAuthorizationTokenInput::default());
+        let target = HeaderValue::try_from(GetAuthorizationToken::target()).map_err(|_| unusable())?;
+        let authority = HeaderValue::try_from(endpoint.origin.authority()).map_err(|_| unusable())?;
+        let request = Request::post(endpoint.url.as_str())
+            .header(header::CONTENT_TYPE, "application/x-amz-json-1.1")
+            .header(header::HOST, authority)
+            .header("x-amz-target", target)
+            .body(());
+        let (mut head, ()) = request.map_err(|_| unusable())?.into_parts();
+        let service = GetAuthorizationToken::SERVICE.signing_name();
+        let now = self.shared.clock.now();
+        sign(&mut head, &body, keys, &endpoint.region, service, now)
+            .map_err(|_| UpstreamError::Unauthorized { host: host(), reason: AuthFailure::AwsKeys })?;
+        let outgoing = OutgoingRequest {
+            method: Method::POST,
+            url: &endpoint.url,
+            origin: &endpoint.origin,
+            // The endpoint is derived from the upstream's name, or configured by the operator.
+            named_by: NamedBy::Operator,
+            headers: head.headers,
+        };
+        let UpstreamResponse { status, headers, mut body, .. } = self.send_body(outgoing, body.into()).await?;
+        if status.is_server_error() {
+            let source = HttpError::Status { target: body.target().clone(), status: status.as_u16() };
+            return Err(self.failed(source));
+        }
+        let reply = self.read_body(&mut body, REPLY_LIMIT).await?;
+        if status == StatusCode::OK {
+            self.set_credential_accepted(true);
+            let token = password(&reply, now);
+            return token.ok_or(malformed("its GetAuthorizationToken reply has no password"));
+        }
+        Err(self.ecr_error(&reply, &headers))
+    }
+
+    fn ecr_error(&self, reply: &[u8], headers: &HeaderMap) -> UpstreamError {
+        let host = self.site.name.clone();
+        let error: ErrorBody = serde_json::from_slice(reply).unwrap_or_default();
+        let reason = match error.bare_code() {
+            "ThrottlingException" | "TooManyRequestsException" | "RequestLimitExceeded" => {
+                let retry_after = headers::retry_after(headers, self.shared.clock.now());
+                return UpstreamError::Throttled { host, retry_after };
+            }
+            "AccessDeniedException" => AuthFailure::AwsDenied,
+            "ExpiredTokenException" => AuthFailure::AwsExpired,
+            "UnrecognizedClientException"
+            | "InvalidSignatureException"
+            | "InvalidClientTokenId"
+            | "IncompleteSignatureException"
+            | "MissingAuthenticationTokenException" => AuthFailure::AwsKeys,
+            _ => {
+                let reason = "its GetAuthorizationToken call failed with an unknown error";
+                return UpstreamError::Malformed { host, reason };
+            }
+        };
+        self.set_credential_accepted(false);
+        UpstreamError::Unauthorized { host, reason }
+    }
+}
+
+/// Parses the reply. Its token is already an encoded Basic credential.
+fn password(reply: &[u8], now: Timestamp) -> Option<Token> {
+    let output: GetAuthorizationTokenOutput = json::decode(reply).ok()?;
+    let data = output.authorization_data.into_iter().next()?;
+    let token = Some(data.authorization_token).filter(|token| !token.is_empty())?;
+    Token::basic(&token, data.expires_at - now.seconds())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_endpoint_follows_from_the_host_or_the_configuration() {
+        let of = |host: &str| EcrEndpoint::of(host, None).map(|endpoint| (endpoint.url.to_string(), endpoint.region));
+        let frankfurt = ("https://api.ecr.eu-central-1.amazonaws.com/".to_owned(), "eu-central-1".to_owned());
+        assert_eq!(of("123456789012.dkr.ecr.eu-central-1.amazonaws.com"), Some(frankfurt));
+        for other in [
+            "quay.io",
+            "12345678901.dkr.ecr.eu-central-1.amazonaws.com",
+            "123456789012.dkr.ecr.eu-central-1.amazonaws.com.evil.example",
+            "123456789012.dkr.ecr.a.b.amazonaws.com",
+            "123456789012.dkr.ecr.evil.example/.amazonaws.com",
+            "123456789012.dkr.ecr.amazonaws.com",
+        ] {
+            assert_eq!(of(other), None, "{other}");
+        }
+        let own = Url::parse("http://127.0.0.1:5000").unwrap();
+        let endpoint = EcrEndpoint::of("ecr.example", Some(&own)).unwrap();
+        assert_eq!((endpoint.url.as_str(), endpoint.region.as_str()), ("http://127.0.0.1:5000/", "us-east-1"));
+    }
+}

@@ -1,0 +1,178 @@
+//! Sends a request to one host and answers that host's challenges.
+
+use std::time::Duration;
+
+use http::{HeaderMap, Method, StatusCode};
+use tokio::time::Instant;
+
+use crate::{
+    AuthFailure, UpstreamError,
+    auth::{challenge, challenge::Challenge},
+    net::http_client::{OutgoingRequest, UpstreamResponse},
+    requests::{exchange::RegistryRequest, headers, redirect::Hop},
+    session::{Authorization, CachedChallenge, Session},
+};
+
+/// Maximum requests for one hop: without a token, with a cached one, with a new one, and with the scope that the host
+/// names.
+const MAX_ROUNDS: usize = 4;
+/// How long to wait before requesting `/v2/` again after it offered no way to sign in.
+const PING_PAUSE: Duration = Duration::from_secs(60);
+
+/// A response, and the authorization that its request carried.
+pub(crate) type AuthorizedResponse = (UpstreamResponse, Option<Authorization>);
+
+impl Session {
+    /// Sends a request to the upstream itself, authenticated in the way that worked before.
+    pub(crate) async fn send_to_upstream(
+        &self,
+        ask: &RegistryRequest,
+        hop: &Hop,
+    ) -> Result<AuthorizedResponse, UpstreamError> {
+        let name = ask.name.as_ref();
+        if let Some(learned) = self.learned(name) {
+            match self.authorize(name, &learned, hop).await {
+                Ok(granted) => return self.send_to_hop(ask, hop, Some(learned), Some(granted)).await,
+                Err(error @ (UpstreamError::Unavailable { .. } | UpstreamError::Throttled { .. })) => {
+                    return Err(error);
+                }
+                // The cached challenge may be outdated or belong to another repository. Forget it, so that the upstream
+                // sends a new one.
+                Err(_) => self.forget(name),
+            }
+        }
+        let (answer, authorization) = self.send_to_hop(ask, hop, None, None).await?;
+        if authorization.is_some() || name.is_none() || !self.may_need_sign_in(&answer) {
+            return Ok((answer, authorization));
+        }
+        let Some((learned, granted)) = Box::pin(self.sign_in_proactively(ask, hop, &answer)).await? else {
+            return Ok((answer, None));
+        };
+        answer.body.discard().await;
+        self.learn(name, learned.clone());
+        self.send_to_hop(ask, hop, Some(learned), Some(granted)).await
+    }
+
+    /// Sends a request to `hop`, and repeats it as long as a new token or challenge may lead to a better response.
+    pub(crate) async fn send_to_hop(
+        &self,
+        ask: &RegistryRequest,
+        hop: &Hop,
+        mut learned: Option<CachedChallenge>,
+        mut authorization: Option<Authorization>,
+    ) -> Result<AuthorizedResponse, UpstreamError> {
+        let name = ask.name.as_ref();
+        let mut round = 1;
+        loop {
+            let answer =
+                self.send(OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()))).await?;
+            if !is_refusal(answer.status, authorization.as_ref()) {
+                // A scope from a challenge is remembered only once it has worked.
+                if let Some(learned) = learned.filter(|learned| learned.scope.is_some() && hop.redirects == 0) {
+                    self.learn(name, learned);
+                }
+                return Ok((answer, authorization));
+            }
+            let cached = match &authorization {
+                Some(Authorization::Token(key, granted)) => {
+                    self.shared.tokens.drop_refused(key, &granted.token);
+                    granted.cached
+                }
+                _ => false,
+            };
+            // A host behind a redirect or a proxy may know the repository under another name.
+            let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
+            let challenged = challenge_of(&answer).map(|new| match &learned {
+                // Harbor answers an expired token with a Basic challenge.
+                Some(old) if cached && (old.challenge == new.challenge || new.challenge == Challenge::Basic) => {
+                    old.clone()
+                }
+                Some(old) if old.challenge == new.challenge => CachedChallenge { scope: named_scope.clone(), ..new },
+                _ => CachedChallenge { scope: named_scope.clone().filter(|_| hop.redirects > 0), ..new },
+            });
+            let changed = challenged.is_some() && challenged != learned;
+            let Some(mut next) = challenged.or(learned).filter(|_| (changed || cached) && round < MAX_ROUNDS) else {
+                return Ok((answer, authorization));
+            };
+            round += 1;
+            answer.body.discard().await;
+            authorization = Some(match self.authorize(name, &next, hop).await {
+                Err(UpstreamError::Unauthorized { reason: AuthFailure::TokenService, .. })
+                    if next.scope != named_scope =>
+                {
+                    next.scope = named_scope;
+                    self.authorize(name, &next, hop).await?
+                }
+                granted => granted?,
+            });
+            if hop.redirects == 0 {
+                self.learn(name, CachedChallenge { scope: None, ..next.clone() });
+            }
+            learned = Some(next);
+        }
+    }
+
+    /// Returns whether signing in might give a better response, even though this one has no usable challenge.
+    fn may_need_sign_in(&self, answer: &UpstreamResponse) -> bool {
+        match answer.status.as_u16() {
+            400 | 401 | 403 | 404 => true,
+            // The response may be a login page, or a redirect to one.
+            200 | 302 | 303 => self.has_credential() && headers::is_html(&answer.headers),
+            _ => false,
+        }
+    }
+
+    /// Signs in with the response's challenge, or else with that of `/v2/`, as docker and skopeo do. Returns `None` if
+    /// this account cannot sign in.
+    async fn sign_in_proactively(
+        &self,
+        ask: &RegistryRequest,
+        hop: &Hop,
+        answer: &UpstreamResponse,
+    ) -> Result<Option<(CachedChallenge, Authorization)>, UpstreamError> {
+        if self.challenges().no_ping_before.is_some_and(|until| Instant::now() < until) {
+            return Ok(None);
+        }
+        let mut learned = challenge_of(answer);
+        if learned.is_none() {
+            let url = self.url("/v2/")?;
+            let request = OutgoingRequest { url: &url, ..OutgoingRequest::to(hop, Method::GET, HeaderMap::new()) };
+            let Ok(pong) = self.send(request).await else { return Ok(None) };
+            let is_server_error = pong.status.is_server_error();
+            learned = challenge_of(&pong);
+            pong.body.discard().await;
+            if is_server_error {
+                return Ok(None);
+            }
+        }
+        if let Some(learned) = learned {
+            match self.authorize(ask.name.as_ref(), &learned, hop).await {
+                Ok(granted) => return Ok(Some((learned, granted))),
+                Err(error) if self.has_credential() => return Err(error),
+                // An anonymous token is not available, so the upstream's first response stands.
+                Err(_) => {}
+            }
+        }
+        self.challenges().no_ping_before = Some(Instant::now() + PING_PAUSE);
+        Ok(None)
+    }
+}
+
+impl<'a> OutgoingRequest<'a> {
+    pub(crate) fn to(hop: &'a Hop, method: Method, headers: HeaderMap) -> Self {
+        Self { method, url: &hop.url, origin: &hop.origin, named_by: hop.named_by, headers }
+    }
+}
+
+fn challenge_of(answer: &UpstreamResponse) -> Option<CachedChallenge> {
+    let challenge = Challenge::choose(&answer.headers)?;
+    Some(CachedChallenge { challenge, from_loopback: answer.from_loopback, scope: None })
+}
+
+fn is_refusal(status: StatusCode, authorization: Option<&Authorization>) -> bool {
+    match authorization {
+        None | Some(Authorization::Basic(_)) => status == StatusCode::UNAUTHORIZED,
+        // ECR Public answers 400 to an expired token, others 403.
+        Some(Authorization::Token(..)) => matches!(status.as_u16(), 400 | 401 | 403),
+    }
+}

@@ -1,0 +1,195 @@
+//! A circuit breaker: stops requests to an upstream that has failed repeatedly, then probes it with one request at a
+//! time.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_runtime::Backoff;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::time::Instant;
+
+/// Consecutive failures that open the circuit.
+const FAILURE_THRESHOLD: u32 = 5;
+const PERIOD: Backoff = Backoff { first: Duration::from_secs(10), max: Duration::from_secs(60) };
+/// The wait reported to callers while the trial request is in flight.
+const TRIAL_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+pub(crate) struct Breaker {
+    upstream: Arc<str>,
+    state: Mutex<BreakerState>,
+    gauge: Gauge,
+}
+
+/// How this node's latest request to an upstream ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reachability {
+    /// No request has ended yet.
+    #[default]
+    Unknown,
+    Answered,
+    /// There was no response, or a 5xx one.
+    Failed,
+}
+
+#[derive(Default)]
+struct BreakerState {
+    reachability: Reachability,
+    failures: u32,
+    open: Option<OpenCircuit>,
+}
+
+struct OpenCircuit {
+    until: Instant,
+    period: Duration,
+    trial: bool,
+}
+
+/// Permission to send one request. Dropping it without reporting a result counts as neither success nor failure.
+#[must_use]
+pub(crate) struct BreakerPermit {
+    breaker: Arc<Breaker>,
+    trial: bool,
+}
+
+impl Breaker {
+    pub(crate) fn new(upstream: Arc<str>, gauge: Gauge) -> Self {
+        Self { upstream, state: Mutex::default(), gauge }
+    }
+
+    /// Admits one request.
+    ///
+    /// # Errors
+    /// Returns how long to wait if the circuit is open.
+    pub(crate) fn admit(self: &Arc<Self>) -> Result<BreakerPermit, Duration> {
+        let mut state = self.lock();
+        let trial = match &mut state.open {
+            None => false,
+            Some(open) => {
+                let left = open.until.saturating_duration_since(Instant::now());
+                if !left.is_zero() {
+                    return Err(left);
+                }
+                if open.trial {
+                    return Err(TRIAL_RETRY_AFTER);
+                }
+                open.trial = true;
+                true
+            }
+        };
+        Ok(BreakerPermit { breaker: self.clone(), trial })
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.lock().open.is_some()
+    }
+
+    /// Returns how much longer the circuit stays open.
+    pub(crate) fn wait(&self) -> Option<Duration> {
+        let left = self.lock().open.as_ref()?.until.saturating_duration_since(Instant::now());
+        (!left.is_zero()).then_some(left)
+    }
+
+    pub(crate) fn reachability(&self) -> Reachability {
+        self.lock().reachability
+    }
+
+    pub(crate) fn set_reachability(&self, reachability: Reachability) {
+        self.lock().reachability = reachability;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BreakerState> {
+        // The state stays valid after a panic, because no critical section can panic between two writes.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl BreakerPermit {
+    /// Records that the upstream responded, with whatever status, and closes the circuit.
+    pub(crate) fn success(&mut self) {
+        self.trial = false;
+        let mut state = self.breaker.lock();
+        state.failures = 0;
+        if state.open.take().is_some() {
+            self.breaker.gauge.set(0);
+            tracing::info!(upstream = %self.breaker.upstream, "upstream is responding again");
+        }
+    }
+
+    /// Records that the upstream was unreachable, timed out, or answered 5xx.
+    pub(crate) fn failure(&mut self) {
+        let was_trial = std::mem::take(&mut self.trial);
+        let state = &mut *self.breaker.lock();
+        let now = Instant::now();
+        state.failures = state.failures.saturating_add(1);
+        match &mut state.open {
+            Some(open) if was_trial => {
+                let period = PERIOD.next(open.period);
+                *open = OpenCircuit { until: now + period, period, trial: false };
+            }
+            // The request began before the circuit opened.
+            Some(_) => {}
+            None if state.failures >= FAILURE_THRESHOLD => {
+                state.open = Some(OpenCircuit { until: now + PERIOD.first, period: PERIOD.first, trial: false });
+                self.breaker.gauge.set(1);
+                tracing::warn!(upstream = %self.breaker.upstream, "upstream failed repeatedly; pausing requests to it");
+            }
+            None => {}
+        }
+    }
+}
+
+impl Drop for BreakerPermit {
+    fn drop(&mut self) {
+        if self.trial
+            && let Some(open) = &mut self.breaker.lock().open
+        {
+            open.trial = false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn breaker() -> Arc<Breaker> {
+        Arc::new(Breaker::new("registry.example".into(), Gauge::default()))
+    }
+
+    fn fail(breaker: &Arc<Breaker>, times: u32) {
+        for _ in 0..times {
+            breaker.admit().ok().unwrap().failure();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_circuit_opens_after_consecutive_failures_and_closes_on_a_successful_trial() {
+        let breaker = breaker();
+        fail(&breaker, FAILURE_THRESHOLD - 1);
+        breaker.admit().ok().unwrap().success();
+        fail(&breaker, FAILURE_THRESHOLD - 1);
+        assert!(!breaker.is_open());
+        fail(&breaker, 1);
+        assert_eq!((breaker.is_open(), breaker.gauge.get()), (true, 1));
+        assert_eq!(breaker.admit().err(), Some(PERIOD.first));
+        tokio::time::advance(PERIOD.first).await;
+        let mut trial = breaker.admit().ok().unwrap();
+        assert_eq!(breaker.admit().err(), Some(TRIAL_RETRY_AFTER), "one trial at a time");
+        trial.success();
+        assert_eq!((breaker.is_open(), breaker.gauge.get()), (false, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_trial_doubles_the_open_period_and_a_dropped_trial_allows_another() {
+        let breaker = breaker();
+        fail(&breaker, FAILURE_THRESHOLD);
+        for period in [20, 40, 60, 60].map(Duration::from_secs) {
+            tokio::time::advance(PERIOD.max).await;
+            drop(breaker.admit().ok().unwrap());
+            fail(&breaker, 1);
+            assert_eq!(breaker.admit().err(), Some(period));
+        }
+    }
+}

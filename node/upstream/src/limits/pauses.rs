@@ -1,0 +1,118 @@
+//! Pauses that an upstream has imposed on an account with a 429. Until a pause ends, no node sends that kind of
+//! request.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// Maximum length of a pause, so that a mistaken `Retry-After` cannot block an upstream for a day.
+const MAX_PAUSE: Duration = Duration::from_secs(15 * 60);
+
+/// The categories of requests that an upstream's rate limit counts separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    Head,
+    Manifest,
+    Other,
+}
+
+const KINDS: [RequestKind; 3] = [RequestKind::Head, RequestKind::Manifest, RequestKind::Other];
+
+#[derive(Debug, Default)]
+pub(crate) struct Pauses(Mutex<PauseEnds>);
+
+/// The end times of pauses, by kind of request. Pauses learned from other nodes are kept separately, so that they are
+/// not sent back to them.
+#[derive(Debug, Default)]
+struct PauseEnds {
+    own: [Option<Instant>; 3],
+    from_peers: [Option<Instant>; 3],
+    /// The end that the upstream requested, which may be later than [`MAX_PAUSE`] allows for the pause itself.
+    requested: [Option<Instant>; 3],
+}
+
+impl Pauses {
+    fn lock(&self) -> MutexGuard<'_, PauseEnds> {
+        // The values stay valid after a panic, because lock holders only assign them.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn begin(&self, kind: RequestKind, wait: Duration) {
+        let mut ends = self.lock();
+        prolong(&mut ends.own[kind as usize], wait);
+        ends.requested[kind as usize] = Instant::now().checked_add(wait);
+    }
+
+    /// Records a pause reported by another node. Kinds that this program does not know are ignored.
+    pub(crate) fn add_from_peer(&self, kind: u8, wait: Duration) {
+        if let Some(end) = self.lock().from_peers.get_mut(usize::from(kind)) {
+            prolong(end, wait);
+        }
+    }
+
+    /// Returns how long clients should still wait, or `None` if requests may be sent.
+    pub(crate) fn left(&self, kind: RequestKind) -> Option<Duration> {
+        let ends = self.lock();
+        let pause = remaining(ends.own[kind as usize].max(ends.from_peers[kind as usize]))?;
+        Some(pause.max(remaining(ends.requested[kind as usize]).unwrap_or_default()))
+    }
+
+    /// Returns the pauses that the upstream has imposed on this node, by kind.
+    pub(crate) fn own(&self) -> impl Iterator<Item = (u8, Duration)> + use<> {
+        let own = self.lock().own;
+        KINDS.into_iter().filter_map(move |kind| Some((kind as u8, remaining(own[kind as usize])?)))
+    }
+}
+
+fn prolong(end: &mut Option<Instant>, wait: Duration) {
+    let until = Instant::now() + wait.min(MAX_PAUSE);
+    *end = Some(end.map_or(until, |end| end.max(until)));
+}
+
+fn remaining(end: Option<Instant>) -> Option<Duration> {
+    let left = end?.saturating_duration_since(Instant::now());
+    (!left.is_zero()).then_some(left)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_from_a_peer_applies_but_is_not_forwarded() {
+        let pauses = Pauses::default();
+        pauses.add_from_peer(RequestKind::Manifest as u8, Duration::from_secs(30));
+        pauses.add_from_peer(200, Duration::from_secs(30));
+        assert_eq!(pauses.left(RequestKind::Manifest), Some(Duration::from_secs(30)));
+        assert_eq!(pauses.left(RequestKind::Other), None);
+        assert_eq!(pauses.own().count(), 0);
+        pauses.begin(RequestKind::Other, Duration::from_secs(5));
+        assert_eq!(pauses.own().collect::<Vec<_>>(), [(RequestKind::Other as u8, Duration::from_secs(5))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_applies_to_one_request_kind_and_expires() {
+        let pauses = Pauses::default();
+        pauses.begin(RequestKind::Manifest, Duration::from_secs(30));
+        pauses.begin(RequestKind::Manifest, Duration::from_secs(5));
+        assert_eq!(pauses.left(RequestKind::Head), None);
+        tokio::time::advance(Duration::from_secs(29)).await;
+        assert_eq!(pauses.left(RequestKind::Manifest), Some(Duration::from_secs(1)));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(pauses.left(RequestKind::Manifest), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_excessive_retry_after_is_capped() {
+        let pauses = Pauses::default();
+        pauses.begin(RequestKind::Other, Duration::MAX);
+        assert_eq!(pauses.left(RequestKind::Other), Some(MAX_PAUSE));
+        pauses.begin(RequestKind::Manifest, MAX_PAUSE * 4);
+        assert_eq!(pauses.left(RequestKind::Manifest), Some(MAX_PAUSE * 4), "clients are told the upstream's own wait");
+        tokio::time::advance(MAX_PAUSE).await;
+        assert_eq!((pauses.left(RequestKind::Other), pauses.left(RequestKind::Manifest)), (None, None));
+    }
+}

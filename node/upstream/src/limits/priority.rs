@@ -1,0 +1,67 @@
+use std::cmp::Ordering;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// The priority of a request to an upstream. A higher priority may use more of the upstream's capacity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Priority {
+    /// A cache miss of an anonymous caller. Uses at most half of an upstream's concurrency slots.
+    Anonymous,
+    /// The revalidation of a cached tag, for any caller. Uses at most half of the slots, counted separately from those
+    /// of anonymous callers.
+    Revalidation,
+    /// A cache miss of a signed-in caller, or the node's own work.
+    #[default]
+    Authenticated,
+    /// A prefetch that no client waits for. This is the lowest priority, but is declared last because nodes exchange
+    /// priorities by number. Nodes below level 6 do not know it.
+    Background,
+}
+
+impl Ord for Priority {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let rank = |priority: Self| (priority != Self::Background, priority as u8);
+        rank(*self).cmp(&rank(*other))
+    }
+}
+
+impl PartialOrd for Priority {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// The priority of work that several callers share. It rises to that of the highest-priority caller, so that joining
+/// shared work never makes a caller wait longer than it would alone.
+#[derive(Clone, Debug)]
+pub struct SharedPriority(watch::Receiver<Priority>);
+
+impl SharedPriority {
+    /// Follows the priority in the channel until its sender is dropped.
+    pub fn following(priority: &watch::Sender<Priority>) -> Self {
+        Self(priority.subscribe())
+    }
+
+    pub fn priority(&self) -> Priority {
+        *self.0.borrow()
+    }
+
+    /// Returns the current priority and marks it as seen, so that [`Self::changed`] waits for the next one.
+    pub(crate) fn get_and_mark_seen(&mut self) -> Priority {
+        *self.0.borrow_and_update()
+    }
+
+    /// Waits until the priority changes. Never returns once the sender is dropped. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl From<Priority> for SharedPriority {
+    fn from(priority: Priority) -> Self {
+        Self(watch::channel(priority).1)
+    }
+}

@@ -1,0 +1,89 @@
+//! Tracks the remaining rate limit of an account, as the upstream last reported it. Docker Hub counts manifest GETs.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use http::HeaderMap;
+use tokio::time::Instant;
+
+use crate::requests::headers;
+
+/// The last 1/n of the limit is reserved for signed-in callers and for revalidating cached tags.
+const RESERVE_DIVISOR: u64 = 10;
+
+/// How long a report is trusted at most. After that, the next request fetches a new one.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(15 * 60);
+
+#[derive(Debug, Default)]
+pub(crate) struct RateLimitTracker(Mutex<Option<RateLimitReport>>);
+
+#[derive(Clone, Copy, Debug)]
+struct RateLimitReport {
+    limit: u64,
+    remaining: u64,
+    until: Instant,
+}
+
+impl RateLimitTracker {
+    fn lock(&self) -> MutexGuard<'_, Option<RateLimitReport>> {
+        // The value stays valid after a panic, because it is only ever replaced as a whole.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a response's rate limit headers, if it has both the limit and the remainder.
+    pub(crate) fn update(&self, headers: &HeaderMap) {
+        let Some((limit, window)) = headers::rate_limit(headers) else { return };
+        let Some(remaining) = headers::rate_limit_remaining(headers) else { return };
+        let until = headers::rate_limit_reset(headers).or(window).unwrap_or(MAX_REPORT_AGE).min(MAX_REPORT_AGE);
+        let remaining = u64::try_from(remaining).unwrap_or(0);
+        *self.lock() = Some(RateLimitReport { limit, remaining, until: Instant::now() + until });
+    }
+
+    /// Returns the last reported remainder, unless that report has expired.
+    pub(crate) fn remaining(&self) -> Option<u64> {
+        (*self.lock()).filter(|report| report.until > Instant::now()).map(|report| report.remaining)
+    }
+
+    /// Returns how long the remainder stays reserved from anonymous callers, or `None` if enough is left.
+    pub(crate) fn reserved_for(&self) -> Option<Duration> {
+        let RateLimitReport { limit, remaining, until } = (*self.lock())?;
+        let left = until.saturating_duration_since(Instant::now());
+        (remaining.saturating_mul(RESERVE_DIVISOR) < limit && !left.is_zero()).then_some(left)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderName, HeaderValue};
+
+    use super::*;
+
+    fn told(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+        let header = |(name, value): &(&'static str, &'static str)| {
+            (HeaderName::from_static(name), HeaderValue::from_static(value))
+        };
+        pairs.iter().map(header).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_tenth_is_reserved_until_a_new_report_arrives_or_this_one_expires() {
+        let quota = RateLimitTracker::default();
+        assert_eq!(quota.reserved_for(), None, "most upstreams tell nothing");
+        quota.update(&told(&[("ratelimit-limit", "100;w=21600"), ("ratelimit-remaining", "10;w=21600")]));
+        assert_eq!(quota.remaining(), Some(10));
+        assert_eq!(quota.reserved_for(), None);
+        quota.update(&told(&[("ratelimit-limit", "100;w=21600"), ("ratelimit-remaining", "9;w=21600")]));
+        assert_eq!(quota.reserved_for(), Some(MAX_REPORT_AGE));
+        quota.update(&told(&[("ratelimit-remaining", "80")]));
+        assert_eq!(quota.reserved_for(), Some(MAX_REPORT_AGE), "of how many it does not say");
+        quota.update(&told(&[("ratelimit-limit", "100;w=21600"), ("ratelimit-remaining", "80;w=21600")]));
+        assert_eq!(quota.reserved_for(), None);
+        let soon = [("ratelimit-limit", "100"), ("ratelimit-remaining", "0"), ("ratelimit-reset", "30")];
+        quota.update(&told(&soon));
+        assert_eq!(quota.reserved_for(), Some(Duration::from_secs(30)));
+        tokio::time::advance(Duration::from_secs(30)).await;
+        assert_eq!(quota.reserved_for(), None);
+    }
+}

@@ -1,0 +1,267 @@
+//! Sends one HTTP request over one connection. Adds no upstream credentials, follows no redirects and does not retry
+//! failed responses.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use flotilla_runtime::{Host, Tasks, Trail};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body as _, Incoming};
+use prometheus_client::metrics::counter::Counter;
+use rustls::ClientConfig;
+use tokio::time::timeout;
+use url::{Position, Url};
+
+use crate::{
+    HttpError, UpstreamConfig, UpstreamConfigError,
+    metrics::HostMetrics,
+    net::{
+        connector::Connector,
+        destinations::{Destinations, NamedBy},
+        origin::Origin,
+        pool::{Connection, Pool, PoolKey, start},
+        proxy::Proxies,
+    },
+};
+
+/// The header with which chained caches detect a loop. It lists the clusters that the request has passed through,
+/// ending with this one.
+const HOP_HEADER: &str = "flotilla-hop";
+/// How many bytes of an unwanted body are read in order to reuse its connection. Error messages are shorter.
+const DISCARD_BYTES: usize = 16 << 10;
+const DISCARD_TIME: Duration = Duration::from_secs(1);
+
+pub(crate) struct HttpClient {
+    connector: Connector,
+    pool: Arc<Pool>,
+    tasks: Tasks,
+    head_timeout: Duration,
+    progress_timeout: Duration,
+    user_agent: HeaderValue,
+    /// This cluster's id.
+    hop: Option<String>,
+}
+
+/// The TLS roots and metrics of the upstream (or of the webhooks) for which a request is sent.
+#[derive(Clone)]
+pub(crate) struct ClientProfile {
+    /// Identifies the TLS roots, so that a connection verified with one set is not reused for another.
+    pub(crate) number: u64,
+    pub(crate) tls: Arc<ClientConfig>,
+    pub(crate) metrics: HostMetrics,
+}
+
+pub(crate) struct OutgoingRequest<'a> {
+    pub(crate) method: Method,
+    pub(crate) url: &'a Url,
+    pub(crate) origin: &'a Origin,
+    pub(crate) named_by: NamedBy,
+    pub(crate) headers: HeaderMap,
+}
+
+pub(crate) struct UpstreamResponse {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Body,
+    pub(crate) from_loopback: bool,
+}
+
+impl HttpClient {
+    /// Creates the client. `tls` is used for proxies; each upstream has its own configuration.
+    pub(crate) fn new(
+        host: &Host,
+        config: &UpstreamConfig,
+        tls: Arc<ClientConfig>,
+    ) -> Result<Self, UpstreamConfigError> {
+        let header = |key, value: &str| HeaderValue::from_str(value).map_err(|_| UpstreamConfigError::Header { key });
+        header("hop_header_id", &config.hop_header_id)?;
+        let user_agent = header("user_agent", &config.user_agent)?;
+        let connector = Connector {
+            timeout: config.connect_timeout,
+            destinations: Destinations::new(config)?,
+            resolver: config.resolver.clone(),
+            proxies: Proxies::new(config)?,
+            proxy_tls: tls,
+            user_agent: user_agent.clone(),
+        };
+        Ok(Self {
+            connector,
+            pool: Arc::default(),
+            tasks: host.tasks.clone(),
+            head_timeout: config.head_timeout,
+            progress_timeout: config.progress_timeout,
+            user_agent,
+            hop: Some(config.hop_header_id.clone()).filter(|id| !id.is_empty()),
+        })
+    }
+
+    /// Returns whether the host is listed in `allow_hosts`.
+    pub(crate) fn lists(&self, origin: &Origin) -> bool {
+        self.connector.destinations.lists(origin)
+    }
+
+    fn hops(&self) -> Option<HeaderValue> {
+        let own = self.hop.as_deref()?;
+        let trail = Trail::current();
+        let hops: Vec<_> = trail.hops().iter().map(String::as_str).chain([own]).collect();
+        HeaderValue::try_from(hops.join(", ")).ok()
+    }
+
+    /// Sends a request. It is sent again, even with a body, if a reused connection turns out to be closed. Cancel safe:
+    /// cancelling closes the connection.
+    pub(crate) async fn send(
+        &self,
+        profile: &ClientProfile,
+        outgoing: OutgoingRequest<'_>,
+        body: Bytes,
+    ) -> Result<UpstreamResponse, HttpError> {
+        let result = self.send_uncounted(profile, outgoing, body).await;
+        match &result {
+            Ok(response) if response.status.as_u16() < 600 => profile.metrics.request(response.status.as_str()),
+            Ok(_) => profile.metrics.request("invalid"),
+            Err(error) => profile.metrics.request(error.code()),
+        }
+        result
+    }
+
+    async fn send_uncounted(
+        &self,
+        profile: &ClientProfile,
+        outgoing: OutgoingRequest<'_>,
+        content: Bytes,
+    ) -> Result<UpstreamResponse, HttpError> {
+        let OutgoingRequest { method, url, origin, named_by, mut headers } = outgoing;
+        let target: Arc<str> = origin.to_string().into();
+        let key = PoolKey { origin: origin.clone(), upstream: profile.number };
+        let unusable = || HttpError::Url { target: target.clone() };
+        headers.insert(header::HOST, HeaderValue::from_str(&origin.authority()).map_err(|_| unusable())?);
+        headers.insert(header::USER_AGENT, self.user_agent.clone());
+        // A content encoding would change the lengths, ranges and digests.
+        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        if let Some(hops) = self.hops() {
+            headers.insert(HOP_HEADER, hops);
+        }
+        // A plain http request through a proxy uses the full URL. An https request goes through a tunnel instead.
+        let proxy = self.connector.proxies.of(origin).filter(|_| !origin.https);
+        if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization.clone()) {
+            headers.insert(header::PROXY_AUTHORIZATION, authorization);
+        }
+        let begin = if proxy.is_some() { Position::BeforeScheme } else { Position::BeforePath };
+        let uri: Uri = url[begin..Position::AfterQuery].parse().map_err(|_| unusable())?;
+        let request = || {
+            let mut request = Request::new(Full::new(content.clone()));
+            *request.method_mut() = method.clone();
+            *request.uri_mut() = uri.clone();
+            *request.headers_mut() = headers.clone();
+            request
+        };
+        let mut pooled = self.pool.take(&key, |peer| self.connector.permits(named_by, origin, peer));
+        let (connection, response) = loop {
+            let reused = pooled.is_some();
+            let mut connection = match pooled.take() {
+                Some(connection) => connection,
+                None => {
+                    let (stream, peer) = self.connector.connect(origin, &profile.tls, named_by).await?;
+                    start(stream, peer, &self.tasks, &self.pool).await.map_err(|source| cut(&target, source))?
+                }
+            };
+            let sent = timeout(self.head_timeout, async {
+                connection.sender.ready().await?;
+                connection.sender.send_request(request()).await
+            });
+            match sent.await {
+                Ok(Ok(response)) => break (connection, response),
+                // The server closed the idle connection before it saw the request. Retry, because all requests here are
+                // safe to repeat.
+                Ok(Err(error)) if reused && !error.is_parse() => {}
+                Ok(Err(error)) => return Err(cut(&target, error)),
+                Err(_) => return Err(HttpError::HeadTimeout { target }),
+            }
+        };
+        let from_loopback = connection.peer.is_loopback();
+        let (head, incoming) = response.into_parts();
+        let mut body = Body {
+            incoming,
+            lease: Some((self.pool.clone(), key, connection)),
+            received: profile.metrics.bytes.clone(),
+            target,
+            progress_timeout: self.progress_timeout,
+        };
+        if body.incoming.is_end_stream() {
+            body.release_connection();
+        }
+        Ok(UpstreamResponse { status: head.status, headers: head.headers, body, from_loopback })
+    }
+}
+
+fn cut(target: &Arc<str>, source: hyper::Error) -> HttpError {
+    HttpError::Cut { target: target.clone(), source: Arc::new(source) }
+}
+
+/// A streaming response body, which yields its buffers without copying. Dropping it before its end closes the
+/// connection.
+pub(crate) struct Body {
+    incoming: Incoming,
+    lease: Option<(Arc<Pool>, PoolKey, Connection)>,
+    received: Counter,
+    target: Arc<str>,
+    progress_timeout: Duration,
+}
+
+impl Body {
+    pub(crate) fn target(&self) -> &Arc<str> {
+        &self.target
+    }
+
+    /// Returns the next chunk, or `None` at the end. Fails if no byte arrives within the progress timeout, or if the
+    /// body is truncated. Cancel safe.
+    pub(crate) async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {
+        loop {
+            let Ok(frame) = timeout(self.progress_timeout, self.incoming.frame()).await else {
+                self.lease = None;
+                return Some(Err(HttpError::Stalled { target: self.target.clone() }));
+            };
+            match frame {
+                None => {
+                    self.release_connection();
+                    return None;
+                }
+                Some(Err(error)) => {
+                    self.lease = None;
+                    return Some(Err(cut(&self.target, error)));
+                }
+                Some(Ok(frame)) => {
+                    let Ok(bytes) = frame.into_data() else { continue };
+                    self.received.inc_by(bytes.len() as u64);
+                    if self.incoming.is_end_stream() {
+                        self.release_connection();
+                    }
+                    if !bytes.is_empty() {
+                        return Some(Ok(bytes));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads and drops the rest of a short unwanted body, so that its connection can be reused.
+    pub(crate) async fn discard(mut self) {
+        let mut left = DISCARD_BYTES;
+        let read = async {
+            while let Some(Ok(bytes)) = self.chunk().await {
+                match left.checked_sub(bytes.len()) {
+                    Some(less) => left = less,
+                    None => break,
+                }
+            }
+        };
+        let _ = timeout(DISCARD_TIME, read).await;
+    }
+
+    fn release_connection(&mut self) {
+        if let Some((pool, key, connection)) = self.lease.take() {
+            pool.put(key, connection);
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The pool of idle HTTP/1.1 connections, and the task that drives each connection.
+//!
+//! Invariant: dropping a [`Connection`] and its response body closes the connection at once. hyper ends a connection
+//! whose sender and body are gone, even while the server is silent.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flotilla_runtime::Tasks;
+use http_body_util::Full;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, sleep},
+};
+
+use crate::net::{
+    connector::{RemoteEnd, Stream},
+    origin::Origin,
+};
+
+/// How long an idle connection is kept. Shorter than the timeouts of registries and their CDNs (60 s and more), so that
+/// usually this side closes it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum total number of idle connections.
+const MAX_IDLE: usize = 256;
+/// Maximum size of a response's headers.
+const MAX_HEAD_BYTES: usize = 64 << 10;
+/// Maximum size of hyper's read buffer. Large enough for over 1.5 GB/s on one stream, and small enough that 32 of them
+/// do not matter.
+const READ_BUFFER_BYTES: usize = 512 << 10;
+
+/// Requests may share a connection if they have the same origin and the same trusted roots, identified by the
+/// upstream's number.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct PoolKey {
+    pub(crate) origin: Origin,
+    pub(crate) upstream: u64,
+}
+
+pub(crate) struct Connection {
+    pub(crate) sender: SendRequest<Full<Bytes>>,
+    pub(crate) peer: RemoteEnd,
+}
+
+#[derive(Default)]
+pub(crate) struct Pool(Mutex<IdleConnections>);
+
+#[derive(Default)]
+struct IdleConnections {
+    by_key: HashMap<PoolKey, Vec<(Connection, Instant)>>,
+    len: usize,
+    closed: bool,
+}
+
+impl Pool {
+    /// Takes the most recently used idle connection whose remote end `permits` accepts.
+    pub(crate) fn take(&self, key: &PoolKey, permits: impl Fn(RemoteEnd) -> bool) -> Option<Connection> {
+        let mut idle = self.lock();
+        idle.prune();
+        let connections = idle.by_key.get_mut(key)?;
+        let at = connections.iter().rposition(|(connection, _)| permits(connection.peer))?;
+        let (connection, _) = connections.remove(at);
+        if connections.is_empty() {
+            idle.by_key.remove(key);
+        }
+        idle.len -= 1;
+        Some(connection)
+    }
+
+    pub(crate) fn put(&self, key: PoolKey, connection: Connection) {
+        let mut idle = self.lock();
+        if !idle.closed && idle.len < MAX_IDLE && !connection.sender.is_closed() {
+            idle.by_key.entry(key).or_default().push((connection, Instant::now()));
+            idle.len += 1;
+        }
+    }
+
+    fn prune(&self) {
+        self.lock().prune();
+    }
+
+    /// Closes all idle connections, and stops pooling new ones.
+    fn close(&self) {
+        let mut idle = self.lock();
+        *idle = IdleConnections { closed: true, ..IdleConnections::default() };
+    }
+
+    fn lock(&self) -> MutexGuard<'_, IdleConnections> {
+        // The state stays valid after a panic, because nothing can panic between the two updates of a critical section.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl IdleConnections {
+    fn prune(&mut self) {
+        let now = Instant::now();
+        self.by_key.retain(|_, connections| {
+            connections.retain(|(connection, since)| !connection.sender.is_closed() && now - *since < IDLE_TIMEOUT);
+            !connections.is_empty()
+        });
+        self.len = self.by_key.values().map(Vec::len).sum();
+    }
+}
+
+/// Starts an HTTP/1.1 connection over `stream`, driven by its own task.
+pub(crate) async fn start(
+    stream: Stream,
+    peer: RemoteEnd,
+    tasks: &Tasks,
+    pool: &Arc<Pool>,
+) -> Result<Connection, hyper::Error> {
+    match stream {
+        Stream::Plain(stream) => start_on(stream, peer, tasks, pool).await,
+        Stream::Tls(stream) => start_on(stream, peer, tasks, pool).await,
+        Stream::Proxied(stream) => start_on(stream, peer, tasks, pool).await,
+        Stream::ProxiedTls(stream) => start_on(stream, peer, tasks, pool).await,
+    }
+}
+
+async fn start_on(
+    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    peer: RemoteEnd,
+    tasks: &Tasks,
+    pool: &Arc<Pool>,
+) -> Result<Connection, hyper::Error> {
+    let (sender, connection) = http1::Builder::new()
+        .max_header_size(MAX_HEAD_BYTES)
+        .max_buf_size(READ_BUFFER_BYTES)
+        .handshake::<_, Full<Bytes>>(TokioIo::new(io))
+        .await?;
+    let (drain, pool) = (tasks.drain(), Arc::downgrade(pool));
+    tasks.spawn("upstream-connection", async move {
+        let mut connection = std::pin::pin!(connection);
+        let mut draining = false;
+        let with_pool = |work: fn(&Pool)| Weak::upgrade(&pool).iter().for_each(|pool| work(pool));
+        loop {
+            tokio::select! {
+                ended = &mut connection => {
+                    if let Err(error) = ended {
+                        tracing::debug!(?peer, %error, "upstream connection ended");
+                    }
+                    return;
+                }
+                () = drain.begun(), if !draining => {
+                    draining = true;
+                    with_pool(Pool::close);
+                }
+                () = sleep(IDLE_TIMEOUT) => with_pool(Pool::prune),
+            }
+        }
+    });
+    Ok(Connection { sender, peer })
+}

@@ -1,0 +1,12 @@
+//! Requests to a registry: retries and redirects, and reading blobs and lists.
+
+pub(crate) mod document;
+pub(crate) mod download;
+pub(crate) mod exchange;
+pub(crate) mod gzip;
+pub(crate) mod headers;
+pub(crate) mod listing;
+pub(crate) mod probe;
+pub(crate) mod redirect;
+pub(crate) mod scan;
+pub(crate) mod stat;

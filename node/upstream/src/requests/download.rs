@@ -1,0 +1,299 @@
+//! Blob downloads that resume after disconnects and stalls.
+//!
+//! Invariant: the returned bytes have contiguous offsets and belong to one total length. A resumed response that does
+//! not fit ends the body with an error.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{Buf, Bytes};
+use flotilla_base::ByteLen;
+use flotilla_oci::{Digest, Name};
+use flotilla_runtime::{ByteStream, StreamError, Trail};
+use futures_util::stream;
+use http::{Method, StatusCode};
+use tokio::time::sleep;
+
+use crate::{
+    Download, HttpError, UpstreamError,
+    limits::concurrency::ConcurrencyPermit,
+    net::http_client::Body,
+    requests::{
+        exchange::{FinalResponse, RegistryRequest},
+        gzip::Gunzip,
+        headers,
+        headers::ContentRange,
+        scan::{Scanned, needs_scan, scan},
+        stat::{BlobStat, stat},
+    },
+    session::Session,
+};
+
+/// Maximum consecutive resumptions without progress. With backoff they take about 12 s, or minutes if the upstream asks
+/// for longer waits.
+const MAX_ATTEMPTS: u32 = 8;
+/// The longest wait requested by an upstream that is accepted in the middle of a download.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+
+/// One response that carries a blob from some offset on.
+struct BlobResponse {
+    body: Body,
+    /// Bytes to discard first, because the response starts before the requested offset.
+    skip: u64,
+    /// The blob's total length, if this response reports it.
+    total: Option<u64>,
+    /// The decoder of a gzip-encoded body, and the input that it has not consumed yet.
+    decoding: Option<(Gunzip, Bytes)>,
+}
+
+/// The outcome of the first request for a blob.
+enum FirstResponse {
+    Streaming(BlobResponse),
+    /// The headers were inconclusive, so the body was read to its end and verified.
+    Scanned(Scanned),
+}
+
+struct ResumingDownload {
+    session: Arc<Session>,
+    name: Name,
+    digest: Digest,
+    total: u64,
+    position: u64,
+    response: Option<BlobResponse>,
+    /// The upstream applies a gzip encoding to this blob, so its ranges and lengths are not those of the blob.
+    gzipped: bool,
+    /// Whether an earlier response was read completely and matched the digest, whatever its content type.
+    scanned: bool,
+    /// Resumptions since the last byte was received.
+    attempts: u32,
+    failed: bool,
+    /// The hop trail of the request that opened the download. The task that reads the body may have a different one, or
+    /// none.
+    trail: Trail,
+    /// The concurrency permit. Released after the last byte or an error, even if the stream is kept.
+    permit: Option<ConcurrencyPermit>,
+}
+
+/// Opens `digest` at byte `from`; the permit is held until the body ends.
+pub(crate) async fn open(
+    session: &Arc<Session>,
+    permit: ConcurrencyPermit,
+    name: &Name,
+    digest: &Digest,
+    from: u64,
+) -> Result<Download, UpstreamError> {
+    let host = &session.site.name;
+    let get = ask(Method::GET, name, digest, from);
+    let (opened, stat) = match session.with_retries(|| first_request(session, &get, digest)).await? {
+        FirstResponse::Scanned(scanned) => (None, BlobStat::Scanned(scanned)),
+        FirstResponse::Streaming(opened @ BlobResponse { total: Some(total), .. }) => {
+            (Some(opened), BlobStat::FromHeaders(total))
+        }
+        FirstResponse::Streaming(opened) => (Some(opened), Box::pin(stat(session, name, digest)).await?),
+    };
+    let total = stat.len();
+    if from > total {
+        return Err(UpstreamError::Mismatch {
+            host: host.clone(),
+            reason: "the blob is shorter than the offset asked for",
+        });
+    }
+    let scanned = matches!(stat, BlobStat::Scanned(_));
+    let gzipped = match stat {
+        // `from` is at most the length of these bytes.
+        BlobStat::Scanned(Scanned { bytes: Some(bytes), .. }) => {
+            return Ok(Download { len: ByteLen(total), body: bytes.slice(from as usize..).into() });
+        }
+        BlobStat::Scanned(Scanned { gzipped, .. }) => gzipped,
+        BlobStat::FromHeaders(_) => false,
+    };
+    let resuming = ResumingDownload {
+        session: session.clone(),
+        name: name.clone(),
+        digest: *digest,
+        total,
+        position: from,
+        response: opened.filter(|_| !gzipped),
+        gzipped,
+        scanned,
+        attempts: 0,
+        failed: false,
+        trail: Trail::current(),
+        permit: Some(permit),
+    };
+    let body = stream::unfold(Box::new(resuming), |mut resuming| async {
+        let chunk = resuming.next().await?;
+        Some((chunk.map_err(|error| StreamError(Box::new(error))), resuming))
+    });
+    Ok(Download { len: ByteLen(total), body: ByteStream::new(body) })
+}
+
+pub(crate) fn ask(method: Method, name: &Name, digest: &Digest, from: u64) -> RegistryRequest {
+    RegistryRequest {
+        name: Some(name.clone()),
+        from,
+        ..RegistryRequest::new(method, format!("/v2/{name}/blobs/{digest}"))
+    }
+}
+
+/// Sends one request for a blob and returns its final response, if that is 200 or 206.
+pub(crate) async fn send(session: &Session, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
+    let answer = session.exchange(request).await?;
+    // A 4xx from the storage behind a redirect concerns the signed URL, not the account. Its 404 still counts as
+    // absence, because some registries redirect without checking that the blob exists.
+    if answer.redirected && matches!(answer.status.as_u16(), 400..=403 | 405..=409 | 411..=415 | 417..=428) {
+        let error = session.unavailable(&answer);
+        answer.body.discard().await;
+        return Err(error);
+    }
+    session.check_status(answer).await
+}
+
+async fn first_request(
+    session: &Session,
+    request: &RegistryRequest,
+    digest: &Digest,
+) -> Result<FirstResponse, UpstreamError> {
+    let answer = send(session, request).await?;
+    let len = headers::content_length(&answer.headers).map(|len| len.0);
+    if answer.status == StatusCode::OK && needs_scan(&answer.headers, len, digest) {
+        return Box::pin(scan(session, answer, digest)).await.map(FirstResponse::Scanned);
+    }
+    BlobResponse::new(session, answer, request.from).map(FirstResponse::Streaming)
+}
+
+impl BlobResponse {
+    /// Validates the response to a request for the bytes from `from` on.
+    fn new(session: &Session, answer: FinalResponse, from: u64) -> Result<Self, UpstreamError> {
+        let FinalResponse { status, headers, body, .. } = answer;
+        let mismatch = |reason| UpstreamError::Mismatch { host: session.site.name.clone(), reason };
+        let len = headers::content_length(&headers).map(|len| len.0);
+        if status == StatusCode::OK {
+            return Ok(Self { body, skip: from, total: len, decoding: None });
+        }
+        let ContentRange { start, end, total } = headers::content_range(&headers)
+            .ok_or_else(|| mismatch("a partial response without a usable Content-Range"))?;
+        if start != from {
+            return Err(mismatch("a Content-Range that starts at a different offset than requested"));
+        }
+        if len.is_some_and(|len| len != end - start) {
+            return Err(mismatch("a Content-Range that disagrees with the Content-Length"));
+        }
+        Ok(Self { body, skip: 0, total, decoding: None })
+    }
+
+    /// Returns the next bytes, possibly none. Returns `None` at the end of the body, or if its gzip encoding is
+    /// corrupt.
+    async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {
+        let Some((gunzip, input)) = &mut self.decoding else { return self.body.chunk().await };
+        if input.is_empty() {
+            match self.body.chunk().await? {
+                Ok(chunk) => *input = chunk,
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        gunzip.step(input).await.ok().map(Ok)
+    }
+}
+
+impl ResumingDownload {
+    /// Returns the next chunk, or `None` at the end and after an error.
+    async fn next(&mut self) -> Option<Result<Bytes, UpstreamError>> {
+        if self.failed {
+            return None;
+        }
+        let next = self.try_next().await;
+        self.failed = next.is_err();
+        // Release the permit now, because a reader that knows the length may never poll for the end.
+        if self.failed || self.position == self.total {
+            self.response = None;
+            self.permit = None;
+        }
+        next.transpose()
+    }
+
+    async fn try_next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
+        while self.position < self.total {
+            let Some(opened) = &mut self.response else {
+                self.resume().await?;
+                continue;
+            };
+            let error = match opened.chunk().await {
+                Some(Ok(mut chunk)) => {
+                    let skipped = opened.skip.min(chunk.len() as u64);
+                    opened.skip -= skipped;
+                    // The cast is safe: `skipped` is at most the chunk's length.
+                    chunk.advance(skipped as usize);
+                    if chunk.is_empty() {
+                        continue;
+                    }
+                    if chunk.len() as u64 > self.total - self.position {
+                        return Err(self.mismatch("more bytes than the announced length"));
+                    }
+                    self.position += chunk.len() as u64;
+                    self.attempts = 0;
+                    return Ok(Some(chunk));
+                }
+                Some(Err(error)) => error,
+                None => HttpError::Short { target: opened.body.target().clone() },
+            };
+            self.response = None;
+            let error = self.session.failed(error);
+            self.pause(error).await?;
+        }
+        Ok(None)
+    }
+
+    /// Requests the rest from the registry itself, because the URL that it redirected to earlier has probably expired.
+    async fn resume(&mut self) -> Result<(), UpstreamError> {
+        let request = ask(Method::GET, &self.name, &self.digest, if self.gzipped { 0 } else { self.position });
+        // Boxed, because this future is rarely needed and much larger than the stream's own state.
+        let answer = match self.trail.clone().scope(Box::pin(send(&self.session, &request))).await {
+            Ok(answer) => answer,
+            Err(error) => return self.pause(error).await,
+        };
+        let (is_html, is_gzip) = (headers::is_html(&answer.headers), headers::is_gzip(&answer.headers));
+        let mut opened = BlobResponse::new(&self.session, answer, self.position)?;
+        if self.gzipped && is_gzip {
+            opened.decoding = Some((Gunzip::new(), Bytes::new()));
+        } else if is_html && opened.total.map_or(!self.scanned, |total| total != self.total) {
+            let host = self.session.site.name.clone();
+            return self.pause(UpstreamError::NotARegistry { host, reason: "it answers with a web page" }).await;
+        } else if opened.total.is_some_and(|total| total != self.total) {
+            return Err(self.mismatch("a different length than before"));
+        }
+        self.response = Some(opened);
+        Ok(())
+    }
+
+    /// Waits before the next attempt.
+    ///
+    /// # Errors
+    /// Returns `error` if it cannot be retried, or the attempts are used up.
+    async fn pause(&mut self, error: UpstreamError) -> Result<(), UpstreamError> {
+        let requested_wait = match &error {
+            UpstreamError::Throttled { retry_after, .. } => retry_after.unwrap_or_default(),
+            UpstreamError::CircuitOpen { retry_after, .. } => *retry_after,
+            UpstreamError::Unavailable { .. } | UpstreamError::NotARegistry { .. } => Duration::ZERO,
+            _ => return Err(error),
+        };
+        self.attempts += 1;
+        if self.attempts > MAX_ATTEMPTS || requested_wait > MAX_WAIT {
+            return Err(error);
+        }
+        tracing::debug!(
+            upstream = %self.session.site.name,
+            digest = %self.digest,
+            position = self.position,
+            attempt = self.attempts,
+            %error,
+            "resuming a blob"
+        );
+        // Add the jittered backoff to the requested wait, because retrying earlier than requested would fail.
+        sleep(requested_wait + self.session.backoff(self.attempts)).await;
+        Ok(())
+    }
+
+    fn mismatch(&self, reason: &'static str) -> UpstreamError {
+        UpstreamError::Mismatch { host: self.session.site.name.clone(), reason }
+    }
+}

@@ -1,0 +1,237 @@
+//! Sends one request to an upstream, applying the circuit breaker, authentication and redirects, and defines when it is
+//! retried.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use flotilla_oci::Name;
+use flotilla_runtime::Backoff;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    AuthFailure, HttpError, Reachability, UpstreamError,
+    auth::sign_in::AuthorizedResponse,
+    limits::{breaker::BreakerPermit, pauses::RequestKind},
+    net::{
+        destinations::NamedBy,
+        http_client::{Body, UpstreamResponse},
+    },
+    requests::{headers, redirect::Hop},
+    session::{Authorization, Session},
+};
+
+/// Maximum attempts for a call that keeps failing with transient errors.
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
+
+/// A request to an upstream. Always a GET or HEAD, so it is safe to repeat.
+pub(crate) struct RegistryRequest {
+    pub(crate) method: Method,
+    /// The path after the base URL: `/v2/…`, with any query. Built from validated names and digests.
+    pub(crate) path: String,
+    /// The repository that a token must cover.
+    pub(crate) name: Option<Name>,
+    pub(crate) accept: Option<&'static str>,
+    /// For a blob, the offset of the first byte wanted.
+    pub(crate) from: u64,
+    /// For a blob, whether only its first byte is wanted.
+    pub(crate) first_byte_only: bool,
+    /// Whether the circuit breaker has counted this request's failure. Retries of one request count only once.
+    pub(crate) failed: AtomicBool,
+}
+
+pub(crate) struct FinalResponse {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Body,
+    /// Whether the response came after a redirect.
+    pub(crate) redirected: bool,
+    /// Whether the request carried a credential or a token.
+    pub(crate) authorized: bool,
+}
+
+impl RegistryRequest {
+    pub(crate) fn new(method: Method, path: String) -> Self {
+        Self { method, path, name: None, accept: None, from: 0, first_byte_only: false, failed: AtomicBool::new(false) }
+    }
+
+    /// Returns the request's rate limit category. Docker Hub counts manifest GETs, but not HEADs or blobs.
+    fn kind(&self) -> RequestKind {
+        match self.method {
+            Method::HEAD => RequestKind::Head,
+            _ if self.path.contains("/manifests/") => RequestKind::Manifest,
+            _ => RequestKind::Other,
+        }
+    }
+
+    fn count_failure(&self, pass: &mut BreakerPermit) {
+        if !self.failed.swap(true, Ordering::Relaxed) {
+            pass.failure();
+        }
+    }
+
+    pub(crate) fn headers(&self, authorization: Option<&Authorization>) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        if let Some(accept) = self.accept {
+            headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
+        }
+        if self.first_byte_only {
+            headers.insert(header::RANGE, HeaderValue::from_static("bytes=0-0"));
+        } else if self.from > 0
+            && let Ok(range) = HeaderValue::try_from(format!("bytes={}-", self.from))
+        {
+            headers.insert(header::RANGE, range);
+        }
+        if let Some(authorization) = authorization {
+            headers.insert(header::AUTHORIZATION, authorization.header().clone());
+        }
+        headers
+    }
+}
+
+impl Session {
+    /// Sends the request and returns the final response after redirects, whatever its status. Cancel safe.
+    pub(crate) async fn exchange(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
+        let host = &self.site.name;
+        let open = |retry_after| UpstreamError::CircuitOpen { host: host.clone(), retry_after };
+        if let Some(left) = self.pauses.left(request.kind()) {
+            return Err(UpstreamError::Throttled { host: host.clone(), retry_after: Some(left) });
+        }
+        let mut pass = self.site.breaker.admit().map_err(open)?;
+        let (url, origin) = (self.url(&request.path)?, self.base()?.1.clone());
+        let hop = Hop { url, origin, named_by: NamedBy::Operator, redirects: 0, gets_credential: true };
+        let answered = Box::pin(self.send_to_upstream(request, &hop)).await;
+        self.site.breaker.set_reachability(reachability(&answered));
+        let (answer, authorization) = answered.inspect_err(|error| match error {
+            UpstreamError::Unavailable { .. } => request.count_failure(&mut pass),
+            UpstreamError::Throttled { retry_after: Some(wait), .. } => self.pauses.begin(request.kind(), *wait),
+            _ => {}
+        })?;
+        match answer.status {
+            StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
+                request.count_failure(&mut pass);
+            }
+            // A 500 counts as a success too: the upstream is alive, and may only have a problem with this image.
+            _ => pass.success(),
+        }
+        drop(pass);
+        if let Some(remaining) = headers::rate_limit_remaining(&answer.headers) {
+            self.site.profile.metrics.remaining(remaining);
+            self.rate_limit.update(&answer.headers);
+        }
+        if answer.status == StatusCode::TOO_MANY_REQUESTS
+            && let Some(wait) = headers::throttled_for(&answer.headers, self.shared.clock.now())
+        {
+            self.pauses.begin(request.kind(), wait);
+        }
+        if matches!(authorization, Some(Authorization::Basic(_))) {
+            match answer.status {
+                StatusCode::UNAUTHORIZED => self.set_credential_accepted(false),
+                StatusCode::NOT_FOUND => self.set_credential_accepted(true),
+                status if status.is_success() || status.is_redirection() => self.set_credential_accepted(true),
+                _ => {}
+            }
+        }
+        Box::pin(self.follow(request, hop, (answer, authorization))).await
+    }
+
+    /// Follows redirects to the final response. An authorization is carried along only within one origin; any other
+    /// host must send its own challenge.
+    async fn follow(
+        &self,
+        request: &RegistryRequest,
+        mut hop: Hop,
+        answered: AuthorizedResponse,
+    ) -> Result<FinalResponse, UpstreamError> {
+        let (mut answer, mut authorization) = answered;
+        let mut authorized = authorization.is_some();
+        while let Some(next) = self.redirect(&hop, &answer)? {
+            answer.body.discard().await;
+            let carried = authorization.filter(|_| next.origin == hop.origin);
+            hop = next;
+            (answer, authorization) = self.send_to_hop(request, &hop, None, carried).await?;
+            authorized |= authorization.is_some();
+        }
+        let UpstreamResponse { status, headers, body, .. } = answer;
+        Ok(FinalResponse { status, headers, body, redirected: hop.redirects > 0, authorized })
+    }
+
+    /// Returns the response if its status is 200 or 206, and otherwise the matching error.
+    pub(crate) async fn check_status(&self, answer: FinalResponse) -> Result<FinalResponse, UpstreamError> {
+        let host = || self.site.name.clone();
+        let status = answer.status;
+        let error = match status {
+            StatusCode::OK | StatusCode::PARTIAL_CONTENT => return Ok(answer),
+            StatusCode::NOT_FOUND | StatusCode::GONE => UpstreamError::NotFound { host: host() },
+            StatusCode::UNAUTHORIZED => {
+                let reason = if answer.authorized { AuthFailure::NotAccepted } else { AuthFailure::NoChallenge };
+                UpstreamError::Unauthorized { host: host(), reason }
+            }
+            StatusCode::FORBIDDEN => UpstreamError::Denied { host: host() },
+            StatusCode::TOO_MANY_REQUESTS => UpstreamError::Throttled {
+                host: host(),
+                retry_after: headers::throttled_for(&answer.headers, self.shared.clock.now()),
+            },
+            StatusCode::RANGE_NOT_SATISFIABLE => {
+                UpstreamError::Mismatch { host: host(), reason: "it does not have the range that was asked for" }
+            }
+            // Never retried, because each retry on each node of the loop would go around again.
+            StatusCode::LOOP_DETECTED => UpstreamError::Loop { host: host() },
+            status if status.is_server_error() => self.unavailable(&answer),
+            status => UpstreamError::Status { host: host(), status: status.as_u16() },
+        };
+        answer.body.discard().await;
+        Err(error)
+    }
+
+    pub(crate) fn unavailable(&self, answer: &FinalResponse) -> UpstreamError {
+        let source = HttpError::Status { target: answer.body.target().clone(), status: answer.status.as_u16() };
+        let retry_after = headers::retry_after(&answer.headers, self.shared.clock.now());
+        UpstreamError::Unavailable { host: self.site.name.clone(), source, retry_after }
+    }
+
+    /// Calls `call`, and retries transient failures a few times with jitter. Gives up after `head_timeout`, because
+    /// callers can often serve cached content instead.
+    pub(crate) async fn with_retries<T, F>(&self, call: impl Fn() -> F) -> Result<T, UpstreamError>
+    where
+        F: Future<Output = Result<T, UpstreamError>>,
+    {
+        let begun = Instant::now();
+        let mut last = match call().await {
+            Err(error) => error,
+            done => return done,
+        };
+        for attempt in 1..MAX_ATTEMPTS {
+            if !last.is_transient() || begun.elapsed() >= self.shared.head_timeout {
+                break;
+            }
+            sleep(self.backoff(attempt)).await;
+            match call().await {
+                // The earlier attempts opened the circuit, and their error is more informative.
+                Err(UpstreamError::CircuitOpen { .. }) => break,
+                Err(error) => last = error,
+                done => return done,
+            }
+        }
+        if let UpstreamError::Unavailable { retry_after, .. } = &mut last {
+            *retry_after = self.site.breaker.wait().max(*retry_after);
+        }
+        Err(last)
+    }
+
+    /// Returns the delay before a retry: 100 ms, doubled per attempt up to 5 s, of which half is random.
+    pub(crate) fn backoff(&self, attempt: u32) -> Duration {
+        Backoff::jitter(RETRY.delay(attempt.saturating_sub(1)), &self.shared.entropy)
+    }
+}
+
+fn reachability(answered: &Result<AuthorizedResponse, UpstreamError>) -> Reachability {
+    match answered {
+        Ok((answer, _)) if answer.status.is_server_error() => Reachability::Failed,
+        Err(UpstreamError::Unavailable { .. } | UpstreamError::Blocked { .. }) => Reachability::Failed,
+        _ => Reachability::Answered,
+    }
+}

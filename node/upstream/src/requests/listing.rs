@@ -1,0 +1,183 @@
+//! Lists that an upstream may send in pages: the tags of a repository and the referrers of a manifest.
+
+use std::collections::{BTreeSet, HashSet};
+
+use bytes::Bytes;
+use flotilla_base::ByteLen;
+use flotilla_oci::{Digest, MANIFEST_LIMIT, MediaType, Name, Tag};
+use http::{HeaderMap, Method, header};
+use serde::Deserialize;
+use serde_json::Value;
+use url::Url;
+
+use crate::{Upstream, UpstreamError, net::origin::Origin, requests::exchange::RegistryRequest};
+
+/// Maximum pages of one list. Registries that choose the page size send 50 or 100 tags on each.
+const MAX_PAGES: usize = 2_000;
+/// Maximum bytes of all pages of a tag list. Google's registries describe every manifest in it as well.
+const TAGS_LIMIT: ByteLen = ByteLen::mib(32);
+/// Maximum tags of one repository.
+const MAX_TAGS: usize = 200_000;
+
+#[derive(Deserialize)]
+struct TagPage {
+    /// Registries send `null` for no tags. The member itself must be present, or any JSON object would be an empty list.
+    #[serde(deserialize_with = "Option::deserialize")]
+    tags: Option<Vec<String>>,
+}
+
+/// A cursor over a paged list.
+struct Pages<'a> {
+    upstream: &'a Upstream,
+    name: &'a Name,
+    /// The end of the path of every page, after the repository's name.
+    endpoint: String,
+    accept: &'static str,
+    /// Maximum bytes of all pages together.
+    limit: ByteLen,
+    received: u64,
+    /// Path and query of the next page.
+    next: Option<String>,
+    visited: HashSet<String>,
+}
+
+impl Upstream {
+    /// Lists all tags of a repository and calls `on_page` after each page. Entries that are not valid tags are left out.
+    ///
+    /// # Errors
+    /// [`UpstreamError`]. A list that cannot be read to its end is an error, never a shorter list.
+    pub async fn tags(&self, name: &Name, on_page: impl Fn()) -> Result<BTreeSet<Tag>, UpstreamError> {
+        let mut pages = Pages::new(self, name, "/tags/list".to_owned(), "application/json", TAGS_LIMIT);
+        let mut tags = BTreeSet::new();
+        while let Some(bytes) = pages.next().await? {
+            let page: TagPage =
+                serde_json::from_slice(&bytes).map_err(|_| pages.malformed("its tag list is not a list of tags"))?;
+            tags.extend(page.tags.iter().flatten().filter_map(|tag| tag.parse::<Tag>().ok()));
+            if tags.len() > MAX_TAGS {
+                return Err(pages.malformed("its tag list has more than 200,000 tags"));
+            }
+            on_page();
+        }
+        Ok(tags)
+    }
+
+    /// Lists all referrers of `subject` as one index of at most 4 MiB, and calls `on_page` after each page. Returns `None`
+    /// if the upstream has no referrers API.
+    ///
+    /// # Errors
+    /// As [`Upstream::tags`].
+    pub async fn referrers(
+        &self,
+        name: &Name,
+        subject: &Digest,
+        on_page: impl Fn(),
+    ) -> Result<Option<Bytes>, UpstreamError> {
+        let mut pages = Pages::new(self, name, format!("/referrers/{subject}"), MediaType::OCI_INDEX, MANIFEST_LIMIT);
+        let mut first_page: Option<Value> = None;
+        let (mut manifests, mut earlier) = (Vec::new(), HashSet::new());
+        loop {
+            let bytes = match pages.next().await {
+                Ok(Some(bytes)) => bytes,
+                Ok(None) => break,
+                Err(error) if first_page.is_none() && is_unsupported(&error) => return Ok(None),
+                Err(error) => return Err(error),
+            };
+            let mut page: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+            let is_version_2 = page["schemaVersion"] == 2;
+            let mut entries = match page.get_mut("manifests").filter(|_| is_version_2).map(Value::take) {
+                Some(Value::Array(entries)) => entries,
+                Some(Value::Null) => Vec::new(),
+                _ => return Err(pages.malformed("its list of referrers is not an index")),
+            };
+            // Pages overlap when a referrer is added while they are read.
+            entries.retain(|entry| entry["digest"].as_str().is_none_or(|digest| !earlier.contains(digest)));
+            earlier.extend(entries.iter().filter_map(|entry| entry["digest"].as_str().map(str::to_owned)));
+            manifests.append(&mut entries);
+            first_page.get_or_insert(page);
+            on_page();
+        }
+        Ok(first_page.map(|mut index| {
+            index["manifests"] = manifests.into();
+            index.to_string().into()
+        }))
+    }
+}
+
+/// Returns whether `error` is how a registry answers an endpoint that it does not implement. A registry with the
+/// referrers API answers 200 with an empty index for a digest that has no referrers.
+fn is_unsupported(error: &UpstreamError) -> bool {
+    matches!(error, UpstreamError::NotFound { .. } | UpstreamError::Status { .. } | UpstreamError::NotARegistry { .. })
+        || error.status() == Some(501)
+}
+
+impl<'a> Pages<'a> {
+    fn new(upstream: &'a Upstream, name: &'a Name, endpoint: String, accept: &'static str, limit: ByteLen) -> Self {
+        let next = Some(format!("/v2/{name}{endpoint}"));
+        Self { upstream, name, endpoint, accept, limit, received: 0, next, visited: HashSet::new() }
+    }
+
+    /// Fetches the next page. Each page queues for the upstream on its own, so a long list does not hold up pulls.
+    async fn next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
+        let Some(path) = self.next.take() else { return Ok(None) };
+        if !self.visited.insert(path.clone()) {
+            return Err(self.malformed("the pages of its list form a loop"));
+        }
+        if self.visited.len() > MAX_PAGES {
+            return Err(self.malformed("its list has more than 2,000 pages"));
+        }
+        let (upstream, limit) = (self.upstream, self.limit);
+        let _permit = upstream.acquire_slot().await?;
+        let request = RegistryRequest {
+            name: Some(self.name.clone()),
+            accept: Some(self.accept),
+            ..RegistryRequest::new(Method::GET, path)
+        };
+        let (headers, bytes) = match upstream.session().with_retries(|| upstream.fetch_body(&request, limit)).await {
+            Err(UpstreamError::NotFound { .. }) if self.visited.len() > 1 => {
+                return Err(self.malformed("a page of its list is missing"));
+            }
+            answer => answer?,
+        };
+        self.received += bytes.len() as u64;
+        if self.received > limit.0 {
+            return Err(UpstreamError::TooLarge { host: upstream.session().site.name.clone(), limit });
+        }
+        self.next = next_link(&headers).map(|link| self.resolve(&request.path, link)).transpose()?;
+        Ok(Some(bytes))
+    }
+
+    /// Turns the link on the page at `current` into a path and query at this upstream. No other host is ever contacted.
+    fn resolve(&self, current: &str, link: &str) -> Result<String, UpstreamError> {
+        let (base, origin) = self.upstream.session().base()?;
+        let url = Url::parse(&format!("{}{current}", base.as_str().trim_end_matches('/')));
+        let url = url.and_then(|url| url.join(link)).map_err(|_| self.malformed("its Link header is not a URL"))?;
+        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+        // A registry behind a proxy or a redirect may use its own host and repository names in the link. Take only the
+        // query, which carries the position.
+        if url.path().ends_with(&self.endpoint) {
+            return Ok(format!("/v2/{}{}{query}", self.name, self.endpoint));
+        }
+        let path = url.path().strip_prefix(base.path().trim_end_matches('/'));
+        match path.filter(|path| path.starts_with('/') && Origin::of(&url).as_ref() == Some(origin)) {
+            Some(path) => Ok(format!("{path}{query}")),
+            None => Err(self.malformed("its Link header points outside the registry")),
+        }
+    }
+
+    fn malformed(&self, reason: &'static str) -> UpstreamError {
+        UpstreamError::Malformed { host: self.upstream.session().site.name.clone(), reason }
+    }
+}
+
+/// Finds the target of the link with `rel="next"` (RFC 8288).
+fn next_link(headers: &HeaderMap) -> Option<&str> {
+    let values = headers.get_all(header::LINK).iter().filter_map(|value| value.to_str().ok());
+    let mut links = values.flat_map(|value| value.split('<')).filter_map(|link| link.split_once('>'));
+    let is_next = |parameter: &str| {
+        parameter.split_once('=').is_some_and(|(name, value)| {
+            name.trim().eq_ignore_ascii_case("rel")
+                && value.split(['"', ' ']).any(|relation| relation.eq_ignore_ascii_case("next"))
+        })
+    };
+    links.find(|(_, parameters)| parameters.split([';', ',']).any(is_next)).map(|(target, _)| target)
+}

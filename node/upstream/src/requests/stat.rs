@@ -1,0 +1,90 @@
+//! Finds out whether an upstream has a blob, and its length, with the cheapest request that works: HEAD, then a GET of
+//! the first byte, then a GET of the entire blob.
+//!
+//! Invariant: only a final 200 or 206 counts. A redirect proves nothing, because registry.k8s.io redirects every blob
+//! request, and the result decides whether a repository may serve a blob that is stored for another one.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use flotilla_oci::{Digest, Name};
+use http::{Method, StatusCode};
+
+use crate::{
+    UpstreamError,
+    requests::{
+        download::{ask, send},
+        exchange::RegistryRequest,
+        headers,
+        scan::{Scanned, needs_scan, scan},
+    },
+    session::Session,
+};
+
+pub(crate) enum BlobStat {
+    /// The length, taken from the headers.
+    FromHeaders(u64),
+    /// The headers were inconclusive, so the blob was read.
+    Scanned(Scanned),
+}
+
+impl BlobStat {
+    pub(crate) fn len(&self) -> u64 {
+        match self {
+            Self::FromHeaders(len) | Self::Scanned(Scanned { len, .. }) => *len,
+        }
+    }
+}
+
+pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
+    let mut head_refused = false;
+    if !session.refuses_blob_head.load(Ordering::Relaxed) {
+        // Mark the HEAD as already counted, so that the circuit breaker only counts the GET that follows a failure.
+        let head = RegistryRequest { failed: AtomicBool::new(true), ..ask(Method::HEAD, name, digest, 0) };
+        match send(session, &head).await {
+            Ok(answer) => {
+                let len = headers::content_length(&answer.headers).map(|len| len.0);
+                if let Some(len) = len.filter(|_| !needs_scan(&answer.headers, len, digest)) {
+                    return Ok(BlobStat::FromHeaders(len));
+                }
+            }
+            Err(UpstreamError::Unavailable { .. }) => {}
+            Err(error) if error.may_be_specific_to_head() => head_refused = !error.is_definite_absence(),
+            Err(error) => return Err(error),
+        }
+    }
+    let first_byte = RegistryRequest { first_byte_only: true, ..ask(Method::GET, name, digest, 0) };
+    let full_get = ask(Method::GET, name, digest, 0);
+    let stat = match session.with_retries(|| get(session, &first_byte, digest)).await? {
+        Some(stat) => Some(stat),
+        None => session.with_retries(|| get(session, &full_get, digest)).await?,
+    };
+    let reason = "a partial response to a request for the whole blob";
+    let stat = stat.ok_or_else(|| UpstreamError::Malformed { host: session.site.name.clone(), reason })?;
+    if head_refused {
+        session.refuses_blob_head.store(true, Ordering::Relaxed);
+    }
+    Ok(stat)
+}
+
+/// Sends one GET and derives the blob's length. Returns `None` if a request without a range is needed.
+async fn get(session: &Session, request: &RegistryRequest, digest: &Digest) -> Result<Option<BlobStat>, UpstreamError> {
+    let answer = match send(session, request).await {
+        // An empty blob gives 416, and some servers reject ranges.
+        Err(UpstreamError::Mismatch { .. } | UpstreamError::Status { .. }) if request.first_byte_only => {
+            return Ok(None);
+        }
+        answer => answer?,
+    };
+    let is_partial = answer.status == StatusCode::PARTIAL_CONTENT;
+    let len = match is_partial {
+        true => headers::content_range(&answer.headers).and_then(|range| range.total),
+        false => headers::content_length(&answer.headers).map(|len| len.0),
+    };
+    let len = len.filter(|_| !needs_scan(&answer.headers, len, digest));
+    if is_partial {
+        answer.body.discard().await;
+    } else if len.is_none() {
+        return Box::pin(scan(session, answer, digest)).await.map(|scanned| Some(BlobStat::Scanned(scanned)));
+    }
+    Ok(len.map(BlobStat::FromHeaders))
+}
