@@ -9,7 +9,7 @@
 //! region (`region_loss`), and in some the disks damage blobs (`damage`).
 //!
 //! Three things are faked. Consensus is a single shared log that each node applies at its own pace (`fake_raft`). The
-//! upstream is scripted (`upstream`). A process is killed or frozen by stopping its tasks (`flotilla_runtime::Gate`).
+//! upstream is scripted (`upstream`). A process is killed or frozen by stopping its tasks (`flotilla_runtime::TaskGate`).
 //!
 //! All clocks and random numbers here must derive from the seed, and every failure must report its seed.
 

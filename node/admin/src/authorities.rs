@@ -72,7 +72,7 @@ impl Authorities {
     /// trusted.
     ///
     /// # Errors
-    /// As [`Authorities::found`]; `Refused(Limit)`.
+    /// As [`Authorities::create_first`]; `Refused(Limit)`.
     pub async fn create(&self) -> Result<u64, ServiceError> {
         let view = self.view.load();
         let cluster = view

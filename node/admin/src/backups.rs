@@ -57,7 +57,7 @@ pub struct NewBackup {
     pub len: ByteLen,
     pub applied: LogIndex,
     pub meta: Meta,
-    /// The cluster's keys, encrypted with the passphrase. [`flotilla_storage::ExportedKeys::open_wrapped`] decrypts
+    /// The cluster's keys, encrypted with the passphrase. [`flotilla_storage::ExportedKeys::from_wrapped`] decrypts
     /// them.
     pub keys: Option<Vec<u8>>,
 }

@@ -56,7 +56,7 @@ impl Default for ReplicationConfig {
 #[serde(default, deny_unknown_fields)]
 pub struct CollectionConfig {
     /// Seconds for which a blob is kept after it lost its last reference, and after it was written or used. At least
-    /// [`flotilla_state::BLOB_GRACE_MIN`]. Default: 3600.
+    /// [`flotilla_state::MIN_BLOB_GRACE`]. Default: 3600.
     pub grace_seconds: u64,
     /// Seconds between two collection runs. Default: 600.
     pub every_seconds: u64,

@@ -128,7 +128,7 @@ impl Pull {
     }
 
     /// For the end of a node, when its tasks were asked to finish and before its consensus stops: what was pulled to the
-    /// last moment is linked, or the next start asks upstream about it again. Waits for at most [`blob::SETTLE`].
+    /// last moment is linked, or the next start asks upstream about it again. Waits for at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
     pub async fn finish_pending_writes(&self) {
         self.blobs.wait_for_links().await;
         self.manifests.flush().await;

@@ -93,7 +93,7 @@ impl AccountKey {
         Self { host: canonical(&account.host), credential }
     }
 
-    /// Returns the account's number for [`Pause::account`], which is the same on every node.
+    /// Returns the account's number for [`UpstreamPause::account`], which is the same on every node.
     fn number(&self) -> u64 {
         let mut hash = digest::Context::new(&digest::SHA256);
         let (user, secret) = self.credential.as_ref().map_or(("", &[][..]), |(user, secret)| (user, secret));

@@ -183,7 +183,7 @@ fn a_promoted_node_waits_for_no_client_and_refuses_no_connection() {
 
 /// Runs `work` while a client pulls the image in a loop, starting before `work` and ending after it. The client
 /// switches to the next node after an incomplete response or a 503. Every other response must be correct, and some node
-/// must answer within `SOON`.
+/// must answer within `WAIT_TIMEOUT`.
 #[track_caller]
 fn while_pulling<T>(nodes: &[Client], tag: &str, image: &Image, work: impl FnOnce() -> T) -> T {
     let (pulls, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));

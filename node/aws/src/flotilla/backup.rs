@@ -107,7 +107,7 @@ pub struct ReadBackupBlobInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ReadBackupBlobOutput {
     pub status: BackupBlobStatus,
-    /// Whether the status is `ABSENT` because copies of the blob exist but none could be read.
+    /// Whether the status is `NOT_FOUND_TTL` because copies of the blob exist but none could be read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unreadable: bool,
     /// The size of the entire blob.

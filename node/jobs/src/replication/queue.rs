@@ -173,7 +173,7 @@ fn copy_order(blobs: BTreeMap<Digest, ByteLen>) -> Vec<(Digest, ByteLen)> {
 
 /// The replication status of an index.
 enum IndexStatus {
-    /// These children exist in the repository, but are not queued for the region yet. At most [`REPLICATIONS_MAX`] are
+    /// These children exist in the repository, but are not queued for the region yet. At most [`MAX_REPLICATIONS`] are
     /// listed.
     UnqueuedChildren(Vec<Digest>),
     /// All children are queued. Holds the outcome to report, if there is a new one.

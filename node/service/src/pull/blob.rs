@@ -104,7 +104,7 @@ impl BlobProver {
         }
     }
 
-    /// Waits for at most [`SETTLE`] until no link is pending.
+    /// Waits for at most [`SHUTDOWN_LINK_TIMEOUT`] until no link is pending.
     pub(super) async fn wait_for_links(&self) {
         let mut linking = self.pending_links.subscribe();
         if tokio::time::timeout(SHUTDOWN_LINK_TIMEOUT, linking.wait_for(|linking| *linking == 0)).await.is_err() {
