@@ -49,7 +49,7 @@ fn one() {
         }
     };
     match result {
-        #[expect(clippy::print_stdout, reason = "what the process that started this one compares")]
+        #[expect(clippy::print_stdout, reason = "the parent process compares this output")]
         Ok(outcome) => println!("{}", outcome.lines.join("\n")),
         Err(failure) => panic!("{failure}"),
     }
@@ -147,12 +147,15 @@ fn the_same_seed_produces_the_same_trace() {
     }
 }
 
-/// Asserts that `bug` makes one of `seeds` fail, and that the failure contains one of the `expected` texts.
+/// Asserts that `bug` makes one of `seeds` fail, and that the reason starts with one of the `expected` texts.
 #[track_caller]
 fn assert_bug_is_caught(bug: &str, seeds: Range<u64>, expected: &[&str]) {
-    let found = seeds.clone().map(|seed| world(seed, Some(bug))).find(|output| !output.status.success());
-    let found = output_text(&found.unwrap_or_else(|| panic!("the worlds {seeds:?} with {bug} find nothing")));
-    assert!(expected.iter().any(|invariant| found.contains(invariant)), "{found}");
+    let failed = seeds.clone().map(|seed| (seed, world(seed, Some(bug)))).find(|(_, output)| !output.status.success());
+    let (seed, output) = failed.unwrap_or_else(|| panic!("none of the seeds {seeds:?} catches {bug}"));
+    let text = output_text(&output);
+    // Match only the start of the reason: "3: " also occurs in "13: ", in "seed 3: " and in the trace.
+    let reason = text.lines().find_map(|line| line.strip_prefix(&format!("seed {seed}: ")));
+    assert!(reason.is_some_and(|reason| expected.iter().any(|start| reason.starts_with(start))), "{text}");
 }
 
 /// The injected bug makes a node answer "not found" from a stale state.
@@ -200,7 +203,7 @@ fn serving_a_blob_without_a_proof_is_caught() {
 
 #[test]
 fn an_image_that_counts_as_complete_too_early_is_caught() {
-    assert_bug_is_caught("completes-early", TWO_REGIONS..TWO_REGIONS + 100, &["is COMPLETE in"]);
+    assert_bug_is_caught("completes-early", TWO_REGIONS..TWO_REGIONS + 100, &["7: "]);
 }
 
 #[test]

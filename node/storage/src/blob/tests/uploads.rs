@@ -131,8 +131,9 @@ async fn power_loss_at_any_step_loses_no_acknowledged_bytes() {
                 assert!(!published, "step {step}: lost");
                 if let Some(id) = id
                     && acknowledged > 0
-                    && let Ok(upload) = store.upload(id).await
                 {
+                    // The commit's rename is atomic, so without a blob the upload must still exist.
+                    let upload = store.upload(id).await.unwrap_or_else(|error| panic!("step {step}: {error}"));
                     assert!(upload.len().0 >= acknowledged, "step {step}");
                     drop(upload);
                     send(&store, id, &bytes).await.unwrap().publish(&digest).await.unwrap();
