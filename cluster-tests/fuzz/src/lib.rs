@@ -1,8 +1,8 @@
-//! One function for each parser of bytes that strangers send. It takes any bytes, says whether they were what the parser
-//! reads, and panics when that cannot be: mostly, when what was read and is written again is something else.
+//! Fuzz targets for the parsers of untrusted input. Each function takes arbitrary bytes and returns whether the parser
+//! accepted them. It panics if a property is violated, usually that a parsed value survives a round trip.
 //!
-//! This file is a part of two programs: libFuzzer's (`fuzz_targets`), and that of the ordinary tests, which run it over the
-//! corpus and mutations of it (`tests/it/api/parser_mutations.rs`).
+//! Two programs include this file: the libFuzzer binaries in `fuzz_targets/`, and an ordinary test that runs the corpus
+//! and mutations of it (`tests/it/api/parser_mutations.rs`).
 
 use flotilla_aws::sigv4;
 use flotilla_base::{Secret, Timestamp};
@@ -101,9 +101,13 @@ pub fn lifecycle(bytes: &[u8]) -> bool {
         LifecycleImage { digest: signature, tags: Vec::new(), subject: Some(list), ..index.clone() },
         index,
     ];
-    let actions = policy.evaluate(&images, Timestamp(u64::MAX)).into_iter().map(|verdict| verdict.map(|it| it.action));
+    let actions =
+        policy.evaluate(&images, Timestamp(u64::MAX)).into_iter().map(|decision| decision.map(|it| it.action));
     let actions: Vec<_> = actions.collect();
-    assert!(actions[0] <= actions[2] && actions[1] <= actions[2], "a list has lost what is its: {actions:?}");
+    assert!(
+        actions[0] <= actions[2] && actions[1] <= actions[2],
+        "a child or signature expires before its index: {actions:?}"
+    );
     true
 }
 
@@ -134,10 +138,10 @@ pub fn policy(bytes: &[u8]) -> bool {
         let alone = PolicySet { identity: Some(&policy), ..PolicySet::default() };
         let denied = PolicySet { resource: Some(&nothing), ..alone };
         let session = PolicySet { identity: Some(&everything), session: Some(&policy), ..PolicySet::default() };
-        for reach in [ResourceScope::One, ResourceScope::Some] {
-            let verdict = |voices: PolicySet<'_>| voices.evaluate(&request, reach).decision;
-            assert!(matches!(verdict(denied), PolicyDecision::Denied(_)));
-            let allows = |voices: PolicySet<'_>| matches!(verdict(voices), PolicyDecision::Allowed(_));
+        for scope in [ResourceScope::One, ResourceScope::Some] {
+            let decision = |policies: PolicySet<'_>| policies.evaluate(&request, scope).decision;
+            assert!(matches!(decision(denied), PolicyDecision::Denied(_)));
+            let allows = |policies: PolicySet<'_>| matches!(decision(policies), PolicyDecision::Allowed(_));
             assert_eq!(allows(session), allows(alone));
         }
     }

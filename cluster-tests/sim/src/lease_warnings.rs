@@ -58,7 +58,7 @@ impl Subscriber for LeaseWarningSubscriber {
     fn event(&self, event: &Event<'_>) {
         let mut fields = EventFields::default();
         event.record(&mut fields);
-        if fields.message.contains("without a lease") {
+        if fields.message.contains("no majority granted the lease") {
             KEYS.with(|keys| keys.borrow_mut().insert(fields.key));
         }
     }

@@ -194,7 +194,7 @@ async fn promote(
 ) -> Result<Report, CliError> {
     let status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await?;
     if status.has_leader {
-        return Err(CliError::Outcome("there is a leader with a majority: nothing has to be promoted".into()));
+        return Err(CliError::Outcome("there is a leader with a majority: no promotion is needed".into()));
     }
     let by_lease = status.settings.fence == RecoveryFence::Lease && !options.yes;
     if !confirm(&losses(&status, by_lease), options.yes || by_lease)? {
@@ -330,7 +330,7 @@ mod tests {
              eu      3 of 3  -               -             -     -       -      -         yes\n"
         );
         let report = execute_line(&node, &["dr", "status"]).await.unwrap();
-        assert!(report.text.contains("1 of 9 blobs are on no node that answers, of team/app"), "{}", report.text);
+        assert!(report.text.contains("1 of 9 blobs are on no reachable node, in team/app"), "{}", report.text);
         assert!(
             report.text.contains("eu (dr)  2 of 2  -               1             1.5 KiB  0s")
                 && report.text.contains("us       0 of 3  ?"),
@@ -349,7 +349,7 @@ mod tests {
         };
         let refused = promote(&PromoteOptions::default(), &session(&node), refuse).await.unwrap_err();
         assert_eq!((refused.code(), calls(&node).len()), (1, 1));
-        for said in ["n4 goes on with the 41 changes", "2 changes are known", "10m ago", "team/app", "void"] {
+        for said in ["n4 will continue with the 41 changes", "2 changes are known", "10m ago", "team/app", "void"] {
             assert!(shown.contains(said), "{said} in {shown}");
         }
     }
@@ -363,7 +363,7 @@ mod tests {
         let options =
             PromoteOptions { nodes: vec!["n4".into(), "n5".into()], every_ms: 1, ..PromoteOptions::default() };
         let report = promote(&options, &session(&node), |_, _| Ok(true)).await.unwrap();
-        assert_eq!(report.text, "n4 goes on: epoch 2. n5 and all others join it by themselves.\n");
+        assert_eq!(report.text, "n4 is promoted: epoch 2. n5 and all other nodes join it automatically.\n");
         let calls = calls(&node);
         assert_eq!((calls.len(), calls[1].0.as_str()), (5, "PromoteNode"));
         assert_eq!(calls[1].1, r#"{"nodes":["n4","n5"],"force":false}"#);
@@ -376,7 +376,7 @@ mod tests {
         let node = FakeNode::start(&[(200, left.as_str()), (200, DONE), (200, after)]).await;
         let options = PromoteOptions { every_ms: 1, ..PromoteOptions::default() };
         let sure = |losses: &str, is_confirmed: bool| {
-            assert!(losses.contains("until their lease is over") && !losses.contains("Make sure"), "{losses}");
+            assert!(losses.contains("until their lease has expired") && !losses.contains("Make sure"), "{losses}");
             Ok(is_confirmed)
         };
         promote(&options, &session(&node), sure).await.unwrap();
@@ -387,6 +387,6 @@ mod tests {
     async fn promotion_is_refused_while_there_is_a_leader() {
         let node = FakeNode::start(&[(200, r#"{"hasLeader": true}"#)]).await;
         let refused = promote(&PromoteOptions::default(), &session(&node), |_, _| Ok(true)).await.unwrap_err();
-        assert!(refused.to_string().contains("nothing has to be promoted"), "{refused}");
+        assert!(refused.to_string().contains("no promotion is needed"), "{refused}");
     }
 }

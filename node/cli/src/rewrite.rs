@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(check.text, format!("{path}/a.yaml:1: nginx:1 -> {host}/hub/library/nginx:1\n"));
         assert_eq!(check.outcome.unwrap_err().code(), 1);
         assert_eq!(check.notes.len(), 2, "{:?}", check.notes);
-        assert!(check.notes[0].contains("chart.yaml is left alone: it is no YAML"), "{:?}", check.notes);
+        assert!(check.notes[0].contains("chart.yaml is left alone: it is not valid YAML"), "{:?}", check.notes);
         assert_eq!(check.notes[1], "no cache rule covers images of gcr.io");
 
         let diff = execute_line(&node, &["rewrite", "--diff", &path]).await.unwrap().text;

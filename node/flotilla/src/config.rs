@@ -403,7 +403,7 @@ mod tests {
             (&format!("{node}[peer]\nlisten = [\"0.0.0.0:5100\"]\n"), "advertise"),
             (&format!("{node}[peer]\nadvertise = [\"[::1:5100\"]\n"), "[::1:5100"),
             (&format!("{node}[peer]\nmtu = 100\n"), "mtu"),
-            (&format!("{node}[peer]\nloss_tolerance = 5\n"), "5 % are 0.05"),
+            (&format!("{node}[peer]\nloss_tolerance = 5\n"), "5 % is 0.05"),
             (&format!("{node}[peer]\nloss_tolerance = nan\n"), "loss_tolerance"),
             (&format!("{node}[[access.oidc]]\nissuer = \"https://a.example\"\naudience = \"b\"\n"), "access.oidc"),
             (&format!("{node}[http]\nadvertise = [\"n1:5000\"]\n"), "http.advertise"),

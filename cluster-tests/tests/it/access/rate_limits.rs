@@ -87,7 +87,11 @@ fn a_rate_limited_source_gets_retry_after_but_can_pull_cached_images() {
     }
     assert_eq!(fixture.limited("misses", "anonymous"), Some(1.0));
     wait_for("the log to name the network", WAIT_TIMEOUT, || {
-        fixture.flotilla.log().iter().any(|line| line.contains("caller is limited") && line.contains("192.0.2.0/24"))
+        fixture
+            .flotilla
+            .log()
+            .iter()
+            .any(|line| line.contains("caller reached a rate limit") && line.contains("192.0.2.0/24"))
     });
 }
 

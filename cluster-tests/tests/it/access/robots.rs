@@ -116,7 +116,7 @@ fn revoking_a_key_invalidates_its_tokens_and_survives_a_restart() {
     let root = Aws::root(&flotilla).access_key_id;
     let output = flotilla.command(&["key", "disable", &root]).output().unwrap();
     let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && stderr_text.contains("last one of root"), "{stderr_text}");
+    assert!(!output.status.success() && stderr_text.contains("is root's last key"), "{stderr_text}");
 
     // A secret key is shown only once. It must not appear in plain text in the log or in any file.
     let log = flotilla.log().join("\n");

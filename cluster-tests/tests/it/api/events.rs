@@ -93,7 +93,7 @@ fn events_reach_every_target_and_the_audit_log_covers_all_nodes() {
     };
     let url = format!("http://{}/hook", receiver.address);
     second(&["events", "rule", "add", "ops", "--url", &url, "--secret-file", secret.to_str().unwrap()]);
-    assert!(second(&["events", "rule", "test", "ops"]).contains("took the event"));
+    assert!(second(&["events", "rule", "test", "ops"]).contains("accepted the event"));
 
     let latest = json!({"repositoryName": APP, "imageIds": [{"imageTag": "latest"}]});
     // Retry, because on a busy machine a pull may pass the image through without recording it.

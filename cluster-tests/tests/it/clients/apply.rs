@@ -67,7 +67,7 @@ fn cdk_synth_output_is_applied_and_its_rules_serve_pulls() {
         docker.run(&["pull", "--quiet", &format!("{}/hub/library/app:latest", flotilla.host())]);
     }
 
-    assert!(flotilla.run(&["apply", "-f", folder]).contains("3 as they are"));
+    assert!(flotilla.run(&["apply", "-f", folder]).contains("3 unchanged"));
     flotilla.run(&["apply", "-f", folder, "--drift", "--exit-code"]);
     flotilla.run(&["rule", "remove", "red-hat-quay"]);
     let drift = flotilla.command(&["apply", "-f", folder, "--drift", "--exit-code"]).output().unwrap();
@@ -119,7 +119,7 @@ fn applying_every_resource_type_is_idempotent() {
     let apply = || flotilla.run(&[&["apply", "-f", cache, access, settings.to_str().unwrap()][..], &login].concat());
     let has = |text: &str, all: &[&str]| assert!(all.iter().all(|part| text.contains(part)), "{text}");
     has(&apply(), &["\n5 created", "\n10 created", "\n2 created, 2 changed"]);
-    has(&apply(), &["\n5 as they are", "\n10 as they are", "\n4 as they are"]);
+    has(&apply(), &["\n5 unchanged", "\n10 unchanged", "\n4 unchanged"]);
     // Pruning must delete resources in dependency order, because a user or role cannot be deleted while it has a
     // policy.
     let empty = flotilla.folder().join("access.yaml");

@@ -170,11 +170,11 @@ fn sigint_stops_an_idle_node_without_waiting_for_idle_connections() {
     let _idle = flotilla.client().connect().unwrap();
     flotilla.signal(Signal::INT);
     assert!(flotilla.wait_for_exit().success());
-    // If the drain had waited for the idle connection and timed out, the node would log "responses were cut" before its
+    // If the drain had waited for the idle connection and timed out, the node would log "aborting responses" before its
     // final line.
     let printed = |words: &str| flotilla.log().iter().any(|line| line.contains(words));
     wait_for("the last word", WAIT_TIMEOUT, || printed("all_tasks_ended"));
-    assert!(!printed("responses were cut"), "it was waited for");
+    assert!(!printed("aborting responses"), "it was waited for");
 }
 
 #[test]

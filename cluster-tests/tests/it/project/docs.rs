@@ -155,7 +155,7 @@ fn every_oci_error_reason_is_documented() {
     let files = ["error.rs", "error/table.rs"].map(|file| root().join("node/api/src/oci").join(file));
     let reported: BTreeSet<_> = files.iter().flat_map(|file| literals_after(file, &openers)).collect();
     assert!(reported.len() > 30, "{reported:?}");
-    let rows = rows("docs/troubleshooting.md", "## What a registry client is told");
+    let rows = rows("docs/troubleshooting.md", "## Look up a registry error");
     let explained: BTreeSet<_> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
     assert_eq!(reported, explained);
 }
@@ -163,16 +163,17 @@ fn every_oci_error_reason_is_documented() {
 #[test]
 fn every_http_refusal_reason_is_documented() {
     let source = root().join("node/api/src");
-    let files: Vec<_> = files_below(&source.join("http")).into_iter().chain([source.join("door.rs")]).collect();
-    let refused: BTreeSet<_> = files.iter().flat_map(|file| literals_after(file, &["refuse(\""])).collect();
+    let files: Vec<_> = files_below(&source.join("http")).into_iter().chain([source.join("app_state.rs")]).collect();
+    let refused: BTreeSet<_> =
+        files.iter().flat_map(|file| literals_after(file, &["refuse(\"", "count_refused(\""])).collect();
     assert!(refused.len() > 8, "{refused:?}");
-    let rows = rows("docs/configuration.md", "## Limits on the wire");
+    let rows = rows("docs/configuration.md", "## Limit connections and requests");
     let explained: BTreeSet<_> = rows.iter().flat_map(|row| quoted(&row[0])).collect();
     assert!(refused.is_subset(&explained), "{:?}", refused.difference(&explained));
     for reason in &explained {
         let literal = format!("\"{reason}\"");
         let is_used = files.iter().any(|file| fs::read_to_string(file).unwrap().contains(&literal));
-        assert!(is_used, "nothing is refused for '{reason}'");
+        assert!(is_used, "the documented reason '{reason}' is not in the code");
     }
 }
 

@@ -42,11 +42,11 @@ fn crates_depend_only_on_lower_layers_and_pure_crates_stay_pure() {
             continue;
         }
         seen += 1;
-        let &(layer, pure) = layers.get(name.as_str()).unwrap_or_else(|| panic!("{name} has no floor"));
+        let &(layer, pure) = layers.get(name.as_str()).unwrap_or_else(|| panic!("{name} has no layer"));
         for dependency_name in &dependencies {
-            assert!(!(pure && IO_CRATES.contains(&dependency_name.as_str())), "{name} is pure, not {dependency_name}");
+            assert!(!(pure && IO_CRATES.contains(&dependency_name.as_str())), "pure {name} imports {dependency_name}");
             if let Some(&(below, below_pure)) = layers.get(dependency_name.as_str()) {
-                assert!(below < layer, "{name} (floor {layer}) imports {dependency_name} (floor {below})");
+                assert!(below < layer, "{name} (layer {layer}) imports {dependency_name} (layer {below})");
                 assert!(!pure || below_pure, "{name} is pure and imports {dependency_name}, which is not");
             }
         }
@@ -54,10 +54,10 @@ fn crates_depend_only_on_lower_layers_and_pure_crates_stay_pure() {
             let server = dependencies
                 .iter()
                 .find(|dependency_name| layers.get(dependency_name.as_str()).is_some_and(|(layer, _)| *layer > 1));
-            assert_eq!(server, None, "the command line knows the contract, not the server");
+            assert_eq!(server, None, "the CLI must not depend on server crates");
         }
     }
-    assert_eq!(seen, LAYERS.len(), "a crate of the table is gone");
+    assert_eq!(seen, LAYERS.len(), "a crate in the table no longer exists");
 }
 
 /// Source patterns that open network connections. Clippy bans the direct tokio and std calls, but cannot see HTTP
@@ -77,7 +77,7 @@ fn only_the_connector_opens_outgoing_connections() {
         let text = fs::read_to_string(&path).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         let found = CONNECTING_PATTERNS.iter().find(|client| code.contains(**client));
-        assert!(found.is_none() || name.ends_with("/upstream/src/connector.rs"), "{name}: {found:?}");
+        assert!(found.is_none() || name.ends_with("/upstream/src/net/connector.rs"), "{name}: {found:?}");
     }
     assert!(files > 100, "{files}");
 }

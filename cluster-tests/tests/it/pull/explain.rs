@@ -43,7 +43,7 @@ fn explain_reports_the_state_before_and_after_a_pull_without_side_effects() {
         after = explained;
         after["blobs"].as_array().unwrap().iter().all(|blob| blob["state"] != "GROWING")
     });
-    assert!(step(&after, "TAG")["text"].as_str().unwrap().contains("held and fresh"), "{after:#}");
+    assert!(step(&after, "TAG")["text"].as_str().unwrap().contains("stored and fresh"), "{after:#}");
     let states: Vec<_> = after["blobs"].as_array().unwrap().iter().map(|blob| blob["state"].clone()).collect();
     assert_eq!(states, vec![json!("HELD"); image.blobs.len()]);
     let text = flotilla.run(&["explain", &reference]);
@@ -91,7 +91,7 @@ fn explain_reports_the_access_decision_for_each_principal() {
         (&["anonymous"], None),
         (&["some"], Some("the principal may not pull from this repository")),
         (&["nobody"], Some("no such principal")),
-        (&["anonymous", "--from", "203.0.113.9"], Some("anonymous callers are not served here")),
+        (&["anonymous", "--from", "203.0.113.9"], Some("anonymous access is not allowed from this address")),
     ] {
         // The image is not cached yet, so the principal also needs permission to import it.
         let (code, explained) = explain(&flotilla, &[&[APP, "--as"], principal_args].concat());

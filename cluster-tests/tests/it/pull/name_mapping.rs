@@ -117,7 +117,7 @@ fn a_name_is_not_resolved_when_two_rules_mirror_its_registry() {
     let missed = flotilla.metrics().sum("flotilla_pulls_total", &["kind=\"manifest\"", "result=\"notfound\""]);
     assert_eq!(missed, Some(3.0));
     let warnings =
-        || flotilla.log().into_iter().filter(|line| line.contains("leads to no repository")).collect::<Vec<_>>();
+        || flotilla.log().into_iter().filter(|line| line.contains("failed to map a mirrored name")).collect::<Vec<_>>();
     cluster_tests::wait_for("the warning", crate::support::common::WAIT_TIMEOUT, || !warnings().is_empty());
     let why = flotilla.command(&["rule", "check", "org/app", "--ns", "quay.io"]).output().unwrap();
     assert_eq!(why.status.code(), Some(1));

@@ -34,8 +34,8 @@ const LOST: [usize; 3] = [0, 1, 2];
 const SURVIVORS: [usize; 2] = [3, 4];
 
 /// Section headings in `docs/disaster-recovery.md`.
-const PROMOTE_SECTION: &str = "Promote one that is left";
-const REPLAY_SECTION: &str = "Bring back what is void";
+const PROMOTE_SECTION: &str = "Promote a surviving node";
+const REPLAY_SECTION: &str = "Recover void changes";
 
 /// The lost nodes are a majority of the old cluster, so they can elect a leader among themselves when they return. They
 /// must still end up joining the promoted cluster (invariant 15).
@@ -64,7 +64,7 @@ fn a_minority_region_is_promoted_and_the_lost_nodes_rejoin_it() {
         near.iter().for_each(|node| assert_served(node, APP, "early", &early));
         wait_for("nobody to have a majority", WAIT_TIMEOUT, || {
             run_on_node(&cluster, SURVIVORS[0], &status_command)
-                .is_ok_and(|printed| printed.contains("none that has a majority"))
+                .is_ok_and(|printed| printed.contains("none with a majority"))
         });
         // Only the node with the longest log can be promoted, so try both. Retry, because promotion is refused for a
         // few seconds after the other nodes die.
@@ -77,7 +77,7 @@ fn a_minority_region_is_promoted_and_the_lost_nodes_rejoin_it() {
         first
     });
     let again = run_on_node(&cluster, first, &promote).expect_err("it has a leader");
-    assert!(again.contains("nothing has to be promoted"), "{again}");
+    assert!(again.contains("no promotion is needed"), "{again}");
 
     push_on_the_lost_side(&mut cluster, &void);
     for node in LOST.into_iter().chain(SURVIVORS) {

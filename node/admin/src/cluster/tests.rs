@@ -113,12 +113,12 @@ async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
     assert!(overview.nodes[1].report.clone().unwrap().is_err(), "asked, and unreachable");
     one.machine.hears_not(TWO);
     let overview = one.cluster.overview(permit(&caller)).await;
-    assert_eq!(overview.nodes[1].report, Some(Err("it is not heard".into())));
-    assert!(overview.warnings.contains(&"node 'n2' is not heard".to_owned()), "{:?}", overview.warnings);
+    assert_eq!(overview.nodes[1].report, Some(Err("it is unreachable".into())));
+    assert!(overview.warnings.contains(&"node 'n2' is unreachable".to_owned()), "{:?}", overview.warnings);
     // A node in maintenance is expected to be silent and causes no warning.
     one.cluster.set_maintenance(permit(&caller), "n2", Some(Duration::from_secs(60))).await.unwrap();
     let overview = one.cluster.overview(permit(&caller)).await;
-    assert!(!overview.warnings.contains(&"node 'n2' is not heard".to_owned()), "{:?}", overview.warnings);
+    assert!(!overview.warnings.contains(&"node 'n2' is unreachable".to_owned()), "{:?}", overview.warnings);
 }
 
 #[tokio::test]
@@ -161,7 +161,7 @@ async fn promotion_is_refused_while_there_is_a_majority() {
     let (one, _two) = two(&hub).await;
     let caller = operator();
     for (nodes, expected) in
-        [(vec![], "nothing has to be promoted"), (vec!["n2".to_owned()], "'n1' is not one of them")]
+        [(vec![], "no promotion is needed"), (vec!["n2".to_owned()], "'n1' is not among the selected nodes")]
     {
         let options = PromotionOptions { nodes, by_force: true, ..PromotionOptions::default() };
         match one.cluster.promote(permit(&caller), options).await {

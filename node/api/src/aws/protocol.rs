@@ -156,7 +156,7 @@ mod tests {
         let cloud_formation = read(&[form], "Action=CreateStack&Version=2010-05-15").unwrap_err();
         assert_eq!(cloud_formation, "CloudFormation is not served here; see flotilla apply");
         let secrets = read(&[("X-Amz-Target", "secretsmanager.RotateSecret")], "{}").unwrap_err();
-        assert!(secrets.starts_with("Of Secrets Manager"));
+        assert!(secrets.starts_with("Only the Secrets Manager"));
         let metrics = read(&[("X-Amz-Target", "GraniteServiceVersion20100801.GetMetricStatistics")], "{}").unwrap_err();
         assert!(metrics.contains("flotilla_repository_pulls_total"), "{metrics}");
         let nonsense = read(&[("X-Amz-Target", "AmazonEC2ContainerRegistry_V20150921.Nonsense")], "{}").unwrap_err();

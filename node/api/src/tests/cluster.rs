@@ -82,7 +82,7 @@ async fn the_last_node_cannot_be_drained_or_removed() {
         let input = RemoveNodeInput { node: "n1".into(), compromised };
         let failure = world.call::<RemoveNode>(&input).await.unwrap_err();
         assert_eq!(failure.code, "ConflictException");
-        assert!(failure.message.contains("ask another one"), "{}", failure.message);
+        assert!(failure.message.contains("send the request to another node"), "{}", failure.message);
     }
     let nodes = world.call::<ListNodes>(&ListNodesInput::default()).await.unwrap().nodes;
     assert_eq!(nodes[0].state, NodeState::Active);
@@ -361,7 +361,7 @@ async fn fenced_changes_fail_with_an_explanation_while_the_recovery_region_is_si
     };
     let (lease, operator) = (put(RecoveryFence::Lease, Some(10)), put(RecoveryFence::Operator, None));
     let failure = world.call::<PutRecoverySettings>(&lease).await.unwrap_err();
-    assert!(failure.message.contains("no region is for disaster recovery"), "{}", failure.message);
+    assert!(failure.message.contains("there is no disaster recovery region"), "{}", failure.message);
     for wrong in [put(RecoveryFence::Lease, None), put(RecoveryFence::Operator, Some(10))] {
         let failure = world.call::<PutRecoverySettings>(&wrong).await.unwrap_err();
         assert_eq!((failure.status, failure.code.as_str()), (400, "InvalidParameterException"));
@@ -378,7 +378,7 @@ async fn fenced_changes_fail_with_an_explanation_while_the_recovery_region_is_si
     let repository = CreateRepositoryInput { repository_name: "own/app".into(), ..Default::default() };
     let failure = world.call::<CreateRepository>(&repository).await.unwrap_err();
     assert_eq!((failure.status, failure.code.as_str()), (503, "ServerException"));
-    assert!(failure.message.contains("the regions for disaster recovery are not heard"), "{}", failure.message);
+    assert!(failure.message.contains("the disaster recovery regions are unreachable"), "{}", failure.message);
     let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
     assert_eq!((status.settings, status.lease_left_seconds), (settings, Some(0)));
     let warnings = world.call::<GetStatus>(&GetStatusInput::default()).await.unwrap().warnings;

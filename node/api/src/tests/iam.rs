@@ -170,7 +170,7 @@ async fn iam_uses_the_query_protocol_and_xml() {
     assert_eq!(missing.status, 404);
     assert!(missing.text().contains("<Code>NoSuchEntity</Code>"), "{}", missing.text());
     let other = post("Action=CreateGroup&Version=2010-05-08&GroupName=x").await;
-    assert!(other.text().contains("Of IAM only users"), "{}", other.text());
+    assert!(other.text().contains("Only IAM users"), "{}", other.text());
     let list = iam::ListAccessKeysInput::default();
     let own = world.call_as::<iam::ListAccessKeys>((KEY_ID, SECRET), &list).await.unwrap().access_key_metadata;
     assert_eq!((own[0].user_name.as_str(), own[0].access_key_id.as_str()), ("root", KEY_ID));

@@ -173,6 +173,6 @@ mod tests {
             "CreateDate": "2026-11-22T18:58:30Z", "AssumeRolePolicyDocument": "%7B%7D"}}"#;
         let node = FakeNode::start(&[(200, role), (200, "{}"), (200, "{}")]).await;
         let text = execute_line(&node, &["role", "show", "ci"]).await.unwrap().text;
-        assert!(text.contains("sessions  up to 1h\n") && text.ends_with("who may take it:\n{}\n"), "{text}");
+        assert!(text.contains("sessions  up to 1h\n") && text.ends_with("trust policy:\n{}\n"), "{text}");
     }
 }

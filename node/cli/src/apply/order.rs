@@ -56,6 +56,6 @@ mod tests {
                          C: {Type: x}, D: {Type: x}, Left: {Type: x}}";
         assert_eq!(order(resources).unwrap(), [vec!["C", "D"], vec!["A"], vec!["B"]]);
         let error = order("{A: {Type: x, DependsOn: B}, B: {Type: x, DependsOn: A}, C: {Type: x}}").unwrap_err();
-        assert_eq!(error.to_string(), "these depend on each other: A, B");
+        assert_eq!(error.to_string(), "these resources depend on each other: A, B");
     }
 }

@@ -272,7 +272,7 @@ mod tests {
             problems.unwrap_err(),
             [
                 "Colour is not supported",
-                "Name must be a text",
+                "Name must be a string",
                 "Policy must be a JSON document",
                 "Scan.Hue is not supported",
                 "Scan.OnPush must be true or false",

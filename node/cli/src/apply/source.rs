@@ -167,10 +167,10 @@ mod tests {
         assert_eq!(names(&["b.json", "image_cache.template.yaml"], Some("b")).unwrap(), ["b"]);
         for (files, name, says) in [
             (&["b.json", "b.yaml"][..], None, "two stacks are named 'b'"),
-            (&["ä.yaml"], None, "'ä' is no name of a stack"),
+            (&["ä.yaml"], None, "'ä' is not a valid stack name"),
             (&["b.json", "image_cache.template.yaml"], Some("c"), "no stack is named 'c': there are b, image-cache"),
             (&["missing"], None, "cannot read"),
-            (&["."], None, "holds no cdk.out"),
+            (&["."], None, "is not a cdk.out folder"),
         ] {
             let error = names(files, name).unwrap_err();
             assert!(error.contains(says), "{error}");

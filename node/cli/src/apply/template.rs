@@ -240,15 +240,15 @@ mod tests {
     #[test]
     fn invalid_templates_get_specific_errors() {
         for (text, says) in [
-            ("a: [", "neither JSON nor YAML"),
-            ("- a", "no CloudFormation template"),
-            ("{}", "no CloudFormation template"),
+            ("a: [", "not valid JSON or YAML"),
+            ("- a", "not a CloudFormation template"),
+            ("{}", "not a CloudFormation template"),
             ("Resources: {A: {Properties: {}}}", "Resources.A: missing field `Type`"),
             ("", "0 YAML documents"),
             ("Resources: {}\n---\nResources: {}", "2 YAML documents"),
             ("Transform: AWS::Serverless-2016-10-31\nResources: {}", "AWS::Serverless-2016-10-31"),
-            ("Resources: {A: &a {Type: x}, B: *a}", "no aliases"),
-            ("Resources: {A: {Type: x}, A: {Type: x}}", "be there once"),
+            ("Resources: {A: &a {Type: x}, B: *a}", "does not support aliases"),
+            ("Resources: {A: {Type: x}, A: {Type: x}}", "keys must be unique"),
         ] {
             let error = Template::parse(text).unwrap_err().to_string();
             assert!(error.contains(says), "{text}: {error}");

@@ -132,7 +132,7 @@ async fn a_template_is_planned_applied_and_then_unchanged() {
     assert_eq!(rule["credentialArn"], credential);
 
     let stacks = context.cluster.lock().unwrap().stacks.clone();
-    assert!(context.apply_ok(TEMPLATE, "").await.starts_with("stack cache\n4 as they are\n"));
+    assert!(context.apply_ok(TEMPLATE, "").await.starts_with("stack cache\n4 unchanged\n"));
     assert_eq!(context.changes(), Vec::<String>::new());
     assert_eq!(context.cluster.lock().unwrap().stacks, stacks);
     context.apply(TEMPLATE, "--dry-run --exit-code").await.unwrap().outcome.unwrap();
@@ -153,7 +153,7 @@ async fn differences_are_applied_and_secrets_are_not_shown() {
          ~ App AWS::ECR::Repository cache-app-05ee3bf4\n    ImageTagMutability  IMMUTABLE -> MUTABLE\n\
          ~ Login AWS::SecretsManager::Secret ecr-pullthroughcache/hub\n    SecretString  (sensitive) -> (sensitive)\n\
          * Hub AWS::ECR::PullThroughCacheRule hub\n    UpstreamRegistryUrl  registry-1.docker.io -> quay.io\n\
-         2 to change, 1 to replace, 1 as they are\n"
+         2 to change, 1 to replace, 1 unchanged\n"
     );
     let json = context.apply(&template, "--dry-run --json --parameter Token=second").await.unwrap().text;
     assert!(!json.contains("second") && !json.contains("first"), "{json}");
@@ -187,7 +187,7 @@ async fn only_resources_that_the_stack_created_are_pruned() {
     };
     let all = ["Resources:\n".to_owned(), rule("Quay", ""), rule("Kept", "DeletionPolicy: Retain,"), rule("Gone", "")]
         .concat();
-    assert!(context.apply_ok(&all, "").await.ends_with("2 created, 1 as they are\n"));
+    assert!(context.apply_ok(&all, "").await.ends_with("2 created, 1 unchanged\n"));
     let none = "Resources: {}";
     let waits = context.apply_ok(none, "").await;
     assert!(waits.contains("3 no longer in the template (--prune deletes what the stack created)"), "{waits}");
@@ -196,7 +196,7 @@ async fn only_resources_that_the_stack_created_are_pruned() {
     // stack.
     let plan = context.apply_ok(none, "--prune --dry-run").await;
     assert!(
-        plan.contains("- Gone AWS::ECR::PullThroughCacheRule gone\n") && plan.ends_with("1 to delete, 2 to let go\n"),
+        plan.contains("- Gone AWS::ECR::PullThroughCacheRule gone\n") && plan.ends_with("1 to delete, 2 to release\n"),
         "{plan}"
     );
     context.apply_ok(none, "--prune").await;
@@ -229,14 +229,14 @@ async fn apply_stops_at_the_first_error_and_records_what_it_created() {
     // it is not.
     assert_eq!(context.recorded_ids(), ["hub", "cache-app-05ee3bf4", "ecr-pullthroughcache/hub"]);
     context.cluster.lock().unwrap().failing_operation = None;
-    assert!(context.apply_ok(TEMPLATE, "").await.contains("2 created, 2 as they are"));
+    assert!(context.apply_ok(TEMPLATE, "").await.contains("2 created, 2 unchanged"));
 }
 
 #[tokio::test]
 async fn drift_reports_only_outside_changes_to_applied_resources() {
     let context = World::new().await;
     context.apply_ok(TEMPLATE, "").await;
-    assert_eq!(context.apply_ok(TEMPLATE, "--drift --exit-code").await, "stack cache\n4 as they are\n");
+    assert_eq!(context.apply_ok(TEMPLATE, "--drift --exit-code").await, "stack cache\n4 unchanged\n");
     {
         let mut cluster = context.cluster.lock().unwrap();
         cluster.resources.remove(&("PullThroughCacheRule", "hub".to_owned()));
@@ -264,9 +264,9 @@ async fn invalid_resources_are_reported_before_any_change() {
         Rule: {Type: AWS::ECR::PullThroughCacheRule, Properties: {EcrRepositoryPrefix: hub, UpstreamRegistryUrl: quay.io}}\n";
     let error = context.apply(template, "").await.unwrap_err();
     assert_eq!(error.code(), 2);
-    assert!(error.to_string().contains("AWS::S3::Bucket is nothing that is kept here"), "{error}");
+    assert!(error.to_string().contains("the type AWS::S3::Bucket is not supported"), "{error}");
     let report = context.apply(template, "--ignore-unknown").await.unwrap();
-    assert_eq!(report.notes, ["passed over: AWS::S3::Bucket"]);
+    assert_eq!(report.notes, ["skipped unsupported resource types: AWS::S3::Bucket"]);
     assert_eq!(context.changes(), ["CreatePullThroughCacheRule hub"]);
 
     for (template, expected) in [
@@ -281,7 +281,7 @@ async fn invalid_resources_are_reported_before_any_change() {
         ("Resources: {R: {Type: AWS::ECR::PullThroughCacheRule}}", "'EcrRepositoryPrefix' must be given"),
         (
             "Resources: {R: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab}}, S: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab}}}",
-            "'R' and 'S' are the same",
+            "'R' and 'S' describe the same resource",
         ),
         (
             "Resources: {R: {Type: AWS::ECR::Repository, Properties: {RepositoryName: !Ref B}}, B: {Type: AWS::S3::Bucket}}",
@@ -319,7 +319,7 @@ async fn policies_are_compared_as_json_regardless_of_formatting() {
         app["repositoryPolicy"] = r#"{ "Statement" : [] }"#.into();
     };
     held(&mut context.cluster.lock().unwrap());
-    assert_eq!(context.apply_ok(&template("[]"), "").await, "stack cache\n2 as they are\n");
+    assert_eq!(context.apply_ok(&template("[]"), "").await, "stack cache\n2 unchanged\n");
     assert!(context.apply_ok(&template("[{}]"), "").await.ends_with("2 changed\n"));
     context.apply_ok("Resources: {}", "--prune").await;
     assert_eq!(context.cluster.lock().unwrap().registry_policy, None);

@@ -265,8 +265,8 @@ mod tests {
              "ringShare": 0.5, "weight": 1, "report": {"storage": {"usedBytes": 1048576, "maxBytes": 1073741824},
              "fillsInFlight": 1}, "appliedLag": 0},
             {"nodeId": "02", "nodeName": "n2", "region": "eu", "zone": "b", "state": "ACTIVE", "role": "LEADER",
-             "ringShare": 0.5, "weight": 1, "suspect": true, "reportFailure": "it is not heard"}],
-        "warnings": ["node 'n2' is not heard"],
+             "ringShare": 0.5, "weight": 1, "suspect": true, "reportFailure": "it is unreachable"}],
+        "warnings": ["node 'n2' is unreachable"],
         "largestRepositories": [{"name": "hub/library/app", "bytes": 2048}, {"name": "team/app", "bytes": 1024}],
         "largestRules": [{"name": "hub", "bytes": 2048}]}"#;
 
@@ -285,15 +285,15 @@ mod tests {
              up           2h\n\
              raft         Leader, term 2, applied 41, leader 00ff\n\
              storage      1 MiB of 20 GiB in 3 blobs, 1 GiB free on disk\n\
-             quarantined  1 blobs with bad bytes\n\
+             quarantined  1 corrupt blobs\n\
              holds        7 rules, 0 templates, 1 repositories\n\
              fills        0 in flight\n\
              \n\
-             UPSTREAM              STATE                     PULLS LEFT\n\
-             quay.io               held back after failures  -\n\
-             registry-1.docker.io  ok                        98\n\
-             ghcr.io               not contacted yet         -\n\
-             gcr.io                last request failed       -\n"
+             UPSTREAM              STATE                  PULLS LEFT\n\
+             quay.io               paused after failures  -\n\
+             registry-1.docker.io  ok                     98\n\
+             ghcr.io               not contacted yet      -\n\
+             gcr.io                last request failed    -\n"
         );
     }
 
@@ -312,7 +312,7 @@ mod tests {
              up         1m\n\
              raft       Follower, term 2, applied 41, leader n2\n\
              level      3\n\
-             ring       epoch 4, 1 not settled: blobs are on their way\n\
+             ring       epoch 4, 1 not settled: blobs are being moved\n\
              rebalance  1 MiB in 2 blobs to move, 30s left\n\
              short      5 blobs lack copies\n\
              storage    0 B of 1 GiB in 0 blobs, 1 GiB free on disk\n\
@@ -325,7 +325,7 @@ mod tests {
              n1    voter   eu/a   active             50 %   1 MiB of 1 GiB  0    1      -\n\
              n2    leader  eu/b   active, not heard  50 %   -               -    -      -\n\
              \n\
-             warning: node 'n2' is not heard\n"
+             warning: node 'n2' is unreachable\n"
         );
     }
 

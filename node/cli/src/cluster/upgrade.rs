@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(
             report.text,
             "level  3\n\
-             next   4, once all nodes speak it\n\
+             next   4, once all nodes support it\n\
              \n\
              NODE  SPEAKS  STATE\n\
              n1    4       ok\n\

@@ -71,9 +71,9 @@ mod tests {
         let node = FakeNode::start(&[(200, reply), (200, r#"{"restoredDigests": ["a"]}"#)]).await;
         let image = format!("team/app@{digest}");
         let text = execute_line(&node, &["image", "restore", &image]).await.unwrap().text;
-        assert_eq!(text, "team/app has it again, as v1, v2, with 2 of the images that it names\n");
+        assert_eq!(text, "restored in team/app as v1, v2, with 2 of its child images\n");
         let text = execute_line(&node, &["image", "restore", &image, "--tag", "old"]).await.unwrap().text;
-        assert_eq!(text, "team/app has it again, without a tag\n");
+        assert_eq!(text, "restored in team/app without a tag\n");
         let sent = format!(r#"{{"repositoryName":"team/app","imageDigest":"{digest}","imageTag":"old"}}"#);
         assert_eq!(calls(&node)[1], ("RestoreImage".into(), sent));
         let error = execute_line(&node, &["image", "restore", "team/app:v1"]).await.unwrap_err();

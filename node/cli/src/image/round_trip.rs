@@ -247,7 +247,7 @@ async fn images_survive_export_and_import_unchanged() {
     let imported = other.import(&file, None).await.unwrap();
     let held = |registry: &FakeRegistry| registry.held(|held| (held.manifests.clone(), held.blobs.clone()));
     assert!(held(&one) == held(&other), "{}", imported.text);
-    assert!(imported.text.ends_with("6 blobs sent, 0 were there\n"), "{}", imported.text);
+    assert!(imported.text.ends_with("6 blobs sent, 0 already present\n"), "{}", imported.text);
     let again = other.import(&file, Some("team/app:v2")).await.unwrap();
     assert!(again.text.starts_with("team/app:v2  sha256:") && again.text.contains("0 blobs sent"), "{}", again.text);
     let entries: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
@@ -327,7 +327,7 @@ async fn corrupt_blobs_fail_both_export_and_import() {
         *held.blobs.values_mut().find(|bytes| ***bytes == *b"small").unwrap() = Bytes::from_static(b"SMALL");
     });
     let error = one.export("team/app:v1", None, &target).await.unwrap_err();
-    assert!(error.to_string().contains("does not have the digest"), "{error}");
+    assert!(error.to_string().contains("does not match its digest"), "{error}");
     assert!(!target.exists());
     assert!(Digest::parse(&digest_of(b"small")).is_some());
 }

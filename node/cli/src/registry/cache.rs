@@ -290,14 +290,14 @@ mod tests {
     async fn stats_have_a_row_per_node_including_unreachable_ones() {
         let reply = r#"{"nodes": [{"nodeName": "n1", "usedBytes": 3072, "maxBytes": 4096,
             "pushed": {"blobs": 1, "bytes": 1024}, "replicas": {"blobs": 2, "bytes": 2048}},
-            {"nodeName": "n2", "failure": "it is not heard"}]}"#;
+            {"nodeName": "n2", "failure": "it is unreachable"}]}"#;
         let node = FakeNode::start(&[(200, reply)]).await;
         let report = execute_line(&node, &["cache", "stats"]).await.unwrap();
         assert_eq!(
             report.text,
-            "NODE  DISK             PUSHED           CACHED REPLICAS   CACHED EDGE COPIES\n\
-             n1    3 KiB of 4 KiB   1 KiB in 1 blob  2 KiB in 2 blobs  -\n\
-             n2    it is not heard  -                -                 -\n"
+            "NODE  DISK               PUSHED           CACHED REPLICAS   CACHED EDGE COPIES\n\
+             n1    3 KiB of 4 KiB     1 KiB in 1 blob  2 KiB in 2 blobs  -\n\
+             n2    it is unreachable  -                -                 -\n"
         );
     }
 

@@ -191,7 +191,7 @@ mod tests {
              ops   enabled  all    a/            3        https://h  0s\n"
         );
         let report = execute_line(&node, &["events", "rule", "test", "ops"]).await.unwrap();
-        assert_eq!((report.text.as_str(), report.outcome.is_ok()), ("ops took the event\n", true));
+        assert_eq!((report.text.as_str(), report.outcome.is_ok()), ("ops accepted the event\n", true));
         let report = execute_line(&node, &["events", "rule", "test", "ops"]).await.unwrap();
         assert!(report.outcome.unwrap_err().to_string().ends_with("the receiver answered 500"));
     }

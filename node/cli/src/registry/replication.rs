@@ -150,7 +150,7 @@ mod tests {
         assert_eq!((lines[2][0], lines[2][1], lines[2].last()), ("us-east-1", "0", Some(&"0")));
         assert!(text.ends_with("\n\neu-west-1: 2 failed: it did not work\n"), "{text}");
         let none = execute_line(&node, &["replication", "status"]).await.unwrap().text;
-        assert_eq!(none, "no rule brings images to another region\n");
+        assert_eq!(none, "no rule replicates images to another region\n");
     }
 
     #[tokio::test]

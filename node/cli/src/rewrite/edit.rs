@@ -246,8 +246,8 @@ mod tests {
     #[test]
     fn references_that_cannot_be_rewritten_safely_are_skipped() {
         for (text, says) in [
-            ("image: {{ .Values.image }}:x\n  a: b", "no YAML"),
-            ("a: {image: &i {}, b: *c}", "no YAML"),
+            ("image: {{ .Values.image }}:x\n  a: b", "not valid YAML"),
+            ("a: {image: &i {}, b: *c}", "not valid YAML"),
             (
                 "a: {registry: &r quay.io, repository: a/b}\nb: {registry: *r, repository: secret/x}",
                 "line 2: images of",

@@ -87,7 +87,7 @@ async fn a_node_whose_state_differs_stops_and_the_others_continue() {
     diverge(&odd);
     create(&leader, "next").await.unwrap();
     let reason = until_stopped(&odd).await;
-    assert!(reason.contains("differs") && reason.contains("join again"), "{reason}");
+    assert!(reason.contains("has differed") && reason.contains("join again"), "{reason}");
     create(&leader, "after").await.unwrap();
     assert_eq!(leader.status().health, ConsensusHealth::Healthy);
     assert!(create(&odd, "late").await.is_err());
@@ -119,6 +119,6 @@ async fn a_leader_whose_disk_fails_is_replaced_and_reports_the_reason() {
     let _ = create(&leader, "last").await;
     create(&follower, "after").await.unwrap();
     let reason = until_stopped(&leader).await;
-    assert!(reason.contains("the log failed"), "{reason}");
+    assert!(reason.contains("a log operation failed"), "{reason}");
     assert_ne!(group.leader().await.node, leader.node);
 }

@@ -172,7 +172,7 @@ async fn a_snapshot_of_a_higher_level_stops_an_older_release() {
     let snapshot = received(&old, &sent, false).await;
     old.raft.install_full_snapshot(vote, snapshot).await.unwrap_err();
     let crate::ConsensusHealth::Stopped(reason) = old.status().health else { panic!("still healthy") };
-    assert!(reason.contains("start a newer one"), "{reason}");
+    assert!(reason.contains("run a newer flotilla"), "{reason}");
     assert!(!old.view().load().is_founded(), "it shows nothing of it");
     old.stop().await;
 

@@ -209,7 +209,7 @@ async fn greetings_are_exchanged_both_ways_and_a_rolled_back_node_is_refused() {
     assert_eq!(*other.seen.lock().unwrap(), [(one.id, marks)]);
     let lost = world.node(3);
     let reason = assert_refused(&lost, &one).await;
-    assert!(reason.contains("less than it had acknowledged"), "{reason}");
+    assert!(reason.contains("lost data that it had acknowledged"), "{reason}");
     assert!(one.refusal_count(PeerRefusal::RolledBack) > 0);
     // The dialling node checks the greeting too, and refuses the rolled-back node that it dials.
     let mut reason = assert_refused(&one, &lost).await;

@@ -83,6 +83,6 @@ async fn a_stalled_body_times_out_on_both_sides() {
     let mut body = one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Stall).await.unwrap().body;
     let error = hash(&mut body).await.unwrap_err();
     assert!(began.elapsed() >= BODY_IDLE_TIMEOUT, "{:?}", began.elapsed());
-    assert!(std::error::Error::source(&error).unwrap().to_string().contains("nothing moved"));
+    assert!(std::error::Error::source(&error).unwrap().to_string().contains("no data was transferred"));
     assert_eq!(two.echo.drops().await, "stall");
 }

@@ -203,7 +203,7 @@ async fn replay_needs_no_layer_upload_and_overwrites_a_tag_only_if_forced() {
     // start of the output.
     let output = replay("own/app:v1", None, false).await.unwrap();
     assert!(output.starts_with(&format!("own/app:v1  {first}")), "{output}");
-    assert_eq!(replay("own/app:v1", None, false).await.unwrap(), format!("own/app:v1  {first}  (was there)\n"));
+    assert_eq!(replay("own/app:v1", None, false).await.unwrap(), format!("own/app:v1  {first}  (already present)\n"));
     let taken = replay("own/app:v2", Some("own/app:v1"), false).await;
     assert!(matches!(taken, Err(DivergenceError::TagTaken { current, .. }) if current == first));
     let named = |tag: &str| {

@@ -33,7 +33,7 @@ pub fn apply(flotilla: &Path, effort: Effort, table: &mut Table) {
             took
         };
         first.push(apply("created"));
-        again.push(apply("as they are"));
+        again.push(apply("unchanged"));
     }
     let mut row = Row::new(format!("flotilla apply of {} resources, 3 voters", RESOURCES_PER_TYPE * TYPES), "s");
     for (name, took) in [(FIRST, &first), (AGAIN, &again)] {

@@ -113,8 +113,8 @@ fn unknown_values_propagate_through_functions() {
 #[test]
 fn invalid_expressions_get_specific_errors() {
     for (yaml, expected) in [
-        ("!Ref Nothing", "'Nothing' is no parameter and no resource"),
-        ("!Ref Gone", "'Gone' is not made"),
+        ("!Ref Nothing", "'Nothing' is neither a parameter nor a resource"),
+        ("!Ref Gone", "'Gone' is not created"),
         ("!GetAtt Repository.Colour", "has no attribute Colour"),
         ("!GetAtt [a]", "takes a resource and its attribute"),
         ("!GetAtt Repository.Ref", "has no attribute Ref"),
@@ -124,7 +124,7 @@ fn invalid_expressions_get_specific_errors() {
         ("!Split ['', a]", "not empty"),
         ("!Select [0, [!Ref AWS::NoValue, a]]", "without null values"),
         ("!FindInMap [Typo, x, y, {DefaultValue: z}]", "Typo.x.y"),
-        ("!FindInMap [Regions, !Ref Secret, y, {DefaultValue: z}]", "yet to be made"),
+        ("!FindInMap [Regions, !Ref Secret, y, {DefaultValue: z}]", "does not exist yet"),
         ("!GetAZs ''", "Fn::GetAZs is not supported"),
         ("!Join [a]", "Fn::Join with 1 arguments"),
         ("!Select [9, [a]]", "an index within the list"),

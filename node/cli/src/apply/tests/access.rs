@@ -155,7 +155,7 @@ async fn users_roles_and_their_policies_are_created_once() {
         assert!(push.inline["push"].contains("arn:aws:ecr:us-east-1:123456789012:repository/team/app"));
         assert!(push.about["AssumeRolePolicyDocument"].as_str().unwrap().contains(":user/builder"));
     }
-    assert!(context.apply_ok(EXAMPLE, "").await.starts_with("stack cache\n10 as they are\n"));
+    assert!(context.apply_ok(EXAMPLE, "").await.starts_with("stack cache\n10 unchanged\n"));
     assert_eq!(context.changes(), Vec::<String>::new());
 }
 
@@ -173,12 +173,12 @@ async fn a_policy_removed_from_the_template_is_detached_and_manual_ones_stay() {
     assert!(EXAMPLE.contains(user));
     let without = EXAMPLE.replace(user, "UserName: machines\n      Tags: [{Key: for, Value: pulls}]");
     let changed = context.apply_ok(&without, "").await;
-    assert!(changed.contains("\n1 changed, 1 deleted, 8 as they are\n"), "{changed}");
+    assert!(changed.contains("\n1 changed, 1 deleted, 8 unchanged\n"), "{changed}");
     assert_eq!(
         context.changes(),
         ["TagUser machines", "DetachUserPolicy machines arn:aws:iam::123456789012:policy/pull"]
     );
-    assert!(context.apply_ok(&without, "").await.starts_with("stack cache\n9 as they are\n"));
+    assert!(context.apply_ok(&without, "").await.starts_with("stack cache\n9 unchanged\n"));
 
     // A user with a policy from outside the stack cannot be deleted. Everything else is deleted, policies before their
     // users and roles.
@@ -203,7 +203,7 @@ async fn old_policy_versions_are_deleted_to_stay_within_the_limit() {
     for action in 1..8 {
         assert!(context.apply_ok(&template(action), "").await.ends_with("1 changed\n"));
     }
-    assert!(context.apply_ok(&template(7), "").await.ends_with("1 as they are\n"));
+    assert!(context.apply_ok(&template(7), "").await.ends_with("1 unchanged\n"));
     let arn = format!("{ACCOUNT}:policy/p");
     assert_eq!(
         context.cluster.lock().unwrap().access.policies[&arn].texts.keys().copied().collect::<Vec<_>>(),
@@ -224,7 +224,7 @@ async fn a_role_changes_in_place() {
     context.changes();
     assert!(context.apply_ok(&template(7200, "b"), "").await.ends_with("1 changed\n"));
     assert_eq!(context.changes(), ["UpdateAssumeRolePolicy r", "UpdateRole r"]);
-    assert!(context.apply_ok(&template(7200, "b"), "--drift --exit-code").await.ends_with("1 as they are\n"));
+    assert!(context.apply_ok(&template(7200, "b"), "--drift --exit-code").await.ends_with("1 unchanged\n"));
 }
 
 #[tokio::test]
@@ -235,9 +235,12 @@ async fn unsupported_or_invalid_iam_properties_are_rejected_by_name() {
         ("AWS::IAM::User, Properties: {LoginProfile: {Password: a}}", "LoginProfile is not supported"),
         ("AWS::IAM::Role, Properties: {PermissionsBoundary: a}", "PermissionsBoundary is not supported"),
         ("AWS::IAM::Role", "AssumeRolePolicyDocument"),
-        ("AWS::IAM::Policy, Properties: {PolicyName: a, PolicyDocument: {}}", "Users or Roles must say whose it is"),
+        (
+            "AWS::IAM::Policy, Properties: {PolicyName: a, PolicyDocument: {}}",
+            "Users or Roles must name at least one user or role",
+        ),
         ("AWS::IAM::Policy, Properties: {PolicyName: 'a b', Users: [u], PolicyDocument: {}}", "PolicyName"),
-        ("AWS::IAM::AccessKey", "AWS::IAM::AccessKey is nothing that is kept here"),
+        ("AWS::IAM::AccessKey", "the type AWS::IAM::AccessKey is not supported"),
     ] {
         let error = context.apply(&format!("Resources: {{R: {{Type: {resource}}}}}"), "").await.unwrap_err().chain();
         assert!(error.contains(expected), "{resource}: {error}");

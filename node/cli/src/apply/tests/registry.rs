@@ -87,17 +87,17 @@ async fn registry_settings_are_applied_and_reset_by_pruning() {
     let plan = context.apply_ok(SETTINGS, "--dry-run").await;
     // The replication and scanning settings always exist, so they are changed rather than created.
     assert!(plan.ends_with("1 to create, 2 to change\n"), "{plan}");
-    assert!(!plan.contains("was there before"), "{plan}");
+    assert!(!plan.contains("already existed"), "{plan}");
     context.apply_ok(SETTINGS, "").await;
     let mut changes = context.changes();
     changes.sort();
     let all = ["PutRegistryScanningConfiguration ", "PutReplicationConfiguration ", "PutSigningConfiguration "];
     assert_eq!(changes, all);
-    assert_eq!(context.apply_ok(SETTINGS, "").await, "stack cache\n3 as they are\n");
+    assert_eq!(context.apply_ok(SETTINGS, "").await, "stack cache\n3 unchanged\n");
 
     let off = SETTINGS.replace("ScanType: BASIC\n", "ScanType: ENHANCED\n");
     let changed = context.apply_ok(&off, "").await;
-    assert!(changed.ends_with("1 changed, 2 as they are\n"), "{changed}");
+    assert!(changed.ends_with("1 changed, 2 unchanged\n"), "{changed}");
     context.apply_ok("Resources: {}", "--prune").await;
     let cluster = context.cluster.lock().unwrap();
     assert_eq!(cluster.registry.settings["Replication"], json!({"rules": []}));
@@ -127,11 +127,11 @@ async fn a_lifecycle_policy_is_set_changed_and_removed_with_its_repository_prope
     };
     context.apply_ok(&rule(5), "").await;
     assert_eq!(context.changes(), ["CreateRepository team/app", "PutLifecyclePolicy team/app"]);
-    assert_eq!(context.apply_ok(&rule(5), "").await, "stack cache\n1 as they are\n");
+    assert_eq!(context.apply_ok(&rule(5), "").await, "stack cache\n1 unchanged\n");
     assert!(context.apply_ok(&rule(6), "").await.ends_with("1 changed\n"));
     context.apply_ok(&template(""), "").await;
     assert_eq!(context.changes(), ["PutLifecyclePolicy team/app", "DeleteLifecyclePolicy team/app"]);
-    assert_eq!(context.apply_ok(&template(""), "").await, "stack cache\n1 as they are\n");
+    assert_eq!(context.apply_ok(&template(""), "").await, "stack cache\n1 unchanged\n");
 
     let error = context.apply(&template(", LifecyclePolicy: {LifecyclePolicyText: {}}"), "").await.unwrap_err();
     assert!(error.to_string().contains("lifecyclePolicyText"), "{error}");

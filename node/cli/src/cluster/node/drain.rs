@@ -127,7 +127,7 @@ mod tests {
     async fn starting_a_drain_prints_a_hint_and_warnings() {
         let node = FakeNode::start(&[(200, DRAINING)]).await;
         let report = execute_line(&node, &["node", "drain", "n2"]).await.unwrap();
-        assert_eq!(report.text, "n2 is draining: `flotilla node drain n2 --wait` shows how far it is\n");
+        assert_eq!(report.text, "n2 is draining: `flotilla node drain n2 --wait` shows the progress\n");
         assert!(report.notes.contains(&"two nodes are left: one has the vote".to_owned()));
     }
 
@@ -142,7 +142,7 @@ mod tests {
         let line = ["node", "drain", "n2", "--wait", "--every-ms", "1"];
         let node = FakeNode::start(&replies).await;
         let report = execute_line(&node, &line).await.unwrap();
-        assert_eq!(report.text, "n2 is drained: `flotilla node remove n2` takes it out\n");
+        assert_eq!(report.text, "n2 is drained: `flotilla node remove n2` removes it\n");
         assert_eq!(calls(&node).len(), 4);
         let node = FakeNode::start(&replies).await;
         let report = execute_line(&node, &[&line[..], &["--json"]].concat()).await.unwrap();
@@ -168,8 +168,8 @@ mod tests {
         assert!(text(draining, r#"{"voters": ["02"]}"#).contains("vote"));
         assert!(text(draining, "{}").contains("not confirmed"));
         let waiting =
-            r#"{"voters": ["02"], "ringWaitsFor": ["n1 verifies its copies (3 so far)", "n3 copies 2 blobs"]}"#;
-        assert_eq!(text(draining, waiting), "n2: n1 verifies its copies (3 so far); n3 copies 2 blobs");
+            r#"{"voters": ["02"], "ringWaitsFor": ["n1 is verifying its copies (3 so far)", "n3 copies 2 blobs"]}"#;
+        assert_eq!(text(draining, waiting), "n2: n1 is verifying its copies (3 so far); n3 copies 2 blobs");
         let moving = r#"{"rebalance": {"blobsLeft": 1, "bytesLeft": 1024}}"#;
         assert_eq!(text(draining, moving), "n2: 1 KiB in 1 blobs to move");
         let both =

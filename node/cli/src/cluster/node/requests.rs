@@ -64,7 +64,7 @@ mod tests {
         let report = execute_line(&node, &["node", "approve", "01234567"]).await.unwrap();
         assert_eq!(report.text, "n4 is in the cluster as 04\n");
         let report = execute_line(&node, &["node", "refuse", "01234567"]).await.unwrap();
-        assert_eq!(report.text, "n5 was sent away\n");
+        assert_eq!(report.text, "rejected the join request of n5\n");
         assert_eq!(calls(&node)[1].1, r#"{"fingerprint":"01234567"}"#);
         assert_eq!(execute_line(&node, &["node", "approve", "0123"]).await.unwrap_err().code(), 2);
     }

@@ -177,7 +177,7 @@ mod tests {
         std::fs::write(&list, "hub/a:1\n".repeat(150)).unwrap();
         let line = ["cache", "warm", "-f", list.to_str().unwrap(), "--background", "--all-nodes"];
         let report = execute_line(&node, &line).await.unwrap();
-        assert_eq!(report.text, "job 1f fetches 2 images: `flotilla cache jobs 1f` shows how far it is\n");
+        assert_eq!(report.text, "job 1f is fetching 2 images: `flotilla cache jobs 1f` shows its progress\n");
         assert_eq!(report.outcome.unwrap_err().code(), 1);
         let calls = calls(&node);
         let counts: Vec<usize> = calls.iter().map(|(_, body)| body.matches("hub/a:1").count()).collect();

@@ -181,8 +181,8 @@ mod tests {
         assert_eq!(reader.text.lines().count(), 2, "{}", reader.text);
         let notes = String::from_utf8(notes).unwrap();
         let notes: Vec<_> = notes.lines().collect();
-        assert!(notes.len() == 2 && notes[0].ends_with("asking again"), "{notes:?}");
-        assert_eq!(notes[1], "note: 12 events were forgotten before they could be shown");
+        assert!(notes.len() == 2 && notes[0].ends_with("retrying"), "{notes:?}");
+        assert_eq!(notes[1], "note: 12 events were discarded before they could be shown");
         let bodies: Vec<_> = calls(&node).into_iter().map(|(_, body)| body).collect();
         assert_eq!(bodies[3], r#"{"fromNumber":3,"maxResults":1000}"#);
     }
