@@ -142,11 +142,11 @@ async fn status(session: &Session) -> Result<Report, CliError> {
 
 fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
     let promoted = status.promotion.as_ref().map(|promotion| format!("{} ago", age(promotion.promoted_at, now)));
-    let heard = format!("none with a majority for {}", duration(status.leader_heard_seconds_ago));
+    let no_leader = format!("none with a majority for {}", duration(status.leader_heard_seconds_ago));
     let text = facts([
         ("epoch", Some(status.cluster_epoch.to_string())),
         ("promoted", promoted),
-        ("leader", Some(if status.has_leader { "yes".to_owned() } else { heard })),
+        ("leader", Some(if status.has_leader { "yes".to_owned() } else { no_leader })),
         (
             "promised",
             status.promised_to.as_ref().map(|node| format!("to {node}, which may be promoted; this node is waiting")),

@@ -118,10 +118,10 @@ pub(crate) async fn run(
         let removed = write::remove(engine, folder)?;
         return Ok(report(options, removed, Vec::new()));
     }
-    let mut wish = config(mirror, options, environment)?;
-    let ca_warning = check_ca(&wish, options, environment)?;
+    let mut mirror_config = config(mirror, options, environment)?;
+    let ca_warning = check_ca(&mirror_config, options, environment)?;
     // This command asks the same nodes for rules and regions that the engine will use, so it also trusts `--ca`.
-    let usable_ca = wish.ca.clone().filter(|_| ca_warning.is_none());
+    let usable_ca = mirror_config.ca.clone().filter(|_| ca_warning.is_none());
     let options = &ClientOptions { ca_file: options.ca_file.clone().or(usable_ca), ..options.clone() };
     if !mirror.fallback_region.is_empty() {
         if engine == Engine::Docker {
@@ -129,22 +129,22 @@ pub(crate) async fn run(
                  other region with --endpoint";
             return Err(CliError::Usage(text.into()));
         }
-        add_fallbacks(&mut wish, &mirror.fallback_region, options, environment).await?;
+        add_fallbacks(&mut mirror_config, &mirror.fallback_region, options, environment).await?;
     }
     let plan = match engine {
-        Engine::Docker => docker::plan(&wish)?,
-        Engine::Containerd => containerd::plan(&wish)?,
-        Engine::K3s => k3s::plan(&wish)?,
+        Engine::Docker => docker::plan(&mirror_config)?,
+        Engine::Containerd => containerd::plan(&mirror_config)?,
+        Engine::K3s => k3s::plan(&mirror_config)?,
         Engine::Podman | Engine::Crio => {
-            let routes = if podman::are_routes(&wish.registries) {
-                podman::parse_routes(&wish.registries)?
+            let routes = if podman::are_routes(&mirror_config.registries) {
+                podman::parse_routes(&mirror_config.registries)?
             } else {
-                let rules = call_first_reachable(&wish, options, environment, async |session: &Session| {
+                let rules = call_first_reachable(&mirror_config, options, environment, async |session: &Session| {
                     rule::describe(session, None).await
                 });
-                podman::routes_from_rules(&rules.await?, &wish)?
+                podman::routes_from_rules(&rules.await?, &mirror_config)?
             };
-            podman::plan(&wish, engine, &routes)
+            podman::plan(&mirror_config, engine, &routes)
         }
     };
     let MirrorPlan { files, mut notes } = plan;
@@ -152,17 +152,17 @@ pub(crate) async fn run(
         let regions = mirror.fallback_region.join(", ");
         notes.push(format!("the current nodes of {regions} are listed: run this again when they change"));
     }
-    if wish.authorization.is_some() && wish.endpoints.iter().any(|endpoint| !endpoint.is_tls()) {
+    if mirror_config.authorization.is_some() && mirror_config.endpoints.iter().any(|endpoint| !endpoint.is_tls()) {
         let text = "nodes refuse logins over http:// from other machines, unless http.allow_plaintext is set";
         notes.push(text.to_owned());
     }
     notes.extend(ca_warning);
-    notes.extend(plain_http_warning(&wish, engine));
+    notes.extend(plain_http_warning(&mirror_config, engine));
     match folder {
         Some(folder) => {
             let written = files.iter().map(|file| write::install(&folder, file)).collect::<Result<Vec<_>, _>>()?;
             if engine == Engine::Containerd {
-                notes.extend(containerd::open_registries_warning(&wish, &folder));
+                notes.extend(containerd::open_registries_warning(&mirror_config, &folder));
             }
             Ok(report(options, written, notes))
         }

@@ -76,10 +76,10 @@ fn first_is_founder(data: &Path) -> bool {
     }
 }
 
-/// `HOST=URL` pairs of the command line.
+/// Parses the `HOST=URL` pairs from the command line.
 ///
 /// # Errors
-/// [`DevError::Usage`] with the pair that is none.
+/// [`DevError::Usage`], naming the invalid pair.
 pub fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, DevError> {
     pairs
         .iter()
@@ -96,11 +96,11 @@ pub fn upstreams(pairs: &[String]) -> Result<Vec<(String, url::Url)>, DevError> 
         .collect()
 }
 
-/// Decides names, places and ports of `count` nodes. Ports that are to be any are taken from what is free now; those of
-/// peers that a file names stay.
+/// Chooses the names, regions, zones and ports of `count` nodes. Port 0 is replaced with a currently free port. A node
+/// that already has a configuration file keeps its peer port.
 ///
 /// # Errors
-/// [`DevError::Usage`].
+/// [`DevError::Usage`] if the arguments are invalid, for example if there are too many nodes.
 pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevError> {
     if count > MAX_NODES {
         return Err(DevError::Usage(format!("--nodes {count}: at most {MAX_NODES}")));
@@ -112,7 +112,7 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
         regions => regions.iter().map(String::as_str).collect(),
     };
     // Keep each chosen port bound until all are chosen, so that no port is chosen twice.
-    let mut held = Vec::new();
+    let mut reserved = Vec::new();
     let mut nodes: Vec<DevNode> = Vec::new();
     for index in 0..count {
         let name = name(index);
@@ -130,17 +130,17 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
                 .ok_or_else(|| DevError::Usage(format!("{what} {base}: not enough ports above it for {count} nodes")))
         };
         let http = match arguments.port {
-            0 => free_tcp(previous.http, &mut held)?,
+            0 => free_tcp(previous.http, &mut reserved)?,
             base => local(port(base, "--port")?),
         };
         let mirror = match arguments.mirror_port {
             None => None,
-            Some(0) => Some(free_tcp(None, &mut held)?),
+            Some(0) => Some(free_tcp(None, &mut reserved)?),
             Some(base) => Some(local(port(base, "--mirror-port")?)),
         };
         let peer = match previous.peer {
             Some(peer) => peer,
-            None => free_udp(http.port(), &mut held)?,
+            None => free_udp(http.port(), &mut reserved)?,
         };
         let is_founder = index == 0 && first_is_founder(&data);
         nodes.push(DevNode { name, region, zone, folder, http, peer, mirror, is_founder });
@@ -153,28 +153,28 @@ fn local(port: u16) -> SocketAddr {
 }
 
 /// A bound socket that prevents its port from being chosen again.
-enum HeldPort {
-    Tcp(#[expect(dead_code, reason = "held, not used")] TcpListener),
-    Udp(#[expect(dead_code, reason = "held, not used")] UdpSocket),
+enum ReservedPort {
+    Tcp(#[expect(dead_code, reason = "only keeps the port bound")] TcpListener),
+    Udp(#[expect(dead_code, reason = "only keeps the port bound")] UdpSocket),
 }
 
-fn free_tcp(preferred: Option<SocketAddr>, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
+fn free_tcp(preferred: Option<SocketAddr>, reserved: &mut Vec<ReservedPort>) -> Result<SocketAddr, DevError> {
     let preferred_socket = preferred.and_then(|address| TcpListener::bind(address).ok());
     let socket = preferred_socket.map_or_else(|| TcpListener::bind(local(0)), Ok);
     let address = socket.and_then(|socket| {
         let address = socket.local_addr()?;
-        held.push(HeldPort::Tcp(socket));
+        reserved.push(ReservedPort::Tcp(socket));
         Ok(address)
     });
     address.map_err(no_port)
 }
 
 /// Chooses a free UDP port. It prefers the number of the node's HTTP port, which is easy to remember.
-fn free_udp(preferred: u16, held: &mut Vec<HeldPort>) -> Result<SocketAddr, DevError> {
+fn free_udp(preferred: u16, reserved: &mut Vec<ReservedPort>) -> Result<SocketAddr, DevError> {
     let socket = UdpSocket::bind(local(preferred)).or_else(|_| UdpSocket::bind(local(0)));
     let address = socket.and_then(|socket| {
         let address = socket.local_addr()?;
-        held.push(HeldPort::Udp(socket));
+        reserved.push(ReservedPort::Udp(socket));
         Ok(address)
     });
     address.map_err(no_port)
@@ -211,10 +211,10 @@ impl PreviousConfig {
     }
 }
 
-/// Writes each node's file. Blocking.
+/// Writes each node's configuration file. Blocks.
 ///
 /// # Errors
-/// [`DevError`].
+/// Fails if an argument is invalid or a file cannot be written.
 pub fn write(host: &Host, arguments: &DevArguments, nodes: &[DevNode]) -> Result<(), DevError> {
     let upstreams = upstreams(&arguments.upstream)?;
     for node in nodes {

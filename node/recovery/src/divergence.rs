@@ -28,7 +28,7 @@ pub use self::retention::retain_replayable_layers;
 use self::{error::DivergenceError, manifests::Manifests};
 use crate::{
     divergence_point,
-    divergence_point::{DivergencePoint, LogEnding, PartingError},
+    divergence_point::{DivergencePoint, DivergencePointError, LogEnding},
 };
 
 /// Maximum number of changes listed per log and invocation. They take a few megabytes.
@@ -167,7 +167,7 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string_pretty(value).expect("the output has only string keys, so serialising cannot fail") + "\n"
 }
 
-fn read_divergence(folder: &Path, after: Option<u64>) -> Result<Divergence, PartingError> {
+fn read_divergence(folder: &Path, after: Option<u64>) -> Result<Divergence, DivergencePointError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let logs = divergence_point::former_logs(folder)?;
     Ok(Divergence { logs: logs.iter().map(|log| FormerLogReport::read(&disk, log, after)).collect() })

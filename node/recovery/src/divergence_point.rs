@@ -19,7 +19,7 @@ const FORMAT: u8 = 1;
 const LIMIT: ByteLen = ByteLen::kib(4);
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PartingError {
+pub(crate) enum DivergencePointError {
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: std::io::Error },
     #[error("{} cannot be read: if a newer flotilla wrote the folder, run that one", path.display())]
@@ -100,11 +100,11 @@ pub async fn end(host: &Host, folder: &Path, view: &View) {
     }
 }
 
-/// All that are not complete yet. Blocks.
+/// Adds `rejoined` to the record of every former log that lacks it. Blocks.
 ///
 /// # Errors
-/// [`PartingError`].
-pub(crate) fn complete(host: &Host, folder: &Path, rejoined: &RejoinedCluster) -> Result<(), PartingError> {
+/// Fails if the folder cannot be listed, or a record cannot be read or written.
+pub(crate) fn complete(host: &Host, folder: &Path, rejoined: &RejoinedCluster) -> Result<(), DivergencePointError> {
     for log in former_logs(folder)? {
         if let Some(DivergencePoint { epoch, rejoined: None }) = read(&*host.disk, &log)? {
             write(host, &log, &DivergencePoint { epoch, rejoined: Some(rejoined.clone()) })?;
@@ -117,8 +117,8 @@ pub(crate) fn complete(host: &Host, folder: &Path, rejoined: &RejoinedCluster) -
 ///
 /// # Errors
 /// Fails if the folder cannot be listed.
-pub(crate) fn former_logs(folder: &Path) -> Result<Vec<PathBuf>, PartingError> {
-    let failed = |source| PartingError::Io { operation: "list", path: folder.to_owned(), source };
+pub(crate) fn former_logs(folder: &Path) -> Result<Vec<PathBuf>, DivergencePointError> {
+    let failed = |source| DivergencePointError::Io { operation: "list", path: folder.to_owned(), source };
     let mut logs = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -137,22 +137,27 @@ pub(crate) fn set_aside_at(log: &Path) -> Option<Timestamp> {
     time.parse().ok().map(Timestamp)
 }
 
-/// `None`: nobody wrote it down. Blocks.
+/// Reads a former log's record, or returns `None` if it has none. Blocks.
 ///
 /// # Errors
-/// [`PartingError`].
-pub(crate) fn read(disk: &dyn Disk, log: &Path) -> Result<Option<DivergencePoint>, PartingError> {
+/// Fails if the record cannot be read or decoded.
+pub(crate) fn read(disk: &dyn Disk, log: &Path) -> Result<Option<DivergencePoint>, DivergencePointError> {
     let path = log.join(FILE);
     let read = read_file(disk, &path, LIMIT.0);
-    let read = read.map_err(|source| PartingError::Io { operation: "read", path: path.clone(), source })?;
+    let read = read.map_err(|source| DivergencePointError::Io { operation: "read", path: path.clone(), source })?;
     let point = read.map(|bytes| codec::decode_version(FORMAT, LIMIT, &bytes)).transpose();
-    point.map_err(|source| PartingError::Record { path, source })
+    point.map_err(|source| DivergencePointError::Record { path, source })
 }
 
-fn write(host: &Host, log: &Path, point: &DivergencePoint) -> Result<(), PartingError> {
+fn write(host: &Host, log: &Path, point: &DivergencePoint) -> Result<(), DivergencePointError> {
     let path = log.join(FILE);
-    let bytes = codec::encode(FORMAT, point).map_err(|source| PartingError::Record { path: path.clone(), source })?;
-    write_file(&*host.disk, &path, &bytes).map_err(|source| PartingError::Io { operation: "write", path, source })
+    let bytes =
+        codec::encode(FORMAT, point).map_err(|source| DivergencePointError::Record { path: path.clone(), source })?;
+    write_file(&*host.disk, &path, &bytes).map_err(|source| DivergencePointError::Io {
+        operation: "write",
+        path,
+        source,
+    })
 }
 
 #[cfg(test)]

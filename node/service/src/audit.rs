@@ -35,7 +35,7 @@ pub use record::{AuditOutcome, AuditRecord};
 pub use search::{AuditPage, AuditPosition, AuditQuery, SearchAuditLog};
 use serde::{Deserialize, Serialize};
 pub use subject::of as subject_of;
-use tokio::sync::{Mutex as Turn, Notify};
+use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use self::{
     logs::{Log, Logs},
@@ -77,7 +77,7 @@ pub struct Audit {
     queue: Mutex<RecordQueue>,
     wake: Notify,
     /// Serializes flushes, so that records are written in order.
-    writing: Turn<()>,
+    writing: AsyncMutex<()>,
     metrics: Metrics,
 }
 
@@ -114,7 +114,7 @@ impl Audit {
             logs,
             queue: Mutex::default(),
             wake: Notify::new(),
-            writing: Turn::new(()),
+            writing: AsyncMutex::new(()),
             metrics: Metrics::register(registry),
         });
         if audit.logs.is_some() {

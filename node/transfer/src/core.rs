@@ -82,12 +82,12 @@ impl Core {
         origin: &Origin,
         digest: &Digest,
         from: u64,
-        turn: SharedPriority,
+        shared_priority: SharedPriority,
     ) -> Result<Download, TransferError> {
         if let Some(error) = self.failures.get(digest, origin) {
             return Err(error);
         }
-        let result = self.fetch.open(origin, digest, from, turn).await;
+        let result = self.fetch.open(origin, digest, from, shared_priority).await;
         result.inspect_err(|error| self.failures.remember(digest, origin, error))
     }
 

@@ -237,7 +237,7 @@ impl Fill {
     }
 
     /// Returns the fill's priority in the upstream's queue. It rises when a follower with a higher priority joins.
-    pub(crate) fn turn(&self) -> SharedPriority {
+    pub(crate) fn shared_priority(&self) -> SharedPriority {
         SharedPriority::following(&self.class)
     }
 

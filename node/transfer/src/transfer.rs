@@ -56,7 +56,7 @@ pub enum Presence {
 }
 
 /// An opened blob, whose length is known.
-#[expect(clippy::large_enum_variant, reason = "one per response, and nearly all are local: a box would be the waste")]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, so boxing would not help")]
 pub enum Blob {
     /// The blob is on this node, complete or growing.
     Local(Reader),
@@ -238,7 +238,7 @@ impl Transfer {
     }
 
     /// Opens a blob for a repository that has no link to it. The bytes come from the origin in `wanted`, or from any
-    /// source if that origin is trusted and has confirmed the blob. The priority in `turn` may rise meanwhile. `done`
+    /// source if that origin is trusted and has confirmed the blob. The priority in `shared_priority` may rise meanwhile. `done`
     /// is called if the blob is passed through and matches its digest. Cancel safe.
     ///
     /// Returns `None` if the blob is already stored, is being fetched from another source, or cannot be stored. The
@@ -249,7 +249,7 @@ impl Transfer {
     pub async fn open_unproven(
         self: &Arc<Self>,
         wanted: &BlobRequest,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
         done: &OnDelivered,
     ) -> Result<Option<Blob>, TransferError> {
         let origin = wanted.origin.as_ref().ok_or(TransferError::NotFound(wanted.digest))?;
@@ -258,7 +258,9 @@ impl Transfer {
             if let BlobLookup::Complete(_) = self.core.blobs.peek(&wanted.digest).await? {
                 return Ok(None);
             }
-            let Some(joined) = self.join(wanted, (!trusted).then_some(origin), Some(turn)).await? else { continue };
+            let Some(joined) = self.join(wanted, (!trusted).then_some(origin), Some(shared_priority)).await? else {
+                continue;
+            };
             let is_bound_to_origin = joined.follow.fill().bound_origin.as_ref() == Some(origin);
             if !trusted && !is_bound_to_origin {
                 return Ok(None);
@@ -383,11 +385,16 @@ impl Transfer {
     ///
     /// # Errors
     /// As [`Transfer::open`].
-    pub async fn prove(&self, digest: &Digest, origin: &Origin, turn: SharedPriority) -> Result<Proof, TransferError> {
+    pub async fn prove(
+        &self,
+        digest: &Digest,
+        origin: &Origin,
+        shared_priority: SharedPriority,
+    ) -> Result<Proof, TransferError> {
         if let Some(error) = self.core.failures.get(digest, origin) {
             return Err(error);
         }
-        let proof = self.core.fetch.prove(origin, digest, turn).await;
+        let proof = self.core.fetch.prove(origin, digest, shared_priority).await;
         proof.inspect_err(|error| self.core.failures.remember(digest, origin, error))
     }
 
@@ -479,7 +486,7 @@ impl Transfer {
 }
 
 /// How a follower gets the blob, once the fill has reached a source.
-#[expect(clippy::large_enum_variant, reason = "as `Blob`, which it becomes")]
+#[expect(clippy::large_enum_variant, reason = "is converted to `Blob`, which is not boxed either")]
 enum FollowOutcome {
     Local(Reader),
     /// The blob cannot be stored. `opened` is a download from the follower's own origin that the fill had already

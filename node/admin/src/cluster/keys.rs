@@ -54,7 +54,7 @@ impl Protocol for GetKeys {
 #[derive(Clone, Serialize, Deserialize)]
 pub enum KeyChange {
     Add { id: u32, key: [u8; 32] },
-    SealWith { id: u32 },
+    EncryptWith { id: u32 },
     DropBefore { id: u32 },
 }
 
@@ -177,7 +177,7 @@ impl KeyChange {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Add { .. } => "add",
-            Self::SealWith { .. } => "encrypt with",
+            Self::EncryptWith { .. } => "encrypt with",
             Self::DropBefore { .. } => "drop older keys",
         }
     }
@@ -185,7 +185,7 @@ impl KeyChange {
     fn apply(self, keyring: &Keyring) -> Result<(), KeyringError> {
         match self {
             Self::Add { id, key } => keyring.add(id, &Secret::new(key)),
-            Self::SealWith { id } => keyring.activate(id),
+            Self::EncryptWith { id } => keyring.activate(id),
             Self::DropBefore { id } => keyring.drop_before(id),
         }
     }

@@ -159,13 +159,13 @@ impl Cluster {
             return Ok(());
         }
         let health = self.health.load();
-        let heard = voters.iter().filter(|voter| **voter != id && !health.is_suspect(**voter)).count();
-        if heard * 2 > voters.len() {
+        let reachable = voters.iter().filter(|voter| **voter != id && !health.is_suspect(**voter)).count();
+        if reachable * 2 > voters.len() {
             return Ok(());
         }
         let name = &node.record.name;
         Err(ServiceError::NotNow(format!(
-            "without '{name}' there are {heard} of {} votes, too few to change anything: drain it first, so \
+            "without '{name}' there are {reachable} of {} votes, too few to change anything: drain it first, so \
              that its vote moves to another node",
             voters.len()
         )))
@@ -225,8 +225,8 @@ impl Cluster {
         let health_seen = health.get(id).filter(|_| !is_self).cloned();
         let applied_lag = match (&health_seen, is_self) {
             (_, true) => Some(0),
-            (Some(heard), _) if heard.sample.seen.epoch == view.meta.cluster_epoch => {
-                Some(view.applied.0.saturating_sub(heard.sample.seen.index.0))
+            (Some(peer), _) if peer.sample.seen.epoch == view.meta.cluster_epoch => {
+                Some(view.applied.0.saturating_sub(peer.sample.seen.index.0))
             }
             _ => None,
         };

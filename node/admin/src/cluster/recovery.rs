@@ -146,8 +146,9 @@ impl Cluster {
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
         let health = self.health.load();
-        let heard = health.iter().filter(|(_, peer)| peer.suspect && peer.sample.seen.epoch == view.meta.cluster_epoch);
-        let furthest = heard.map(|(_, peer)| peer.sample.seen.index.0).max().unwrap_or_default();
+        let suspects =
+            health.iter().filter(|(_, peer)| peer.suspect && peer.sample.seen.epoch == view.meta.cluster_epoch);
+        let furthest = suspects.map(|(_, peer)| peer.sample.seen.index.0).max().unwrap_or_default();
         let names: BTreeSet<&str> = nodes.iter().map(|node| node.record.region.as_str()).collect();
         let regions = names.into_iter().map(|name| self.region_status(name, &nodes, &view, &survey, &integrity));
         let regions = regions.collect::<Result<Vec<_>, StoreError>>()?;
@@ -188,7 +189,7 @@ impl Cluster {
         let (blobs_behind, bytes_behind) = survey.under_replicated.get(name).copied().unwrap_or_default();
         let oldest = view.tables().waiting_page(name, None, 1)?.pop();
         let has_this = region_nodes.iter().any(|node| node.record.id == self.node.node);
-        let heard = region_nodes.iter().filter_map(|node| node.health_seen.as_ref()).map(|heard| heard.last_heard);
+        let contacts = region_nodes.iter().filter_map(|node| node.health_seen.as_ref()).map(|peer| peer.last_heard);
         let is_in_region =
             |id: NodeId| survey.answering.contains(&id) && region_nodes.iter().any(|node| node.record.id == id);
         let verified =
@@ -200,7 +201,7 @@ impl Cluster {
             nodes: region_nodes.len() as u64,
             answering: applied.len() as u64,
             entries_behind,
-            last_heard: heard.max().filter(|heard| !has_this && *heard > Timestamp(0)),
+            last_heard: contacts.max().filter(|at| !has_this && *at > Timestamp(0)),
             blobs_behind,
             bytes_behind,
             oldest_waiting: oldest.map(|(image, _)| image.wanted_at),

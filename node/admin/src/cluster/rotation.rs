@@ -159,8 +159,8 @@ impl Cluster {
         self.change_own_keys(KeyChange::Add { id, key: key_bytes }).await?;
         let others = self.other_nodes();
         let accepted = self.change_keys(&others, &KeyChange::Add { id, key: key_bytes }).await;
-        let accepted = self.change_keys(&accepted, &KeyChange::SealWith { id }).await;
-        self.change_own_keys(KeyChange::SealWith { id }).await?;
+        let accepted = self.change_keys(&accepted, &KeyChange::EncryptWith { id }).await;
+        self.change_own_keys(KeyChange::EncryptWith { id }).await?;
         let mut reencrypted = self.reencrypt(permit, id).await?;
         if !others.is_empty() {
             // Wait for pending proposals: another node may have encrypted a value with the old key just before it

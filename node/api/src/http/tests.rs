@@ -253,7 +253,7 @@ async fn hosts_proxies_and_certificates_are_reloaded_while_serving() {
     let dir = tempfile::tempdir().unwrap();
     let first = certificate(dir.path(), "a");
     let http = HttpConfig { tls: Some(TlsConfig::Files(first.0.clone())), ..config() };
-    let (to, _door, server) = start(http.clone());
+    let (to, _app, server) = start(http.clone());
     assert_eq!(served_certificate(to).await, first.1);
     let mut second = certificate(dir.path(), "b");
     let (cert_file, key_file) = (first.0.cert_file.clone(), second.0.key_file.clone());
@@ -270,7 +270,7 @@ async fn hosts_proxies_and_certificates_are_reloaded_while_serving() {
     second.0.key_file.push("nothing");
     assert!(server.reload(&doors(HttpConfig { tls: Some(TlsConfig::Files(second.0)), ..new })).await.is_err());
 
-    let (to, _door, server) = start(config());
+    let (to, _app, server) = start(config());
     assert_eq!(get(to, "/origin", &["Host: new.example"]).await.status, 421);
     let new = HttpConfig { allowed_hosts: vec!["new.example".into()], max_uri_bytes: 10, ..proxied(config()) };
     server.reload(&doors(new)).await.unwrap();
@@ -360,7 +360,7 @@ async fn a_drain_finishes_bodies_and_refuses_connections() {
 
 #[tokio::test]
 async fn a_drain_aborts_unfinished_responses_after_its_timeout() {
-    let (to, _door, server) = start(HttpConfig { drain_timeout_seconds: 1, ..config() });
+    let (to, _app, server) = start(HttpConfig { drain_timeout_seconds: 1, ..config() });
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(format!("GET /slow HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await.unwrap();
     let mut first = [0; 1];

@@ -162,8 +162,8 @@ async fn read_cluster(
 ) -> Result<LiveResources, CliError> {
     let mut cluster = LiveResources::new();
     for kind in KINDS {
-        let is_asked_for = |enabled: &&ResourceKind| enabled.name == kind.name || enabled.has_child_kind(kind.name);
-        if enabled.iter().flat_map(BTreeMap::values).any(is_asked_for) {
+        let is_requested = |enabled: &&ResourceKind| enabled.name == kind.name || enabled.has_child_kind(kind.name);
+        if enabled.iter().flat_map(BTreeMap::values).any(is_requested) {
             cluster.insert(kind.name, kind.handler.list(session).await?);
         }
     }

@@ -97,13 +97,13 @@ pub(crate) async fn run(
 }
 
 fn text(checks: &[Check]) -> String {
-    let verdict = |verdict| match verdict {
+    let label = |status| match status {
         CheckStatus::Ok => "ok",
         CheckStatus::Warning => "warning",
         CheckStatus::Failed => "FAILED",
         CheckStatus::Skipped => "skipped",
     };
-    let rows = checks.iter().map(|check| [check.name.clone(), verdict(check.verdict).to_owned(), check.found.clone()]);
+    let rows = checks.iter().map(|check| [check.name.clone(), label(check.verdict).to_owned(), check.found.clone()]);
     let mut text = table(["CHECK", "VERDICT", "FOUND"], rows);
     let fixes: String = checks
         .iter()

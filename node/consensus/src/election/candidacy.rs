@@ -28,7 +28,7 @@ use crate::{
     Profile,
     election::last_contact::LastContact,
     log_store::LogStore,
-    network::protocol::{HearsLeader, PreVote},
+    network::protocol::{HasLeaderContact, PreVote},
     proposal::leader_client::LeaderClient,
     types::LogId,
 };
@@ -152,7 +152,7 @@ impl Candidacy {
 async fn would_vote(peers: &Peers, node: NodeId, last: Option<LogId>) -> Result<bool, PeerError> {
     match peers.call::<PreVote>(node, &last).await {
         Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => {
-            peers.call::<HearsLeader>(node, &()).await.map(|answer| !answer.head)
+            peers.call::<HasLeaderContact>(node, &()).await.map(|answer| !answer.head)
         }
         answer => answer.map(|answer| answer.head),
     }

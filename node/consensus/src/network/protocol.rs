@@ -83,7 +83,7 @@ protocol!(
 
 protocol!(
     /// Asks whether the receiver is the leader or has heard from a leader recently.
-    HearsLeader = 0x010a, Raft, Duration::from_secs(1), () => bool, after_seen false
+    HasLeaderContact = 0x010a, Raft, Duration::from_secs(1), () => bool, after_seen false
 );
 
 protocol!(

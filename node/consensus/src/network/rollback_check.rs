@@ -162,9 +162,9 @@ impl RollbackChecker {
         }
     }
 
-    fn check(&self, from: NodeId, told: &[u8]) -> Result<(), String> {
-        let told: RaftPosition = match codec::decode_version(FORMAT, LIMIT, told) {
-            Ok(told) => told,
+    fn check(&self, from: NodeId, encoded: &[u8]) -> Result<(), String> {
+        let reported: RaftPosition = match codec::decode_version(FORMAT, LIMIT, encoded) {
+            Ok(reported) => reported,
             // The greeting may come from another release. Refuse only a proven rollback, because a refused node has to
             // rejoin from scratch.
             Err(error) => {
@@ -174,13 +174,13 @@ impl RollbackChecker {
         };
         let Some(known) = self.known().get_mut(&from).map(PositionHistory::settled) else { return Ok(()) };
         if let Some(known) = known.vote
-            && told.vote.is_none_or(|told| told.leader_id < known.leader_id)
+            && reported.vote.is_none_or(|reported| reported.leader_id < known.leader_id)
         {
             return Err(format!("it voted in term {} but no longer has that vote", known.leader_id.term));
         }
-        if told.log < known.log {
-            let (told, known) = (told.log.map_or(0, |id| id.index), known.log.map_or(0, |id| id.index));
-            return Err(format!("it acknowledged entry {known} but its log ends at entry {told}"));
+        if reported.log < known.log {
+            let (reported, known) = (reported.log.map_or(0, |id| id.index), known.log.map_or(0, |id| id.index));
+            return Err(format!("it acknowledged entry {known} but its log ends at entry {reported}"));
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use openraft::{
 use crate::{
     Consensus,
     network::protocol::{
-        Append, AskPromise, CaughtUp, FollowedLeader, HashAt, HearsLeader, Install, NeedsPromise, PreVote,
+        Append, AskPromise, CaughtUp, FollowedLeader, HasLeaderContact, HashAt, Install, NeedsPromise, PreVote,
         PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease,
         ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
     },
@@ -38,7 +38,7 @@ impl Consensus {
             .mount::<TakeOver>(self)
             .mount::<HashAt>(self)
             .mount::<StateDiffers>(self)
-            .mount::<HearsLeader>(self)
+            .mount::<HasLeaderContact>(self)
             .mount::<PreVote>(self)
             .mount::<FollowedLeader>(self)
             .mount::<AskPromise>(self)
@@ -222,7 +222,7 @@ impl Serve<StateDiffers> for Consensus {
     }
 }
 
-impl Serve<HearsLeader> for Consensus {
+impl Serve<HasLeaderContact> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<bool>, Fault> {
         Ok(Answer::head(self.hears_leader()))
     }

@@ -53,8 +53,8 @@ pub(super) fn after_refusal(
 }
 
 /// Decides how to continue after a promotion: restart if this node was promoted, or rejoin if it was left behind.
-pub(super) fn after_promotion(turn: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
-    match turn {
+pub(super) fn after_promotion(restart_reason: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
+    match restart_reason {
         RestartReason::Promoted => {
             tracing::warn!("restarting, to continue without the others");
             StopOutcome::Restart(Vec::new())

@@ -5,13 +5,13 @@ use flotilla_cli::CliError;
 use flotilla_consensus::FormerLogError;
 use flotilla_oci::Digest;
 
-use crate::divergence_point::PartingError;
+use crate::divergence_point::DivergencePointError;
 
 /// An error from listing void changes or replaying an image.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DivergenceError {
     #[error(transparent)]
-    Parting(#[from] PartingError),
+    DivergencePoint(#[from] DivergencePointError),
     #[error(transparent)]
     Log(#[from] FormerLogError),
     #[error(transparent)]

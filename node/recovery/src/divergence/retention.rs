@@ -18,7 +18,7 @@ use flotilla_storage::BlobStore;
 use super::{error::DivergenceError, manifests::ManifestParts};
 use crate::{
     divergence_point,
-    divergence_point::{DivergencePoint, LogEnding, PartingError},
+    divergence_point::{DivergencePoint, DivergencePointError, LogEnding},
 };
 
 /// How long the layers are retained after the log was set aside. It equals the time for which deleted images can be
@@ -81,7 +81,11 @@ impl LayerRetainer {
 }
 
 /// Returns the layers of all void pushes, or `None` if no log was set aside within [`RETENTION`].
-fn replayable(disk: &Arc<dyn Disk>, folder: &Path, now: Timestamp) -> Result<Option<HashSet<Digest>>, PartingError> {
+fn replayable(
+    disk: &Arc<dyn Disk>,
+    folder: &Path,
+    now: Timestamp,
+) -> Result<Option<HashSet<Digest>>, DivergencePointError> {
     let mut logs = divergence_point::former_logs(folder)?;
     logs.retain(|log| divergence_point::set_aside_at(log).is_some_and(|at| now.since(at) < RETENTION));
     if logs.is_empty() {

@@ -113,8 +113,8 @@ fn rule(value: &Value) -> Result<LifecycleRule, InvalidLifecyclePolicy> {
     let selection = object(selection, &SELECTION_MEMBERS, &["countNumber", "countType", "tagStatus"])?;
     let action = action(rule.get("action").unwrap_or(&Value::Null))?.map_err(conflict)?;
     let tags = tags(selection)?.map_err(conflict)?;
-    let excess = threshold(selection, action)?.map_err(conflict)?;
-    Ok(LifecycleRule { priority, tags, threshold: excess, action })
+    let threshold = threshold(selection, action)?.map_err(conflict)?;
+    Ok(LifecycleRule { priority, tags, threshold, action })
 }
 
 fn action(value: &Value) -> Result<Result<LifecycleAction, Conflict>, InvalidLifecyclePolicy> {

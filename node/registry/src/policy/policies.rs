@@ -37,15 +37,15 @@ struct StatementRef(usize, usize);
 
 impl FromIterator<(Arc<str>, Arc<Policy>)> for Policies {
     fn from_iter<I: IntoIterator<Item = (Arc<str>, Arc<Policy>)>>(policies: I) -> Self {
-        let held: Vec<_> = policies.into_iter().collect();
+        let policies: Vec<_> = policies.into_iter().collect();
         let (mut denies, mut allows) = (Index::default(), Index::default());
-        for (p, (_, policy)) in held.iter().enumerate() {
+        for (p, (_, policy)) in policies.iter().enumerate() {
             for (s, statement) in policy.statements.iter().enumerate() {
                 let index = if statement.effect == Effect::Deny { &mut denies } else { &mut allows };
                 index.add(statement, StatementRef(p, s));
             }
         }
-        Self { policies: held, denies, allows }
+        Self { policies, denies, allows }
     }
 }
 

@@ -357,9 +357,9 @@ impl BlobProver {
         priority: &WorkPriority<(Name, Digest)>,
         done: &OnDelivered,
     ) -> Result<Option<Blob>, TransferError> {
-        let turn = priority.for_upstream();
+        let shared_priority = priority.for_upstream();
         tokio::select! {
-            opened = self.context.transfer.open_unproven(wanted, &turn, done) => opened,
+            opened = self.context.transfer.open_unproven(wanted, &shared_priority, done) => opened,
             () = priority.watch_increases(|class| self.context.transfer.raise_priority(&wanted.digest, class)) => Ok(None),
         }
     }

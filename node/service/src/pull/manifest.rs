@@ -362,7 +362,7 @@ impl ManifestResolver {
         self: &Arc<Self>,
         target: &Target,
         digest: &Digest,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
     ) -> Result<ServedManifest, Failure> {
         // Continue even without a quorum. The upstream's response is then passed through without being recorded.
         let barrier = self.context.barrier().await;
@@ -373,7 +373,7 @@ impl ManifestResolver {
         loop {
             let read = ImportBasis { has_quorum: barrier.is_ok(), ..self.importer.read_import_basis(target, None)? };
             let reference = Reference::Digest(*digest);
-            let upstream = read.resolved.upstream.with_priority(turn.clone());
+            let upstream = read.resolved.upstream.with_priority(shared_priority.clone());
             let fetched = upstream.manifest(&read.resolved.name, &reference).await;
             if let Err(error) = &fetched {
                 self.note_failure(&target.repository, &read, &reference, &error.clone().into());

@@ -88,10 +88,10 @@ mod tests {
     async fn the_highest_priority_of_the_waiters_applies_until_all_have_left() {
         let priorities = PriorityTable::default();
         let first = priorities.join(&"a", Priority::Anonymous);
-        let turn = first.for_upstream();
-        assert_eq!(turn.priority(), Priority::Anonymous);
+        let shared_priority = first.for_upstream();
+        assert_eq!(shared_priority.priority(), Priority::Anonymous);
         let second = priorities.join(&"a", Priority::Authenticated);
-        assert_eq!(turn.priority(), Priority::Authenticated);
+        assert_eq!(shared_priority.priority(), Priority::Authenticated);
         drop(second);
         assert_eq!(
             priorities.join(&"a", Priority::Anonymous).for_upstream().priority(),

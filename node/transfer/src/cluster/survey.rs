@@ -41,7 +41,7 @@ impl Cluster {
     pub(crate) async fn survey(&self, digests: &[Digest], scope: SurveyScope) -> Vec<SurveyResult> {
         let mut surveyed = Vec::with_capacity(digests.len());
         for batches in digests.chunks(CONCURRENT_BATCHES * MAX_HAVE_DIGESTS) {
-            let answers = join_all(batches.chunks(MAX_HAVE_DIGESTS).map(|asked| self.survey_batch(asked, scope))).await;
+            let answers = join_all(batches.chunks(MAX_HAVE_DIGESTS).map(|batch| self.survey_batch(batch, scope))).await;
             surveyed.extend(answers.into_iter().flatten());
         }
         surveyed
@@ -53,9 +53,11 @@ impl Cluster {
         let mut surveyed = vec![SurveyResult { holders: Vec::new(), is_complete: true }; digests.len()];
         let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, digest) in digests.iter().enumerate() {
-            let mut asked = if scope == SurveyScope::AllNodes { all_nodes.clone() } else { self.read_set(digest) };
-            asked.retain(|node| *node != self.node && (scope != SurveyScope::LocalRegion || self.is_in_region(*node)));
-            for node in asked {
+            let mut nodes_to_query =
+                if scope == SurveyScope::AllNodes { all_nodes.clone() } else { self.read_set(digest) };
+            nodes_to_query
+                .retain(|node| *node != self.node && (scope != SurveyScope::LocalRegion || self.is_in_region(*node)));
+            for node in nodes_to_query {
                 if health.is_suspect(node) {
                     surveyed[at].is_complete = false;
                 } else {

@@ -53,7 +53,7 @@ impl Transfer {
         &self,
         wanted: &BlobRequest,
         bound_origin: Option<&Origin>,
-        turn: Option<&SharedPriority>,
+        shared_priority: Option<&SharedPriority>,
     ) -> Result<Option<JoinedFill>, TransferError> {
         let request = FillRequest {
             digest: wanted.digest,
@@ -64,7 +64,7 @@ impl Transfer {
             role: FillRole::Requester,
             rate_limit: None,
         };
-        self.join_or_start(&request, turn).await
+        self.join_or_start(&request, shared_priority).await
     }
 
     /// Joins the blob's fill, or starts one. Returns `None` if the existing fill was just ending, in which case the
@@ -72,10 +72,10 @@ impl Transfer {
     pub(crate) async fn join_or_start(
         &self,
         request: &FillRequest<'_>,
-        turn: Option<&SharedPriority>,
+        shared_priority: Option<&SharedPriority>,
     ) -> Result<Option<JoinedFill>, TransferError> {
         let core = &self.core;
-        let class = turn.map_or(request.class, SharedPriority::priority);
+        let class = shared_priority.map_or(request.class, SharedPriority::priority);
         match core.fills.claim(request.digest) {
             Flight::Lead(lead) => {
                 if request.origins.is_empty() && core.cluster.is_alone() {
@@ -103,7 +103,7 @@ impl Transfer {
                 };
                 // Read the priority again now that the fill is published. Any later increase reaches the fill through
                 // `raise_priority`.
-                fill.raise_priority(turn.map_or(request.class, SharedPriority::priority));
+                fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
                 core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                 Ok(Some(JoinedFill { follow, started: true, flight }))
             }

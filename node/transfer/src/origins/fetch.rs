@@ -7,20 +7,20 @@ use crate::{Origins, Proof, TransferError, origins::limits::UpstreamHost};
 
 /// The data plane's interface to origins. Tests replace it with a scripted implementation.
 pub trait Fetch: Send + Sync + 'static {
-    /// Starts downloading a blob at offset `from`. `turn` determines the request's place in the upstream's queue.
+    /// Starts downloading a blob at offset `from`. `shared_priority` determines the request's place in the upstream's queue.
     fn open<'a>(
         &'a self,
         origin: &'a Origin,
         digest: &'a Digest,
         from: u64,
-        turn: SharedPriority,
+        shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Download, TransferError>>;
 
     fn prove<'a>(
         &'a self,
         origin: &'a Origin,
         digest: &'a Digest,
-        turn: SharedPriority,
+        shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>>;
 
     /// Returns whether the origin's claim to have a blob is believed without downloading the bytes.
@@ -36,11 +36,11 @@ impl Fetch for Origins {
         origin: &'a Origin,
         digest: &'a Digest,
         from: u64,
-        turn: SharedPriority,
+        shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Download, TransferError>> {
         Box::pin(async move {
             let resolved = self.resolve(origin).map_err(TransferError::Origin)?;
-            let opened = resolved.upstream.with_priority(turn).blob(&resolved.name, digest, from).await;
+            let opened = resolved.upstream.with_priority(shared_priority).blob(&resolved.name, digest, from).await;
             opened.map_err(|error| TransferError::from_upstream(digest, error))
         })
     }
@@ -49,11 +49,11 @@ impl Fetch for Origins {
         &'a self,
         origin: &'a Origin,
         digest: &'a Digest,
-        turn: SharedPriority,
+        shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>> {
         Box::pin(async move {
             let resolved = self.resolve(origin).map_err(TransferError::Origin)?;
-            let head = resolved.upstream.with_priority(turn).blob_head(&resolved.name, digest).await;
+            let head = resolved.upstream.with_priority(shared_priority).blob_head(&resolved.name, digest).await;
             let head = head.map_err(|error| TransferError::from_upstream(digest, error))?;
             Ok(Proof { len: head.len, trusted: resolved.trust_head })
         })

@@ -135,10 +135,10 @@ impl ManifestResolver {
         target: &Target,
         tag: &Tag,
         forced: bool,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
     ) -> LeaseOutcome<Result<CheckResult, Failure>> {
         let asked_at = self.context.host.clock.now();
-        let lease_outcome = self.lease(key, target, &Reference::Tag(tag.clone()), turn).await;
+        let lease_outcome = self.lease(key, target, &Reference::Tag(tag.clone()), shared_priority).await;
         if !forced
             && let LeaseOutcome::Local(Some(lease)) = &lease_outcome
             && let Some(node) = lease.last_holder()
@@ -155,9 +155,9 @@ impl ManifestResolver {
         key: &LeaseKey,
         target: &Target,
         digest: &Digest,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
     ) -> LeaseOutcome<Result<ServedManifest, Failure>> {
-        match self.lease(key, target, &Reference::Digest(*digest), turn).await {
+        match self.lease(key, target, &Reference::Digest(*digest), shared_priority).await {
             LeaseOutcome::Local(guard) => LeaseOutcome::Local(guard),
             LeaseOutcome::Remote(outcome) => LeaseOutcome::Remote(outcome.map(|checked| checked.served)),
         }
@@ -168,13 +168,14 @@ impl ManifestResolver {
         key: &LeaseKey,
         target: &Target,
         reference: &Reference,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
     ) -> LeaseOutcome<Result<CheckResult, Failure>> {
         for _ in 0..MAX_LEASE_ATTEMPTS {
             match self.context.transfer.lease().claim(key).await {
                 Ok(guard) => return LeaseOutcome::Local(Some(guard)),
                 Err(HeldBy(node)) => {
-                    if let Some(outcome) = self.query_holder(node, target, reference, turn.priority()).await {
+                    if let Some(outcome) = self.query_holder(node, target, reference, shared_priority.priority()).await
+                    {
                         return LeaseOutcome::Remote(outcome);
                     }
                 }

@@ -147,7 +147,7 @@ impl ManifestResolver {
         target: &Target,
         tag: &Tag,
         forced: bool,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
     ) -> Result<CheckResult, Failure> {
         // Continue even without a quorum. A cached image is then served regardless of the upstream's answer, and an
         // uncached one passes through.
@@ -169,7 +169,7 @@ impl ManifestResolver {
                     drop(view);
                     self.revalidate(target, tag, &read, stored).await
                 }
-                None => self.first_pull(target, tag, &read, turn).await,
+                None => self.first_pull(target, tag, &read, shared_priority).await,
             };
             if let Err(failure) = &checked {
                 self.note_failure(&target.repository, &read, &Reference::Tag(tag.clone()), failure);
@@ -278,10 +278,10 @@ impl ManifestResolver {
         target: &Target,
         tag: &Tag,
         read: &ImportBasis,
-        turn: &SharedPriority,
+        shared_priority: &SharedPriority,
     ) -> Result<CheckResult, Failure> {
         let reference = Reference::Tag(tag.clone());
-        let upstream = read.resolved.upstream.with_priority(turn.clone());
+        let upstream = read.resolved.upstream.with_priority(shared_priority.clone());
         let image = Importer::verify_manifest(read, upstream.manifest(&read.resolved.name, &reference).await?)?;
         let freshness = match self.importer.import(target, read, Some(tag), &image).await? {
             ImportOutcome::Done => Freshness::Miss,

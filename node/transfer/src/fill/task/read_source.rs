@@ -296,7 +296,7 @@ async fn open(
             Ok(SourceDownload::Peer(Box::new(remote)))
         }
         Source::Origin(origin) => {
-            let result = core.open_origin(origin, &fill.digest, from, fill.turn()).await;
+            let result = core.open_origin(origin, &fill.digest, from, fill.shared_priority()).await;
             result.map(SourceDownload::Origin).map_err(SourceFailure::Origin)
         }
     }

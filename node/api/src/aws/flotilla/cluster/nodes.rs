@@ -118,10 +118,10 @@ pub(in crate::aws::flotilla) fn node_shape(node: NodeView) -> ClusterNode {
         Some(Err(why)) => (None, Some(why)),
         None => (None, None),
     };
-    let sample = health_seen.as_ref().map(|heard| &heard.sample);
-    let clock_offset = health_seen.as_ref().filter(|heard| heard.last_heard.0 > 0).map(|heard| {
+    let sample = health_seen.as_ref().map(|peer| &peer.sample);
+    let clock_offset = health_seen.as_ref().filter(|peer| peer.last_heard.0 > 0).map(|peer| {
         // Millisecond Unix timestamps fit exactly in an `f64`, so the difference is exact.
-        heard.sample.clock.0 as f64 - heard.last_heard.0 as f64
+        peer.sample.clock.0 as f64 - peer.last_heard.0 as f64
     });
     let certificate = member.as_ref().filter(|member| member.authority > 0);
     ClusterNode {
@@ -153,7 +153,7 @@ pub(in crate::aws::flotilla) fn node_shape(node: NodeView) -> ClusterNode {
         joined_at: record.joined_at.seconds(),
         drained: node.drained,
         suspect: node.suspect,
-        rtt_milliseconds: health_seen.as_ref().and_then(|heard| heard.rtt).map(|rtt| rtt.as_secs_f64() * 1000.0),
+        rtt_milliseconds: health_seen.as_ref().and_then(|peer| peer.rtt).map(|rtt| rtt.as_secs_f64() * 1000.0),
         applied_lag: node.applied_lag,
         clock_offset_milliseconds: clock_offset,
         disk_full: sample.is_some_and(|sample| sample.disk_full),
