@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Makes a model.json beside our shapes from botocore's model: the names that tests hold ours against.
+"""Extracts a model.json from botocore's service model. Tests compare our shapes with it.
 
     python3 -m venv v && v/bin/pip install boto3
     v/bin/python node/aws/extract-model.py ecr > node/aws/src/ecr/model.json
     v/bin/python node/aws/extract-model.py secretsmanager CreateSecret … > node/aws/src/secretsmanager/model.json
 
-Without names of operations it takes all of them.
+If no operations are named, all are extracted.
 """
 
 import json
@@ -23,7 +23,7 @@ def keep(shape):
         return keep(shape.member)
     if shape.type_name == "map":
         return keep(shape.value)
-    # Findings of enhanced scanning are a tree of their own that we only pass on.
+    # Skip the shapes of enhanced scan findings, which the server does not model.
     if shape.type_name != "structure" or shape.name in shapes or shape.name.startswith("Enhanced"):
         return
     shapes[shape.name] = {"members": sorted(shape.members), "required": shape.required_members}

@@ -54,7 +54,7 @@ impl LeaseChecker {
             trace.note(format_args!("{node} holds {key}, governed: {governed}"));
             // Skip the check if this node's ring is outdated. Two nodes that both missed a ring change can grant a
             // lease that the new ring's nodes never learn about. That costs a second fetch and is accepted
-            // (`docs/design/008-what-is-accepted.md`).
+            // (`docs/design/accepted-races.md`).
             if raft.ring_replaced_for(view.load().cluster.map.epoch()) > RING_CHANGE_INTERVAL {
                 return sleep(hold).await;
             }

@@ -4,7 +4,7 @@
 //! Start at [`Admin`], which holds the four parts; [`Cluster`] has most of the operations. As in `flotilla-service`, a
 //! function that serves a caller takes a [`flotilla_service::Permit`].
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod admin;
 mod authorities;

@@ -1,7 +1,7 @@
 //! The node's HTTP server and its three APIs: OCI distribution (`oci`), AWS (`aws`), and health and metrics
 //! (`operations`). Each handler decodes a request, asks `service::Access` for permission, calls one use case and
 //! encodes the result. `oci` and `aws` do not depend on each other; they share [`AppState`]. Start reading at
-//! `app_state.rs`, which routes requests.
+//! `routing.rs`, which routes requests.
 //!
 //! Invariants:
 //! - No handler runs before its permission is checked, and each API has one table of permissions.

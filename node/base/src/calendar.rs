@@ -1,4 +1,4 @@
-//! Instants on the calendar, as RFC 3339 writes them.
+//! Formats and parses timestamps as RFC 3339.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Timestamp {
     /// Parses an RFC 3339 time that ends in `Z` or an offset such as `+01:00`. An optional fraction is truncated to
     /// milliseconds. Returns `None` for other formats, invalid dates, and times before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
-        // The `Rfc3339` parser of `time` accepts other inputs: it allows any separator, and few leap seconds.
+        // The RFC 3339 parser of the `time` crate is not used: it accepts any separator, and rejects most leap seconds.
         let (date, time) = text.split_once(['T', 't', ' '])?;
         if !date.starts_with(|c: char| c.is_ascii_digit()) {
             return None;
@@ -42,7 +42,7 @@ impl Timestamp {
     }
 
     fn seconds_text(self) -> String {
-        // `time` ends at the year 9999 and a timestamp does not, so whole cycles are counted separately.
+        // The `time` crate stops at the year 9999 but a timestamp does not, so 400-year cycles are counted separately.
         let at = UtcDateTime::UNIX_EPOCH + Duration::from_millis(self.0 % CYCLE_MS);
         let year = u64::from(at.year().unsigned_abs()) + self.0 / CYCLE_MS * 400;
         let (month, day, (hour, minute, second)) = (u8::from(at.month()), at.day(), at.as_hms());

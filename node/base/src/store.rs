@@ -1,5 +1,5 @@
-//! Ordered bytes: the contract that the replicated state and the blob index stand on. `storage::Sled` keeps it on disk,
-//! `Memory` in tests and simulation; one contract suite (`check_contract`) judges both.
+//! The interface of the ordered key-value store that holds the replicated state. `storage::Sled` implements it on disk,
+//! and `Memory` in tests and the simulator. One test suite, `check_contract`, checks both.
 
 use std::collections::BTreeMap;
 

@@ -51,8 +51,10 @@ fn short_socket_path(folder: &File) -> PathBuf {
 }
 
 impl ControlSocket {
+    /// Creates the control socket in `data`.
+    ///
     /// # Errors
-    /// [`DevError::Usage`] when another process runs the nodes of `data`.
+    /// [`DevError::Usage`] if another process runs the nodes of `data`.
     pub(super) fn bind(data: &Path) -> Result<Self, DevError> {
         let path = data.join("control");
         if connect(data).is_some() {

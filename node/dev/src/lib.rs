@@ -1,8 +1,9 @@
-//! `flotilla dev`: a working registry for a newcomer with one command, or a cluster of several processes on this machine.
+//! `flotilla dev`: starts a working registry with one command, either as a single node or as a cluster of processes on
+//! this machine.
 //!
-//! Owns what lies beside the nodes' folders in `--data`: `credentials`, `endpoint`, `endpoints`, `control`. One node is
-//! this process itself ([`single`]); more are children of it (`supervisor`), each `flotilla serve` with a file that a
-//! person may read and run by hand ([`layout`]).
+//! A single node runs in this process ([`single`]). Several nodes run as child processes (`supervisor`). Each child is
+//! `flotilla serve` with a generated configuration file ([`layout`]), and can also be run by hand. This crate manages
+//! the files `credentials`, `endpoint`, `endpoints` and `control` in the `--data` folder.
 //!
 //! Start at [`run`]. This crate cannot assemble a node: where one has to run in this process, it returns a [`Next`] step
 //! for the binary.

@@ -31,10 +31,11 @@ pub struct LocalNode<'a> {
     pub folder: &'a DataFolder,
 }
 
-/// Made once for a data folder: a rule that its user has deleted does not come back.
+/// Creates the default cache rules. This happens once per data folder, so a rule that the user deletes does not come
+/// back.
 ///
 /// # Errors
-/// [`DevError::DefaultRules`]; the next start goes on with those that are missing.
+/// [`DevError::DefaultRules`]. The next start creates the missing rules.
 pub async fn create_defaults(node: &LocalNode<'_>) -> Result<(), DevError> {
     let mark = node.folder.join("default-rules");
     if mark.exists() {
@@ -49,8 +50,8 @@ pub async fn create_defaults(node: &LocalNode<'_>) -> Result<(), DevError> {
     Ok(write_private(node.host, &mark, "made\n")?)
 }
 
-/// Nobody who tries it out has written policies: who may pull may also cause the import. Said once for a data folder, so that
-/// its user can change it.
+/// Lets every caller who may pull also import from the upstream, because a new user has not written policies yet. This
+/// is set once per data folder, so that the user can change it.
 ///
 /// # Errors
 /// [`DevError::DefaultRules`].

@@ -28,7 +28,7 @@ pub fn remove_endpoint(data: &Path) {
     let _absent = fs::remove_file(data.join("endpoint"));
 }
 
-/// Creates the default rules, writes the `endpoint` file and prints the greeting.
+/// Creates the default rules, writes the `endpoint` file and prints the banner.
 ///
 /// # Errors
 /// [`DevError`].

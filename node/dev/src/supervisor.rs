@@ -67,8 +67,10 @@ struct Supervisor<'a> {
     is_started: bool,
 }
 
+/// Runs `count` nodes until a signal stops them.
+///
 /// # Errors
-/// [`DevError`]; no process is left behind.
+/// Fails if the nodes cannot be started. No child process is left running.
 pub(super) fn run(arguments: &DevArguments, count: usize) -> Result<(), DevError> {
     let program = std::env::current_exe().map_err(DevError::Runtime)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(DevError::Runtime)?;

@@ -4,7 +4,7 @@
 //! binary supplies as a [`StartNode`].
 //!
 //! The binary also calls this crate while it starts a node: [`root_keys`] creates the root access key of a founded or
-//! restored cluster, and [`parting`] records where a log that was set aside diverged.
+//! restored cluster, and [`divergence_point`] records where a log that was set aside diverged.
 
 pub mod backup;
 pub mod divergence;

@@ -1,7 +1,10 @@
-//! The use cases: pull, rules, secrets, templates, repositories, images, access. Every API and every job ends here.
+//! The registry's use cases: pulls, pushes, cache rules, secrets, templates, repositories, images and access control.
+//! The APIs and the background jobs call them. Start reading at [`Services`], which holds them all, then at [`Pull`].
 //!
-//! Invariant: a function that serves a caller takes a [`Permit`], which only [`Access`] makes; so no door can forget to
-//! ask. Denied is denied through every door (10), and an explicit no of the replicated state is never softened here.
+//! Invariants:
+//! - A function that serves a caller takes a [`Permit`], which only [`Access`] creates. No API can therefore skip the
+//!   permission check, and all APIs deny the same requests (invariant 10).
+//! - A refusal by the replicated state is never overridden here.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 

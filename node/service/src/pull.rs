@@ -1,8 +1,11 @@
-//! Pull and pull through: from a mapped name to bytes.
+//! Serves manifests and blobs, from the cache or by pulling them through from an upstream.
 //!
-//! Invariants: a blob or manifest is served through a repository only by its link, or a proof that becomes one (6);
-//! upstream trouble never fails a pull of what is held (4); "not found" is said only after a barrier and upstream's own
-//! word (13); a tag moves only from the version that was read before upstream was asked (14).
+//! Invariants:
+//! - A repository serves a blob or manifest only if it has a link to it, or a proof that will become a link (invariant
+//!   6).
+//! - An upstream failure never fails a pull of cached content (invariant 4).
+//! - "Not found" is only reported after a read barrier, and after the upstream has confirmed it (invariant 13).
+//! - A tag moves only from the version that was read before the upstream was contacted (invariant 14).
 //!
 //! [`Pull`] is the entry point. It maps names, falls back to aliases, and leaves the rest to these parts, each of which
 //! owns its caches and uses only parts that are listed after it:
@@ -112,7 +115,7 @@ impl Pull {
         self.manifests.mount(router)
     }
 
-    /// Tells whether this node has heard no leader for so long that its state may be out of date.
+    /// Returns whether this node has been without a leader for so long that its state may be out of date.
     pub fn is_isolated(&self) -> bool {
         self.context.is_isolated()
     }
@@ -122,13 +125,14 @@ impl Pull {
         self.blobs.link(repository, digest)
     }
 
-    /// Tells whether the blob had to be kept and no copy of it is left.
+    /// Returns whether the blob had to be durable but no copy of it is left.
     pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
         self.blobs.is_unrecoverable(target, digest).await
     }
 
-    /// For the end of a node, when its tasks were asked to finish and before its consensus stops: what was pulled to the
-    /// last moment is linked, or the next start asks upstream about it again. Waits for at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    /// Waits until recently pulled blobs are linked, so that the next start need not ask the upstream about them again.
+    /// Call this at shutdown, after the tasks were asked to finish and before consensus stops. The wait for links is
+    /// limited to [`blob::SHUTDOWN_LINK_TIMEOUT`].
     pub async fn finish_pending_writes(&self) {
         self.blobs.wait_for_links().await;
         self.manifests.flush().await;

@@ -13,7 +13,7 @@
 //! - A blob is reported as missing only if the requester's own origin said so (invariant 13).
 //! - A single upstream cannot occupy all fill slots.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests stand in for the world around a node"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod cluster;
 mod core;

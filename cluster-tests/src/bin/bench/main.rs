@@ -14,7 +14,7 @@
 //! the median of its rounds. This process generates the load and shares the CPU with the servers, so it reads into a
 //! fixed buffer and parses as little as possible. Each server's content is verified once before the measurement.
 
-#![expect(clippy::print_stdout, reason = "the table is the product")]
+#![expect(clippy::print_stdout, reason = "prints the results")]
 
 mod access;
 mod cluster;

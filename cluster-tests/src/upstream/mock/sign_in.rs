@@ -1,4 +1,4 @@
-//! Challenges, token services and permissions of a mock.
+//! Authentication for a mock upstream: challenges, token services and permissions.
 
 use std::{
     collections::HashMap,

@@ -1,6 +1,6 @@
-"""Calls every operation of ECR that a client knows, each with what it wants, and expects an answer of the model's shape.
+"""Calls every ECR operation that the client knows with valid input, and checks each response against the model.
 
-CLIENT says whose model and parsers: `boto3`, or `aws` for those that the command line brings along."""
+CLIENT selects the model and parsers: `boto3`, or `aws` for the ones bundled with the AWS CLI."""
 import base64, hashlib, json, os
 import boto3
 from awscli.botocore.session import Session
@@ -13,7 +13,7 @@ called = set()
 
 
 def call(method, refused=None, **arguments):
-    """The answer; `refused` names the error that is the honest one here."""
+    """Calls an operation and returns its response. `refused` is the expected error code, if any."""
     called.add(ecr.meta.method_to_api_mapping[method])
     try:
         answer = getattr(ecr, method)(**arguments)
@@ -45,7 +45,7 @@ assert json.loads(call('get_repository_policy', repositoryName=app)['policyText'
 call('delete_repository_policy', repositoryName=app)
 call('get_repository_policy', 'RepositoryPolicyNotFoundException', repositoryName=app)
 
-# An image, by its layers.
+# Push an image layer by layer.
 def upload(blob):
     digest = 'sha256:' + hashlib.sha256(blob).hexdigest()
     begun = call('initiate_layer_upload', repositoryName=app)
@@ -75,7 +75,7 @@ assert call('list_image_referrers', repositoryName=app, subjectId=image)['referr
 call('update_image_storage_class', repositoryName=app, imageId=image, targetStorageClass='ARCHIVE')
 call('update_image_storage_class', repositoryName=app, imageId=image, targetStorageClass='STANDARD')
 
-# Its life.
+# Lifecycle policies.
 rule = {'rulePriority': 1, 'selection': {'tagStatus': 'any', 'countType': 'imageCountMoreThan', 'countNumber': 9}, 'action': {'type': 'expire'}}
 call('put_lifecycle_policy', repositoryName=app, lifecyclePolicyText=json.dumps({'rules': [rule]}))
 assert json.loads(call('get_lifecycle_policy', repositoryName=app)['lifecyclePolicyText']) == {'rules': [rule]}
@@ -114,7 +114,7 @@ call('update_repository_creation_template', prefix='every', description='x')
 assert call('describe_repository_creation_templates', prefixes=['every'])['repositoryCreationTemplates'][0]['description'] == 'x'
 call('delete_repository_creation_template', prefix='every')
 
-# No rule brings images anywhere.
+# Replication, with no rules configured.
 call('put_replication_configuration', replicationConfiguration={'rules': []})
 call('describe_image_replication_status', repositoryName=app, imageId=image)
 call('start_replication_backfill', 'InvalidParameterException', destination={'region': 'eu-west-1', 'registryId': account})
@@ -122,7 +122,7 @@ call('list_replication_backfills')
 call('describe_replication_backfill_results', 'ReplicationBackfillNotFoundException', replicationBackfillId='0' * 8 + '-0000-0000-0000-' + '0' * 12)
 call('stop_replication_backfill', 'ReplicationBackfillNotFoundException', replicationBackfillId='0' * 8 + '-0000-0000-0000-' + '0' * 12)
 
-# What is configured and not done says so.
+# Scanning and signing can be configured but are not performed, and the errors say so.
 call('start_image_scan', 'ValidationException', repositoryName=app, imageId=image)
 call('describe_image_scan_findings', 'ScanNotFoundException', repositoryName=app, imageId=image)
 call('get_signing_configuration', 'SigningConfigurationNotFoundException')

@@ -1,9 +1,9 @@
-# The cache as a Terraform user writes it. clients/terraform.rs applies it, updates it with -var v2=true, and destroys it.
+# A typical configuration of the cache. clients/terraform.rs applies it, updates it with -var v2=true, and destroys it.
 terraform {
   required_providers { aws = { source = "registry.terraform.io/hashicorp/aws" } }
 }
 variable "endpoint" { default = "http://127.0.0.1:5000" }
-variable "v2" { default = false } # the update
+variable "v2" { default = false } # true selects the updated configuration
 provider "aws" {
   region                  = "us-west-2"
   skip_metadata_api_check = true

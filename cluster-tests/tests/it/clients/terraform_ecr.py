@@ -1,6 +1,6 @@
-"""The calls that Terraform's AWS provider makes for each resource of ECR: create, read twice, update, destroy.
+"""Replays the calls that Terraform's AWS provider makes for each ECR resource: create, read twice, update, destroy.
 
-A second read that differs from the first is a plan that never ends."""
+The two reads must match, or Terraform would report changes on every plan."""
 import json
 import boto3
 

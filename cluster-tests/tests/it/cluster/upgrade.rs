@@ -161,7 +161,7 @@ fn an_old_binary_refuses_to_open_a_state_of_a_higher_level() {
 /// Upgrades from the released binary while clients pull and push. One node is rolled back once along the way.
 #[test]
 #[ignore = "needs the binary of the release; cluster-tests/upgrade-from-release runs it"]
-#[expect(clippy::print_stdout, reason = "whoever runs the script sees how much load there was")]
+#[expect(clippy::print_stdout, reason = "reports how much load there was")]
 fn the_real_release_is_upgraded_under_load() {
     let release = released::program();
     let (hub, mut cluster) = start_with_image(&Image::oci(684, &[1000]), |hub| {

@@ -1,6 +1,6 @@
 //! Tests that memory use is bounded: it may grow with the number of streams, but never with the size of the blobs
 //! (invariant 12).
-#![expect(clippy::print_stdout, reason = "a figure that passed is worth knowing, too")]
+#![expect(clippy::print_stdout, reason = "reports the measurements of passing tests too")]
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},

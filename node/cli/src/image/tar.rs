@@ -1,8 +1,8 @@
-//! The little of tar (POSIX.1-2001) that an archive of images needs: plain files, by name. Nothing is ever written under a
-//! name that an archive has: what is read from it is found by where it lies.
+//! Reads and writes the subset of tar (POSIX.1-2001) that image archives need: regular files, by name. Archives are
+//! never unpacked. Content is read by offset, so a name in an archive never becomes a path on disk.
 //!
 //! The `tar` crate encodes and decodes the header blocks. Its entry iterator is not used: it reads long names and PAX
-//! headers of any size into memory, does not notice a truncated file when it seeks, and believes the size field of a link.
+//! headers of any size into memory, does not notice a truncated file when it seeks, and trusts the size field of a link.
 
 use std::{
     collections::BTreeMap,
@@ -148,7 +148,8 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
             }
             continue;
         }
-        // The crate reads the prefix of a name only in ustar version "00". The magic alone is enough here.
+        // The `tar` crate only reads the name prefix in ustar version "00". Set that version, so that any header with
+        // the ustar magic is accepted.
         header.as_mut_bytes()[263..265].copy_from_slice(b"00");
         let name = long_name.take().unwrap_or_else(|| text(&header.path_bytes()));
         let name = name.strip_prefix("./").unwrap_or(&name);
@@ -202,7 +203,7 @@ fn size(header: &Header) -> Option<u64> {
     match &header.as_old().size {
         field if text(field).trim_matches(' ').is_empty() => Some(0),
         [..0x80, ..] | [0x80, 0, 0, 0, ..] => header.entry_size().ok(),
-        // The crate would drop the bits that do not fit into 64.
+        // Reject sizes beyond 64 bits, which the `tar` crate would silently truncate.
         _ => None,
     }
 }

@@ -1,5 +1,5 @@
 //! Sends appends to one member, allowing them to take longer than a heartbeat (see
-//! `docs/design/009-links-that-lose-packets.md`).
+//! `docs/design/lossy-links.md`).
 //!
 //! openraft cancels every append after one heartbeat interval and tries again. If each attempt started from the first
 //! byte, a member behind a slow link would never get its entries. So the entries stay in flight, and later attempts

@@ -252,7 +252,7 @@ pub fn root() -> PrincipalArn {
 }
 
 /// Prints a line that helps to diagnose a failure or reports a measurement.
-#[expect(clippy::print_stdout, reason = "it is a test that speaks")]
+#[expect(clippy::print_stdout, reason = "prints test diagnostics")]
 pub fn print_line(text: &str) {
     println!("{text}");
 }

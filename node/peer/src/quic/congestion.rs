@@ -1,5 +1,5 @@
 //! Congestion control for links that lose packets without being congested (`peer.loss_tolerance`, see
-//! `docs/design/009-links-that-lose-packets.md`).
+//! `docs/design/lossy-links.md`).
 //!
 //! It wraps quinn's CUBIC and hides a loss from it if nothing else indicates congestion: the round-trip times show no
 //! queue, and the loss rate is within the configured tolerance. ECN marks and persistent congestion (RFC 9002, section

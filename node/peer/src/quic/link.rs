@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{Class, PeerError, PeerRefusal, identity::VerifiedCertificate, metrics::Direction};
 
-/// After a failure: doubled with each further one, up to `max`. Until then exchanges fail at once.
+/// The delay before dialling again, which doubles with each consecutive failure. Requests fail immediately during the
+/// delay.
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// The delay before dialling again after a persistent refusal, which the peer would only repeat.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);

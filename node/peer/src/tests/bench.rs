@@ -19,7 +19,7 @@ fn cpu() -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-#[expect(clippy::print_stderr, reason = "the result")]
+#[expect(clippy::print_stderr, reason = "prints the result")]
 fn print_median(what: &str, mut runs: Vec<(Duration, Duration)>) {
     runs.sort();
     let (wall, cpu) = runs[runs.len() / 2];
@@ -58,7 +58,7 @@ async fn tcp() -> Vec<(Duration, Duration)> {
     let mut runs = Vec::new();
     for _ in 0..RUNS {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        #[expect(clippy::disallowed_methods, reason = "what is compared with")]
+        #[expect(clippy::disallowed_methods, reason = "plain TCP is the baseline")]
         let client = socket.connect(listener.local_addr().unwrap());
         let (client, server) = tokio::join!(client, listener.accept());
         let (mut client, mut server) = (client.unwrap(), server.unwrap().0);

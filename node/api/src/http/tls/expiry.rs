@@ -1,4 +1,4 @@
-//! When a certificate ends.
+//! Reads a certificate's expiry time.
 
 /// Returns the certificate's `notAfter` in Unix seconds, or `None` if it cannot be parsed.
 pub(in crate::http) fn not_after(certificate: &[u8]) -> Option<i64> {

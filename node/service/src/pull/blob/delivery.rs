@@ -27,7 +27,7 @@ const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
 /// Longest wait for another download before the client downloads the blob itself. Load balancers cut a response that has
 /// been silent for a minute.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
-/// The pause between two checks of the lease. It doubles each time, up to `LONGEST_PAUSE`.
+/// The pause between two checks of the lease. It doubles each time, up to `max`.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
 /// The exclusive right to download one blob from one host as a proof. It is held until the link is recorded or the
